@@ -41,7 +41,7 @@ class _Writer:
         self.past = past
         self.last: dict[str, Entry] = {}
         self.buffer: list[tuple[int, Entry]] = []
-        """With their partitions."""
+        """Entries not yet appended to the log, with their partitions."""
         self.lagged = False
         self.routers = {topic: Router(lambda key, _: key[0], 0) for topic in TOPICS}
         self.received: Counter[str] = Counter()

@@ -1,4 +1,4 @@
-"""Worked scenarios: read a file, replay it, compare with what it expects.
+"""Reads test vector files, replays them and checks their expectations.
 
 Their formats are in `causal.vectors`, `discovery.vectors` and `total.vectors`.
 """
@@ -51,7 +51,7 @@ class Report(msgspec.Struct):
     """File → "passed", "failed", or "not covered" when nothing in the catalog could check it."""
 
     def count(self, file: str, algorithm: str, why: str | None) -> None:
-        """Count one check; `why` says what is wrong, None that it passed."""
+        """Count one check. `why` describes its failure, or is None if it passed."""
         self.checks += 1
         if why is None:
             self.passed += 1
@@ -73,7 +73,7 @@ def check_file(path: Path, report: Report, algorithms: Mapping[str, Algorithm]) 
         _check_file(path, file, report, algorithms)
     except VectorError as error:
         report.count(file, "-", str(error))
-    except Exception as error:  # A fault of ours ends one file, and the others are still read.
+    except Exception as error:  # An internal error fails only this file.
         report.count(file, "-", f"the check aborted: {_told(error)}")
     if len(report.failed) > failures:
         report.verdicts[file] = "failed"
@@ -103,7 +103,7 @@ def _check_file(path: Path, file: str, report: Report, algorithms: Mapping[str, 
         report.not_covered.append(NotCovered(file, key, "not a field of the documented format"))
     families = list(scenario.expect)
     if EXACT not in families and (scenario.stamps or scenario.causal_past or scenario.jang_tags):
-        families.append(EXACT)  # these are about the correct run, whatever else is expected
+        families.append(EXACT)  # these fields always describe the exact algorithm's run
     if not families:
         report.not_covered.append(NotCovered(file, "expect", NOTHING))
     for family in families:
@@ -123,7 +123,7 @@ def _check_file(path: Path, file: str, report: Report, algorithms: Mapping[str, 
 
 
 def _told(error: Exception) -> str:
-    """Say what went wrong and where."""
+    """Describe an exception and where it was raised."""
     place = traceback.extract_tb(error.__traceback__)[-1]
     return f"{type(error).__name__}: {error} (in {place.name}, line {place.lineno})"
 

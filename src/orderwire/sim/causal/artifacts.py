@@ -1,4 +1,4 @@
-"""What a run leaves on disk: `runs/<scenario>/<seed>/`."""
+"""The output files of a run, in `runs/<scenario>/<seed>/`."""
 
 from pathlib import Path
 
@@ -10,11 +10,11 @@ from orderwire.trace import Event, EventKind, write_trace
 from orderwire.verify.verdict import Verdict, Violation
 
 DIAGRAM_EVENTS = 120
-"""How much of a run without violation is drawn."""
+"""The number of events in the diagram of a run without an order violation."""
 
 
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):
-    """A run in short, for machines."""
+    """A machine-readable summary of a run."""
 
     scenario: str
     seed: int
@@ -23,27 +23,27 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     why: str
     digest: str
     events: int
-    """Of the trace."""
+    """The number of trace events."""
     world_events: int
     end_ns: int
     members: int
     messages: int
     """Multicasts."""
     copies: int
-    """Copies that left."""
+    """Per-destination messages sent."""
     lost: int
     cut: int
     duplicated: int
     violations: dict[str, int]
-    """Per promised check."""
+    """Violations of each guaranteed property."""
     control: dict[str, int]
-    """Per order that was not promised."""
+    """Violations of each order that the algorithm does not guarantee."""
     probes: dict[str, int]
     replay: str
 
 
 def outcome(run: Run) -> Outcome:
-    """Return the run in short."""
+    """Return the run's summary."""
     counts = run.counts
     sends = [event for event in run.events if event.kind is EventKind.SEND]
     return Outcome(
@@ -70,13 +70,13 @@ def outcome(run: Run) -> Outcome:
 
 
 def _copies(send: Event) -> int:
-    """Return how many copies this multicast sent over links."""
+    """Return the number of the multicast's destinations other than its sender."""
     mask = int.from_bytes(send.destinations, "little")
     return (mask & ~(1 << send.process)).bit_count()
 
 
 def diagram(run: Run) -> str:
-    """Draw the first violation of an order, promised or not; else the beginning of the run."""
+    """Draw the first violation of any order, guaranteed or not, or else the start of the run."""
     violation = first_ordered_pair(run)
     if violation is None:
         window = run.events[:DIAGRAM_EVENTS]
@@ -87,7 +87,7 @@ def diagram(run: Run) -> str:
 
 
 def first_ordered_pair(run: Run) -> Violation | None:
-    """Return the first violation that concerns two messages, of two senders if there is one."""
+    """Return the first violation between two messages, preferring those of different senders."""
     pairs = [
         violation
         for check in (*run.judgement.checks, *run.judgement.control)

@@ -4,8 +4,8 @@
     P1 ────▼a─●b────────────────
     P2 ──────────○b────▼a─▼b────
 
-One column per thing that happened, in the order of time, so distances mean nothing; the axis below
-says when.  Long windows are cut into strips.
+Each event has one column, in time order. Distances are not to scale; the axis below gives the
+times. Long windows wrap into several strips.
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -28,11 +28,11 @@ LEGEND = {
     STARTED: "restarted",
 }
 EVENTS_MAX = 400
-"""A longer window is cut off; a diagram is for people."""
+"""Longer windows are truncated to keep the diagram readable."""
 
 
 class _Mark(msgspec.Struct, frozen=True, order=True):
-    """One thing that happened."""
+    """One event in the diagram."""
 
     time_ns: int
     order: int
@@ -49,7 +49,7 @@ def space_time(
     last_ns: int | None = None,
     columns: int = 100,
 ) -> str:
-    """Draw what happened to these messages (None: to all) within a window of the common time."""
+    """Draw the events of `messages` (None for all) within a window of trace time."""
     ordered = list(events)
     marks = sorted(
         mark
@@ -81,7 +81,7 @@ def space_time(
 
 
 def explain(events: Sequence[Event], first: MessageKey, second: MessageKey) -> str:
-    """Draw how `first` came to happen before `second`, and where both were delivered."""
+    """Draw the causal chain from `first` to `second`, and their deliveries."""
     return space_time(events, messages={*chain(events, first, second), first, second})
 
 
@@ -172,7 +172,7 @@ def _strip(
     margin: int,
     columns: int,
 ) -> tuple[str, int]:
-    """Draw as many marks as fit in one strip; return it and how many those are."""
+    """Draw as many marks as fit in one strip; return the strip and their count."""
     lines = dict.fromkeys(processes, "─")
     axis = ""
     width = 1
@@ -194,7 +194,7 @@ def _strip(
 
 
 def _key(events: Iterable[Event], names: dict[MessageKey, str], columns: int) -> Iterable[str]:
-    """Say which message each name stands for, in lines."""
+    """Yield the lines that map each short name to its message."""
     sends = {
         (event.source, event.number): event for event in events if event.kind is EventKind.SEND
     }
@@ -211,6 +211,6 @@ def _key(events: Iterable[Event], names: dict[MessageKey, str], columns: int) ->
 
 
 def _legend(marks: Iterable[_Mark]) -> str:
-    """Explain the signs that are used."""
+    """Return the legend of the symbols in use."""
     used = {mark.glyph for mark in marks}
     return "  ".join(f"{glyph} {meaning}" for glyph, meaning in LEGEND.items() if glyph in used)

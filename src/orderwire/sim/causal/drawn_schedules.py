@@ -1,11 +1,11 @@
-"""Schedules drawn by chance: small groups, unkind networks, everything around the deadline."""
+"""Random schedules with small groups, faulty networks and arrivals near the deadline."""
 
 from random import Random
 
 from orderwire.sim.causal.schedule import Schedule, ScheduledSend
 
 LATENCIES = ("tiny", "short", "reordering", "bimodal", "around")
-"""Around: at, one tick before and one after the lifetime."""
+"""Latency modes. "around" includes the lifetime, one tick less and one tick more."""
 TRAFFICS = ("unicast", "multicast", "broadcast", "overlapping", "mixed", "funnel")
 
 
@@ -23,10 +23,10 @@ def draw_schedule(
     traffics: tuple[str, ...] = TRAFFICS,
     own_lifetimes: bool = False,
 ) -> Schedule:
-    """Draw processes, Δ, traffic, delays and losses; without a lifetime nothing is lost.
+    """Return a schedule with random size, Δ, traffic, delays and, if it has a lifetime, losses.
 
-    With `skew_max`, clocks differ by at most that many ticks, and ε says so.  With `own_lifetimes`,
-    half of the messages have one of their own, shorter than Δ.
+    With `skew_max`, clocks differ by at most that many ticks, and ε covers the skew. With
+    `own_lifetimes`, about half of the messages have a per-message lifetime of at most Δ.
     """
     members = chance.randint(2, processes_max)
     count = chance.randint(3, messages_max)

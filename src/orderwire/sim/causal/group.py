@@ -1,8 +1,8 @@
-"""The ordering family in the simulator: boots its cores and writes down what they do.
+"""The simulator's ordering family: creates the cores and traces their indications.
 
-Beside the trace it keeps the books: of every copy that was sent it knows whether it was delivered,
-discarded, lost or meant for a process that crashed.  What is wrong by itself, without any order in
-mind, is noted here as a `Finding`; whether the order was kept is for the oracles of `verify`.
+It also accounts for each per-destination message, which must be delivered, discarded, lost or
+addressed to a crashed process. Violations that do not concern order are recorded as a `Finding`.
+The oracles in `verify` check the order.
 """
 
 from collections import Counter, deque
@@ -31,7 +31,7 @@ from orderwire.trace.events import Event, EventKind, RunSettings
 
 
 class Finding(msgspec.Struct, frozen=True, gc=False):
-    """Something that must not happen."""
+    """A violation of message integrity or accounting."""
 
     what: str
     process: int
@@ -48,7 +48,7 @@ class Finding(msgspec.Struct, frozen=True, gc=False):
 
 
 class Message(msgspec.Struct):
-    """One multicast, as its sender made it."""
+    """One multicast as sent, and its outcome at each destination."""
 
     source: int
     number: int
@@ -58,15 +58,15 @@ class Message(msgspec.Struct):
     sent_ns: int
     vector_clock: list[int]
     settled: int = 0
-    """Destinations where a copy was delivered or discarded."""
+    """Bit mask of the destinations that delivered or discarded it."""
     lost: int = 0
-    """Destinations whose copy never arrives."""
+    """Bit mask of the destinations for which the network lost it."""
     down: int = 0
     """Destinations that crashed after the send, or were not running."""
 
 
 class OrderingGroup:
-    """Boots, observes and keeps the books of one ordering group."""
+    """Creates and traces one ordering group's cores, and accounts for their messages."""
 
     def __init__(
         self,
@@ -88,7 +88,7 @@ class OrderingGroup:
         self.findings: list[Finding] = []
         self.messages: dict[tuple[int, int], Message] = {}
         self.quiet_until: list[Instant] = [Instant(0)] * members
-        """By each process's own clock: a restarted one must not send before."""
+        """The local time before which each restarted process must not send."""
         self.submitted: list[deque[Multicast]] = [deque() for _ in range(members)]
         """Each process's multicasts that have not been indicated as sent."""
         self._world = world
@@ -104,20 +104,20 @@ class OrderingGroup:
         self._vectors = [[0] * members for _ in range(members)]
         self._incarnations = [0] * members
         self._link_numbers: dict[tuple[int, int, int], list[int]] = {}
-        """Source, its incarnation, destination → numbers of the copies sent, in order."""
+        """(source, its incarnation, destination) → numbers of the messages sent, in order."""
         self._lost_copies: list[tuple[int, int, int, int]] = []
         self._untold: Counter[tuple[int, int]] = Counter()
-        """Destination, source → copies lost of which the link has not told the destination."""
+        """(destination, source) → losses that the link has not reported to the destination."""
         self._delivered: list[set[tuple[int, int]]] = [set() for _ in range(members)]
-        """What each process's present incarnation has delivered."""
+        """The messages that each process's current incarnation has delivered."""
         self.received = self._note_received if trace_receives else None
 
-    # What hosts call
+    # Host callbacks
 
     def boot(
         self, me: ProcessId, incarnation: int, now: Instant
     ) -> tuple[Core[Any, Any], Codec[Any]]:
-        """Return a new core; a restarted one goes on numbering and keeps quiet for Δ + ε."""
+        """Return a new core. After a restart it continues numbering and is quiet for Δ + ε."""
         settings = self._settings
         if incarnation:
             quiet_ns = now
@@ -144,7 +144,7 @@ class OrderingGroup:
         return create_core(self._algorithm, me, settings), self._algorithm.codec(me, settings)
 
     def tell(self, me: ProcessId, indication: OrderingIndication) -> None:
-        """Write down an indication."""
+        """Record an indication."""
         self.indications.append((self._world.now_ns, me, indication))
         if isinstance(indication, Delivered):
             self._note_delivered(me, indication)
@@ -154,30 +154,31 @@ class OrderingGroup:
             self._note_discarded(me, indication)
 
     def crashed(self, me: ProcessId) -> None:
-        """Write off every copy that this process has not settled."""
+        """Mark the messages that the process has neither delivered nor discarded as `down`."""
         self._running &= ~(1 << me)
         self.submitted[me].clear()
         for message in self.messages.values():
             message.down |= 1 << me & message.destinations & ~message.settled
 
     def copy_lost(self, source: int, to: int, incarnation: int, copy: int) -> None:
-        """Remember a lost copy; which message it was is known when its send is indicated."""
+        """Record a loss. `finish` identifies the message, as `Sent` may not be indicated yet."""
         self._untold[to, source] += 1
         self._lost_copies.append((source, to, incarnation, copy))
 
     def loss_report(self, source: ProcessId, copy: int) -> Lost:
-        """Return the command that tells a core of a lost copy."""
+        """Return the command that notifies a core of a lost message."""
         return Lost(source, copy, copy)
 
     def note_loss_told(self, me: ProcessId, source: ProcessId) -> None:
-        """Write down that the link told this process of a lost copy."""
+        """Record that the link reported a lost message to process `me`."""
         self._untold[me, source] -= 1
         self._event(me, EventKind.LOST, source=source, number=1)
 
     def finish(self) -> None:
-        """End every running process's trace and close the books.
+        """End every running process's trace, and check that each message is accounted for.
 
-        What the links never told is told to the trace now: an audit accounts for every copy.
+        Losses that the links never reported are added to the trace, so that an audit can account
+        for them.
         """
         for (to, source), count in sorted(self._untold.items()):
             if count and self._running >> to & 1:
@@ -192,7 +193,7 @@ class OrderingGroup:
             for process in members_of(open_at):
                 self._find("arrived and was neither delivered nor discarded", process, message)
 
-    # The books
+    # Accounting
 
     def _note_sent(self, me: ProcessId, sent: Sent) -> None:
         vector = self._vectors[me]

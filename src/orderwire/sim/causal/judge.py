@@ -1,7 +1,7 @@
-"""The verdict over one run: the oracles' checks, the books, and delivery after the healing.
+"""Checks of one run: the oracles, message accounting, and delivery after the faults end.
 
-A restarted process is judged as it knew the world: what an earlier incarnation delivered may come
-again, and what it was waiting for is gone with it.
+Each incarnation is checked separately. A restarted process may redeliver what an earlier
+incarnation delivered, and has lost the messages that it was holding back.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -24,24 +24,28 @@ from orderwire.verify.oracles.history import History, MessageKey, Timeline, rebu
 from orderwire.verify.verdict import Check, Verdict, Violation, conclude
 
 BOOKS = "books"
-"""Every copy is delivered, discarded, lost or meant for a crashed process, and is what was sent."""
+"""The accounting check.
+
+Each per-destination message is delivered unaltered, discarded, lost or addressed to a crashed
+process.
+"""
 DELIVERED_AFTER_HEALING = "delivered-after-healing"
-"""What is sent after the faults is delivered at every running destination within the bound."""
+"""Messages sent after the faults are delivered at every running destination within the bound."""
 
 Oracle = Callable[[History], Check]
 
 
 class Judgement(msgspec.Struct, frozen=True, kw_only=True):
-    """What was found."""
+    """The results of all checks of a run."""
 
     verdict: Verdict
     checks: list[Check]
-    """The promises of the algorithm."""
+    """Checks of the algorithm's guarantees."""
     control: list[Check]
-    """Orders it does not promise, for comparison: they do not count."""
+    """Checks of the orders that it does not guarantee; they do not affect the verdict."""
 
     def why(self) -> str:
-        """Return the first violation in words, or an empty string."""
+        """Describe the first violation, or return an empty string."""
         for check in self.checks:
             for violation in check.violations:
                 return f"{check.id} at process {violation.process}: {violation.why}"
@@ -62,8 +66,8 @@ def judge(
 ) -> Judgement:
     """Apply every check.
 
-    `healed` are the messages sent after the healing, `running` the processes (bit mask) that ran
-    to the end; `timer_slack_ns` is how late coarse timers may be.
+    `healed` holds the messages sent after the faults ended. `running` is the bit mask of the
+    processes running at the end. `timer_slack_ns` is how late a timer may fire.
     """
     histories = _incarnations(rebuild(events))
 
@@ -96,7 +100,7 @@ def _promised_orders(algorithm: Algorithm) -> tuple[str, ...]:
 
 
 def _overall(checks: Sequence[Check]) -> Verdict:
-    """Return INVALID if any check is; VALID if one is and the rest had nothing to look at."""
+    """Return INVALID if any check is invalid, else VALID if any is valid, else UNKNOWN."""
     verdicts = {check.verdict for check in checks}
     for verdict in (Verdict.INVALID, Verdict.VALID):
         if verdict in verdicts:
@@ -105,7 +109,7 @@ def _overall(checks: Sequence[Check]) -> Verdict:
 
 
 def _merged(checks: Sequence[Check]) -> Check:
-    """One check over all incarnations."""
+    """Merge the results of one check across incarnations."""
     violations = [violation for check in checks for violation in check.violations]
     return conclude(checks[0].id, sum(check.examined for check in checks), violations)
 
@@ -125,7 +129,7 @@ def _incarnations(history: History) -> list[History]:
 
 
 def _split(timeline: Timeline) -> list[Timeline]:
-    """Cut a timeline at its starts; leave out what an earlier part had delivered already."""
+    """Split a timeline by incarnation, omitting messages that an earlier one delivered."""
     starts = [event.position for event in timeline.events if event.kind is EventKind.START]
     bounds = [*starts[1:], len(timeline.events)]
     parts: list[Timeline] = []
@@ -152,7 +156,7 @@ def _split(timeline: Timeline) -> list[Timeline]:
                     for event in timeline.discards
                     if within(event.position)
                     and (event.source, event.number) not in known
-                    # A crash takes with it what waits: only its duplicate is on record then.
+                    # A crash loses a held-back message, so only its duplicate is traced.
                     and (ended or event.reason != DiscardReason.DUPLICATE.value)
                 ],
                 receives=[

@@ -1,11 +1,11 @@
-"""What a run costs, without its trace: sizes, waiting, delays and, if asked, processor time.
+"""Measures a run without tracing it: sizes, hold-back times, delays and optionally CPU time.
 
-A trace takes an event for every copy and a vector clock for every message; a figure of the papers
-needs sums only.  Here a host runs as in `run`, with the same streams of chance, so that the
-same seed gives every algorithm the same messages, destinations and losses.  [S000:sec.5.3]
+A trace needs an event per destination and a vector clock per message, but the papers' figures need
+only sums. Hosts run as in `run`, with the same random streams, so one seed gives every algorithm
+the same messages, destinations and losses. [S000:sec.5.3]
 
-Behind the last message that counts, every process sends on for a while: a load that fades would
-make the tags of the last messages smaller, of as many as there are processes.
+After the last measured message, the n processes send n more. Otherwise the load would taper off and
+shrink the ordering metadata of the last n messages.
 """
 
 from collections.abc import Callable
@@ -45,36 +45,36 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     clocks: ClockSettings = ClockSettings()
     computation: Computation | None = None
     warm_up: int = 0
-    """Messages, of all processes together, sent before the first that counts."""
+    """The number of messages, over all processes, sent before measurement starts."""
     printed: bool = True
-    """Whether to compute the size in the papers' layout too: it costs time."""
+    """Whether to also compute sizes in the papers' published layout, which is slower."""
     printed_uplink: bool = False
-    """Whether the uplink carries the papers' layout instead of ours."""
+    """Whether the uplink carries the published layout instead of Orderwire's encoding."""
     header_bytes: int = 0
-    """What the uplink carries of every copy beside payload and control information."""
+    """Uplink bytes per message in addition to payload and ordering metadata."""
 
 
 class Measures(msgspec.Struct, kw_only=True):
-    """Sums over what was sent after the warm-up."""
+    """Totals for the messages sent after the warm-up."""
 
     messages: int = 0
     copies: int = 0
     control_bytes: int = 0
-    """Encoded control information, head included, of all copies together."""
+    """Encoded ordering metadata, including the header, summed over per-destination messages."""
     control_bytes_max: int = 0
     printed_bytes: int = 0
-    """In the papers' layout of 4-byte integers, without the head."""
+    """The same in the published layout of 4-byte integers, without the header."""
     printed_bytes_max: int = 0
     delivered: int = 0
     delivery_ns: int = 0
-    """From the multicast to the delivery, true time, of all deliveries together."""
+    """True time from multicast to delivery, summed over all deliveries."""
     waited_ns: int = 0
     """From arrival to delivery, by the receiver's clock."""
     held: int = 0
-    """Deliveries that waited at all."""
+    """Deliveries that were held back."""
     late: int = 0
     discarded: int = 0
-    """Arrived, dropped for another reason than being late."""
+    """Messages received and dropped for a reason other than being late."""
     busy_ns: int = 0
     """Charged computation of all processes, warm-up included."""
     end_ns: int = 0
@@ -85,7 +85,7 @@ class Measures(msgspec.Struct, kw_only=True):
 
 
 class _Frame:
-    """A copy on the simulated wire: the PDU itself, as long as it would be."""
+    """A PDU on the simulated network, with its length on the wire."""
 
     __slots__ = ("data", "length", "pdu", "printed")
 
@@ -101,7 +101,7 @@ class _Frame:
 
 
 class _Carrier:
-    """Puts PDUs into frames.  Encoding is for timed runs: the size is known without it."""
+    """Wraps PDUs in frames without encoding them, since their size is known anyway."""
 
     def __init__(self, plan: Plan, algorithm: Algorithm) -> None:
         self._plan = plan
@@ -122,7 +122,7 @@ class _Carrier:
 
 
 class _Stopwatch:
-    """Adds up what calls cost while it is on."""
+    """Accumulates the time of wrapped calls while `on` is true."""
 
     def __init__(self, timer: Callable[[], int]) -> None:
         self._timer = timer
@@ -130,7 +130,7 @@ class _Stopwatch:
         self.sums_ns = {"send": 0, "receive": 0}
 
     def timed(self, what: str, call: Callable[..., Any]) -> Callable[..., Any]:
-        """Return the call, its time added to this sum."""
+        """Wrap `call` so that its time is added to `sums_ns[what]`."""
 
         def timed(*arguments: Any) -> Any:
             began = self._timer()
@@ -153,7 +153,7 @@ class _TimedCore:
 
 
 class _TimedCarrier(_Carrier):
-    """Encodes and decodes for real, and times it."""
+    """A carrier that runs and times the real codec."""
 
     def __init__(
         self, plan: Plan, algorithm: Algorithm, codec: Codec[Any], watch: _Stopwatch
@@ -170,14 +170,14 @@ class _TimedCarrier(_Carrier):
 
 
 class _CountingNetwork(Network):
-    """Counts every copy when it leaves."""
+    """A network that counts each per-destination message as it is sent."""
 
     def __init__(self, group: "_Group", *arguments: Any, **named: Any) -> None:
         super().__init__(*arguments, **named)
         self._group = group
 
     def sender(self, source: int) -> Callable[[int, bytes, Via], None]:
-        """Return the function by which this process lets a copy leave now."""
+        """Return the send function of process `source`."""
         send = super().sender(source)
         group = self._group
 
@@ -211,7 +211,7 @@ class _Group:
         self._multicasts = 0
         self._numbers = [0] * members
         self._counted = [range(0)] * members
-        """Per sender, the numbers of its messages that count."""
+        """The numbers of each sender's measured messages."""
         self._last = plan.workload.messages or 1 << 62
         self._sent_ns: dict[tuple[int, int], int] = {}
 
@@ -228,7 +228,7 @@ class _Group:
         return _TimedCore(core, watch), _TimedCarrier(self._plan, algorithm, codec, watch)
 
     def multicast(self, me: int) -> None:
-        """Take notice that this process is about to send."""
+        """Record that process `me` is about to send."""
         number = self._numbers[me]
         self._numbers[me] = number + 1
         self._multicasts += 1
@@ -241,7 +241,7 @@ class _Group:
             self._watch.on = is_counted
 
     def copy(self, source: int, frame: _Frame) -> None:
-        """Count a copy that leaves."""
+        """Count one per-destination message."""
         pdu = frame.pdu
         if pdu.number not in self._counted[source]:
             return
@@ -279,10 +279,10 @@ class _Group:
         raise AssertionError("nothing crashes here")
 
     def copy_lost(self, source: int, to: int, incarnation: int, copy: int) -> None:
-        """Take notice of a lost copy: what is not delivered nor dropped was lost."""
+        """Do nothing: the losses are the messages that are neither delivered nor dropped."""
 
     def loss_report(self, source: ProcessId, copy: int) -> Lost:
-        """Return the command that tells a core of a lost copy."""
+        """Return the command that notifies a core of a lost message."""
         return Lost(source, copy, copy)
 
 
@@ -291,9 +291,8 @@ def measure(
 ) -> Measures:
     """Run the plan with this seed and return its sums.
 
-    With `timer`, which tells processor time in ns, what the cores and their codecs cost is measured
-    too: such a run encodes and decodes for real.  Raises ValueError for settings that the algorithm
-    refuses.
+    `timer` returns CPU time in ns. If it is given, PDUs are really encoded and decoded, and the
+    cores and codecs are timed. Raises ValueError for settings that the algorithm rejects.
     """
     members = plan.settings.members
     world = World()
@@ -342,7 +341,7 @@ def measure(
         hosts[me].submit(command)
         return True
 
-    # The payload is a number only; its length is a number too, for the uplink.
+    # Payloads hold only a serial number. The carrier adds their nominal size to the frame.
     workload = replace(plan.workload, payload_bytes=0)
     if workload.messages:
         workload = replace(workload, messages=workload.messages + members)

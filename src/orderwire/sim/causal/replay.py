@@ -1,4 +1,4 @@
-"""How to do it again: the line that replays a run, and the replay of recorded inputs."""
+"""The command line that replays a run, and the replay of recorded inputs."""
 
 import platform
 import shlex
@@ -76,21 +76,21 @@ def _head(git: Path) -> str:
 
 
 class Replayed(msgspec.Struct, frozen=True, kw_only=True):
-    """What a core did with recorded inputs."""
+    """The result of replaying recorded inputs through a core."""
 
     protocol: str
     me: int
     inputs: int
     malformed: int
-    """Received PDUs that the codec or the core refused, as it did when they were recorded."""
+    """Received PDUs that the codec or the core rejected, as in the recorded run."""
     refused: int
-    """Commands that the core refused, as it did then."""
+    """Commands that the core rejected, as in the recorded run."""
     indications: list[tuple[int, OrderingIndication]]
-    """With the core's own time at each, in ns."""
+    """Pairs of the core's local time in ns and the indication."""
     sends: int
 
     def counts(self) -> dict[str, int]:
-        """How many indications of each kind."""
+        """Return the number of indications of each kind."""
         return dict(Counter(type(indication).__name__ for _, indication in self.indications))
 
 
@@ -108,7 +108,7 @@ def _messages_v2(payload: bytes, stamp: int) -> list[Message]:
 
 
 def replay_inputs(lines: Iterable[bytes]) -> Replayed:
-    """Feed recorded inputs to a new core.  Raises ValueError when the file is none."""
+    """Feed recorded inputs to a new core. Raises ValueError for an invalid recording."""
     header, inputs = read_inputs(lines)
     if header.family != FAMILY:
         raise ValueError(f"recorded inputs of family {header.family!r}, expected {FAMILY!r}")

@@ -1,4 +1,4 @@
-"""`simulate(scenario, seed)`: one run, always the same."""
+"""`simulate(scenario, seed)`: one deterministic run."""
 
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -29,28 +29,28 @@ from orderwire.trace.events import Event
 from orderwire.verify.verdict import Verdict
 
 STEP_NS = ms(100)
-"""How far a run goes before it looks whether a phase is over."""
+"""Virtual time between checks for the end of a phase."""
 PHASE_NS_MAX = 1_000_000 * STEP_NS
 
 
 @dataclass(frozen=True, kw_only=True)
 class Run:
-    """What came of it."""
+    """The result of a simulation."""
 
     scenario: Scenario
-    """With everything that the seed drew."""
+    """The scenario, with the swarm's random choices filled in."""
     seed: int
     called: str
-    """What the command line calls the scenario: its name, or its file."""
+    """The scenario's name or file path, as given on the command line."""
     events: list[Event]
     """The trace, in the order in which things happened."""
     indications: list[tuple[int, ProcessId, OrderingIndication]]
     """True time in ns, process, indication."""
     probes: Counter[str]
-    """Probes passed, and how often."""
+    """The hit count of each probe."""
     judgement: Judgement
     counts: Counts
-    """What the network did to copies."""
+    """Counts of network faults."""
     world_events: int
     """How many simulated events happened."""
     end_ns: int
@@ -58,7 +58,7 @@ class Run:
 
     @property
     def verdict(self) -> Verdict:
-        """Whether the promises were kept."""
+        """Whether the algorithm's guarantees held."""
         return self.judgement.verdict
 
     @property
@@ -77,9 +77,9 @@ def simulate(
 ) -> Run:
     """Run the scenario with this seed: first with faults, then healed.
 
-    `called` is its file for the line that replays the run, unless its name will do.  `record` gets
-    every input of every core.  `algorithm` replaces the catalog's entry: a test's broken twin, for
-    example.  Raises ValueError for settings that exclude each other.
+    `called` is the scenario's file for the replay command, and defaults to its name. `record` is
+    called with every input of every core. `algorithm` replaces the catalog entry, for example with
+    a test's mutant. Raises ValueError for conflicting settings.
     """
     before = Counter(hits)
     try:
@@ -99,7 +99,7 @@ def _replay_line(scenario: Scenario, seed: int, called: str) -> str:
 
 
 def digest(events: Sequence[Event]) -> str:
-    """Return the fingerprint of a trace: equal if and only if every field of every event is."""
+    """Return a hash of every field of every event in a trace."""
     encoder = msgspec.msgpack.Encoder()
     state = blake2b(digest_size=16)
     for event in events:
@@ -108,7 +108,7 @@ def digest(events: Sequence[Event]) -> str:
 
 
 class _Simulation:
-    """The parts of one run, put together."""
+    """The components and phases of one run."""
 
     def __init__(
         self,
@@ -174,7 +174,7 @@ class _Simulation:
         self._bound_ns = 0
 
     def safety_phase(self) -> None:
-        """Let the faults happen until every message has been sent."""
+        """Run until the workload is sent and the scheduled faults are over."""
         world = self._world
         faults_end_ns = max(
             [cut.end_ns for cut in self._scenario.faults.partitions]
@@ -190,7 +190,7 @@ class _Simulation:
             world.run(next_ns + STEP_NS)
 
     def liveness_phase(self) -> None:
-        """Heal everything, wait until the past is settled, then demand delivery."""
+        """End all faults, wait for quiescence, then send messages that must be delivered."""
         scenario, world = self._scenario, self._world
         rounds = scenario.liveness.rounds
         settings = scenario.settings
@@ -226,9 +226,9 @@ class _Simulation:
         if settings.lifetime_ns is None:
             self._bound_ns += (UNREACHABLE_CHECKS + 2) * settings.recovery_ns
         if self._algorithm.expectation not in (None, "exact"):
-            # It may wait for what it does not need, until the deadline.
+            # An inexact algorithm may hold a message back needlessly until its deadline.
             self._bound_ns += settings.lifetime_ns or 0
-        # Nothing sent before may still be alive, nor its sender be quiet.
+        # Wait until earlier messages have expired and quiet periods after restarts have ended.
         start_ns = world.now_ns + (settings.lifetime_ns or 0) + 2 * settings.epsilon_ns + 2
         running = [host.me for host in self._hosts if host.running]
         everyone = Destinations(sum(1 << me for me in running))
@@ -240,7 +240,7 @@ class _Simulation:
         self._settle()
 
     def finish(self, before: Counter[str]) -> Run:
-        """Close the books and judge."""
+        """Finish the trace and run the checks."""
         scenario, group = self._scenario, self._group
         group.finish()
         messages = list(group.messages.values())
@@ -273,21 +273,21 @@ class _Simulation:
         )
 
     def _settle(self) -> None:
-        """Run until nothing is under way any more."""
+        """Run until no event is pending."""
         world = self._world
         while (next_ns := world.next_ns()) is not None:
             assert next_ns < PHASE_NS_MAX, f"the run has no end: {next_ns} ns"
             world.run(next_ns + STEP_NS)
 
     def _timer_slack_ns(self) -> int:
-        """How late a timer may be by the clock that set it."""
+        """Return how late a timer may fire, on its process's clock."""
         clocks_ = self._scenario.clocks
-        # A drifting clock may step over the very nanosecond that a timer was set to.
+        # A drifting clock may skip the exact nanosecond of a timer's deadline.
         drift_ns = 2 if clocks_.drift_ppm_max or self._scenario.faults.clocks else 0
         return clocks_.timer_granularity_ns - 1 + drift_ns + self._lag_ns()
 
     def _lag_ns(self) -> int:
-        """How much later than its cause an effect may come, by the cost of computation."""
+        """Return the maximum delay of an effect due to CPU costs."""
         computation = self._scenario.computation
         return 0 if computation is None else computation.lag_max_ns
 

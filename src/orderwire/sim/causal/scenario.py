@@ -1,4 +1,4 @@
-"""A scenario: everything that is decided before a run, as data."""
+"""The declarative configuration of a simulation run."""
 
 from pathlib import Path
 
@@ -23,29 +23,29 @@ class ScriptedSend(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     destinations: tuple[int, ...]
     payload: bytes = b""
     before_arrivals: bool = False
-    """Whether it comes before what arrives at the same instant, instead of after it."""
+    """Whether it is sent before simultaneous arrivals instead of after them."""
     lifetime_ns: int | None = None
-    """One of its own, where the algorithm knows such; None: the group's."""
+    """A per-message lifetime, if the algorithm supports it; None means the group's lifetime."""
 
 
 class Workload(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What the simulated applications send.  Open loop, except for answers."""
+    """The simulated applications' traffic. It is open-loop, except for replies (`answer_ratio`)."""
 
     messages: int = 100
-    """Multicasts of all processes together in the safety phase, without answers and script."""
+    """Total multicasts in the safety phase, excluding replies and the script."""
     gap_mean_ns: int = ms(100)
     """Mean time between two multicasts of one process, exponential.  [S000:sec.5.3]"""
     fan_out: int = 0
-    """Destinations per message, drawn anew each time; 0 = everyone else."""
+    """The number of random destinations per message; 0 means all other members."""
     to_self_ratio: float = 0.0
     """Probability that the sender is a destination too."""
     burst_ratio: float = 0.0
     """Probability that the next multicast of a process follows at the same instant."""
     answer_ratio: float = 0.0
-    """Probability that a process multicasts at the very instant of a delivery."""
+    """Probability that a process replies to a delivery with an immediate multicast."""
     answers_max: int = 1_000
     own_lifetime_ratio: float = 0.0
-    """Share of the multicasts with a lifetime of their own, any one below the group's."""
+    """Share of multicasts with a random per-message lifetime below the group's."""
     payload_bytes: int = 32
     script: tuple[ScriptedSend, ...] = ()
 
@@ -60,22 +60,22 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 class Partition(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """From `start_ns` to `end_ns` no copy passes between `side` and the others."""
+    """A network partition between `side` and the other processes, from `start_ns` to `end_ns`."""
 
     start_ns: int
     end_ns: int
     side: tuple[int, ...]
     one_way: bool = False
-    """Cut only what leaves `side`."""
+    """Whether only messages sent from `side` are blocked."""
 
 
 class Crash(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A process stops and loses its state.  To the others a member that leaves has stopped, too."""
+    """A process stops and loses its state. This also models a member that leaves."""
 
     process: int
     at_ns: int
     restart_ns: int | None = None
-    """When it starts again with a new core; None: it stays away for good."""
+    """When it restarts with a new core; None means never."""
 
 
 class Join(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -127,32 +127,32 @@ class ClockFaults(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
 
 class Faults(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What breaks in the safety phase, beside the network's own ratios."""
+    """Faults of the safety phase, in addition to those in `NetworkSettings`."""
 
     partitions: tuple[Partition, ...] = ()
     crashes: tuple[Crash, ...] = ()
-    """In the order of their times for one process: it may crash and come back again and again."""
+    """A process may crash and restart repeatedly; list its crashes in time order."""
     joins: tuple[Join, ...] = ()
     clocks: ClockFaults | None = None
     quarantine: bool = True
-    """Whether a restarted process sends nothing for Δ + ε.  False is the twin that breaks order."""
+    """Whether a restarted process sends nothing for Δ + ε. False is a mutant that breaks order."""
 
 
 class Liveness(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The phase after the faults: all is healed, every process that runs sends to all that run."""
+    """The final, fault-free phase, in which each running process sends to all the others."""
 
     rounds: int = 3
-    """How often each process sends; 0 = no such phase."""
+    """Messages per process; 0 skips the phase."""
     gap_ns: int = ms(2)
-    """Between two of these sends."""
+    """The interval between consecutive sends."""
     delay: Delay = Uniform(low_ns=100_000, high_ns=ms(2))
-    """Of every link; its longest delay must be known."""
+    """The delay of every link, which must be bounded."""
     bound_ns: int = 0
-    """Delivery is demanded within the longest delay, a timer period and ε, and this."""
+    """Time allowed for delivery in addition to the maximum delay, a timer period and ε."""
 
 
 class Swarm(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What the seed draws too.  Each allowed fault exists in about half of the seeds."""
+    """Limits of a randomised scenario. Each allowed fault is enabled for about half the seeds."""
 
     members_max: int = 7
     messages_max: int = 60
@@ -162,15 +162,15 @@ class Swarm(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     partitions: bool = True
     crashes: bool = True
     churn: bool = False
-    """Members join late, leave, and restart again and again, and datagrams name their lives."""
+    """Members join late, leave and restart repeatedly, and datagrams carry incarnations."""
     skew: bool = True
     coarse_timers: bool = True
     own_lifetimes: bool = True
-    """Some messages live shorter than others, where the algorithm knows such."""
+    """Some messages have shorter lifetimes, if the algorithm supports that."""
 
 
 class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Cores, workload, network and faults.  With a seed it is one run, always the same."""
+    """Cores, workload, network and faults. A scenario and a seed determine a run."""
 
     name: str
     about: str = ""
@@ -183,13 +183,13 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     faults: Faults = Faults()
     liveness: Liveness = Liveness()
     computation: Computation | None = None
-    """What the cores' work costs; None = nothing."""
+    """The cores' CPU costs; None makes computation free."""
     safety_ns: int | None = None
     """Length of the safety phase; None = until the workload has sent its messages."""
     trace_receives: bool = True
-    """Record arrivals as events of their own."""
+    """Whether to trace each arrival as a separate event."""
     swarm: Swarm | None = None
-    """What the seed draws in place of what is said above; None = nothing but chance itself."""
+    """If set, the seed also chooses the settings above, within these limits."""
 
     def __post_init__(self) -> None:
         members = range(self.settings.members)
@@ -238,7 +238,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 def read_scenario(path: Path) -> Scenario:
-    """Read a scenario from a TOML or JSON file.  Raises ValueError that says what is wrong."""
+    """Read a scenario from a TOML or JSON file. Raises ValueError if it is invalid."""
     data = decode_text(path.read_bytes(), path.name, ValueError)
     try:
         if path.suffix.lower() == ".toml":

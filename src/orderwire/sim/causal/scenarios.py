@@ -162,9 +162,9 @@ SCENARIOS: Mapping[str, Scenario] = {scenario.name: scenario for scenario in _AL
 
 
 def find_scenario(name: str) -> Scenario:
-    """Return the scenario of this name, or the one in the file of this name.
+    """Return the built-in scenario `name`, or read the scenario file at that path.
 
-    Raises ValueError that says what there is.
+    Raises ValueError, which lists the built-in scenarios if the name is unknown.
     """
     if name in SCENARIOS:
         return SCENARIOS[name]

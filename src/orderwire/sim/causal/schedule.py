@@ -1,9 +1,9 @@
-"""Replay of a schedule written down copy by copy: who sends when, which copy arrives when.
+"""Replay of an explicit schedule, which gives the time of every send and every arrival.
 
-Time is in ticks of one nanosecond.  Inside one tick: sends marked `before_arrivals`, then arrivals
-in the order their copies were sent, then the other sends, then timers.  A process's clock reads
-real time plus its offset; its timer fires at the next multiple of `timer_granularity` of its clock.
-Every PDU goes through the codec.
+Time is in ticks of one nanosecond. The order within a tick is: sends marked `before_arrivals`,
+arrivals in send order, other sends, timers. A process's clock reads real time plus its offset, and
+its timer fires at the next multiple of `timer_granularity` on that clock. Every PDU goes through
+the codec.
 """
 
 import heapq
@@ -26,19 +26,19 @@ _EARLY_SEND, _ARRIVAL, _SEND = range(3)
 
 @dataclass(frozen=True, kw_only=True)
 class ScheduledSend:
-    """One message and the fate of its copies."""
+    """One message and its arrival times."""
 
     id: str
     at: int
     sender: int
     to: tuple[int, ...]
     arrive: Mapping[int, int | None]
-    """Destination → real arrival time; None: the copy is lost."""
+    """Destination → real arrival time, or None if the message is lost."""
     again: Mapping[int, tuple[int, ...]] = field(default_factory=dict)
-    """Destination → when further copies arrive, duplicated by the network."""
+    """Destination → arrival times of duplicates."""
     before_arrivals: bool = False
     lifetime: int | None = None
-    """A lifetime of its own, for algorithms that know such; None: the schedule's."""
+    """A per-message lifetime, if the algorithm supports it; None means the schedule's."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,7 +56,7 @@ class Schedule:
 
 @dataclass(frozen=True, kw_only=True)
 class SentMessage:
-    """What became of a scheduled send."""
+    """The message that a scheduled send produced."""
 
     id: str
     sender: int
@@ -69,7 +69,7 @@ class SentMessage:
 
 @dataclass
 class Replayed:
-    """What happened."""
+    """The result of a replay."""
 
     events: list[Event]
     messages: dict[str, SentMessage] = field(default_factory=dict)
@@ -108,7 +108,7 @@ class _Replayer:
         self.schedule = schedule
         earliest = min((send.at for send in schedule.sends), default=0)
         self.shift = max(0, -(earliest + min(offsets)))
-        """Added to every clock, so that none reads less than 0; taken off what is reported."""
+        """Added to every clock to keep it non-negative, and subtracted from reported times."""
         self.offsets = [offset + self.shift for offset in offsets]
         processes = [ProcessId(process) for process in range(members)]
         self.cores = [algorithm.create(process, settings) for process in processes]
@@ -228,7 +228,7 @@ class _Replayer:
         payload_bytes: int = 0,
         lifetime: int | None = None,
     ) -> None:
-        """Record what the core indicates.  `payload_bytes` and `lifetime` are of what it sends."""
+        """Record the indications. `payload_bytes` and `lifetime` describe a sent message."""
         local = self.clock(process, now) - self.shift
         for effect in effects:
             if not isinstance(effect, Indicate):

@@ -1,8 +1,8 @@
-"""Swarm faults: the seed draws size, rates and which faults exist at all.
+"""Swarm testing: the seed chooses the group size, the rates and the enabled faults.
 
-A fault that is always there hides what happens without it, so each exists in about half of the
-seeds.  About a third of the seeds live on a grid: all times are multiples of one coarse step and
-the lifetime is too, so that sends, arrivals and deadlines meet in the same nanosecond.
+A fault that is always enabled can mask bugs, so each is enabled for about half of the seeds. For
+about a third of the seeds, times and the lifetime are multiples of `GRID_NS`, so that sends,
+arrivals and deadlines coincide.
 """
 
 from random import Random
@@ -28,7 +28,7 @@ GRID_NS = ms(1)
 
 
 def drawn(scenario: Scenario, seed: int) -> Scenario:
-    """Return the scenario with everything in it that its swarm leaves to this seed."""
+    """Return the scenario with its swarm's random choices for this seed filled in."""
     swarm = scenario.swarm
     if swarm is None:
         return scenario
@@ -56,7 +56,7 @@ def drawn(scenario: Scenario, seed: int) -> Scenario:
     )
     entry = ALGORITHMS.get(scenario.algorithm)
     if swarm.own_lifetimes and entry is not None and entry.own_lifetimes:
-        living = stream(seed, "swarm/lifetimes")  # of its own: the others get what they always got
+        living = stream(seed, "swarm/lifetimes")  # separate, so that other choices are unaffected
         ratio = living.choice((0.1, 0.5, 0.9)) if _exists(living) else 0.0
         workload = replace(workload, own_lifetime_ratio=ratio)
     span_ns = max(gap_ns, gap_ns * workload.messages // members)
@@ -107,7 +107,7 @@ def _exists(chance: Random) -> bool:
 
 
 def _delay(chance: Random, reach_ns: int) -> Delay:
-    """Draw a distribution whose delays lie around the lifetime, mostly below it."""
+    """Choose a random distribution with delays near the lifetime, mostly below it."""
     match chance.randrange(7):
         case 0:
             return Constant(delay_ns=chance.choice((0, us(1), reach_ns // 3, reach_ns)))
@@ -131,7 +131,7 @@ def _delay(chance: Random, reach_ns: int) -> Delay:
 
 
 def _faults(chance: Random, swarm: Swarm, members: int, span_ns: int) -> Faults:
-    """Draw partitions and crashes within the time in which messages are sent."""
+    """Choose random partitions and crashes that begin while messages are being sent."""
     partitions: list[Partition] = []
     if swarm.partitions and _exists(chance):
         for _ in range(chance.randint(1, 3)):
@@ -156,7 +156,7 @@ def _faults(chance: Random, swarm: Swarm, members: int, span_ns: int) -> Faults:
 
 
 def _churn(chance: Random, faults: Faults, members: int, span_ns: int, reach_ns: int) -> Faults:
-    """Draw the lives of every process but one: it joins, restarts some times, perhaps leaves."""
+    """Choose random late joins, restarts and departures, sparing at least one process."""
     joins: list[Join] = []
     crashes: list[Crash] = []
     stays = chance.randrange(members)
@@ -168,7 +168,7 @@ def _churn(chance: Random, faults: Faults, members: int, span_ns: int, reach_ns:
             at_ns = chance.randint(1, span_ns // 2 + 1)
             joins.append(Join(process=process, at_ns=at_ns))
         for _ in range(chance.randint(0, 4)):
-            # A life ends before, at the end of, or long after its silence.
+            # An incarnation ends before, at or long after the end of its quiet period.
             at_ns += chance.randint(1, chance.choice((reach_ns, 3 * reach_ns)))
             away_ns = chance.choice((0, 1, reach_ns // 4, reach_ns, 2 * reach_ns))
             leaves = chance.random() < 0.1

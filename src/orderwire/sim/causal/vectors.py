@@ -1,7 +1,7 @@
-"""Worked scenarios of causal order.
+"""Test vectors for causal order.
 
-The format is one JSON object per scenario: processes, Δ, ε, clocks, sends with the arrival of each
-copy, and per family of algorithms what every process must deliver and discard, at which tick.
+A vector is a JSON object with the processes, Δ, ε, clocks, and sends with their arrival times. For
+each algorithm family, it lists what every process must deliver and discard, and at which tick.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -26,9 +26,9 @@ from orderwire.verify.verdict import Verdict
 EXACT = "exact"
 """The family of the algorithms that deliver as soon as the definition allows."""
 BOUNDED = "maxcb-"
-"""The families whose algorithms name so many messages per destination at most, `maxcb-paper:3`."""
+"""Prefix of the families that limit the dependencies per destination, as in `maxcb-paper:3`."""
 TICKS_MAX = 1 << 60
-"""Bound on every time of a scenario: clocks and stamps must fit the wire."""
+"""Limit on every time in a scenario, so that timestamps fit the wire format."""
 
 
 class VectorSend(
@@ -49,7 +49,7 @@ class VectorSend(
 
 
 class ProcessExpectation(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What one process must do: (message, local tick), in order."""
+    """One process's expected deliveries and discards: (message, local tick), in order."""
 
     deliver: list[tuple[str, int]] = []
     discard: list[tuple[str, int]] = []
@@ -62,15 +62,15 @@ class Tags(
     rename={"waits": "DC", "entries": "CI"},
     forbid_unknown_fields=True,
 ):
-    """Control information on the wire, all empty entries sent.  None: not stated."""
+    """Expected ordering metadata when empty entries are sent. A None field is not checked."""
 
     waits: dict[str, list[tuple[str, str]]] | None = None
-    """A destination left out waits for nothing."""
+    """An omitted destination has an empty delivery condition."""
     entries: list[tuple[str, str, list[str]]] | None = None
 
 
 class Violated(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What a deliberately wrong variant must show."""
+    """The violations expected of a mutant."""
 
     safety: list[tuple[str, str, str]] = []
     """(process, message delivered too late, message delivered before it)."""
@@ -100,7 +100,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read_scenario(raw: Mapping[str, Any]) -> Scenario:
-    """Return the scenario of a JSON object.  Raises VectorError with what is wrong with it."""
+    """Parse a scenario from a JSON object. Raises VectorError if it is invalid."""
     if "sends" not in raw:
         kind = raw.get("kind")
         what = f"kind {kind!r}" if kind is not None else f"keys {', '.join(sorted(raw)) or 'none'}"
@@ -114,7 +114,7 @@ def read_scenario(raw: Mapping[str, Any]) -> Scenario:
 
 
 def _check_names(scenario: Scenario) -> None:
-    """Refuse what cannot be replayed."""
+    """Reject a scenario with inconsistent names or out-of-range values."""
     processes = scenario.processes
     known = set(processes)
     if not processes or len(known) != len(processes):
@@ -167,7 +167,7 @@ def _check_ticks(what: str, ticks: Iterable[int | None]) -> None:
 
 
 def _check_bound(family: str) -> None:
-    """Refuse a family without the bound that it needs, or with one that nothing heeds."""
+    """Reject a family that lacks a required bound, or has one that it would ignore."""
     name, colon, bound = family.partition(":")
     if name.startswith(BOUNDED):
         if not (bound.isascii() and bound.isdecimal() and int(bound)):
@@ -200,7 +200,7 @@ def schedule_of(scenario: Scenario) -> Schedule:
 
 
 def check_scenario(scenario: Scenario, entry: Algorithm, family: str) -> Iterator[str | None]:
-    """Yield one outcome per check: None, or what is wrong."""
+    """Yield one result per check: None, or a description of the failure."""
     schedule = schedule_of(scenario)
     bound = family.partition(":")[2]
     options = {"max_cb": int(bound), "floor_cap": int(bound)} if bound else {}
@@ -245,7 +245,7 @@ def _check_stamps(scenario: Scenario, replayed: Replayed) -> Iterator[str | None
 
 
 def _check_history(scenario: Scenario, replayed: Replayed) -> Iterator[str | None]:
-    """Compare causal pasts, and let the oracles judge the run."""
+    """Compare causal pasts, and check the run with the oracles."""
     history = rebuild(replayed.events)
     for id_, past in scenario.causal_past.items():
         message = replayed.messages.get(id_)
@@ -271,9 +271,9 @@ def _check_history(scenario: Scenario, replayed: Replayed) -> Iterator[str | Non
 
 
 def _check_tags(scenario: Scenario, replayed: Replayed) -> Iterator[str | None]:
-    """Compare DC and CI of every copy on the wire, as sets."""
+    """Compare the DC and CI of every PDU with the expected sets."""
     names = scenario.processes
-    # By the stamps of the wire: those reported are shifted when clocks read less than 0.
+    # Use the PDUs' timestamps: the reported ones differ by a shift if a clock is negative.
     at_stamp = {
         (message.sender, pdu.stamp): message.id
         for message in replayed.messages.values()
@@ -308,7 +308,7 @@ def _differing_tags(
     waits: set[tuple[str, str]],
     entries: set[tuple[str, str, frozenset[str]]],
 ) -> str | None:
-    """Say how one copy's tags differ from what is stated, if they do."""
+    """Describe how one PDU's ordering metadata differs from the expectation, or return None."""
     if tags.waits is not None:
         wanted = sorted(set(tags.waits.get(process, ())))
         if sorted(waits) != wanted:

@@ -1,4 +1,4 @@
-"""The simulated applications: who sends what to whom, and when."""
+"""The simulated applications, which generate the workload."""
 
 from collections.abc import Callable
 from math import lcm
@@ -12,7 +12,7 @@ from orderwire.sim.engine.world import COMMAND, EARLY_COMMAND, World
 
 
 class Applications:
-    """Draws all multicasts, from one stream per process, whatever the algorithm does."""
+    """Generates multicasts from per-process random streams, independently of the algorithm."""
 
     def __init__(
         self,
@@ -25,7 +25,7 @@ class Applications:
         grid_ns: int,
         until_ns: int | None,
     ) -> None:
-        """`submit` says whether the process could send; what it could not is skipped."""
+        """`submit` returns whether the process could send. A failed send is not retried."""
         members = settings.members
         self._world = world
         self._workload = workload
@@ -39,13 +39,13 @@ class Applications:
         self._living = [stream(seed, f"lifetimes/{me}") for me in range(members)]
         self._granule_ns = lcm(settings.tick_ns, grid_ns)
         self._granules = (settings.lifetime_ns or 0) // self._granule_ns
-        """Of a lifetime: a message's own one is some of them."""
+        """Granules in the group's lifetime. Per-message lifetimes are whole granules."""
         self._own_lifetime_ratio = workload.own_lifetime_ratio
         self._others = [[p for p in range(members) if p != me] for me in range(members)]
         self._everyone = destinations(range(members))
         self._serial = 0
         self.open = members
-        """Processes that have not sent all they will."""
+        """The number of processes that are still sending, plus the pending scripted sends."""
         for me in range(members):
             self._plan(ProcessId(me))
         for send in workload.script:
@@ -54,7 +54,7 @@ class Applications:
             world.at(send.at_ns, priority, self._send_scripted, send)
 
     def delivered(self, me: ProcessId) -> None:
-        """Perhaps answer, at this very instant."""
+        """Reply immediately, with probability `answer_ratio`."""
         ratio = self._workload.answer_ratio
         if ratio and self._answers_left and self._answering[me].random() < ratio:
             self._answers_left -= 1
@@ -62,7 +62,7 @@ class Applications:
             world.at(world.now_ns, COMMAND, self._answer, me)
 
     def live_alike(self) -> None:
-        """From now on give no message a lifetime of its own."""
+        """Stop assigning per-message lifetimes."""
         self._own_lifetime_ratio = 0.0
 
     def payload(self) -> bytes:
@@ -71,7 +71,7 @@ class Applications:
         return b"%d." % self._serial + b"." * (self._workload.payload_bytes - 8)
 
     def _plan(self, me: ProcessId) -> None:
-        """Schedule this process's next multicast, or note that there is none."""
+        """Schedule the process's next multicast, or mark the process as finished."""
         chance = self._chance[me]
         world = self._world
         gap_ns = 0
@@ -100,14 +100,14 @@ class Applications:
         self.open -= 1
 
     def _own_lifetime_ns(self, me: ProcessId) -> int | None:
-        """Draw a lifetime below the domain's, or None."""
+        """Return a random lifetime below the ordering domain's, or None."""
         ratio = self._own_lifetime_ratio
         if not ratio or self._living[me].random() >= ratio:
             return None
         return self._granule_ns * self._living[me].randint(1, max(1, self._granules - 1))
 
     def _draw(self, me: ProcessId, chance: Random) -> Destinations:
-        """Draw a destination set."""
+        """Return a random destination set."""
         workload = self._workload
         others = self._others[me]
         if not others:

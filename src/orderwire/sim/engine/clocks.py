@@ -1,7 +1,7 @@
-"""Clocks that disagree: every process reads its own, and any two differ by at most a stated spread.
+"""Per-process clocks with bounded skew.
 
-A clock runs ahead of true time by 0 to `spread_ns`; how far moves at a constant rate and turns
-round at either end, so that the bound holds for ever and no reading is smaller than one before.
+A clock is ahead of true time by 0 to `spread_ns`. Its offset changes at a constant rate and
+reverses at either limit, so the bound always holds and the clock is monotonic.
 """
 
 from random import Random
@@ -12,14 +12,14 @@ import msgspec
 from orderwire.kernel import Instant
 
 PPM_MAX = 100_000
-"""Largest drift, in parts per million: a clock that loses a tenth."""
+"""Maximum drift in parts per million, which is 10%."""
 
 
 class Clock(Protocol):
-    """Between true time and one process's clock, both in nanoseconds."""
+    """Converts between true time and one process's clock, both in nanoseconds."""
 
     def read(self, true_ns: int) -> Instant:
-        """What this clock shows at this true time."""
+        """Return this clock's reading at `true_ns`."""
         ...
 
     def when(self, local_ns: int) -> int:
@@ -28,7 +28,7 @@ class Clock(Protocol):
 
 
 class ClockSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How wrong the clocks are."""
+    """Clock skew, drift and timer granularity."""
 
     spread_ns: int = 0
     """Largest difference of any two clocks: ε, if the algorithm's assumption is to hold."""
@@ -86,7 +86,7 @@ class BoundedClock:
 
 
 def clocks(settings: ClockSettings, members: int, chance: Random) -> list[Clock]:
-    """Draw every member's clock."""
+    """Return a clock with random drift and phase for each member."""
     if settings.spread_ns == 0:
         return [TrueClock() for _ in range(members)]
     drift = settings.drift_ppm_max

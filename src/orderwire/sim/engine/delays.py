@@ -1,6 +1,6 @@
-"""How long a copy travels: delay distributions as data, and their samplers.
+"""Network delay distributions and their samplers.
 
-All parameters are whole nanoseconds; a sampler returns whole nanoseconds, at least 0.
+Times are integer nanoseconds. A sampler never returns a negative delay.
 """
 
 from collections.abc import Callable
@@ -15,7 +15,7 @@ Sampler: TypeAlias = Callable[[], int]
 
 
 class Constant(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag=True):
-    """Always the same delay: copies of one link never overtake each other."""
+    """A constant delay, which never reorders a link's messages."""
 
     delay_ns: int
 
@@ -28,20 +28,20 @@ class Uniform(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 class Exponential(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag=True):
-    """`offset_ns` plus an exponential delay of this mean: many copies overtake others."""
+    """`offset_ns` plus an exponential delay with mean `mean_ns`; causes frequent reordering."""
 
     offset_ns: int
     mean_ns: int
 
 
 class Bimodal(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag=True):
-    """Uniform around a short way, or with probability `far_ratio` around a long one."""
+    """`far_ns` with probability `far_ratio`, otherwise `near_ns`, plus jitter."""
 
     near_ns: int
     far_ns: int
     far_ratio: float
     spread_ns: int = 0
-    """Added to either: uniform from 0 to this."""
+    """Maximum uniform jitter added to either delay."""
 
 
 class Pareto(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag=True):
@@ -59,7 +59,7 @@ class Edge(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     low_ns: int
     high_ns: int
     edge_ns: int
-    """Usually the lifetime: what arrives at a deadline, just before it or just after it."""
+    """Usually the lifetime, so that messages arrive at, just before or just after the deadline."""
     edge_ratio: float
 
 
@@ -67,7 +67,7 @@ Delay: TypeAlias = Constant | Uniform | Exponential | Bimodal | Pareto | Edge
 
 
 def sampler(delay: Delay, chance: Random) -> Sampler:
-    """Return the function that draws from this distribution.  Raises ValueError on bad limits."""
+    """Return a sampler for the distribution. Raises ValueError for invalid parameters."""
     check(delay)
     draw = chance.random
     match delay:
@@ -98,7 +98,7 @@ def sampler(delay: Delay, chance: Random) -> Sampler:
 
 
 def longest_ns(delay: Delay) -> int | None:
-    """Return the longest delay that can be drawn, or None when there is none."""
+    """Return the maximum delay, or None if the distribution is unbounded."""
     match delay:
         case Constant(delay_ns=delay_ns):
             return delay_ns
@@ -117,7 +117,7 @@ def longest_ns(delay: Delay) -> int | None:
 
 
 def check(delay: Delay) -> None:
-    """Refuse limits that make no sense.  Raises ValueError."""
+    """Validate the distribution's parameters. Raises ValueError."""
     match delay:
         case Constant(delay_ns=delay_ns):
             good = delay_ns >= 0

@@ -1,5 +1,4 @@
-"""Visits every state that a model can reach, breadth first, and keeps the shortest way to each
-kind of violation."""
+"""Breadth-first model checking that finds the shortest path to each kind of violation."""
 
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable
@@ -14,11 +13,11 @@ Check = Callable[[StateT], Iterable[str]]
 
 
 class Explored(msgspec.Struct, Generic[StateT], frozen=True):
-    """What was found."""
+    """The result of a search."""
 
     states: int
     complete: bool
-    """Whether there is no other state."""
+    """Whether every reachable state was visited."""
     violations: dict[str, list[str]]
     """Kind → the steps that lead to the first state that has it."""
 
@@ -31,7 +30,7 @@ def explore(
     states_max: int,
     until: frozenset[str] = frozenset(),
 ) -> Explored[StateT]:
-    """Search until everything is seen, `states_max` is, or all kinds in `until` are found."""
+    """Visit every reachable state; stop at `states_max` or once all kinds in `until` are found."""
     came_from: dict[StateT, tuple[StateT, str] | None] = {start: None}
     first: dict[str, StateT] = {}
     waiting = deque([start])
@@ -56,7 +55,7 @@ def explore(
 
 
 def follow(start: StateT, successors: Successors[StateT], steps: Iterable[str]) -> StateT:
-    """Take these steps; each must be possible."""
+    """Return the state after `steps`, each of which must be enabled."""
     state = start
     for step in steps:
         possible = dict(successors(state))

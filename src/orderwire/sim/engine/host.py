@@ -35,7 +35,7 @@ PduT = TypeVar("PduT")
 
 
 class Family(Protocol):
-    """A protocol as the simulator meets it: how to start a process, and who listens to it."""
+    """The simulator's interface to a protocol family: creates its cores and observes them."""
 
     def boot(
         self, me: ProcessId, incarnation: int, now: Instant
@@ -44,24 +44,24 @@ class Family(Protocol):
         ...
 
     def tell(self, me: ProcessId, indication: Any) -> None:
-        """Take what a core indicates."""
+        """Handle an indication from the core of process `me`."""
         ...
 
     @property
     def received(self) -> Callable[[ProcessId, ProcessId, Any], None] | None:
-        """Called with process, source and PDU before a core gets it; None if nobody cares."""
+        """An optional hook, called with process, source and PDU before a core receives it."""
         ...
 
     def crashed(self, me: ProcessId) -> None:
-        """Take notice that this process has stopped and lost its state."""
+        """Record that the process has crashed and lost its state."""
         ...
 
     def copy_lost(self, source: int, to: int, incarnation: int, copy: int) -> None:
-        """Take notice that this copy, counted from 0 per link, will never arrive."""
+        """Record the loss of a message. `copy` is its index on the link, counted from 0."""
         ...
 
     def loss_report(self, source: ProcessId, copy: int) -> Any | None:
-        """Return the command that tells a core of a lost copy, or None if none does."""
+        """Return the command that notifies a core of a loss, or None if the family has none."""
         ...
 
 
@@ -71,21 +71,21 @@ class Counted(Protocol):
 
     @property
     def operations(self) -> int:
-        """How many elementary operations so far; never decreases."""
+        """The number of elementary operations so far; never decreases."""
         ...
 
 
 class Computation(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What a core's work costs.  A counted charge: replayable, unlike a measured one."""
+    """A core's CPU cost model. Costs are counted, not measured, so runs are reproducible."""
 
     input_ns: int = 0
-    """Every call of the core."""
+    """Cost of each call into the core."""
     submit_ns: int | None = None
-    """A command of the application, when it costs something else than other calls."""
+    """Cost of an application command, if it differs from `input_ns`."""
     operation_ns: int = 0
-    """Every operation that a `Counted` core counts."""
+    """Cost of each operation that a `Counted` core reports."""
     lag_max_ns: int = 20_000_000
-    """An input's effects may come this much later than the input; beyond, a promise is broken."""
+    """The longest delay between an input and its effects that the checks tolerate."""
 
 
 class Host:
@@ -108,7 +108,7 @@ class Host:
         self.incarnation = -1
         self.running = False
         self.malformed = 0
-        """PDUs that the codec or the core refused."""
+        """The number of PDUs that the codec or the core rejected."""
         self._world = world
         self._network = network
         self._send = network.sender(me)
@@ -138,7 +138,7 @@ class Host:
         self._rearm()
 
     def crash(self) -> None:
-        """Stop at once; everything the process knew is lost."""
+        """Stop the process immediately; its state is lost."""
         assert self.running, f"process {self.me} is not running"
         probe("sim: process crashed")
         self.running = False
@@ -150,7 +150,7 @@ class Host:
         return true_ns if self._true_clock else self._clock.read(true_ns)
 
     def submit(self, command: Any, now: Instant | None = None) -> None:
-        """Feed a command of the application."""
+        """Pass an application command to the core."""
         if not self.running:
             return
         if now is None:
@@ -161,11 +161,11 @@ class Host:
         self._rearm()
 
     def arrive(self, source: ProcessId, data: bytes, now: Instant | None = None) -> None:
-        """Feed a PDU that the network brings."""
+        """Decode a received PDU and pass it to the core."""
         if not self.running:
             probe("sim: arrival at a crashed process")
             return
-        if now is None:  # Written out: the busiest call of a run.
+        if now is None:  # `self.now()` is inlined, since this is the hot path.
             true_ns = self._world.now_ns
             now = true_ns if self._true_clock else self._clock.read(true_ns)
         if self._record is not None:
@@ -185,7 +185,7 @@ class Host:
             self._arm(deadline)
 
     def _rearm(self) -> None:
-        """Set the timer when the next deadline is before it; a later one is seen when it fires."""
+        """Move the timer to an earlier deadline. A later one is picked up when the timer fires."""
         deadline = self._next_deadline()
         if deadline is not None and deadline < self._armed:
             self._arm(deadline)
@@ -213,7 +213,7 @@ class Host:
 
     def _fire(self, incarnation: int, deadline: int) -> None:
         if deadline != self._armed or incarnation != self.incarnation or not self.running:
-            return  # An earlier deadline has taken its place, or the process that set it is gone.
+            return  # The timer was superseded, or the incarnation that set it has ended.
         self._armed = NEVER
         true_ns = self._world.now_ns
         now = true_ns if self._true_clock else self._clock.read(true_ns)
@@ -253,10 +253,10 @@ class Host:
 
 
 class ChargedHost(Host):
-    """A process whose computation takes time: inputs queue, effects happen when it is done.
+    """A process with CPU costs: inputs queue, and effects apply when the computation ends.
 
-    The core still sees an arrival with the time at which it came, as a real host stamps what it
-    receives before its loop gets round to it.
+    The core still gets a PDU with its arrival time, just as a real host timestamps a message before
+    its event loop processes it.
     """
 
     def __init__(self, *args: Any, computation: Computation, **named: Any) -> None:
@@ -270,7 +270,7 @@ class ChargedHost(Host):
         """Computation charged so far, all incarnations together."""
 
     def start(self) -> None:
-        """Start with an empty backlog.  Refuses a charge per operation that nobody counts."""
+        """Start with an empty backlog. Rejects `operation_ns` unless the core is `Counted`."""
         self._backlog.clear()
         self._busy = False
         super().start()
@@ -301,7 +301,7 @@ class ChargedHost(Host):
         self._backlog.append((act, arguments))
 
     def _work(self, act: Callable[..., None], arguments: tuple[Any, ...]) -> None:
-        """Compute now, and be done with it when its charge has passed."""
+        """Process the input now, and schedule its effects for when its CPU cost has elapsed."""
         if not self.running:
             return
         self._called = act is not Host._fire

@@ -1,12 +1,12 @@
 """Links between processes: delay, loss, duplication, reordering, partitions.
 
-A datagram copy is lost, duplicated, held back or overtaken independently of all others.  A stream
-is reliable and in order; while it is cut its bytes wait, and a restart of either end loses them.
+Each datagram is lost, duplicated, delayed or reordered independently. A stream is reliable and
+ordered: its data is buffered during a partition, and lost if either end restarts.
 
-With `incarnations` a datagram names the life of its sender and the one of its receiver that it is
-meant for, as the link's do on sockets.  Another life of the receiver drops it, and so does a
-receiver that has met a later life of its sender.  Two lives meet by a hello after the restart, or
-by the first datagram before that.  [decision 0008]
+With `incarnations`, a datagram carries the incarnations of its sender and its intended receiver, as
+on a real link. Any other incarnation of the receiver drops it, as does a receiver that knows a
+later incarnation of the sender. A peer learns of a restart from a hello, or from a datagram that
+arrives before the hello. [decision 0008]
 """
 
 from collections.abc import Callable
@@ -24,10 +24,10 @@ Arrive: TypeAlias = Callable[[Any, Any], None]
 """Called with the source and the encoded PDU."""
 
 HELLO_PAUSE_NS = 1_000_000
-"""How long a hello that a partition stops waits before it is tried again."""
+"""Retry interval of a hello that a partition blocks."""
 
 STREAM_HELD_MAX = 100_000
-"""Most PDUs that wait for one cut stream to heal."""
+"""Most PDUs buffered for one partitioned stream."""
 
 
 class LinkDelay(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -39,26 +39,26 @@ class LinkDelay(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 
 
 class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What the links do to copies.  Ratios are probabilities per copy, from 0 to 1."""
+    """Link delays and faults. Ratios are probabilities per datagram, from 0 to 1."""
 
     delay: Delay = Constant(delay_ns=1_000_000)
     links: tuple[LinkDelay, ...] = ()
     loss_ratio: float = 0.0
     duplicate_ratio: float = 0.0
-    """The second copy takes its own delay."""
+    """The duplicate has an independent delay."""
     reorder_ratio: float = 0.0
-    """Such a copy is held back by up to `reorder_ns` more."""
+    """Probability of an extra delay of up to `reorder_ns`."""
     reorder_ns: int = 0
     in_order: bool = False
-    """No copy overtakes another of the same link."""
+    """Whether each link is FIFO."""
     give_up_ns: int | None = None
-    """How long after the departure of a lost copy its receiver is told; None is never."""
+    """Time from sending a lost datagram until its receiver is notified; None means never."""
     grid_ns: int = 1
-    """Arrivals are put off to a multiple of this, so that many meet in one instant."""
+    """Arrival times are rounded up to a multiple of this, so that many coincide."""
     incarnations: bool = False
-    """Datagrams name the lives of both ends, and those of other lives are dropped."""
+    """Whether datagrams carry both ends' incarnations, and stale datagrams are dropped."""
     uplink_bits_per_s: int | None = None
-    """Copies of one sender leave one after another at this rate; None is at once."""
+    """The rate at which each sender transmits its messages in sequence; None is unlimited."""
 
     def __post_init__(self) -> None:
         for name in ("loss_ratio", "duplicate_ratio", "reorder_ratio"):
@@ -74,7 +74,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
 
 
 class Counts(msgspec.Struct, kw_only=True):
-    """What happened to copies."""
+    """Counts of the datagrams affected by each network fault."""
 
     lost: int = 0
     cut: int = 0
@@ -82,7 +82,7 @@ class Counts(msgspec.Struct, kw_only=True):
     duplicated: int = 0
     held_back: int = 0
     stale: int = 0
-    """Dropped since they were from or for another life."""
+    """Dropped because the sender's or the receiver's incarnation was outdated."""
 
 
 class _Link:
@@ -97,7 +97,7 @@ class _Link:
         self.last_ns = 0
         self.incarnation = 0
         self.met = 0
-        """Which life of the destination the source has met last."""
+        """The destination's latest incarnation known to the source."""
         self.held: list[bytes] = []
 
 
@@ -114,9 +114,9 @@ class Network:
         on_lost: Callable[[int, int, int, int], None],
         tell_lost: Callable[[int, int, int, int], None],
     ) -> None:
-        """`on_lost` and `tell_lost` get source, destination, incarnation of the source, copy index.
+        """Both callbacks take source, destination, source incarnation and the message's index.
 
-        The first is called when the copy is lost, the second when its receiver is to be told.
+        `on_lost` is called when a message is lost, `tell_lost` when its receiver is to be notified.
         """
         self._world = world
         self._members = members
@@ -152,7 +152,7 @@ class Network:
         self._arrive.append(arrive)
 
     def sender(self, source: int) -> Callable[[int, bytes, Via], None]:
-        """Return the function by which this process lets a copy leave now."""
+        """Return the send function of process `source`."""
         links = self._links[source]
         arrive = self._arrive
         world = self._world
@@ -189,11 +189,11 @@ class Network:
             self._send_datagram(link, to, self._arrive[to], source, data, departure_ns)
 
     def cut(self, source: int, to: int) -> None:
-        """Lose every datagram of this direction, and hold its stream, until healed."""
+        """Drop datagrams and buffer stream data in this direction until `heal` is called."""
         self._links[source][to].cuts += 1
 
     def heal(self, source: int, to: int) -> None:
-        """Undo one cut.  What waited in the stream leaves now."""
+        """Undo one cut. If it was the last, send the buffered stream data."""
         link = self._links[source][to]
         assert link.cuts > 0, f"link {source}→{to} is not cut"
         link.cuts -= 1
@@ -203,7 +203,7 @@ class Network:
                 self._send_stream(link, source, to, data, self._world.now_ns)
 
     def restarted(self, process: int, incarnation: int) -> None:
-        """Forget the streams of this process; its copies are counted from 0 again."""
+        """Discard the process's stream data, and restart its message indexes at 0."""
         for other in range(self._members):
             outgoing, incoming = self._links[process][other], self._links[other][process]
             outgoing.copies = 0
@@ -215,7 +215,7 @@ class Network:
                 self._greet(process, other, incarnation)
 
     def _greet(self, process: int, other: int, incarnation: int) -> None:
-        """Let the hello of this life reach the other; one way, the other's takes no time."""
+        """Send the new incarnation's hello to `other`. The opposite hello takes no time."""
         at_ns = self._world.now_ns + self._links[process][other].delay()
         self.last_arrival_ns = max(self.last_arrival_ns, at_ns)
         self._world.at(at_ns, ARRIVAL, self._hello, (process, other), incarnation)
@@ -224,7 +224,7 @@ class Network:
         process, other = ends
         link = self._links[process][other]
         if incarnation != link.incarnation:
-            return  # That life has ended.
+            return  # The process has restarted again.
         if link.cuts:
             at_ns = self._world.now_ns + HELLO_PAUSE_NS
             self._world.at(at_ns, ARRIVAL, self._hello, ends, incarnation)
@@ -275,7 +275,7 @@ class Network:
             self._schedule(link, to, departure_ns, arrive, source, data)
 
     def _arrive_named(self, ends: tuple[int, int, int, int, int], data: bytes) -> None:
-        """Hand over a datagram that is from and for the present lives of its ends."""
+        """Pass a datagram to its receiver, unless one of its incarnations is stale."""
         source, to, incarnation, target, copy = ends
         back = self._links[to][source]
         if target != back.incarnation or incarnation < back.met:

@@ -1,4 +1,4 @@
-"""What the formats of all worked scenarios share: their error, remarks, reading of objects."""
+"""Parsing helpers shared by all test vector formats."""
 
 from collections.abc import Mapping
 from typing import Any, TypeVar
@@ -6,17 +6,17 @@ from typing import Any, TypeVar
 import msgspec
 
 REMARKS = frozenset(("note", "comment", "why", "about", "source"))
-"""Keys whose text is for people, wherever they stand."""
+"""Keys whose string values are comments, at any depth."""
 
 T = TypeVar("T")
 
 
 class VectorError(ValueError):
-    """The file is no scenario of a documented format."""
+    """The file is not a valid test vector in any documented format."""
 
 
 def without_remarks(raw: Any) -> Any:
-    """Return the value without the remarks in its objects: a `source` that is an id stays."""
+    """Return `raw` without comment keys. Non-string values, such as a `source` id, are kept."""
     if isinstance(raw, Mapping):
         return {
             key: without_remarks(value)
@@ -32,7 +32,7 @@ def _is_text(value: Any) -> bool:
 
 
 def read(raw: Any, form: type[T], what: str) -> T:
-    """Return the value in this form; `what` says what it is.  Raises VectorError."""
+    """Convert `raw` to `form`; `what` names the value in errors. Raises VectorError."""
     try:
         return msgspec.convert(raw, form)
     except msgspec.ValidationError as error:
@@ -40,7 +40,7 @@ def read(raw: Any, form: type[T], what: str) -> T:
 
 
 def check_keys(raw: Mapping[str, Any], known: frozenset[str]) -> None:
-    """Refuse keys of a whole scenario that are neither known nor texts.  Raises VectorError."""
+    """Reject unknown top-level keys, unless their values are text. Raises VectorError."""
     odd = sorted(key for key in set(raw) - known if not _is_text(raw[key]))
     if odd:
         raise VectorError(f"unknown keys: {', '.join(odd)}")

@@ -1,4 +1,4 @@
-"""One heap, one time: everything that will happen, in a total order."""
+"""The simulator's virtual time and totally ordered event queue."""
 
 import gc
 from collections.abc import Callable
@@ -9,29 +9,29 @@ from typing import Any, TypeAlias
 from orderwire.kernel import Instant
 
 FAULT = 0
-"""Priorities inside one nanosecond, in this order: crash, restart, partition, heal …"""
+"""The first priority among simultaneous events: crash, restart, partition and heal."""
 EARLY_COMMAND = 1
-"""… commands that come before the arrivals of their instant …"""
+"""Commands that run before simultaneous arrivals."""
 ARRIVAL = 2
 COMMAND = 3
 TIMER = 4
-"""… and timers last: what arrives exactly at a deadline is in time."""
+"""Timers run last, so a message that arrives exactly at its deadline is not late."""
 
 _END = 5
 
 EVENTS_MAX = 100_000_000
-"""Limit of one run; beyond it something feeds itself."""
+"""Most events in one run; more indicate an endless loop."""
 
 COLLECT_THRESHOLDS = (50_000, 20, 50)
-"""Garbage collection while a world runs: heap entries are many and never part of a cycle."""
+"""GC thresholds during a run. They are high because the many heap entries form no cycles."""
 
 Act: TypeAlias = Callable[[Any, Any], None]
 Entry: TypeAlias = tuple[Any, int, int, Act, Any, Any]
-"""Time in ns, priority, sequence: a total key; then what to do, with two arguments."""
+"""A unique sort key (time in ns, priority, sequence), then a callback and its two arguments."""
 
 
 class World:
-    """Simulated time and the events to come.
+    """Virtual time and the pending events.
 
     Events of one instant run by priority, then in the order in which they were scheduled.
     """
@@ -46,17 +46,17 @@ class World:
         """How many events have happened, up to the end of the last `run`."""
         self._runs = 0
         self.sequence = count().__next__
-        """Draws the sequence number of the next heap entry; every number is pushed once."""
+        """Returns the next heap entry's sequence number. Each must be pushed exactly once."""
 
     def at(
         self, time_ns: int, priority: int, act: Act, first: Any = None, second: Any = None
     ) -> None:
-        """Do `act(first, second)` at this time, which must not have passed."""
+        """Schedule `act(first, second)` for `time_ns`, which must not be in the past."""
         assert time_ns >= self.now_ns, f"{time_ns} ns has passed, it is {self.now_ns} ns"
         heappush(self.heap, (time_ns, priority, self.sequence(), act, first, second))
 
     def run(self, until_ns: int) -> None:
-        """Let everything up to and including `until_ns` happen."""
+        """Run all events up to and including `until_ns`."""
         assert until_ns >= self.now_ns, f"{until_ns} ns has passed, it is {self.now_ns} ns"
         heap = self.heap
         pop = heappop
@@ -71,14 +71,14 @@ class World:
             pass
         finally:
             gc.set_threshold(*thresholds)
-        # Every number drawn is a push, except this one and one like it per earlier run; every run
-        # pushes one mark of its end.
+        # Each sequence number belongs to an event, except two per `run` call: the end marker's and
+        # the one taken here.
         self.events = self.sequence() - 2 * self._runs - 1 - len(heap)
         self._runs += 1
         assert self.events < EVENTS_MAX, f"more than {EVENTS_MAX} events: something feeds itself"
 
     def next_ns(self) -> int | None:
-        """Return when the next event is due, or None when nothing will ever happen again."""
+        """Return the time of the next event, or None if none is pending."""
         return self.heap[0][0] if self.heap else None
 
 

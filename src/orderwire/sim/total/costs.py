@@ -1,7 +1,8 @@
 """What total order costs on a shared channel: transmissions and slots, by protocol and load.
 
-A slot is the time of one PDU.  Messages come one by one from drawn sources to d drawn destinations,
-every `gap` slots on average, or all at once (saturating).  A unicast takes a slot like a broadcast.
+A slot is the transmission time of one PDU, whether unicast or broadcast. Each message has a random
+source and d random destinations. Messages are submitted every `gap_slots` on average, or all at
+once to saturate the channel.
 """
 
 from collections.abc import Mapping
@@ -22,25 +23,25 @@ from orderwire.sim.total.serial_channel import ChannelSettings
 SPARED: tuple[type, ...] = (Rst, RstPak, RstAck, Rtx, Nak, Blank, Named)
 """ST's control PDUs: the cost model's losses hit DATA and NULL only."""
 LAG_NS = SLOT_NS
-"""A receiver takes a PDU at most this much after it was on the channel, half of it on average."""
+"""The maximum delay from transmission to reception; the mean is half of it."""
 
 
 class Load(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What is asked of a group, and on which channel."""
+    """The workload, channel and protocol settings of one measurement."""
 
     members: int = 10
     destinations: int = 5
     messages: int = 200
     gap_slots: float | None = None
-    """Mean time between two messages, exponential; None: all are asked for at once."""
+    """Mean of the exponential time between messages; None submits them all at once."""
     loss: float = 0.0
-    """f."""
+    """f: the probability that a receiver misses a PDU."""
     spares_control: bool = True
-    """Whether f is of messages and NULLs only, and control PDUs of ST are spared."""
+    """Whether loss affects only messages and NULLs, and not ST's control PDUs."""
     control_slots: int = 200
-    """After how long a control PDU is repeated, and asked again for what is missing."""
+    """The retransmission interval of control PDUs and NAKs."""
     ack_slots: int = 10
-    """T_ack."""
+    """T_ack: the acknowledgement delay."""
     delivery: Delivery = Delivery.PREACK
     window: int = 8
     seed: int = 1
@@ -52,28 +53,27 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
     protocol: str
     load: Load
     transmissions: float
-    """PDUs on the channel for a message, all of them."""
+    """PDUs of all kinds per message."""
     latency_slots: float
     """Mean time from the request to a delivery."""
     recoveries: int
     repeated: float
-    """PDUs that carry a message once more, for a message."""
+    """Retransmissions per message."""
     behind: float
-    """Messages behind a failure line at a member, for a message: ST sorts them, go-back drops
-    them."""
+    """Messages after a failure line, per member and message. ST sorts them; go-back drops them."""
     control: float
-    """RST, RST_PAK and RST_ACK for a recovery; 0 without one."""
+    """RST, RST_PAK and RST_ACK PDUs per recovery; 0 without a recovery."""
     mending: float
-    """What mends losses and carries no message, for a message: those, NAK, and ST-CSN's own."""
+    """Payload-free repair PDUs per message: RST, RST_PAK, RST_ACK, NAK, and ST-CSN's own."""
     pause_slots: float
-    """How long a recovery's control PDUs take, the first to the last."""
+    """Mean time from a recovery's first control PDU to the end of its last."""
     slots: float
-    """Duration until the last delivery, for a message."""
+    """Time until the last delivery, divided by the number of messages."""
 
 
 def measure(entry: TotalAlgorithm, load: Load) -> Row:
-    """Run one protocol under one load.  Raises ValueError when it breaks what it promises."""
-    # Where nothing is lost, polls would only blur what a message costs.
+    """Run one protocol under one load. Raises ValueError if it violates a guarantee."""
+    # Without loss, heartbeats would only distort the cost per message.
     heartbeat_ns = SLOT_NS * (8 * load.ack_slots if load.loss else 10_000)
     settings = TotalSettings(
         members=load.members,

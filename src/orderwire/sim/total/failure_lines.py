@@ -1,7 +1,7 @@
-"""What of a run's messages lies behind failure lines, as its channel shows it.  [S003:eq.3]
+"""Counts the messages that lie after failure lines, by observing the channel. [S003:eq.3]
 
-The RST_ACKs of a recovery tell V, N and everybody's ACK, so whoever has heard the channel knows the
-line of each source, and which messages are behind it.
+A recovery's RST_ACKs carry V, N and every member's ACK vector. An observer of the channel can
+therefore compute each source's failure line, and the messages after it.
 """
 
 from orderwire.kernel import ProcessId
@@ -9,9 +9,9 @@ from orderwire.ordering.total.pdu import Data, Epoch, RstAck, number_at
 
 
 class BehindLines:
-    """Counts the messages behind the lines; it hears every PDU when the channel carries it.
+    """Counts the messages after failure lines, from the PDUs on the channel.
 
-    Changes of views are not counted: there every message of who has departed is, too.
+    View changes are not counted, since they also put a departed member's messages after the line.
     """
 
     def __init__(self) -> None:
@@ -22,17 +22,17 @@ class BehindLines:
 
     @property
     def receipts(self) -> int:
-        """Messages that were ever behind a line, each once at each of its destinations."""
+        """The number of messages that were ever after a line, counted once per destination."""
         return sum(self._behind.values())
 
     def data(self, source: ProcessId, pdu: Data) -> None:
-        """Note a message; NULLs are numbered too, and count as nothing."""
+        """Record a message. NULLs also have sequence numbers, but are not counted."""
         if pdu.destinations:
             told = (pdu.number, pdu.destinations.bit_count())
             self._put.setdefault(source, {})[pdu.tseq] = told
 
     def ack(self, source: ProcessId, pdu: RstAck, members: int) -> None:
-        """Note a RST_ACK; with the last of so many members the lines are known."""
+        """Record a RST_ACK, and compute the lines once all `members` have sent one."""
         acks = self._acks.setdefault(pdu.epoch, {})
         if source in acks or not pdu.epoch[1]:
             return
@@ -41,7 +41,7 @@ class BehindLines:
             return
         for j, ack in acks.items():
             known_by_all = min(number_at(other.known.ack, j) for other in acks.values())
-            # Go-back tells an N that is its line: what is behind will have other numbers.
+            # Go-back reports its line as N, since it renumbers the messages after the line.
             line = min(ack.known.tseq, max(ack.line, known_by_all))
             put = self._put.get(j, {})
             for tseq in [tseq for tseq in put if tseq >= line]:

@@ -1,4 +1,4 @@
-"""What ST and its rivals promise, checked while a simulated group runs.  [S003:sec.2]"""
+"""Checks the guarantees of ST and its baselines during a simulation. [S003:sec.2]"""
 
 from itertools import combinations
 
@@ -12,7 +12,7 @@ Message = tuple[int, int]
 
 
 class SelectiveTotalJudge:
-    """O1 … O6 as definitions, as far as they are promised; a violation is a sentence."""
+    """Checks those of O1 … O7 that the protocol guarantees, and describes each violation."""
 
     def __init__(
         self, cores: dict[ProcessId, TotalOrder], buffers_max: int, promises: Promises
@@ -26,30 +26,30 @@ class SelectiveTotalJudge:
         self.delivered: dict[int, list[Message]] = {}
         self._have: dict[int, set[Message]] = {}
         self._sent_in: dict[Message, int] = {}
-        """The view in which a message was first put."""
+        """The membership view in which each message was first transmitted."""
         self._views: dict[int, int] = {}
-        """The view that each process was told last."""
+        """The membership view that each process last installed."""
         self.joined_at: dict[int, int] = {}
-        """Process → how many views were told when it joined."""
+        """Process → the number of views announced when it joined. The checks do not use it."""
         self.crashed: set[int] = set()
         self.latencies: list[int] = []
 
     def note_sent(self, source: ProcessId, number: int, destinations: int) -> None:
-        """Note a message when its sender is asked to send it."""
+        """Record a message when it is submitted."""
         message = (int(source), number)
         self.sent.setdefault(source, []).append(message)
         self.destinations[message] = destinations
 
     def note_put(self, source: ProcessId, number: int, view: int) -> None:
-        """Note in which view a message is put."""
+        """Record the membership view in which a message is first transmitted."""
         self._sent_in.setdefault((int(source), number), view)
 
     def note_installed(self, process: ProcessId, view: int) -> None:
-        """Note that a process was told a view."""
+        """Record that a process installed a membership view."""
         self._views[process] = view
 
     def note_delivered(self, process: ProcessId, indication: Delivered, now: Instant) -> None:
-        """Check what can be checked at once: O1, O3, O6."""
+        """Check a delivery for integrity and FIFO order (O1), atomicity (O3) and its view (O7)."""
         message = (int(indication.source), indication.number)
         here = self._have.setdefault(process, set())
         log = self.delivered.setdefault(process, [])
@@ -85,13 +85,13 @@ class SelectiveTotalJudge:
                 self.violations.append(f"O3: {message} is at {process}, and not at {other}")
 
     def check_buffers(self, process: ProcessId) -> None:
-        """O6."""
+        """Check the bound on buffers (O6)."""
         used = self._cores[process].buffers_used if self._promises.bounded else 0
         if used > self._buffers_max:
             self.violations.append(f"O6: {process} uses {used} buffers of {self._buffers_max}")
 
     def check_rest(self, survivors: set[int], *, at_rest: bool) -> None:
-        """O2, O2', O4 and O5, when nothing is asked for any more."""
+        """At the end of a run, check order (O2, O2'), liveness (O4) and agreement (O5)."""
         if self._promises.one_order:
             self._check_order(survivors)
         if not at_rest:
@@ -111,7 +111,7 @@ class SelectiveTotalJudge:
                 self.violations.append(f"O5: {message} is missing at {sorted(live - have)}")
 
     def _check_order(self, survivors: set[int]) -> None:
-        """O2 and O2', among the survivors when crashed members are not promised for."""
+        """Check O2 and O2'. Crashed members count only if the guarantee is uniform."""
         everybody = self._promises.uniform
         logs = Logs(
             sent=self.sent,

@@ -1,8 +1,8 @@
-"""The paper's ST, read literally: a twin that must fail.  [S003:sec.3.2] [S003:sec.4.1]
+"""ST as published: a model that must fail its checks. [S003:sec.3.2] [S003:sec.4.1]
 
-Indices are repaired where the print contradicts itself, and nothing else.  It exists to show what
-the corrected protocol closes, in the simulator only, and shares nothing with it.  Entities count
-from 1, as in the paper; numbers of PDUs from 0.
+Only indices on which the paper contradicts itself are corrected. The model shows the defects that
+the corrected protocol fixes. It runs only in the simulator and shares no code with that protocol.
+Entities count from 1, as in the paper, and sequence numbers from 0.
 """
 
 from collections import deque
@@ -13,16 +13,16 @@ import msgspec
 
 
 class Step4(Enum):
-    """How step (4) of the recovery, which sets numbers before PDUs are sent again, is read."""
+    """Interpretations of recovery step (4), which sets sequence numbers before retransmission."""
 
     PRINTED = "printed"
-    """The sender goes back to A and the receiver ahead to D: what is sent again is refused."""
+    """As published: the sender rewinds to A; the receiver skips to D and rejects resent PDUs."""
     MEANT = "meant"
-    """The receiver keeps places for what it misses, and they are filled."""
+    """As intended: the receiver reserves log positions, which the retransmissions fill."""
 
 
 class Data(msgspec.Struct, frozen=True):
-    """p: a message and its numbers.  [S003:sec.3.1]"""
+    """p: a message and its sequence numbers. [S003:sec.3.1]"""
 
     name: str
     source: int
@@ -31,22 +31,22 @@ class Data(msgspec.Struct, frozen=True):
     pseq: tuple[int, ...]
     ack: tuple[int, ...]
     again: bool = False
-    """Sent for the second time."""
+    """Whether this is a retransmission."""
 
 
 class Rst(msgspec.Struct, frozen=True):
-    """Somebody has found a failure."""
+    """RST: its sender has detected a loss."""
 
 
 class Pak(msgspec.Struct, frozen=True):
-    """RST_PAK: A, what is expected from each; D, what each is to expect from me."""
+    """RST_PAK: the next PSEQ that its sender expects from (A) and will send to (D) each entity."""
 
     a: tuple[int, ...]
     d: tuple[int, ...]
 
 
 class Ack(msgspec.Struct, frozen=True):
-    """RST_ACK: as RST_PAK, when all of those are there."""
+    """RST_ACK: the same fields as RST_PAK, sent once every entity's RST_PAK has arrived."""
 
     a: tuple[int, ...]
     d: tuple[int, ...]
@@ -57,7 +57,7 @@ HOLE = "?"
 
 
 class PaperST:
-    """One entity.  It puts its PDUs into `queue`; the channel hands them to all, its own too."""
+    """One entity. The channel broadcasts the PDUs in `queue` to all entities, itself included."""
 
     def __init__(self, me: int, entities: int, *, window: int = 8, step4: Step4) -> None:
         self.me = me
@@ -66,7 +66,7 @@ class PaperST:
         self._step4 = step4
         self.queue: deque[Pdu] = deque()
         self.waiting: deque[tuple[str, frozenset[int]]] = deque()
-        """What the window does not let go."""
+        """Messages blocked by the send window or by a recovery."""
         self.tseq = 0
         self.pseq = dict.fromkeys(self._all, 0)
         self.treq = dict.fromkeys(self._all, 0)
@@ -74,13 +74,13 @@ class PaperST:
         self.al = {stream: dict.fromkeys(self._all, 0) for stream in self._all}
         self.pal = {stream: dict.fromkeys(self._all, 0) for stream in self._all}
         self.sent: list[Data] = []
-        """SL."""
+        """SL: the send log."""
         self.acknowledged: list[Data] = []
-        """ARL: the application has it."""
+        """ARL: the PDUs delivered to the application."""
         self.pre_acknowledged: deque[Data] = deque()
         """PRL."""
         self.accepted: deque[Data | tuple[int, int]] = deque()
-        """RRL; a pair is a place that is kept for a source's PSEQ."""
+        """RRL. A (source, PSEQ) pair reserves the position of a missing PDU."""
         self.recovering = False
         self.recoveries = 0
         self._paks: dict[int, Pak] = {}
@@ -88,14 +88,14 @@ class PaperST:
 
     @property
     def log(self) -> list[str]:
-        """RL: everything, in order."""
+        """RL: the names in the whole receipt log, in order."""
         names = [each.name for each in (*self.acknowledged, *self.pre_acknowledged)]
         return names + [each.name if isinstance(each, Data) else HOLE for each in self.accepted]
 
     # Sending.  [S003:sec.3.2]
 
     def compose(self, name: str, destinations: frozenset[int]) -> None:
-        """The application wants to send."""
+        """Submit an application message."""
         self.waiting.append((name, destinations))
         self._send()
 
@@ -120,7 +120,7 @@ class PaperST:
     # Receiving.
 
     def receive(self, source: int, pdu: Pdu) -> None:
-        """Take a PDU from the channel."""
+        """Handle a PDU from the channel."""
         if isinstance(pdu, Data):
             self._data(pdu)
         elif isinstance(pdu, Rst):
@@ -146,7 +146,7 @@ class PaperST:
             self._fill(p, number)
         elif p.tseq == self.treq[j] or (mine and number == self.preq[j]):
             if mine and number < self.preq[j]:
-                return  # a number that was had before
+                return  # a duplicate
             self.treq[j] = p.tseq + 1
             for k in self._all:
                 self.al[k][j] = p.ack[k - 1]
@@ -165,7 +165,7 @@ class PaperST:
         self.accepted = deque(p if each == place else each for each in self.accepted)
 
     def _progress(self) -> None:
-        """Pre-acknowledge, then acknowledge, from the top.  [S003:sec.3.3]"""
+        """Pre-acknowledge, then acknowledge, from the front of each log. [S003:sec.3.3]"""
         while self.accepted and not self.recovering:
             top = self.accepted[0]
             if not isinstance(top, Data):
@@ -193,7 +193,7 @@ class PaperST:
             self.repeat()
 
     def repeat(self) -> None:
-        """Put RST_PAK: when stopped, and again by hand, as the print has nobody do."""
+        """Queue a RST_PAK. The paper never retransmits one, so a test calls this to do so."""
         self.queue.append(Pak(*self._numbers()))
 
     def _recover(self) -> None:
@@ -248,29 +248,29 @@ class PaperGroup:
             me: PaperST(me, entities, window=window, step4=step4) for me in range(1, entities + 1)
         }
         self.again: list[str] = []
-        """Data that was put for the second time."""
+        """The names of the retransmitted messages."""
         self.control = 0
-        """RST, RST_PAK and RST_ACK that were put."""
+        """The number of RST, RST_PAK and RST_ACK PDUs transmitted."""
         self.lose: dict[tuple[type, int], frozenset[int]] = {}
-        """The next of this kind from this source is lost at these."""
+        """(control PDU type, source) → the entities that miss the next such PDU."""
 
     def compose(self, source: int, name: str, *destinations: int) -> None:
-        """Ask an entity to send; its PDU waits for the channel."""
+        """Submit a message at `source`, without transmitting it yet."""
         self.entities[source].compose(name, frozenset(destinations))
 
     def put(self, source: int, *lost: int) -> None:
-        """The channel carries the first PDU of a queue, and then all control PDUs."""
+        """Transmit the first PDU queued at `source`, then all control PDUs and retransmissions."""
         self._put(source, frozenset(lost))
         while (at := self._with_control()) is not None:
             self._put(at, frozenset())
 
     def send(self, source: int, name: str, *destinations: int, lost: tuple[int, ...] = ()) -> None:
-        """Compose, and put at once."""
+        """Call `compose`, then `put`."""
         self.compose(source, name, *destinations)
         self.put(source, *lost)
 
     def drain(self) -> None:
-        """Put whatever waits."""
+        """Transmit all queued PDUs."""
         while waiting := [at for at, each in self.entities.items() if each.queue]:
             self.put(waiting[0])
 
@@ -292,5 +292,5 @@ class PaperGroup:
                 each.receive(source, pdu)
 
     def log(self, entity: int) -> str:
-        """An entity's log, names with spaces between."""
+        """Return an entity's log as space-separated names."""
         return " ".join(self.entities[entity].log)

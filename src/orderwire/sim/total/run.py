@@ -1,4 +1,4 @@
-"""Drawn runs of ST and its rivals: losses, outages, crashes, changes of views.  [S003:sec.4.1]"""
+"""Random runs of ST and its baselines: loss, outages, crashes and view changes. [S003:sec.4.1]"""
 
 from collections.abc import Callable, Mapping
 from random import Random
@@ -39,7 +39,7 @@ REST_NS = ms(60_000)
 
 
 class Change(msgspec.Struct, frozen=True, kw_only=True):
-    """A change of views: who crashes first, who joins, and when each member is told."""
+    """A view change: the members that crash or join, and when each member is notified."""
 
     at_ns: int
     crash: tuple[ProcessId, ...] = ()
@@ -50,7 +50,7 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """One run: what is asked of the group and what is done to it."""
+    """The settings, workload and faults of one run."""
 
     settings: TotalSettings
     channel: ChannelSettings
@@ -60,7 +60,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):
-    """What came out."""
+    """The result of a run. `put` counts the PDUs transmitted."""
 
     violations: tuple[str, ...]
     delivered: int
@@ -71,20 +71,20 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     lost: int
     rest_ns: int
     put_by_last: int
-    """PDUs put when the last message was delivered."""
+    """PDUs transmitted up to the last delivery."""
     last_ns: int
-    """When that was."""
+    """The time of the last delivery."""
     latencies_ns: tuple[int, ...] = ()
     again: int = 0
-    """Messages put once more: RTX, or DATA that go-back sends again."""
+    """Retransmitted messages: RTX, or DATA that go-back resends."""
     control: int = 0
-    """RST, RST_PAK and RST_ACK put."""
+    """RST, RST_PAK and RST_ACK PDUs transmitted."""
     asked: int = 0
-    """NAK put, and ST-CSN's Blank and Named."""
+    """NAKs transmitted, plus ST-CSN's Blank and Named PDUs."""
     paused_ns: int = 0
-    """From an epoch's first control PDU to the end of its last, all epochs together."""
+    """Time from an epoch's first control PDU to the end of its last, summed over epochs."""
     behind: int = 0
-    """Messages that a failure line found at a destination and not delivered for certain."""
+    """Messages that were ever after a failure line, counted once per destination."""
 
 
 Maker = Callable[..., TotalOrder]
@@ -105,10 +105,11 @@ def run(
     run_id: str = "st",
     algorithm: str = TACHIKAWA_ST,
 ) -> Outcome:
-    """Run the group to rest; the same plan and seed give the same outcome.
+    """Run the group until it is quiescent. The same plan and seed give the same outcome.
 
-    One that is not at rest after `rest_ns` is stuck.  What does not promise to rest is over when
-    everything is delivered and settled.  Its trace goes to `sink`, as run `run_id` of `algorithm`.
+    A group that is not quiescent after `rest_ns` counts as stuck. A protocol that does not
+    guarantee quiescence runs until everything is delivered and settled. The trace goes to `sink`,
+    as run `run_id` of `algorithm`.
     """
     trace = None
     if sink is not None:
@@ -149,9 +150,9 @@ class _Run:
         self._numbers: dict[ProcessId, int] = {}
         self._epochs: set[tuple[int, int]] = set()
         self._named: set[tuple[ProcessId, int]] = set()
-        """Messages that were put."""
+        """The messages transmitted at least once."""
         self._paused: dict[tuple[int, int], tuple[int, int]] = {}
-        """When each epoch's first and last control PDU were put."""
+        """The start of each epoch's first control PDU and the end of its last."""
         self._members = {ProcessId(k) for k in range(settings.members)}
         self._views = 0
         self._put_by_last = self._last_ns = 0
@@ -240,7 +241,7 @@ class _Run:
         return process in self._judge.crashed or not self._cores[process].view.members
 
     def _may_stop(self, change: Change) -> bool:
-        """Whether the view service could continue: with a majority of every view that matters."""
+        """Whether a majority of every open view remains, so that the view service can continue."""
         stay = [Member(k) for k in self._members.difference(change.crash, change.leave)]
         leavers = self._leavers | {Member(k): self._epoch(k) for k in change.leave}
         left = set()
@@ -353,19 +354,22 @@ def _lag(chance: Random) -> int:
 
 
 def mixed(seed: int) -> Plan:
-    """f up to 0.3, independent, or outages; nothing crashes."""
+    """Return a plan with independent loss of up to 0.3 and no crashes."""
     chance = stream(seed, "mixed")
     return _lossy(chance, (2, 5), lambda: chance.choice((0.0, 0.01, 0.05, 0.1, 0.3)))
 
 
 def heavy(seed: int) -> Plan:
-    """f from 0.3 to 0.5 for ever, up to eight members: somebody misses almost every PDU."""
+    """Return a plan with permanent loss of 0.3 to 0.5 and up to eight members.
+
+    Most PDUs are missed by at least one member.
+    """
     chance = stream(seed, "heavy")
     return _lossy(chance, (3, 8), lambda: chance.uniform(0.3, 0.5))
 
 
 def _lossy(chance: Random, sizes: tuple[int, int], loss: Callable[[], float]) -> Plan:
-    """Lose as much for ever, independently."""
+    """Return a plan with permanent, independent loss at the rate `loss()`."""
     members = chance.randint(*sizes)
     return Plan(
         settings=_settings(chance, members),
@@ -380,10 +384,10 @@ def _lossy(chance: Random, sizes: tuple[int, int], loss: Callable[[], float]) ->
 
 
 def deaf(seed: int) -> Plan:
-    """Receivers overrun: each misses everything for a while.
+    """Return a plan with receiver overruns, during which a member misses every PDU.
 
-    In half of the runs few are to receive a message and it is delivered early, so that much depends
-    on what others miss that comes from the same source.
+    Half of the plans have small destination sets and early delivery. Safety then depends heavily on
+    which of a source's PDUs the other members miss.
     """
     chance = stream(seed, "deaf")
     sharp = chance.random() < 0.5
@@ -420,7 +424,7 @@ def deaf(seed: int) -> Plan:
 
 
 def lossy_start(seed: int) -> Plan:
-    """f from 0.2 to 0.6 at first, then nothing is lost; half of the runs spare control PDUs."""
+    """Return a plan with loss of 0.2 to 0.6 that later ends. Half the plans spare control PDUs."""
     chance = stream(seed, "lossy start")
     members = chance.randint(2, 5)
     count = chance.randint(2, 30)
@@ -440,7 +444,7 @@ def lossy_start(seed: int) -> Plan:
 
 
 def _with_changes(plan: Plan, seed: int, *, leaves: bool = False) -> Plan:
-    """Crash a minority, one after the other, and let somebody join now and then."""
+    """Add successive view changes, each of which may crash a minority and add a member."""
     chance = stream(seed, "changes")
     members = list(range(plan.settings.members))
     span = max(when for when, _, _ in plan.messages) + 1
@@ -471,17 +475,17 @@ def _with_changes(plan: Plan, seed: int, *, leaves: bool = False) -> Plan:
 
 
 def mixed_crash(seed: int) -> Plan:
-    """Mixed, with crashes and joins."""
+    """Return a `mixed` plan with crashes and joins."""
     return _with_changes(mixed(seed), seed)
 
 
 def deaf_crash(seed: int) -> Plan:
-    """Deaf, with crashes and joins."""
+    """Return a `deaf` plan with crashes and joins."""
     return _with_changes(deaf(seed), seed)
 
 
 def lossy_start_crash(seed: int) -> Plan:
-    """Lossy start, with crashes and joins."""
+    """Return a `lossy_start` plan with crashes and joins."""
     return _with_changes(lossy_start(seed), seed)
 
 
@@ -497,12 +501,12 @@ def large(seed: int) -> Plan:
 
 
 def large_crash(seed: int) -> Plan:
-    """Large, with crashes and joins: some groups pass that size."""
+    """Return a `large` plan with crashes and joins, so that some groups cross 16 members."""
     return _with_changes(large(seed), seed)
 
 
 def heavy_crash(seed: int) -> Plan:
-    """Heavy, with crashes and joins."""
+    """Return a `heavy` plan with crashes and joins."""
     return _with_changes(heavy(seed), seed)
 
 
@@ -515,6 +519,6 @@ GENERATORS: Mapping[str, Callable[[int], Plan]] = {
     "lossy-start-crash": lossy_start_crash,
 }
 HEAVY: Mapping[str, Callable[[int], Plan]] = {"heavy": heavy, "heavy-crash": heavy_crash}
-"""What ST withstands; its rivals are not asked for it."""
+"""Plans that ST must survive, but that the baselines need not."""
 LARGE: Mapping[str, Callable[[int], Plan]] = {"large": large, "large-crash": large_crash}
-"""For ST over its codec."""
+"""Plans that test ST together with its codec."""

@@ -1,10 +1,11 @@
-"""A simulated 1C channel: one PDU at a time, in one order, to everybody who does not miss it.
+"""A simulated 1C channel, which broadcasts one PDU at a time, in total order, with loss.
 
-C1: one serial order; C2: a receiver gets a part of it, in that order; C3: what a sender puts after
-it has heard a PDU stands after that PDU, and its queue is first in, first out.
-[S003:sec.2]
+Its properties are [S003:sec.2]:
+- C1: all PDUs have one serial order.
+- C2: each receiver gets a subsequence of that order.
+- C3: a PDU follows every PDU that its sender had received, and each sender's queue is FIFO.
 
-A PDU to one member takes the channel as long as one to all, and only that member gets it.
+A unicast occupies the channel as long as a broadcast, but reaches only its destination.
 """
 
 import heapq
@@ -19,22 +20,22 @@ from orderwire.kernel import Broadcast, Effects, Instant, ProcessId, Send
 from orderwire.kernel.chance import stream
 
 _Queued: TypeAlias = tuple[ProcessId | None, Any]
-"""(to one member or to all, PDU)."""
+"""(destination or None for a broadcast, PDU)."""
 
 
 class SerialCore(Protocol):
-    """A protocol that runs on such a channel."""
+    """A protocol core that runs on a 1C channel."""
 
     def submit(self, command: Any, now: Instant) -> Effects:
-        """Take a command of the application."""
+        """Handle an application command."""
         ...
 
     def receive(self, source: ProcessId, pdu: Any, now: Instant) -> Effects:
-        """Take a PDU."""
+        """Handle a received PDU."""
         ...
 
     def turn(self, now: Instant) -> Effects:
-        """Return what is to be sent now that the channel is free."""
+        """Return the PDUs to send now that the channel is free."""
         ...
 
     def wake(self, now: Instant) -> Effects:
@@ -42,29 +43,29 @@ class SerialCore(Protocol):
         ...
 
     def next_deadline(self) -> Instant | None:
-        """Return the next one."""
+        """Return when `wake` is next due."""
         ...
 
 
 @runtime_checkable
 class NumberedCore(SerialCore, Protocol):
-    """A protocol that is also told the channel's numbers; the channel counts what takes one."""
+    """A core that also receives the channel's sequence numbers (CSNs)."""
 
     def takes_number(self, pdu: Any) -> bool:
-        """Say whether the channel gives this PDU a number of its own."""
+        """Whether this PDU consumes a CSN."""
         ...
 
     def receive_numbered(self, source: ProcessId, pdu: Any, csn: int, now: Instant) -> Effects:
-        """Take a PDU that has the number `csn`; if it takes none, the next one that does has it."""
+        """Handle a PDU. `csn` is its CSN, or the next CSN if it consumes none."""
         ...
 
     def fill_place(self, now: Instant) -> Effects:
-        """Return what goes into the place that was kept, now that it is due: one PDU at most."""
+        """Return at most one PDU for the reserved queue position, which is now due."""
         ...
 
 
 class Outage(msgspec.Struct, frozen=True):
-    """A receiver is deaf for a while: its buffers overrun."""
+    """An interval in which a receiver misses every PDU, as in a buffer overrun."""
 
     process: ProcessId
     start_ns: int
@@ -72,18 +73,18 @@ class Outage(msgspec.Struct, frozen=True):
 
 
 class ChannelSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """How good the channel is.  Raises ValueError."""
+    """The channel's timing and loss. Raises ValueError for invalid values."""
 
     slot_ns: int
-    """How long one PDU takes."""
+    """The transmission time of one PDU."""
     loss: float = 0.0
     """f: probability that a receiver misses a PDU."""
     loss_until_ns: int | None = None
-    """Nothing is lost later, apart from outages; None: for ever."""
+    """When random loss ends; None means never. Outages are unaffected."""
     own_loss: bool = True
     """Whether a sender may miss its own PDUs."""
     lag_ns: int = 0
-    """A receiver takes a PDU at most this much after it was on the channel."""
+    """The maximum delay from transmission to reception."""
     spared: tuple[type, ...] = ()
     """Kinds of PDUs that are never lost."""
     outages: tuple[Outage, ...] = ()
@@ -96,11 +97,11 @@ class ChannelSettings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SerialChannel:
-    """The channel, its members and the time.
+    """The channel, its members and virtual time.
 
-    `turn_form` is the indication with which a core asks for a turn, `place_form` that with which a
-    numbered one keeps a place in its queue for what it says then; every other one, and every PDU
-    that is put, is shown to `on_indication` and `on_put`.
+    A core requests channel access with an indication of type `turn_form`. A numbered core uses
+    `place_form` to reserve a position in its queue, which it fills when that is due. Other
+    indications go to `on_indication`, and every transmitted PDU to `on_put`.
     """
 
     def __init__(
@@ -113,7 +114,7 @@ class SerialChannel:
         on_receive: Callable[[ProcessId, ProcessId, Any, int, Instant], None] | None = None,
         place_form: type | None = None,
     ) -> None:
-        """`on_receive` is told (receiver, source, PDU, how many PDUs were put before it, time)."""
+        """`on_receive` is called with (receiver, source, PDU, its index on the channel, time)."""
         self._settings = settings
         self._turn_form = turn_form
         self._place_form = place_form
@@ -136,10 +137,10 @@ class SerialChannel:
         self.put = 0
         """How many PDUs the channel has carried."""
         self.lost = 0
-        """How many receipts were missed."""
+        """The number of PDUs lost, counted per receiver."""
 
     def add(self, process: ProcessId, core: SerialCore) -> None:
-        """Let a process take part from now on."""
+        """Attach a process to the channel."""
         self.cores[process] = core
         # From Python 3.12 on, isinstance() with a protocol ignores a wrapper's __getattr__.
         if hasattr(core, "receive_numbered"):
@@ -149,24 +150,24 @@ class SerialChannel:
         self._rearm(process)
 
     def remove(self, process: ProcessId) -> None:
-        """Stop a process; what it has not put is gone."""
+        """Stop a process and discard its queued PDUs."""
         self.cores.pop(process, None)
         self._numbered.pop(process, None)
         self._queues.pop(process, None)
 
     def at(self, when: int, action: Callable[[], None]) -> None:
-        """Run an action at that time."""
+        """Schedule `action` for `when`, or for now if that has passed."""
         self._serial += 1
         heapq.heappush(self._events, (max(when, self.now), self._serial, action))
 
     def submit(self, process: ProcessId, command: Any) -> None:
-        """Give a process a command; nothing when it has stopped."""
+        """Pass a command to a process, unless it has stopped."""
         core = self.cores.get(process)
         if core is not None:
             self._apply(process, core.submit(command, self.now))
 
     def run(self, until_ns: int) -> None:
-        """Let everything happen that happens by then."""
+        """Run all events up to and including `until_ns`."""
         while self._events and self._events[0][0] <= until_ns:
             when, _, action = heapq.heappop(self._events)
             self.now = Instant(when)
@@ -174,7 +175,7 @@ class SerialChannel:
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing is on its way and no timer runs."""
+        """Whether no PDU is in flight and no timer is pending."""
         return not self._events
 
     def waiting(self, process: ProcessId) -> int:
@@ -221,7 +222,7 @@ class SerialChannel:
             self._rearm(process)
 
     def _serve(self) -> None:
-        """Put the next PDU if the channel is free: random access among those who have one."""
+        """If the channel is free, transmit the next PDU of a random process that has one."""
         while not self._busy:
             ready = [process for process, queue in self._queues.items() if queue]
             if not ready:
@@ -247,7 +248,7 @@ class SerialChannel:
             return
 
     def _take_turn(self, process: ProcessId, queue: deque[_Queued]) -> None:
-        """Let the core say what it sends, once nothing that it sent before waits any more."""
+        """Call the core's `turn` once its earlier PDUs have all been transmitted."""
         if any(pdu is not self._turn_form for _, pdu in queue):
             if all(pdu is not self._turn_form for _, pdu in queue):
                 queue.append((None, self._turn_form))
@@ -256,7 +257,7 @@ class SerialChannel:
         self._rearm(process)
 
     def _fill_place(self, process: ProcessId) -> Any:
-        """Return the PDU for a place that a core has kept; None if it needs it no more."""
+        """Return the PDU for a reserved queue position, or None if the core no longer needs it."""
         effects = self._numbered[process].fill_place(self.now)
         pdus = [effect.pdu for effect in effects if isinstance(effect, Broadcast)]
         assert len(pdus) <= 1

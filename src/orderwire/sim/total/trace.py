@@ -1,4 +1,4 @@
-"""The trace of a simulated totally ordered group: what a real one writes too, on the same columns.
+"""Traces a simulated total-order group, in the same format as a real group.
 
 Every process has a `Tracer`; the channel has one incarnation, 0, and numbers its PDUs from 0.
 """
@@ -18,23 +18,23 @@ class GroupTrace:
     """Records what the members of one run do."""
 
     def __init__(self, run_id: str, sink: Sink, members: int, *, algorithm: str = TACHIKAWA_ST):
-        """`members` counts the ids of founders and newcomers."""
+        """`members` counts the ids of both the initial and the joining members."""
         self._run_id = run_id
         self._sink = sink
-        # Ids of newcomers that never come are nobody's.
+        # The group is open, since a planned join may never happen.
         self._settings = RunSettings(algorithm=algorithm, members=members, open=True)
         self._tracers: dict[ProcessId, Tracer] = {}
 
     def start(self, process: ProcessId, now: Instant) -> None:
-        """A process begins."""
+        """Start a process's trace."""
         self._tracers[process] = Tracer(self._run_id, process, self._sink, self._settings, now)
 
     def found(self, process: ProcessId, members: int, now: Instant) -> None:
-        """It begins in the first view, of these members (a bit mask)."""
+        """Record that a founding member installs the first view. `members` is a bit mask."""
         self._tracers[process].install(now, 0, members)
 
     def indicate(self, process: ProcessId, indication: Any, now: Instant) -> None:
-        """Record what its core indicates, as far as an audit wants to know it."""
+        """Record an indication if an audit needs it."""
         tracer = self._tracers[process]
         match indication:
             case Sent():
@@ -59,13 +59,13 @@ class GroupTrace:
     def receive(
         self, process: ProcessId, source: ProcessId, pdu: Any, place: int, now: Instant
     ) -> None:
-        """A PDU came to a process, as the channel's `place`-th."""
+        """Record a received PDU. `place` is its index on the channel."""
         kind = traced_kind(pdu)
         number = -1 if kind else pdu.number
         self._tracers[process].receive(now, source, number, kind, 0, place)
 
     def close(self, whole: set[int], now: Instant) -> None:
-        """End the traces; those of processes that are not in `whole` stay without their end."""
+        """Flush all traces. Only the processes in `whole` get an END event."""
         for process, tracer in self._tracers.items():
             if process in whole:
                 tracer.close(now)

@@ -1,4 +1,4 @@
-"""Worked scenarios of ST: logs, lines, sorting, scripts, formulas.
+"""Test vectors for ST: logs, failure lines, sorting, scripts and formulas.
 
 The formats are those of `tests/vectors/selective-total/README.md`.  Entities count from 1 there and
 from 0 here.
@@ -54,7 +54,7 @@ _CONTROL: Mapping[str, type] = {"RST": Rst, "PAK": RstPak, "RACK": RstAck, "RTX"
 
 
 class _Form(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """An object of a scenario."""
+    """Base class of a vector's JSON objects."""
 
 
 def equal(what: str, found: Any, expected: Any) -> str | None:
@@ -63,7 +63,7 @@ def equal(what: str, found: Any, expected: Any) -> str | None:
 
 
 def is_selective_total(raw: Mapping[str, Any]) -> bool:
-    """Whether this scenario is one of these formats."""
+    """Whether `raw` is an ST test vector."""
     kind = raw.get("kind")
     return isinstance(kind, str) and kind in KINDS and (kind != "script" or "steps" in raw)
 
@@ -150,7 +150,7 @@ class _LineScenario(_Form, frozen=True, kw_only=True):
 
 
 def _check_line(raw: Mapping[str, Any]) -> Checks:
-    """Let every entity receive the frozen channel, then recover."""
+    """Feed the given channel sequence to every entity, then run a recovery."""
     given = read(raw, _LineScenario, "scenario of a line")
     n = _entities(given.n)
     if sorted(given.rank_order) != list(range(1, n + 1)):
@@ -316,7 +316,7 @@ def _check_formula(raw: Mapping[str, Any]) -> Checks:
 
 
 class ScriptConfig(_Form, frozen=True, kw_only=True):
-    """What a script says of its group."""
+    """A script's group settings: window W, buffers B, headroom H, delivery and stability."""
 
     W: int = _UNBOUNDED
     B: int = _UNBOUNDED
@@ -350,7 +350,7 @@ class _ScriptScenario(_Form, frozen=True, kw_only=True):
 
 
 class Script:
-    """Entities on a channel that hands over each PDU at once."""
+    """Entities on a channel without delay."""
 
     def __init__(self, n: int, config: ScriptConfig, make: type[TachikawaST] = TachikawaST) -> None:
         settings = TotalSettings(
@@ -369,12 +369,12 @@ class Script:
         self.delivered: list[list[str]] = [[] for _ in range(n)]
         self.control = 0
         self.losses: dict[tuple[str, int, int], set[int]] = {}
-        """(kind, source, copy) → at whom it is lost."""
+        """(kind, source, transmission number) → the entities that miss that PDU."""
         self.copies: Counter[tuple[str, int]] = Counter()
         self.now = Instant(0)
 
     def run(self, step: ScriptStep) -> None:
-        """Carry out one step, then put what control PDUs it has caused."""
+        """Execute one step. With `step.settle`, also transmit the resulting control PDUs."""
         operation = self._OPERATIONS.get(step.op)
         if operation is None:
             raise VectorError(f"unknown step {step.op!r}")
@@ -403,7 +403,7 @@ class Script:
         self._drain(source, step.lost)
 
     def _drain(self, source: int, lost: Sequence[int]) -> None:
-        """Put everything in that queue; `lost` applies to the last PDU."""
+        """Transmit all PDUs queued at `source`; `lost` applies to the last one."""
         for left in range(len(self.queues[source]), 0, -1):
             self._put(source, lost if left == 1 else ())
 
@@ -453,7 +453,7 @@ class Script:
     }
 
     def _settle(self) -> None:
-        """Let control PDUs out, the lowest-numbered entity's first, with what is before them."""
+        """Transmit all control PDUs and the PDUs queued before them, lowest entity first."""
         while True:
             source = next(
                 (k for k, queue in enumerate(self.queues) if any(map(_is_control, queue))), None
@@ -486,7 +486,7 @@ class Script:
                 self.delivered[entity].append(effect.indication.payload.decode())
 
     def log(self, entity: int) -> list[str]:
-        """Return what is delivered and what is queued."""
+        """Return an entity's delivered messages, followed by its queued ones."""
         return self.delivered[entity] + [
             _EMPTY if place.message is None else place.message.payload.decode()
             for place in self.cores[entity].queued()
@@ -526,7 +526,7 @@ def _check_script(raw: Mapping[str, Any]) -> Checks:
 def _check_lines(
     script: Script, given: _ScriptScenario, gone: set[int], expected: list[int]
 ) -> str | None:
-    """Compare the lines of the last completed recovery, which must be the same at all."""
+    """Compare the failure lines of the last completed recovery at every remaining entity."""
     for k in range(given.n):
         record = script.cores[k].record
         if k not in gone and record is not None:

@@ -1,8 +1,8 @@
-"""What of a window of PDUs lies behind the failure line, with the losses that the paper counts.
+"""A Monte Carlo estimate of the PDUs after the failure line, under the paper's loss model.
 
-L PDUs stand on the channel, each from a drawn source to d drawn destinations; each destination
-misses it with probability f, and then all stop.  Nothing was acknowledged before: the paper's
-formulas, by experiment.  [S003:eq.3] [S003:eq.5]
+The channel carries L PDUs, each from a random source to d random destinations. Each destination
+misses a PDU with probability f. All entities then stop, with nothing acknowledged. This measures
+what the paper's formulas compute. [S003:eq.3] [S003:eq.5]
 """
 
 import msgspec
@@ -14,19 +14,19 @@ class WindowShares(msgspec.Struct, frozen=True, kw_only=True):
     """Means over the windows, as shares of L."""
 
     behind_cut: float
-    """PDUs at an entity that go to it and lie behind the greatest consistent cut: U/L."""
+    """U/L: the PDUs addressed to an entity that lie after the greatest consistent cut."""
     behind_line: float
-    """The same with a line for each source, as ST has it."""
+    """The same with ST's per-source failure lines."""
     resent_cut: float
-    """PDUs behind that cut at any destination: what go-back broadcasts again."""
+    """PDUs after that cut at any destination, which go-back retransmits."""
     lost: float
-    """PDUs that a destination misses: what is broadcast again selectively."""
+    """PDUs that some destination misses, which are retransmitted selectively."""
 
 
 def measure_windows(
     seed: int, *, members: int, destinations: int, loss: float, pdus: int, windows: int
 ) -> WindowShares:
-    """Draw `windows` windows of `pdus` PDUs each."""
+    """Average over `windows` random windows of `pdus` PDUs each."""
     chance = stream(seed, "windows")
     everybody = range(members)
     behind_cut = behind_line = resent = lost = 0
@@ -38,13 +38,13 @@ def measure_windows(
             chosen = chance.sample(everybody, destinations)
             missed = sum(chance.random() < loss for _ in chosen)
             lost += missed > 0
-            # The cut: what a destination lacks, or has behind it, all have behind it.
+            # A PDU that is lost or after the cut at one destination is after the cut at all.
             if missed or any(cut[each] <= place for each in chosen):
                 for each in chosen:
                     cut[each] = min(cut[each], place)
                 behind_cut += destinations
                 resent += 1
-            # The line: from a source's first PDU on that anybody lacks.
+            # A source's line is at its first PDU that any destination misses.
             failed[source] = failed[source] or missed > 0
             if failed[source]:
                 behind_line += destinations
