@@ -106,7 +106,7 @@ class OrderingGroup:
         self._link_numbers: dict[tuple[int, int, int], list[int]] = {}
         """(source, its incarnation, destination) → numbers of the messages sent, in order."""
         self._lost_copies: list[tuple[int, int, int, int]] = []
-        self._untold: Counter[tuple[int, int]] = Counter()
+        self._unreported_losses: Counter[tuple[int, int]] = Counter()
         """(destination, source) → losses that the link has not reported to the destination."""
         self._delivered: list[set[tuple[int, int]]] = [set() for _ in range(members)]
         """The messages that each process's current incarnation has delivered."""
@@ -162,7 +162,7 @@ class OrderingGroup:
 
     def copy_lost(self, source: int, to: int, incarnation: int, copy: int) -> None:
         """Record a loss. `finish` identifies the message, as `Sent` may not be indicated yet."""
-        self._untold[to, source] += 1
+        self._unreported_losses[to, source] += 1
         self._lost_copies.append((source, to, incarnation, copy))
 
     def loss_report(self, source: ProcessId, copy: int) -> Lost:
@@ -171,7 +171,7 @@ class OrderingGroup:
 
     def note_loss_told(self, me: ProcessId, source: ProcessId) -> None:
         """Record that the link reported a lost message to process `me`."""
-        self._untold[me, source] -= 1
+        self._unreported_losses[me, source] -= 1
         self._event(me, EventKind.LOST, source=source, number=1)
 
     def finish(self) -> None:
@@ -180,7 +180,7 @@ class OrderingGroup:
         Losses that the links never reported are added to the trace, so that an audit can account
         for them.
         """
-        for (to, source), count in sorted(self._untold.items()):
+        for (to, source), count in sorted(self._unreported_losses.items()):
             if count and self._running >> to & 1:
                 self._event(ProcessId(to), EventKind.LOST, source=source, number=count)
         for process in members_of(self._running):

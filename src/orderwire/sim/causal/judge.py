@@ -77,7 +77,7 @@ def judge(
     order: dict[str, Oracle] = {"fifo-order": check_fifo_order, "causal-order": check_causal_order}
     promised = _promised_orders(algorithm)
     checks = [
-        _check_books(events, findings),
+        _check_accounting(events, findings),
         over_all(check_no_duplicates),
         over_all(lambda h: check_liveness(h, timer_slack_ns=timer_slack_ns, recovery=recovery)),
         *(over_all(order[name]) for name in promised),
@@ -176,7 +176,7 @@ def _split(timeline: Timeline) -> list[Timeline]:
     return parts
 
 
-def _check_books(events: Sequence[Event], findings: Sequence[Finding]) -> Check:
+def _check_accounting(events: Sequence[Event], findings: Sequence[Finding]) -> Check:
     examined = sum(event.kind in (EventKind.SEND, EventKind.DELIVER) for event in events)
     return conclude(
         BOOKS,

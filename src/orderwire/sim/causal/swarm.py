@@ -56,8 +56,8 @@ def drawn(scenario: Scenario, seed: int) -> Scenario:
     )
     entry = ALGORITHMS.get(scenario.algorithm)
     if swarm.own_lifetimes and entry is not None and entry.own_lifetimes:
-        living = stream(seed, "swarm/lifetimes")  # separate, so that other choices are unaffected
-        ratio = living.choice((0.1, 0.5, 0.9)) if _exists(living) else 0.0
+        lifetime_rng = stream(seed, "swarm/lifetimes")  # separate, to keep other choices stable
+        ratio = lifetime_rng.choice((0.1, 0.5, 0.9)) if _exists(lifetime_rng) else 0.0
         workload = replace(workload, own_lifetime_ratio=ratio)
     span_ns = max(gap_ns, gap_ns * workload.messages // members)
     network = NetworkSettings(

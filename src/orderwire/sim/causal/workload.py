@@ -35,8 +35,8 @@ class Applications:
         self._left = workload.messages
         self._answers_left = workload.answers_max
         self._chance = [stream(seed, f"workload/{me}") for me in range(members)]
-        self._answering = [stream(seed, f"answers/{me}") for me in range(members)]
-        self._living = [stream(seed, f"lifetimes/{me}") for me in range(members)]
+        self._reply_rngs = [stream(seed, f"answers/{me}") for me in range(members)]
+        self._lifetime_rngs = [stream(seed, f"lifetimes/{me}") for me in range(members)]
         self._granule_ns = lcm(settings.tick_ns, grid_ns)
         self._granules = (settings.lifetime_ns or 0) // self._granule_ns
         """Granules in the group's lifetime. Per-message lifetimes are whole granules."""
@@ -56,7 +56,7 @@ class Applications:
     def delivered(self, me: ProcessId) -> None:
         """Reply immediately, with probability `answer_ratio`."""
         ratio = self._workload.answer_ratio
-        if ratio and self._answers_left and self._answering[me].random() < ratio:
+        if ratio and self._answers_left and self._reply_rngs[me].random() < ratio:
             self._answers_left -= 1
             world = self._world
             world.at(world.now_ns, COMMAND, self._answer, me)
@@ -91,7 +91,7 @@ class Applications:
         self._plan(me)
 
     def _answer(self, me: ProcessId, _: None) -> None:
-        to = self._draw(me, self._answering[me])
+        to = self._draw(me, self._reply_rngs[me])
         self._submit(me, Multicast(self.payload(), to, self._own_lifetime_ns(me)))
 
     def _send_scripted(self, send: ScriptedSend, _: None) -> None:
@@ -102,9 +102,9 @@ class Applications:
     def _own_lifetime_ns(self, me: ProcessId) -> int | None:
         """Return a random lifetime below the ordering domain's, or None."""
         ratio = self._own_lifetime_ratio
-        if not ratio or self._living[me].random() >= ratio:
+        if not ratio or self._lifetime_rngs[me].random() >= ratio:
             return None
-        return self._granule_ns * self._living[me].randint(1, max(1, self._granules - 1))
+        return self._granule_ns * self._lifetime_rngs[me].randint(1, max(1, self._granules - 1))
 
     def _draw(self, me: ProcessId, chance: Random) -> Destinations:
         """Return a random destination set."""

@@ -187,7 +187,7 @@ class LanRun:
             world=self.world,
             channel=self,
         )
-        self.domain.listeners.append(self._hear)
+        self.domain.listeners.append(self._on_indication)
         self.domain.server_up()
         chance = stream(seed, "discovery/ids")
         self._wishes: list[int] | None = None
@@ -266,7 +266,7 @@ class LanRun:
         if self.names[source] in self.domain.processes:
             self.domain.unreachable(self.names[source], self.names[to])
 
-    def _hear(self, now_ns: int, address: Address, indication: Any) -> None:
+    def _on_indication(self, now_ns: int, address: Address, indication: Any) -> None:
         if type(indication) is not Learnt:
             return
         source, to = self.host_of[indication.addr], self.host_of[address]

@@ -133,7 +133,7 @@ class _UpkeepRun(LanRun):
             self.world.run(self.world.now_ns + SETTLE_NS)
             found |= self._updates()
             if self._plan.idle_ns:
-                found |= self._idle() | self._join() | self._goodbye() | self._crash()
+                found |= self._idle() | self._join() | self._leave() | self._crash()
         return Upkeep(
             boot_s=boot_s, pairs_missing=self.pairs_left, events=self.world.events, **found
         )
@@ -190,7 +190,7 @@ class _UpkeepRun(LanRun):
             "join_bytes": sum(self.sent_bytes[kind] - size[kind] for kind in JOINING),
         }
 
-    def _goodbye(self) -> dict[str, Any]:
+    def _leave(self) -> dict[str, Any]:
         began_ns = self._watch(self.n)
         sent = self.sent.copy()
         self.domain.leave(self._subject)

@@ -165,7 +165,7 @@ class Network:
             copy = link.copies
             link.copies = copy + 1
             if not self._plain or link.cuts or via is not datagram:
-                self._send_otherwise(link, source, to, copy, data, via)
+                self._send_slow_path(link, source, to, copy, data, via)
                 return
             arrival_ns = world.now_ns + link.delay()
             if arrival_ns > self.last_arrival_ns:
@@ -174,7 +174,7 @@ class Network:
 
         return send
 
-    def _send_otherwise(
+    def _send_slow_path(
         self, link: _Link, source: int, to: int, copy: int, data: bytes, via: Via
     ) -> None:
         departure_ns = self._departure_ns(source, len(data))
@@ -184,7 +184,7 @@ class Network:
             self._lose(link, source, to, copy, departure_ns)
         elif self._settings.incarnations:
             ends = (source, to, link.incarnation, link.met, copy)
-            self._send_datagram(link, to, self._arrive_named, ends, data, departure_ns)
+            self._send_datagram(link, to, self._arrive_unless_stale, ends, data, departure_ns)
         else:
             self._send_datagram(link, to, self._arrive[to], source, data, departure_ns)
 
@@ -212,9 +212,9 @@ class Network:
             outgoing.held.clear()
             incoming.held.clear()
             if self._settings.incarnations and other != process:
-                self._greet(process, other, incarnation)
+                self._send_hello(process, other, incarnation)
 
-    def _greet(self, process: int, other: int, incarnation: int) -> None:
+    def _send_hello(self, process: int, other: int, incarnation: int) -> None:
         """Send the new incarnation's hello to `other`. The opposite hello takes no time."""
         at_ns = self._world.now_ns + self._links[process][other].delay()
         self.last_arrival_ns = max(self.last_arrival_ns, at_ns)
@@ -274,7 +274,7 @@ class Network:
             self.counts.duplicated += 1
             self._schedule(link, to, departure_ns, arrive, source, data)
 
-    def _arrive_named(self, ends: tuple[int, int, int, int, int], data: bytes) -> None:
+    def _arrive_unless_stale(self, ends: tuple[int, int, int, int, int], data: bytes) -> None:
         """Pass a datagram to its receiver, unless one of its incarnations is stale."""
         source, to, incarnation, target, copy = ends
         back = self._links[to][source]

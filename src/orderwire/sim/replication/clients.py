@@ -159,7 +159,7 @@ class Producer:
         result = self.answers.pop(request.token)
         again = isinstance(result, Refused) and result.error in RETRIABLE
         if again:
-            self._again(request)
+            self._retry(request)
             if isinstance(result, Refused) and result.error != ErrorCode.NOT_ENOUGH_REPLICAS:
                 self.broker = None
                 self.turns += 1
@@ -174,14 +174,14 @@ class Producer:
         """Abandon the requests in flight, whose outcome is unknown, and return their tokens."""
         lost = [request.token for request in self.flight]
         for request in self.flight:
-            self._again(request)
+            self._retry(request)
         self.flight.clear()
         self.answers.clear()
         self.broker = None
         self.turns += 1
         return lost
 
-    def _again(self, request: Request) -> None:
+    def _retry(self, request: Request) -> None:
         if not self.settings.retries:
             self.done[request.number] = Refused(ErrorCode.REQUEST_TIMED_OUT, "retries are disabled")
             return

@@ -185,7 +185,7 @@ def _work_at(world: ReplicationWorld, broker: Broker) -> set[str]:
         found.add(FETCH)
     if _round_at(world, broker):
         found.add(ROUND)
-    if who in world.znodes.isr and not _led(world):
+    if who in world.znodes.isr and not _has_ready_leader(world):
         found.add(ELECTION)
     return found
 
@@ -198,7 +198,7 @@ def _round_at(world: ReplicationWorld, broker: Broker) -> bool:
     return bool(status.get("sync_end", -1) > status.get("sync_start", -1))
 
 
-def _led(world: ReplicationWorld) -> bool:
+def _has_ready_leader(world: ReplicationWorld) -> bool:
     original: BrokerId | None = world.znodes.original
     replica = None if original is None else world.brokers[original].replica
     return replica is not None and replica.takes_produce

@@ -135,7 +135,7 @@ class Book:
             case "wake":
                 due = replica.next_deadline()
                 if due is not None and due > now:
-                    life = pickle.loads(_older(self._pickled[state], due - now))
+                    life = pickle.loads(_shift_times_back(self._pickled[state], due - now))
                     before = life.storage.disk.writes
                 result = life.replica.wake(now)
             case "begin_sync":
@@ -213,7 +213,7 @@ class Book:
         return part
 
 
-def _older(pickled: bytes, ns: int) -> bytes:
+def _shift_times_back(pickled: bytes, ns: int) -> bytes:
     """Return the pickle with every time in it moved back by `ns`."""
     patched = bytearray(pickled)
     for code, value, at in pickletools.genops(pickled):

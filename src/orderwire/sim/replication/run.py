@@ -132,7 +132,7 @@ class ReplicationRun:
         self._aim: Aim | None = None
         self._split: tuple[int, int] | None = None
         """The zombie broker of the latest split, and the one peer that it reaches."""
-        self._struck: tuple[int, int] | None = None
+        self._targeted: tuple[int, int] | None = None
         """The brokers that the current fault targets; None chooses them at random."""
         self._heap: list[tuple[int, int, Callable[..., None], Any]] = []
         self._sequence = count().__next__
@@ -178,11 +178,11 @@ class ReplicationRun:
             delay *= self.settings.deliver_factor
         if self._delay.random() < 0.02:
             delay *= 10
-        if self._slow.get(self._place(step), 0) > self.world.now:
+        if self._slow.get(self._broker_of(step), 0) > self.world.now:
             delay *= 20
         self._at(self.world.now + delay, self._take, step)
 
-    def _place(self, step: Step) -> int:
+    def _broker_of(self, step: Step) -> int:
         """Return the broker at which a step runs, or −1 if there is none."""
         kind, who, other = step
         if kind in AT_BROKER:
@@ -195,30 +195,30 @@ class ReplicationRun:
         return -1
 
     def _take(self, step: Step) -> None:
-        until = self._paused.get(self._place(step), 0)
+        until = self._paused.get(self._broker_of(step), 0)
         if until > self.world.now:
             self._at(until, self._take, step)
             return
         if step not in self.world.pending:
             return
         if step[0] == "send":
-            self._watch(step[1])
+            self._start_request_timeout(step[1])
         self.world.take(step)
         if self._aim is not None and step[0] in ("send", "sync_run"):
-            who = self._place(step)
+            who = self._broker_of(step)
             if who >= 0:
                 self._happened(PRODUCE if step[0] == "send" else DISK, who, who)
 
-    def _watch(self, who: int) -> None:
+    def _start_request_timeout(self, who: int) -> None:
         """Start the timeout for the request that a producer is about to send."""
         producer = self.world.producers[who]
 
-        def impatient(connection: int) -> None:
+        def time_out(connection: int) -> None:
             if producer.connection == connection and producer.flight:
                 self.world.offer("lose", who)
 
         if producer.ready:
-            self._at(self.world.now + IMPATIENCE_NS, impatient, producer.connection)
+            self._at(self.world.now + IMPATIENCE_NS, time_out, producer.connection)
 
     def _deadline(self, who: BrokerId, deadline: Instant | None) -> None:
         if deadline is None:
@@ -260,7 +260,7 @@ class ReplicationRun:
         if self.settings.aim:
             draw.shuffle(names)
             self._aim = Aim(names, self.settings.aim, draw, NOON)
-            self.world.on_effect = self._asked
+            self.world.on_effect = self._on_effect
             self._at(self._quiet_from, lambda _: self._strike_rest())
         else:
             for name in names:
@@ -268,11 +268,11 @@ class ReplicationRun:
                 self._at(at, self._strike_any, name)
         for _ in range(self.settings.looks):
             at = NOON + draw.randint(0, self.settings.faults_ns)
-            self._at(at, lambda _: self._look())
+            self._at(at, lambda _: self._inspect_disks())
         for consumer in self.world.consumers:
             self._at(NOON, self._poll, consumer.number)
 
-    def _asked(self, who: int, effect: Any) -> None:
+    def _on_effect(self, who: int, effect: Any) -> None:
         if isinstance(effect, Elect) and self._split is not None and who != self._split[0]:
             # Make the zombie reconnect to its one peer, just as that peer is about to follow a new
             # leader.
@@ -299,9 +299,9 @@ class ReplicationRun:
         getattr(self, "_do_" + name)(None)
 
     def _strike(self, strike: Strike) -> None:
-        self._struck = strike.who, strike.other
+        self._targeted = strike.who, strike.other
         self._strike_any(strike.fault)
-        self._struck = None
+        self._targeted = None
 
     @property
     def _flipped(self) -> int | None:
@@ -315,42 +315,42 @@ class ReplicationRun:
             self._strike_any(name)
         self._aim.left.clear()
 
-    def _befalls(self, fault: str, *brokers: int) -> None:
+    def _record_fault(self, fault: str, *brokers: int) -> None:
         self.faults.append((fault, work_at(self.world, *brokers)))
 
-    def _who(self, fault: str) -> int:
+    def _target(self, fault: str) -> int:
         """Choose the fault's broker, favouring the leader, and record the fault."""
-        who = self._draw_who()
-        self._befalls(fault, who)
+        who = self._choose_broker()
+        self._record_fault(fault, who)
         return who
 
-    def _draw_who(self) -> int:
+    def _choose_broker(self) -> int:
         flipped = self._flipped
         if flipped is not None:  # one fault at a time
             return flipped
-        if self._struck is not None:
-            return self._struck[0]
+        if self._targeted is not None:
+            return self._targeted[0]
         original = self.world.znodes.original
         if original is not None and self._fault.random() < 0.5:
             return original
         return self._fault.randrange(len(self.world.brokers))
 
     def _pair(self, fault: str) -> tuple[int, int]:
-        if self._struck is not None and self._struck[0] != self._struck[1]:
-            a, b = self._struck
+        if self._targeted is not None and self._targeted[0] != self._targeted[1]:
+            a, b = self._targeted
         else:
             a, b = self._fault.sample(range(len(self.world.brokers)), 2)
-        self._befalls(fault, a, b)
+        self._record_fault(fault, a, b)
         return a, b
 
     def _do_crashes(self, _: Any) -> None:
-        self.world.crash(self._who("crashes"))
+        self.world.crash(self._target("crashes"))
 
     def _do_power_failures(self, _: Any) -> None:
-        self.world.crash(self._who("power_failures"), Random(self._fault.random()))
+        self.world.crash(self._target("power_failures"), Random(self._fault.random()))
 
     def _do_blackouts(self, _: Any) -> None:
-        self._befalls("blackouts", *(broker.number for broker in self.world.brokers))
+        self._record_fault("blackouts", *(broker.number for broker in self.world.brokers))
         for broker in self.world.brokers:
             self.world.crash(broker.number, Random(self._fault.random()))
 
@@ -362,7 +362,7 @@ class ReplicationRun:
 
     def _lose_metadata(self, fault: str, lose: Callable[[], None]) -> None:
         if not self._metadata.stopped:
-            self._befalls(fault, *(broker.number for broker in self.world.brokers))
+            self._record_fault(fault, *(broker.number for broker in self.world.brokers))
             lose()
             due = self.world.now + self._fault.randint(1, 200) * NS_PER_MS
             self._at(due, lambda _: self._metadata.recover())
@@ -404,17 +404,17 @@ class ReplicationRun:
             self.world.let_start(broker.number)
 
     def _do_torn_crashes(self, _: Any) -> None:
-        broker = self.world.brokers[self._who("torn_crashes")]
+        broker = self.world.brokers[self._target("torn_crashes")]
         disk = broker.storage.disk
         disk.crash_at_write = disk.writes + self._fault.randint(0, 4)
         if self.settings.faults.power_failures and self._fault.random() < 0.5:
             broker.doom = Random(self._fault.random())
 
     def _do_expiries(self, _: Any) -> None:
-        self.world.expire(self._who("expiries"))
+        self.world.expire(self._target("expiries"))
 
     def _do_suspensions(self, _: Any) -> None:
-        self.world.suspend(self._who("suspensions"))
+        self.world.suspend(self._target("suspensions"))
 
     def _do_link_breaks(self, _: Any) -> None:
         self.world.break_link(*self._pair("link_breaks"))
@@ -427,8 +427,8 @@ class ReplicationRun:
 
     def _do_splits(self, _: Any) -> None:
         original = self.world.znodes.original
-        who = self._draw_who() if original is None else original
-        self._befalls("splits", who)
+        who = self._choose_broker() if original is None else original
+        self._record_fault("splits", who)
         others = [each.number for each in self.world.brokers if each.number != who]
         reached = self._fault.choice(others)
         until = min(self.world.now + self._fault.randint(50, 500) * NS_PER_MS, self._quiet_from)
@@ -442,7 +442,7 @@ class ReplicationRun:
         self._split = who, reached
 
     def _do_pauses(self, _: Any) -> None:
-        who = self._who("pauses")
+        who = self._target("pauses")
         until = self.world.now + self._fault.randint(1, 800) * NS_PER_MS
         self._paused[who] = min(until, self._quiet_from)
         if self._fault.random() < 0.6:
@@ -450,7 +450,7 @@ class ReplicationRun:
 
     def _do_slow_spans(self, _: Any) -> None:
         until = self.world.now + self._fault.randint(1, 800) * NS_PER_MS
-        self._slow[self._who("slow_spans")] = min(until, self._quiet_from)
+        self._slow[self._target("slow_spans")] = min(until, self._quiet_from)
 
     def _do_client_breaks(self, _: Any) -> None:
         if self.world.producers:
@@ -462,7 +462,7 @@ class ReplicationRun:
     def _do_deletions(self, _: Any) -> None:
         highs = [each.high_watermark for each in self.world.brokers]
         original = self.world.znodes.original
-        self._befalls("deletions", *(() if original is None else (original,)))
+        self._record_fault("deletions", *(() if original is None else (original,)))
         self.world.delete_records(self._fault.randint(0, max(highs)))
 
     def _do_hand_overs(self, _: Any) -> None:
@@ -470,21 +470,21 @@ class ReplicationRun:
         if preferred is None or preferred == self.world.znodes.original:
             preferred = BrokerId(self._fault.randrange(len(self.world.brokers)))
         original = self.world.znodes.original
-        self._befalls("hand_overs", *(() if original is None else (original,)))
+        self._record_fault("hand_overs", *(() if original is None else (original,)))
         self.world.hand_over(preferred)
 
     def _do_flips(self, _: Any) -> None:
-        who = self._struck[0] if self._struck is not None else self._draw_who()
+        who = self._targeted[0] if self._targeted is not None else self._choose_broker()
         now = self.world.now
         if now >= self._quiet_from:
             return
-        if not self._others_are_well(who) or not self.world.flip(who, self._fault):
+        if not self._others_are_healthy(who) or not self.world.flip(who, self._fault):
             self._at(now + AGAIN_NS, self._strike_any, "flips")
             return
-        self._befalls("flips", who)
+        self._record_fault("flips", who)
         self._at(now + self._fault.randint(*SCRUB_NS), self._scrub, who)
 
-    def _others_are_well(self, who: int) -> bool:
+    def _others_are_healthy(self, who: int) -> bool:
         """Whether all replicas are in sync, and no fault affects the brokers other than `who`."""
         world = self.world
         return (
@@ -541,11 +541,11 @@ class ReplicationRun:
                     for broker in world.brokers:
                         broker.storage.disk.crash_at_write = None
                 check = at + 10 * NS_PER_MS
-                if self._whole():
+                if self._has_recovered():
                     settled = at - self._quiet_from
                     break
-        self._look()
-        world.settled(acks_one_lost=self._forgiven)
+        self._inspect_disks()
+        world.settled(acks_one_lost=self._acks_one_exempt)
         unsent = sum(len(each.settings.batches) - len(each.done) for each in world.producers)
         refused = [
             f"p{producer.number}-{number}: {result}"
@@ -566,7 +566,7 @@ class ReplicationRun:
             faults=self.faults,
         )
 
-    def _whole(self) -> bool:
+    def _has_recovered(self) -> bool:
         world = self.world
         ids = tuple(broker.number for broker in world.brokers)
         return (
@@ -577,19 +577,19 @@ class ReplicationRun:
             and all(producer.finished for producer in world.producers)
             and world.agreed_end() == self.judge.end
             and all(consumer.position == self.judge.end for consumer in world.consumers)
-            and not [each for each in self.judge.uncommitted() if not self._given_up(each)]
+            and not [each for each in self.judge.uncommitted() if not self._is_exempt(each)]
         )
 
-    def _look(self) -> None:
+    def _inspect_disks(self) -> None:
         self.world.look(acks_one_lost=self.settings.acks_one_lost)
 
     @property
-    def _forgiven(self) -> bool:
+    def _acks_one_exempt(self) -> bool:
         settings = self.settings
         return settings.acks_one_lost or not settings.acks_one_committed or self.world.power_failed
 
-    def _given_up(self, message: str) -> bool:
-        return self._forgiven and self.judge.acks_of(message) == 1
+    def _is_exempt(self, message: str) -> bool:
+        return self._acks_one_exempt and self.judge.acks_of(message) == 1
 
 
 def run_replication(make_replica: MakeReplica, settings: RunSettings, seed: int | str) -> Outcome:

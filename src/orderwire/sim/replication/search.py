@@ -105,20 +105,20 @@ class Walk:
         """Run until the brokers are connected and have a leader, then start the clients."""
         self.settle()
         self.world.begin_clients()
-        self._hurry()
+        self._take_immediate_steps()
 
     def settle(self) -> None:
         """Run until the brokers are connected and have a leader."""
         for _ in range(10_000):
             if self.world.pending:
                 self.world.take(next(iter(self.world.pending)))
-            elif not self._all_taken_up() and self._wakes():
+            elif not self._has_ready_leader() and self._wakes():
                 self.world.take(("wake", self._wakes()[0], 0))
             else:
                 return
         raise AssertionError("the replicas do not become quiescent")
 
-    def _all_taken_up(self) -> bool:
+    def _has_ready_leader(self) -> bool:
         original = self.world.znodes.original
         if original is None:
             return False
@@ -137,7 +137,7 @@ class Walk:
     def steps(self) -> Iterator[tuple[Step, bool]]:
         """Yield each enabled step, and whether it is a fault."""
         world = self.world
-        moving = [step for step in world.pending if self._moves(step)]
+        moving = [step for step in world.pending if self._makes_progress(step)]
         for step in moving:
             yield step, False
         wakes = self._wakes()
@@ -161,7 +161,7 @@ class Walk:
             for a, b in sorted(world.open):
                 yield ("break", a, b), True
 
-    def _moves(self, step: Step) -> bool:
+    def _makes_progress(self, step: Step) -> bool:
         """Whether the step would make progress now."""
         if step[0] != "send":
             return True
@@ -191,14 +191,14 @@ class Walk:
             world.break_link(who, other)
         else:
             world.take(step)
-        self._hurry()
+        self._take_immediate_steps()
 
-    def _hurry(self) -> None:
+    def _take_immediate_steps(self) -> None:
         pending = self.world.pending
-        while due := next((step for step in pending if self._waits_for_nothing(step)), None):
+        while due := next((step for step in pending if self._is_immediate(step)), None):
             self.world.take(due)
 
-    def _waits_for_nothing(self, step: Step) -> bool:
+    def _is_immediate(self, step: Step) -> bool:
         if step[0] == "session_end":  # only the end of the leader's session is observable
             return step[2] != self.world.znodes.owner
         return step[0] in self._at_once
@@ -220,7 +220,7 @@ class Search(Walk):
         world = self.states
         return (
             len(world.znodes.isr) == len(world.brokers)
-            and self._all_taken_up()
+            and self._has_ready_leader()
             and all(broker.up for broker in world.brokers)
             and world.agreed_end() == world.end
             and not world.owed
@@ -288,7 +288,7 @@ class Search(Walk):
             edges=sum(kinds.values()),
             complete=complete,
             violations={
-                kind: [sentence, *_path(came_from, number), *([_say(step)] if step else [])]
+                kind: [sentence, *_path(came_from, number), *([_format_step(step)] if step else [])]
                 for kind, (sentence, number, step) in violations.items()
             },
             stuck=stuck,
@@ -348,7 +348,7 @@ def _unreached(good: list[int], back: list[list[int]]) -> list[int]:
     return [number for number, seen in enumerate(reached) if not seen]
 
 
-def _say(step: Step) -> str:
+def _format_step(step: Step) -> str:
     return f"{step[0]} {step[1]} {step[2]}"
 
 
@@ -356,7 +356,7 @@ def _path(came_from: list[tuple[int, Step] | None], number: int) -> list[str]:
     steps: list[str] = []
     before = came_from[number]
     while before is not None:
-        steps.append(_say(before[1]))
+        steps.append(_format_step(before[1]))
         before = came_from[before[0]]
     return steps[::-1]
 

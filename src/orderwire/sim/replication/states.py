@@ -32,7 +32,7 @@ class Verdicts:
     def __init__(self) -> None:
         self._numbers: dict[bytes, int] = {}
         self._pickled: list[bytes] = []
-        self._told: dict[tuple[int, told.Event], tuple[int, tuple[Breach, ...]]] = {}
+        self._transitions: dict[tuple[int, told.Event], tuple[int, tuple[Breach, ...]]] = {}
         self._seen: dict[tuple[Any, ...], tuple[Breach, ...]] = {}
         self.ends: list[int] = []
         self.owed: list[tuple[tuple[str, int], ...]] = []
@@ -55,12 +55,12 @@ class Verdicts:
     def take(self, number: int, event: told.Event) -> tuple[int, tuple[Breach, ...]]:
         """Return the checker's state number after `event`, and the violations found."""
         key = (number, event)
-        found = self._told.get(key)
+        found = self._transitions.get(key)
         if found is None:
             judge: Judge = pickle.loads(self._pickled[number])
             judge.take(event)
             breaches = tuple(judge.breaches)
-            found = self._told[key] = (self._number(judge), breaches)
+            found = self._transitions[key] = (self._number(judge), breaches)
         return found
 
     def look(self, number: int, key: Any, events: Callable[[], list[told.Event]]) -> list[Breach]:
@@ -232,7 +232,9 @@ class SearchedWorld(ReplicationWorld):
 
     def thaw(self, state: Frozen) -> None:
         """Restore a snapshot."""
-        self.verdict, brokers, told_of, producers, queues, opened, believes, tokens, pending = state
+        self.verdict, brokers, znode_state, producers, queues, opened, believes, tokens, pending = (
+            state
+        )
         self.breaches.clear()
         self.notes.clear()
         for broker, frozen in zip(self.brokers, brokers, strict=True):
@@ -257,7 +259,7 @@ class SearchedWorld(ReplicationWorld):
             locks,
             sessions,
             znodes._session,
-        ) = told_of
+        ) = znode_state
         znodes.locks = dict(locks)
         znodes.sessions = dict(sessions)
         for producer, frozen in zip(self.producers, producers, strict=True):
@@ -287,8 +289,8 @@ class SearchedWorld(ReplicationWorld):
 
     def key(self, state: Frozen, *more: int) -> bytes:
         """Return a snapshot's fingerprint, which ignores session ids."""
-        verdict, brokers, told_of, producers, queues, opened, believes, tokens, pending = state
-        epoch, original, owner, isr, version, start, end, locks, sessions, _ = told_of
+        verdict, brokers, znode_state, producers, queues, opened, believes, tokens, pending = state
+        epoch, original, owner, isr, version, start, end, locks, sessions, _ = znode_state
         alive = {session for session, _ in sessions}
         read: list[Any] = [verdict, epoch, original, owner in alive, isr, version, start, end, more]
         read.append(tuple(sorted(broker for broker, _ in locks)))
@@ -304,10 +306,10 @@ class SearchedWorld(ReplicationWorld):
             read.append(tuple(batch for batch, _ in done))
         read += (tuple(each.number for each in queue) for queue in queues)
         read += (tuple(sorted(each)) for each in (opened, believes, tokens))
-        read.append(tuple(sorted(_nameless(step, owner) for step in pending)))
+        read.append(tuple(sorted(_without_session_id(step, owner) for step in pending)))
         return fingerprint(tuple(read))
 
 
-def _nameless(step: Step, owner: int | None) -> Step:
+def _without_session_id(step: Step, owner: int | None) -> Step:
     """Replace a step's session id with whether it is the leader's session."""
     return (step[0], step[1], int(step[2] == owner)) if step[0] == "session_end" else step

@@ -331,7 +331,7 @@ class TimedRun:
                 self._at(at_ns, self._fetch, partition, consumer, broker, 0)
         partition.advanced.clear()
         if who >= 0:
-            self._watch(partition, who)
+            self._schedule_wake(partition, who)
 
     def _deliver(self, partition: TimedPartition, source: int, to: int, message: Any) -> None:
         def act() -> None:
@@ -391,7 +391,7 @@ class TimedRun:
         task = _Task(partition, partial(partition.take, step), cost_ns, CONTROL)
         self._arrive(self.machines[step[1]], task)
 
-    def _watch(self, partition: TimedPartition, who: int) -> None:
+    def _schedule_wake(self, partition: TimedPartition, who: int) -> None:
         """Schedule a wake for the replica's next deadline."""
         replica = partition.brokers[who].replica
         assert replica is not None
@@ -435,7 +435,7 @@ class TimedRun:
         self._answers.append(self.now - self._sent_at[partition.number, step[1]])
         self._take(partition, step)
 
-    def _place(self, partition: TimedPartition, who: int) -> int:
+    def _fetch_broker(self, partition: TimedPartition, who: int) -> int:
         """Return the broker that a consumer fetches from."""
         original = partition.znodes.original
         assert original is not None
@@ -478,7 +478,7 @@ class TimedRun:
                     partition.consumers[who].position = 0
                     self._goals[partition.number, who] = goal
                     start = self.now + self._draw.randrange(START_WITHIN_NS)
-                    at = self._place(partition, who)
+                    at = self._fetch_broker(partition, who)
                     send = self.costs.send_ns
                     self._at(start, self._fetch, partition, who, at, send)
 
@@ -490,7 +490,7 @@ class TimedRun:
         for partition in self.partitions:
             self._follow(partition, self.now)
             for broker in range(plan.brokers):
-                self._watch(partition, broker)
+                self._schedule_wake(partition, broker)
         self._at(NOON + CALM_NS, lambda: None)
         self._until(lambda: self.now >= NOON + CALM_NS, "all leaders are elected")
         assert all(each.znodes.original is not None for each in self.partitions), "no original"

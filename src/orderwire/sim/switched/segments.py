@@ -111,8 +111,8 @@ class SegmentStreams(Streams):
             half.unanswered_ns = self._world.now_ns
         while half.next < half.end:
             size = min(MSS_BYTES, half.end - half.next)
-            under_way = half.next - half.unacknowledged
-            if under_way and under_way + size > window:
+            in_flight = half.next - half.unacknowledged
+            if in_flight and in_flight + size > window:
                 break
             end = half.next + size
             if half.timed is None:
@@ -230,9 +230,9 @@ class SegmentStreams(Streams):
         half.deadline_ns = self._world.now_ns + half.rto_ns
         if not half.timer:
             half.timer = True
-            self._world.at(half.deadline_ns, TIMER, self._look, connection, side)
+            self._world.at(half.deadline_ns, TIMER, self._on_timer, connection, side)
 
-    def _look(self, connection: Connection, side: int) -> None:
+    def _on_timer(self, connection: Connection, side: int) -> None:
         """Handle the retransmission timer, whose deadline may have moved or been cancelled."""
         half = self._half(connection, side)
         half.timer = False
@@ -241,7 +241,7 @@ class SegmentStreams(Streams):
             return
         if half.deadline_ns > self._world.now_ns:
             half.timer = True
-            self._world.at(half.deadline_ns, TIMER, self._look, connection, side)
+            self._world.at(half.deadline_ns, TIMER, self._on_timer, connection, side)
             return
         if self._world.now_ns - half.unanswered_ns >= self._give_up_ns:
             self._break(source, to, connection)

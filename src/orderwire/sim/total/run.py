@@ -149,7 +149,7 @@ class _Run:
         self._behind = BehindLines()
         self._numbers: dict[ProcessId, int] = {}
         self._epochs: set[tuple[int, int]] = set()
-        self._named: set[tuple[ProcessId, int]] = set()
+        self._transmitted: set[tuple[ProcessId, int]] = set()
         """The messages transmitted at least once."""
         self._paused: dict[tuple[int, int], tuple[int, int]] = {}
         """The start of each epoch's first control PDU and the end of its last."""
@@ -201,7 +201,7 @@ class _Run:
             put_by_last=self._put_by_last,
             last_ns=self._last_ns,
             latencies_ns=tuple(self._judge.latencies),
-            again=self._counts.get(Rtx, 0) + self._counts.get(Data, 0) - len(self._named),
+            again=self._counts.get(Rtx, 0) + self._counts.get(Data, 0) - len(self._transmitted),
             control=sum(self._counts.get(form, 0) for form in _CONTROL),
             asked=sum(self._counts.get(form, 0) for form in _ASKING),
             paused_ns=sum(end - begin for begin, end in self._paused.values()),
@@ -291,7 +291,7 @@ class _Run:
             form = type(None)
         self._counts[form] = self._counts.get(form, 0) + 1
         if form is Data:
-            self._named.add((source, pdu.number))
+            self._transmitted.add((source, pdu.number))
             self._judge.note_put(source, pdu.number, pdu.epoch[0])
             self._behind.data(source, pdu)
         elif form in _CONTROL:

@@ -129,7 +129,7 @@ class SerialChannel:
         self._numbered: dict[ProcessId, NumberedCore] = {}
         self._csn = 0
         self._queues: dict[ProcessId, deque[_Queued]] = {}
-        self._heard_at: dict[ProcessId, int] = {}
+        self._last_arrival_ns: dict[ProcessId, int] = {}
         self._wake_at: dict[ProcessId, int] = {}
         self._events: list[tuple[int, int, Callable[[], None]]] = []
         self._serial = 0
@@ -146,7 +146,7 @@ class SerialChannel:
         if hasattr(core, "receive_numbered"):
             self._numbered[process] = cast("NumberedCore", core)
         self._queues[process] = deque()
-        self._heard_at[process] = self.now
+        self._last_arrival_ns[process] = self.now
         self._rearm(process)
 
     def remove(self, process: ProcessId) -> None:
@@ -279,24 +279,26 @@ class SerialChannel:
             when = self.now
             if settings.lag_ns:
                 when = Instant(when + self._lag.randrange(settings.lag_ns))
-            when = Instant(max(when, self._heard_at[process]))
-            if self._is_deaf(process, when) and not own:
+            when = Instant(max(when, self._last_arrival_ns[process]))
+            if self._in_outage(process, when) and not own:
                 self.lost += 1
                 continue
-            self._heard_at[process] = when
+            self._last_arrival_ns[process] = when
             if when == self.now:
-                self._hand(process, source, pdu, place, csn)
+                self._pass_to_core(process, source, pdu, place, csn)
             else:
-                self.at(when, partial(self._hand, process, source, pdu, place, csn))
+                self.at(when, partial(self._pass_to_core, process, source, pdu, place, csn))
         self._serve()
 
-    def _is_deaf(self, process: ProcessId, when: int) -> bool:
+    def _in_outage(self, process: ProcessId, when: int) -> bool:
         return any(
             outage.process == process and outage.start_ns <= when < outage.end_ns
             for outage in self._settings.outages
         )
 
-    def _hand(self, process: ProcessId, source: ProcessId, pdu: Any, place: int, csn: int) -> None:
+    def _pass_to_core(
+        self, process: ProcessId, source: ProcessId, pdu: Any, place: int, csn: int
+    ) -> None:
         core = self.cores.get(process)
         if core is not None:
             if self._on_receive is not None:

@@ -209,7 +209,7 @@ def _check_line(raw: Mapping[str, Any]) -> Checks:
         for data in collection.to_repeat(sent[source].values(), tuple(pseq[source])):
             for k, receipt in enumerate(receipts):
                 if data.destinations >> k & 1:
-                    receipt.fill(source, _again(data))
+                    receipt.fill(source, _retransmission(data))
     final = [
         before[k] + [_name(name, place) for place in receipt.accepted]
         for k, receipt in enumerate(receipts)
@@ -224,7 +224,7 @@ def _check_line(raw: Mapping[str, Any]) -> Checks:
     )
 
 
-def _again(data: Data) -> Rtx:
+def _retransmission(data: Data) -> Rtx:
     return Rtx((0, 1), data.tseq, data.destinations, data.pseq, 0, Instant(0), b"")
 
 
