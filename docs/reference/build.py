@@ -6,7 +6,7 @@ import inspect
 import re
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import pairwise
+from itertools import chain, pairwise
 from pathlib import Path
 
 import click
@@ -49,10 +49,11 @@ def _help(command: click.Command, name: str) -> Iterator[str]:
 
 
 def _commands() -> str:
-    names = [name for group in GROUPS.values() for name in group]
-    rows = [(f"[`{name}`](#orderwire-{name})", COMMANDS[name]) for name in names]
-    parts = [_table(("Command", "Purpose"), rows)]
-    for name in names:
+    parts = []
+    for title, names in GROUPS.items():
+        rows = [(f"[`{name}`](#orderwire-{name})", COMMANDS[name]) for name in names]
+        parts.append(_table((title, "Purpose"), rows))
+    for name in chain.from_iterable(GROUPS.values()):
         parts += _help(importlib.import_module(module_of(name)).command, f"orderwire {name}")
     return "\n\n".join(parts)
 

@@ -20,6 +20,7 @@ from orderwire.cli.options.client_config import CLIENT_CONFIG, named
 from orderwire.cli.options.paths import OVERWRITE, check_output
 from orderwire.cli.options.spark import session
 from orderwire.cli.output import EXIT_FAILED, emit_json, plain_console
+from orderwire.cli.shell.help import SectionedCommand
 from orderwire.kernel import NS_PER_MS, NS_PER_S, OrderwireError
 from orderwire.trace.errors import TraceError
 from orderwire.trace.events import NO_ORDER
@@ -39,7 +40,10 @@ _LogCheck = Callable[[Any], LogReport | None]
 _STYLES = {Verdict.VALID: "green", Verdict.INVALID: "red", Verdict.UNKNOWN: "yellow"}
 
 
-@click.command()
+@click.command(
+    cls=SectionedCommand,
+    sections={"Logs of other systems": "--order --column --event --time-format --allow-duplicates"},
+)
 @source_argument
 @click.argument("more", nargs=-1, metavar="[FILE]...")
 @click.option(

@@ -14,6 +14,7 @@ from orderwire.cli.options.protection import check_listen, credentials, protecte
 from orderwire.cli.options.server import monitor, server_command
 from orderwire.cli.output import EXIT_GOOD, emit, emit_json, progress
 from orderwire.cli.running import END_WITH_INPUT, end_with_input, run_until_stopped
+from orderwire.cli.shell.help import OWN
 from orderwire.discovery.settings import ID_SPACE_MAX, BootstrapSettings
 from orderwire.kernel import NS_PER_S
 from orderwire.kernel.open_files import raise_limit
@@ -22,7 +23,9 @@ DEFAULT_ADDRESS = "127.0.0.1:7400"
 
 
 @server_command(
-    "bootstrap", epilog="Example:  orderwire bootstrap --listen 127.0.0.1:7400 --domain plant"
+    "bootstrap",
+    epilog="Example:  orderwire bootstrap --listen 127.0.0.1:7400 --discovery-domain plant",
+    sections={OWN: "--listen --advertise --domain"},
 )
 @click.option(
     "--listen",
@@ -37,9 +40,11 @@ DEFAULT_ADDRESS = "127.0.0.1:7400"
 )
 @click.option(
     "--domain",
+    "--discovery-domain",
+    metavar="NAME",
     default=DEFAULT_DOMAIN,
     show_default=True,
-    help="Discovery domain to serve. Participants of other domains are rejected.",
+    help="Discovery domain to serve. Participants with another --discovery-domain are rejected.",
 )
 @click.option(
     "--id-space",

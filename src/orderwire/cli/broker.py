@@ -31,6 +31,7 @@ from orderwire.cli.options.pairs import pairs
 from orderwire.cli.options.server import is_monitored, monitor, server_command
 from orderwire.cli.output import EXIT_FAILED, emit, emit_json, progress
 from orderwire.cli.running import end_with_input
+from orderwire.cli.shell.help import OWN
 from orderwire.kernel import NS_PER_MS, NS_PER_S
 from orderwire.kernel.errors import LocalProtocolError, OrderwireError
 
@@ -52,7 +53,16 @@ def _check_rack(context: click.Context, option: click.Parameter, rack: str | Non
 
 
 @server_command(
-    "broker", epilog="Example:  orderwire broker --data /var/lib/orderwire --listen 127.0.0.1:9092"
+    "broker",
+    epilog="Example:  orderwire broker --data /var/lib/orderwire --listen 127.0.0.1:9092",
+    sections={
+        OWN: "--listen --advertise --partitions",
+        "Cluster": "--zookeeper --node-id --replication --rack --one-replica-per-rack "
+        "--internal-listen --internal-advertise --session-ms --preferred-after-s",
+        "Monitoring and tracing": "--history-*",
+        "Expert: limits and tuning": "--limit --scrub-bytes-per-s --cleaner-* "
+        "--rebalance-delay-ms --group* --transaction* --loop",
+    },
 )
 @click.option(
     "--data",

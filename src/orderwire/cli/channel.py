@@ -20,6 +20,7 @@ from orderwire.cli.options.server import monitor, server_command
 from orderwire.cli.options.zookeeper import ZookeeperOptions, zookeeper_options
 from orderwire.cli.output import EXIT_GOOD, emit, emit_json, progress
 from orderwire.cli.running import end_with_input, run_until_stopped
+from orderwire.cli.shell.help import OWN
 from orderwire.kernel import NS_PER_MS, LocalProtocolError
 
 DEFAULT_ADDRESS = "127.0.0.1:7500"
@@ -28,6 +29,11 @@ DEFAULT_ADDRESS = "127.0.0.1:7500"
 @server_command(
     "channel",
     epilog="Example:  orderwire channel --listen 127.0.0.1:7500 --multicast 239.1.2.3:7501",
+    sections={
+        OWN: "--listen --group",
+        "Connection": "--zookeeper --on-zookeeper-host --session-ms",
+        "Expert: tuning and testing": "--repeats --receive-buffer --loss --seed",
+    },
 )
 @click.option(
     "--listen",

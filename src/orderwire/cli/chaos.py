@@ -28,6 +28,7 @@ from orderwire.chaos.pubsub.checker import RULES
 from orderwire.chaos.run import TOPIC, ChaosResult, ChaosRun, ChaosSettings
 from orderwire.cli.audit_replication import audit_history, print_history
 from orderwire.cli.output import EXIT_FAILED, emit, emit_json, progress
+from orderwire.cli.shell.help import OWN, SectionedCommand
 from orderwire.kernel import OrderwireError
 from orderwire.verify.replicated.audit import HistoryReport, audit_table
 from orderwire.verify.replicated.history import Key, table_of, write_history
@@ -51,7 +52,11 @@ _FAULTS = {
 }
 
 
-@click.command(epilog="Example:  orderwire chaos --mode active-active --rounds 20 --seed 7")
+@click.command(
+    epilog="Example:  orderwire chaos --mode active-active --rounds 20 --seed 7",
+    cls=SectionedCommand,
+    sections={OWN: "--seed --partitions"},
+)
 @click.option(
     "--workload",
     default="broker",

@@ -34,6 +34,7 @@ from orderwire.cli.options.zookeeper import ZookeeperOptions, zookeeper_options
 from orderwire.cli.output import EXIT_FAILED, EXIT_GOOD, EXIT_USAGE, emit, emit_json, progress
 from orderwire.cli.running import run_until_stopped
 from orderwire.cli.scaling.commands import decommission, rebalance
+from orderwire.cli.shell.help import OWN, SectionedCommand
 from orderwire.cli.zookeeper import heap_option
 from orderwire.kernel import OrderwireError
 from orderwire.persistence.names import any_name
@@ -69,7 +70,9 @@ command.add_command(decommission)
 
 
 @server_command(
-    "cluster up", epilog="Example:  orderwire cluster up --replicas 3 --mode active-active"
+    "cluster up",
+    epilog="Example:  orderwire cluster up --replicas 3 --mode active-active",
+    sections={OWN: "--listen --zookeeper"},
 )
 @click.option(
     "--replicas",
@@ -246,7 +249,11 @@ def _tell(cluster: ClusterProcess, http: dict[str, str], *, as_json: bool) -> No
         emit(f"ZooKeeper: {cluster.zookeeper}")
 
 
-@command.command(epilog="Example:  orderwire cluster status --zookeeper 127.0.0.1:2181")
+@command.command(
+    epilog="Example:  orderwire cluster status --zookeeper 127.0.0.1:2181",
+    cls=SectionedCommand,
+    sections={"Connection": "--address --zookeeper --broker"},
+)
 @address_option(
     help="Address of `orderwire up` on this host; used without --zookeeper and --broker."
 )

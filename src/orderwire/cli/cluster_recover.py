@@ -23,6 +23,7 @@ from orderwire.cli.options.pairs import pairs
 from orderwire.cli.options.protection import FILE
 from orderwire.cli.options.zookeeper import ZookeeperOptions, zookeeper_options
 from orderwire.cli.output import emit, emit_json, progress
+from orderwire.cli.shell.help import SectionedCommand
 from orderwire.kernel import OrderwireError, parsed
 from orderwire.kernel.files import write_atomically
 from orderwire.kernel.text import decode_text
@@ -30,7 +31,12 @@ from orderwire.kernel.text import decode_text
 _NODE_ID = click.IntRange(0, BROKER_ID_MAX)
 
 
-@click.command("recover", epilog="Example:  orderwire cluster recover --data my-cluster --dry-run")
+@click.command(
+    "recover",
+    epilog="Example:  orderwire cluster recover --data my-cluster --dry-run",
+    cls=SectionedCommand,
+    sections={"Connection": "--zookeeper"},
+)
 @click.option(
     "--data",
     multiple=True,

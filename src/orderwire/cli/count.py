@@ -14,6 +14,7 @@ from orderwire.cli.options.client_config import CLIENT_CONFIG
 from orderwire.cli.options.paths import StoragePath
 from orderwire.cli.options.spark import JSON, MASTER, session
 from orderwire.cli.output import EXIT_FAILED, emit_json, plain_console, progress
+from orderwire.cli.shell.help import SectionedCommand
 from orderwire.kernel.text import decode_text
 from orderwire.pipeline.text_count import TextCounts, count_text, total
 from orderwire.trace.locations import locate
@@ -25,7 +26,7 @@ _EMPTY_BATCHES = "spark.sql.streaming.noDataMicroBatches.enabled"
 _TOPIC = re.compile(r"([A-Za-z0-9._-][A-Za-z0-9._/-]{0,248})@(.+:\d+)")
 
 
-@click.command()
+@click.command(cls=SectionedCommand)
 @source_argument
 @click.option("--topic", help="Topic to count when SOURCE is a lake.")
 @click.option(

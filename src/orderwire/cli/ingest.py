@@ -166,7 +166,18 @@ def _ingest_files(
         click.get_current_context().exit(EXIT_FAILED)
 
 
-@server_command("ingest")
+@server_command(
+    "ingest",
+    sections={
+        "Files instead of topics": "--file --types --robot",
+        "Decoding": "--format --schema* --key-schema-file --message-type --unframed --decode-keys "
+        "--declared-only --epoch-unit --base64-decimals --decimal-comma --charset --time-zone "
+        "--csv-delimiter --bad-fields --dead-letters-max --retry-dead-letters",
+        "Expert: batches and maintenance": "--rows-max --retain-hours --target-mib "
+        "--no-maintenance",
+        "Expert: continuing after data loss": "--skip-* --accept-*",
+    },
+)
 @click.option(
     "--file",
     "files",

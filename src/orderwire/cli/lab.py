@@ -8,6 +8,7 @@ import click
 from orderwire.cli.options.paths import OVERWRITE, check_output
 from orderwire.cli.options.spark import JSON, session
 from orderwire.cli.output import EXIT_FAILED, emit, emit_json, progress
+from orderwire.cli.shell.help import SectionedCommand
 from orderwire.lab.config import run_row
 from orderwire.lab.experiment import Experiment, experiments, find_experiment
 from orderwire.lab.runs import ROWS, Figure, plan, plot, run
@@ -57,7 +58,7 @@ def list_experiments(as_json: bool) -> None:
         emit(f"{name:<{width}}{title}")
 
 
-@command.command("run")
+@command.command("run", cls=SectionedCommand)
 @_names
 @_quick
 @_seeds

@@ -43,25 +43,19 @@ COMMANDS: Mapping[str, str] = {
     "zookeeper": "Run a ZooKeeper server from the jars that PySpark installs.",
 }
 GROUPS: Mapping[str, tuple[str, ...]] = {
-    "Everyday": (
-        "up",
-        "pub",
-        "sub",
-        "topic",
-        "record",
-        "replay",
-        "bridge",
-        "certs",
-        "doctor",
-        "demo",
-    ),
-    "Servers": ("broker", "cluster", "log", "bootstrap", "channel", "zookeeper", "web", "fleet"),
-    "Analytics": ("ingest", "lake", "audit", "metrics", "count"),
-    "Testing": ("participant", "chaos", "sim", "vectors", "lab"),
+    "Get started": ("demo", "up", "doctor"),
+    "Connect devices and programs": ("bridge", "pub", "sub", "participant"),
+    "Log and replay": ("topic", "record", "replay"),
+    "Load and query Spark tables": ("ingest", "lake", "audit", "metrics", "count"),
+    "Operate": ("web", "fleet", "certs", "cluster", "log"),
+    "Run single services": ("broker", "bootstrap", "channel", "zookeeper"),
+    "Test and research": ("chaos", "sim", "vectors", "lab"),
 }
+"""The sections of --help and of the reference. They follow a message from a device to a table."""
 EXTRA_OF: Mapping[str, str] = {
     **dict.fromkeys(("broker", "fleet", "log", "topic", "up"), "broker"),
-    **dict.fromkeys((*GROUPS["Analytics"], "chaos", "demo", "lab", "zookeeper"), "spark"),
+    **dict.fromkeys(("audit", "count", "ingest", "lake", "metrics"), "spark"),
+    **dict.fromkeys(("chaos", "demo", "lab", "zookeeper"), "spark"),
     "web": "web",
 }
 """The extra that a command needs as a whole. ZooKeeper runs from PySpark's jars."""
@@ -148,4 +142,11 @@ def _print_version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None
     help="Show the version and exit.",
 )
 def main() -> None:
-    """Orderwire: publish/subscribe in which order is a quality of service."""
+    """Orderwire: ordered messaging from device to Spark table.
+
+    It delivers messages in causal or total order, logs them to replicated brokers, and then answers
+    "what led to this?" and "is anything missing?".
+
+    Start the services with `up`, connect devices with `bridge`, load their messages into tables
+    with `ingest`, and query those with `lake`.
+    """

@@ -11,6 +11,7 @@ from orderwire.cli.options.client_config import CLIENT_CONFIG, named
 from orderwire.cli.options.paths import StoragePath
 from orderwire.cli.options.spark import JSON, MASTER, session
 from orderwire.cli.output import emit_json, plain_console, progress
+from orderwire.cli.shell.help import SectionedCommand
 
 if TYPE_CHECKING:
     from orderwire.pipeline.lake import Lake
@@ -22,7 +23,7 @@ _LOCK_SECONDS = 60.0
 _MEMBERS_SHOWN_MAX = 40
 
 
-@click.command()
+@click.command(cls=SectionedCommand)
 @source_argument
 @click.option(
     "--window-ms",

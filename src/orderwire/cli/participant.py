@@ -19,6 +19,7 @@ from orderwire.cli.output import EXIT_GOOD, emit_json, escape_controls, progress
 from orderwire.cli.pubsub import joined, report_incompatible, subscribe, wait_for_readers
 from orderwire.cli.running import first_of, run_until_stopped
 from orderwire.cli.shell.decoding import Decoder
+from orderwire.cli.shell.help import SectionedCommand
 from orderwire.kernel import NS_PER_MS, NS_PER_S, MessageTooLargeError, OrderwireError
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.participant import Sample, Topic, Writer
@@ -272,7 +273,8 @@ def _stop_on_closed_output(stop: asyncio.Event) -> Iterator[None]:
 
 @click.command(
     epilog="Example: echo hello | orderwire participant --me ana --bootstrap 127.0.0.1:7400"
-    " --write chat/room --wait-readers 1"
+    " --write chat/room --wait-readers 1",
+    cls=SectionedCommand,
 )
 @joins_group("delta-causal")
 @click.option(

@@ -12,6 +12,7 @@ from orderwire.cli.options.times import TIME_HELP, time_ns
 from orderwire.cli.output import EXIT_GOOD, emit_json, progress
 from orderwire.cli.pubsub import adopt_writers, joined, report_incompatible, subscribe
 from orderwire.cli.running import first_of, run_until_stopped
+from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.mcap_files import McapRecorder
 from orderwire.cli.shell.names import bridged_name
 from orderwire.kernel.extras import optional_imports
@@ -27,7 +28,7 @@ _RECORDERS: dict[str, type[Recorder] | type[McapRecorder]] = {
 }
 
 
-@click.command(epilog="Example: orderwire record talk.mcap --read 'chat/**'")
+@click.command(epilog="Example: orderwire record talk.mcap --read 'chat/**'", cls=SectionedCommand)
 @joins_group(None)
 @click.argument("file", type=click.Path(dir_okay=False, writable=True))
 @click.option(

@@ -16,6 +16,7 @@ from orderwire.cli.options.joining import Joining, joins_group
 from orderwire.cli.output import EXIT_FAILED, EXIT_GOOD, emit_json, escape_controls, progress
 from orderwire.cli.pubsub import joined, wait_for_readers
 from orderwire.cli.running import first_of, run_until_stopped
+from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.mcap_files import LastValueKeys, topic_name, topic_of
 from orderwire.kernel import NS_PER_MS, NS_PER_S, MessageTooLargeError, OrderwireError
 from orderwire.ordering.catalog import algorithm
@@ -211,7 +212,7 @@ def _is_bag(path: Path) -> bool:
         return is_bag_content(file.read(HEAD_BYTES))
 
 
-@click.command(epilog="Example: orderwire replay talk.mcap --speed 2")
+@click.command(epilog="Example: orderwire replay talk.mcap --speed 2", cls=SectionedCommand)
 @joins_group(None)
 @click.argument("file", type=click.Path(exists=True))
 @click.option(

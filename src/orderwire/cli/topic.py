@@ -19,6 +19,7 @@ from orderwire.cli.options.client_config import CLIENT_CONFIG
 from orderwire.cli.options.paths import OVERWRITE, check_output
 from orderwire.cli.output import EXIT_FAILED, emit, emit_json, escape_controls, progress
 from orderwire.cli.shell.decoding import Decoder
+from orderwire.cli.shell.help import OWN, SectionedCommand
 from orderwire.persistence.names import ALIASES_TOPIC, any_name, kafka_name
 from orderwire.persistence.schemas import LogSchemas
 from orderwire.persistence.shared_topics import SharedName
@@ -124,7 +125,11 @@ def command() -> None:
     """
 
 
-@command.command(epilog="Example:  orderwire topic create frames --partitions 3")
+@command.command(
+    epilog="Example:  orderwire topic create frames --partitions 3",
+    cls=SectionedCommand,
+    sections={OWN: "--partitions"},
+)
 @_topic_argument
 @click.option(
     "--partitions",
@@ -173,7 +178,7 @@ def create(
         emit(f"{topic}: {partitions} partitions")
 
 
-@command.command("list", epilog="Example:  orderwire topic list")
+@command.command("list", epilog="Example:  orderwire topic list", cls=SectionedCommand)
 @_servers
 @_json
 def list_(servers: Servers, as_json: bool) -> None:
@@ -187,7 +192,7 @@ def list_(servers: Servers, as_json: bool) -> None:
         emit(f"{row['topic']}: {row['partitions']} partitions")
 
 
-@command.command(epilog="Example:  orderwire topic describe frames")
+@command.command(epilog="Example:  orderwire topic describe frames", cls=SectionedCommand)
 @_topic_argument
 @_servers
 @_json
@@ -226,7 +231,7 @@ def describe(topic: str, servers: Servers, as_json: bool) -> None:
         emit(f"  {name} = {value}")
 
 
-@command.command(epilog="Example:  orderwire topic delete frames")
+@command.command(epilog="Example:  orderwire topic delete frames", cls=SectionedCommand)
 @_topic_argument
 @_servers
 @_json
@@ -241,7 +246,9 @@ def delete(topic: str, servers: Servers, as_json: bool) -> None:
         emit(f"{topic}: deleted")
 
 
-@command.command(epilog="Example:  orderwire topic aliases --remove '** in robots'")
+@command.command(
+    epilog="Example:  orderwire topic aliases --remove '** in robots'", cls=SectionedCommand
+)
 @click.option(
     "--remove",
     "removed",
@@ -299,7 +306,9 @@ def _remove_aliases(servers: Servers, names: tuple[str, ...]) -> None:
         raise click.ClickException(f"cannot write to {ALIASES_TOPIC}: {reason}")
 
 
-@command.command(epilog="Example:  orderwire topic write book --file alice29.txt")
+@command.command(
+    epilog="Example:  orderwire topic write book --file alice29.txt", cls=SectionedCommand
+)
 @_topic_argument
 @click.option(
     "--file",
@@ -381,7 +390,7 @@ def _pieces(source: BinaryIO, message_bytes: int | None) -> Iterator[bytes]:
         yield piece
 
 
-@command.command(epilog="Example:  orderwire topic read book --out copy.txt")
+@command.command(epilog="Example:  orderwire topic read book --out copy.txt", cls=SectionedCommand)
 @click.argument("topic")
 @click.option("--partition", type=int, help="Read this partition only.")
 @click.option(

@@ -29,13 +29,16 @@ from orderwire.cli.options.protection import FILE, check_listen, credentials, pr
 from orderwire.cli.options.server import is_monitored, monitor, server_command
 from orderwire.cli.output import EXIT_GOOD, emit, emit_json, progress
 from orderwire.cli.running import END_WITH_INPUT, end_with_input, first_of, run_until_stopped
+from orderwire.cli.shell.help import OWN
 
 LEADERS_S = 20.0
 """How long to wait for every partition to have a leader; longer than a broker's session."""
 _OFFLINE_POLL_S = 2.0
 
 
-@server_command("up", epilog="Example:  orderwire up --data plant-data --replicas 3")
+@server_command(
+    "up", epilog="Example:  orderwire up --data plant-data --replicas 3", sections={OWN: "--listen"}
+)
 @click.option(
     "--data",
     default="orderwire-data",

@@ -20,6 +20,7 @@ from orderwire.cli.options.server import is_monitored, monitor, server_command
 from orderwire.cli.options.zookeeper import ZookeeperOptions, zookeeper_options
 from orderwire.cli.output import EXIT_GOOD, emit, emit_json
 from orderwire.cli.running import END_WITH_INPUT, end_with_input, run_until_stopped
+from orderwire.cli.shell.help import OWN
 from orderwire.kernel import LocalProtocolError
 from orderwire.participant.discovery.domain_settings import DEFAULT_LISTEN, DomainSettings
 from orderwire.participant.topics import Pattern
@@ -30,7 +31,11 @@ JOIN_S = 5.0
 """The page reports discovery as unavailable after this time."""
 
 
-@server_command("web", epilog="Example:  orderwire web --address localhost:9092 --audit traces")
+@server_command(
+    "web",
+    epilog="Example:  orderwire web --address localhost:9092 --audit traces",
+    sections={OWN: "--listen", "Security": "--allow-host --metrics-user"},
+)
 @click.option(
     "--listen",
     default=CONSOLE_LISTEN,

@@ -6,13 +6,12 @@ from typing import Any
 import click
 
 from orderwire.cli.options.config_file import ConfiguredCommand, parse_toml
-from orderwire.cli.shell.help import SectionedCommand
 
 _SYSTEM = "system"
 """The key that names the subcommand."""
 
 
-class BridgeCommand(ConfiguredCommand, SectionedCommand):
+class BridgeCommand(ConfiguredCommand):
     """A subcommand of `orderwire bridge`."""
 
     def _read(self, path: Path) -> dict[str, Any]:

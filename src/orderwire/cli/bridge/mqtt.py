@@ -82,6 +82,7 @@ def _tls_context(ca: Path | None, cert: Path | None, key: Path | None) -> ssl.SS
     "mqtt",
     cls=BridgeCommand,
     epilog="Example:  orderwire bridge mqtt --url mqtt://localhost --in 'plant/**'",
+    sections={"MQTT security": "--username --password-file --mqtt-ca --mqtt-cert --mqtt-key"},
 )
 @click.option(
     "--url", required=True, metavar="mqtt://[USER@]HOST[:PORT]", help="Server; mqtts:// for TLS."

@@ -12,6 +12,7 @@ from orderwire.cli.fleet.enrolment import enrol, revoke
 from orderwire.cli.options.address import address_option
 from orderwire.cli.options.client_config import CLIENT_CONFIG
 from orderwire.cli.output import emit, emit_json
+from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.topic import REQUEST_SECONDS, Servers
 from orderwire.persistence.ingest_groups import GROUP_PREFIX
 from orderwire.persistence.status.retired import RETIRED_CONFIG, RETIRED_TOPIC, RETIRED_VALUE
@@ -29,7 +30,7 @@ def command() -> None:
     """
 
 
-@command.command(epilog="Example:  orderwire fleet retire fleet/r7")
+@command.command(epilog="Example:  orderwire fleet retire fleet/r7", cls=SectionedCommand)
 @click.argument("name")
 @click.option("--ingest", "is_ingest", is_flag=True, help="NAME is an ingest, not a source.")
 @address_option("--bootstrap", default="127.0.0.1:9092", show_default=True)

@@ -19,6 +19,7 @@ from orderwire.cli.options.persistence import (
     spreads_topics,
 )
 from orderwire.cli.output import emit, emit_json, progress
+from orderwire.cli.shell.help import OWN, SectionedCommand
 from orderwire.cli.topic import Servers
 from orderwire.kernel.names import is_name
 from orderwire.persistence.enrolled import samples_topic
@@ -41,7 +42,10 @@ def _prefix(_context: click.Context, _argument: click.Parameter, text: str) -> s
 
 
 @click.command(
-    epilog="Example:  orderwire fleet enrol fleet/r7 r7.properties --client-config admin.properties"
+    epilog="Example:  orderwire fleet enrol fleet/r7 r7.properties "
+    "--client-config admin.properties",
+    cls=SectionedCommand,
+    sections={OWN: "--partitions --log-mode --record-mib"},
 )
 @click.argument("prefix", callback=_prefix)
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
@@ -96,7 +100,10 @@ def enrol(
         emit(f"enrolled; run its bridge with {shlex.join(options)}")
 
 
-@click.command(epilog="Example:  orderwire fleet revoke fleet/r7 --client-config admin.properties")
+@click.command(
+    epilog="Example:  orderwire fleet revoke fleet/r7 --client-config admin.properties",
+    cls=SectionedCommand,
+)
 @click.argument("name")
 @address_option("--bootstrap", default="127.0.0.1:9092", show_default=True)
 @CLIENT_CONFIG

@@ -13,6 +13,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from orderwire.cli.shell.help import SectionedCommand
 from orderwire.kernel.paths import is_url
 from orderwire.kernel.text import decode_text
 
@@ -21,7 +22,7 @@ CONFIG_PATH = "orderwire.config"
 """Key in `Context.meta` of the path of --config."""
 
 
-class ConfiguredCommand(click.Command):
+class ConfiguredCommand(SectionedCommand):
     """Adds --config. Every visible option falls back on the key of its name in that file."""
 
     def __init__(self, *arguments: Any, **settings: Any) -> None:

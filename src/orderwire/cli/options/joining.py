@@ -250,7 +250,9 @@ def joins_group(default_order: str | None) -> Callable[[Callable[..., None]], Ca
             "--discovery-domain",
             default=DEFAULT_DOMAIN,
             show_default=True,
-            help="Discovery domain to join.",
+            metavar="NAME",
+            help="Discovery domain to join, as Participant(domain=NAME) in Python. Only its "
+            "participants discover each other.",
         ),
         click.option(
             "--listen",
@@ -327,7 +329,13 @@ def joins_group(default_order: str | None) -> Callable[[Callable[..., None]], Ca
             help="Drop messages older than this many milliseconds. Default: "
             f"{DELTA_CAUSAL_LIFETIME_MS} for delta-causal, otherwise no limit.",
         ),
-        click.option("--domain", default="", help="Name of the ordering domain."),
+        click.option(
+            "--domain",
+            default="",
+            metavar="NAME",
+            help="Ordering domain, as Fifo(domain=NAME) in Python: topics with the same order and "
+            "NAME are ordered together. To select peers, use --discovery-domain.",
+        ),
         click.option(
             "--group",
             metavar="NAME",

@@ -11,11 +11,12 @@ from orderwire.cli.options.paths import StoragePath
 from orderwire.cli.options.spark import JSON, MASTER, session
 from orderwire.cli.output import escape_controls
 from orderwire.cli.querying.formats import FORMATS
+from orderwire.cli.shell.help import SectionedCommand
 from orderwire.kernel import OrderwireError
 from orderwire.pipeline.lake import Lake
 
 
-@click.command("sql")
+@click.command("sql", cls=SectionedCommand)
 @click.argument("query")
 @click.option(
     "--lake",

@@ -18,6 +18,7 @@ from orderwire.cli.options.zookeeper import ZookeeperOptions, zookeeper_options
 from orderwire.cli.output import EXIT_GOOD, emit, emit_json
 from orderwire.cli.running import run_until_stopped
 from orderwire.cli.scaling.plan import Plan, RunOptions
+from orderwire.cli.shell.help import SectionedCommand
 
 
 def _planning(work: Callable[..., Awaitable[int]]) -> Callable[..., None]:
@@ -71,7 +72,11 @@ async def _ensemble_of(address: str | None) -> str:
     return ensemble
 
 
-@click.command(epilog="Example:  orderwire cluster rebalance --zookeeper 127.0.0.1:2181 --dry-run")
+@click.command(
+    epilog="Example:  orderwire cluster rebalance --zookeeper 127.0.0.1:2181 --dry-run",
+    cls=SectionedCommand,
+    sections={"Connection": "--address --zookeeper"},
+)
 @_planning
 async def rebalance(plan: Plan) -> int:
     """Even out replicas and leaders over the live brokers.
@@ -91,7 +96,11 @@ async def rebalance(plan: Plan) -> int:
     return await plan.run(placement)
 
 
-@click.command(epilog="Example:  orderwire cluster decommission 3 --zookeeper 127.0.0.1:2181")
+@click.command(
+    epilog="Example:  orderwire cluster decommission 3 --zookeeper 127.0.0.1:2181",
+    cls=SectionedCommand,
+    sections={"Connection": "--address --zookeeper"},
+)
 @click.argument("broker", metavar="ID", type=click.IntRange(0, BROKER_ID_MAX))
 @click.option("--undo", is_flag=True, help="Let the broker get new replicas again.")
 @_planning
