@@ -7,6 +7,7 @@ import click
 from orderwire.aio.net.identity import Identity
 from orderwire.aio.security.authority import CA_DAYS, LOOPBACK_HOSTS, Authority, check_request
 from orderwire.cli.output import emit
+from orderwire.cli.shell.names import warn_of_literal_wildcards
 from orderwire.kernel import LocalProtocolError
 from orderwire.participant.topics import Pattern
 
@@ -63,7 +64,7 @@ def command(
     command needs. No file is overwritten without --renew.
 
     A certificate allows all topics, unless --publish or --subscribe is given: then it allows only
-    what they list.
+    what they list. Their wildcards are * for one level and ** for any number.
 
     Running members load renewed files, and a ca.crl next to their ca.pem, without a restart.
     """
@@ -79,6 +80,7 @@ def command(
     try:
         for pattern in (*publish, *subscribe):
             Pattern(pattern)
+            warn_of_literal_wildcards(pattern)
         for name in names:
             check_request(directory, name, hosts)
         if (directory / "ca.pem").exists() or (directory / "ca.key").exists():

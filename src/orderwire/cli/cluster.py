@@ -255,7 +255,8 @@ def _tell(cluster: ClusterProcess, http: dict[str, str], *, as_json: bool) -> No
     sections={"Connection": "--address --zookeeper --broker"},
 )
 @address_option(
-    help="Address of `orderwire up` on this host; used without --zookeeper and --broker."
+    any_brokers=False,
+    help="Address of `orderwire up` on this host; used without --zookeeper and --broker.",
 )
 @click.option(
     "--zookeeper", metavar="HOST:PORT,…[/FOLDER]", help="The cluster's ZooKeeper connection string."

@@ -20,6 +20,7 @@ from orderwire.cli.pubsub import joined, report_incompatible, subscribe, wait_fo
 from orderwire.cli.running import first_of, run_until_stopped
 from orderwire.cli.shell.decoding import Decoder
 from orderwire.cli.shell.help import SectionedCommand
+from orderwire.cli.shell.names import WILDCARDS_HELP, reader_pattern
 from orderwire.kernel import NS_PER_MS, NS_PER_S, MessageTooLargeError, OrderwireError
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.participant import Sample, Topic, Writer
@@ -282,7 +283,7 @@ def _stop_on_closed_output(stop: asyncio.Event) -> Iterator[None]:
     "patterns",
     multiple=True,
     metavar="PATTERN",
-    help="Subscribe to topics that match this pattern (* is one level, ** any number). Repeatable.",
+    help=f"Subscribe to these topics ({WILDCARDS_HELP}). Repeatable.",
 )
 @click.option(
     "--write", "topic", metavar="TOPIC", help="Publish each line of standard input to this topic."
@@ -321,6 +322,7 @@ def command(
     With --json each sample is one line. The last line is {"counters": …}, with the discovery
     counters under "discovery". --watch prints {"participants": …, "topics": …} on every change.
     """
+    patterns = tuple(map(reader_pattern, patterns))
     if not patterns and topic is None and not watching:
         raise click.UsageError("nothing to do: give --read PATTERN, --write TOPIC or --watch")
     if watching and not joining.finds_others:

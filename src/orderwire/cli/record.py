@@ -14,7 +14,7 @@ from orderwire.cli.pubsub import adopt_writers, joined, report_incompatible, sub
 from orderwire.cli.running import first_of, run_until_stopped
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.mcap_files import McapRecorder
-from orderwire.cli.shell.names import bridged_name
+from orderwire.cli.shell.names import WILDCARDS_HELP, bridged_name, reader_pattern
 from orderwire.kernel.extras import optional_imports
 from orderwire.kernel.paths import local_path
 from orderwire.participant import Fifo, Order, Sample
@@ -38,7 +38,7 @@ _RECORDERS: dict[str, type[Recorder] | type[McapRecorder]] = {
     default=("**",),
     show_default=True,
     metavar="PATTERN",
-    help="Record the topics that match this pattern. Repeatable.",
+    help=f"Record these topics ({WILDCARDS_HELP}). Repeatable.",
 )
 @click.option("--count", type=click.IntRange(min=1), help="Stop after this many samples.")
 @click.option(
@@ -93,6 +93,7 @@ def command(
         raise SystemExit(save_window(joining, file, request, overwrite=overwrite, as_json=as_json))
     if scan_all:
         raise click.UsageError("--scan-all needs --start or --end")
+    patterns = tuple(map(reader_pattern, patterns))
 
     async def work(stop: asyncio.Event) -> int:
         order = joining.chosen_order()

@@ -18,6 +18,7 @@ from orderwire.cli.pubsub import joined, wait_for_readers
 from orderwire.cli.running import first_of, run_until_stopped
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.mcap_files import LastValueKeys, topic_name, topic_of
+from orderwire.cli.shell.names import WILDCARDS_HELP, reader_pattern
 from orderwire.kernel import NS_PER_MS, NS_PER_S, MessageTooLargeError, OrderwireError
 from orderwire.ordering.catalog import algorithm
 from orderwire.participant import Participant, Topic, TransientLocal, Writer
@@ -62,6 +63,11 @@ def _longest_own_lifetime_ns(order: Order) -> int:
     )
 
 
+def _pattern(text: str, recorded_topics: set[str]) -> Pattern:
+    """A recorded topic's name selects only that topic, even if it looks like an MQTT filter."""
+    return Pattern(text if text in recorded_topics else reader_pattern(text))
+
+
 async def write_again(
     participant: Participant,
     recording: Recording,
@@ -78,7 +84,8 @@ async def write_again(
     """
     names = list(dict.fromkeys((row.topic, row.order) for row in rows_of(recording, sources)))
     if patterns:
-        wanted = [Pattern(text) for text in patterns]
+        recorded_topics = {topic for topic, _ in names}
+        wanted = [_pattern(text, recorded_topics) for text in patterns]
         names = [name for name in names if any(each.matches(name[0]) for each in wanted)]
         if not names:
             raise click.UsageError(f"no recorded topic matches --topic {', '.join(patterns)}")
@@ -110,7 +117,8 @@ async def write_bag(
     patterns: tuple[str, ...],
 ) -> None:
     """Like `write_again`, paced by the log times. Adds what it has to skip to `bag.damage`."""
-    wanted = [Pattern(text.removeprefix("/")) for text in patterns or ("**",)]
+    recorded_topics = {topic_name(channel.topic) for channel in bag.counts}
+    wanted = [_pattern(text.removeprefix("/"), recorded_topics) for text in patterns or ("**",)]
     channels = [c for c in bag.counts if any(each.matches(topic_name(c.topic)) for each in wanted)]
     if patterns and not channels:
         raise click.UsageError(f"no recorded topic matches --topic {', '.join(patterns)}")
@@ -232,7 +240,7 @@ def _is_bag(path: Path) -> bool:
     "patterns",
     multiple=True,
     metavar="PATTERN",
-    help="Replay only the topics that match this pattern. Repeatable.",
+    help=f"Replay only these topics ({WILDCARDS_HELP}). Repeatable.",
 )
 @click.option(
     "--wait-readers",

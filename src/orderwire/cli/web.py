@@ -21,6 +21,7 @@ from orderwire.cli.options.zookeeper import ZookeeperOptions, zookeeper_options
 from orderwire.cli.output import EXIT_GOOD, emit, emit_json
 from orderwire.cli.running import END_WITH_INPUT, end_with_input, run_until_stopped
 from orderwire.cli.shell.help import OWN
+from orderwire.cli.shell.names import warn_of_literal_wildcards
 from orderwire.kernel import LocalProtocolError
 from orderwire.participant.discovery.domain_settings import DEFAULT_LISTEN, DomainSettings
 from orderwire.participant.topics import Pattern
@@ -212,6 +213,7 @@ def _grant(text: str, users: Collection[str]) -> tuple[str | None, str]:
     user, equals, pattern = text.partition("=")
     if equals and user not in users:
         raise click.UsageError(f"--follow {text!r}: --users does not list {user!r}")
+    warn_of_literal_wildcards(pattern if equals else text)
     return (user, Pattern(pattern).text) if equals else (None, Pattern(text).text)
 
 

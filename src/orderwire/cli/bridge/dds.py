@@ -10,6 +10,7 @@ from orderwire.bridges.dds.adapter import DdsAdapter
 from orderwire.cli.bridge.config import BridgeCommand
 from orderwire.cli.bridge.running import Flow, carries_topics, run_bridge
 from orderwire.cli.options.joining import Joining, joins_group
+from orderwire.cli.shell.names import reader_pattern
 
 MAX_AGE_MS = 1_000
 _YOUNG_OBJECTS = 30_000
@@ -78,8 +79,11 @@ def _command(name: str, summary: str, example: str) -> click.Command:
         elif not flow.patterns_out:
             raise click.UsageError("--max-age-ms has no effect without --out")
 
+        def translate(text: str) -> str:
+            return reader_pattern(text.removeprefix("/") if ros else text)
+
         def create() -> DdsAdapter:
-            selections = flow.selections(lambda text: text.removeprefix("/") if ros else text)
+            selections = flow.selections(translate)
             return DdsAdapter(
                 *selections,
                 domain_id=dds_domain,

@@ -10,6 +10,7 @@ from orderwire.cli.bridge.config import BridgeCommand
 from orderwire.cli.bridge.running import Flow, run_bridge
 from orderwire.cli.options.joining import Joining, joins_group
 from orderwire.cli.output import progress
+from orderwire.cli.shell.names import WILDCARDS_HELP, reader_pattern
 
 
 @click.command("foxglove", cls=BridgeCommand, epilog="Example:  orderwire bridge foxglove")
@@ -20,7 +21,7 @@ from orderwire.cli.output import progress
     default=("**",),
     show_default=True,
     metavar="PATTERN",
-    help="Serve these topics (* is one level, ** any number). Repeatable.",
+    help=f"Serve these topics ({WILDCARDS_HELP}). Repeatable.",
 )
 @click.option(
     "--host",
@@ -59,7 +60,7 @@ def command(
     with ExitStack() as stack:
 
         def create() -> FoxgloveAdapter:
-            adapter = FoxgloveAdapter(flow.selections()[1], host, port, backlog)
+            adapter = FoxgloveAdapter(flow.selections(reader_pattern)[1], host, port, backlog)
             stack.callback(adapter.close)
             progress(f"serving Foxglove on ws://{join_address(host, adapter.port)}")
             return adapter

@@ -147,7 +147,7 @@ def command(
     retain: tuple[str, ...] = (),
     max_age_ms: int = 0,
 ) -> None:
-    """Exchange topics with an MQTT server. Patterns may also use + and #.
+    """Exchange topics with an MQTT server.
 
     User properties are headers, and retained messages are last values. With --durability
     persistent, a QoS 1 message is acknowledged only after the spool or the log has it. Runs until

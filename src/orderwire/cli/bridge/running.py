@@ -31,6 +31,7 @@ from orderwire.cli.options.protection import credentials
 from orderwire.cli.output import EXIT_FAILED, EXIT_GOOD, log_to_stderr, progress
 from orderwire.cli.pubsub import joined, subscribe
 from orderwire.cli.running import first_of, run_until_stopped
+from orderwire.cli.shell.names import WILDCARDS_HELP
 from orderwire.kernel import (
     LocalProtocolError,
     MembershipLostError,
@@ -114,7 +115,7 @@ def carries_topics(function: Callable[..., None]) -> Callable[..., None]:
         "patterns_in",
         multiple=True,
         metavar="PATTERN",
-        help="Bring these topics into Orderwire (* is one level, ** any number). Repeatable.",
+        help=f"Bring these topics into Orderwire ({WILDCARDS_HELP}). Repeatable.",
     )
     @click.option(
         "--out",

@@ -1,4 +1,4 @@
-"""--address and ORDERWIRE_ADDRESS for the commands that use brokers."""
+"""--address, --brokers and ORDERWIRE_ADDRESS for the commands that use brokers."""
 
 import re
 from collections.abc import Callable
@@ -21,15 +21,19 @@ def require_address(context: click.Context, option: click.Parameter, address: st
 
 
 def address_option(
-    *names: str, required: bool = False, **settings: Any
+    *names: str, required: bool = False, any_brokers: bool = True, **settings: Any
 ) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """Return the option --address, as an alias if `names` are given."""
+    """Return the option --address, as an alias if `names` are given.
+
+    --brokers is another alias. Pass `any_brokers=False` if the command needs `orderwire up`.
+    """
+    aliases = ("--address", "--brokers") if any_brokers else ("--address",)
     if required:
         settings["callback"] = require_address
     settings.setdefault("help", "Address of `orderwire up`, or of any Kafka brokers.")
     return click.option(
         *names,
-        "--address",
+        *aliases,
         envvar=ADDRESS_VARIABLE,
         show_envvar=True,
         metavar="HOST:PORT",

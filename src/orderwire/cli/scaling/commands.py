@@ -24,7 +24,9 @@ from orderwire.cli.shell.help import SectionedCommand
 def _planning(work: Callable[..., Awaitable[int]]) -> Callable[..., None]:
     """Add the common options, and call `work` with an empty plan for the cluster."""
 
-    @address_option(help="Address of `orderwire up` on this host; used without --zookeeper.")
+    @address_option(
+        any_brokers=False, help="Address of `orderwire up` on this host; used without --zookeeper."
+    )
     @click.option(
         "--zookeeper",
         metavar="HOST:PORT,…[/FOLDER]",

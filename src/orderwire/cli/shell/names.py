@@ -1,7 +1,10 @@
-"""Topic names as ROS 2 and MQTT spell them, for `pub` and `sub`."""
+"""Topic names and patterns as ROS 2 and MQTT spell them."""
 
 from orderwire.cli.output import progress
 from orderwire.kernel.names import topic_name
+
+WILDCARDS_HELP = "* or + is one level, ** or # any number"
+_MQTT_WILDCARDS = {"+": "*", "#": "**"}
 
 
 def bridged_name(name: str) -> str:
@@ -16,3 +19,28 @@ def bridged_name(name: str) -> str:
     mqtt = f"; MQTT's {name} is %/{bridged}" if name.startswith("/") else ""
     progress(f"using the topic {bridged}{mqtt}")
     return bridged
+
+
+def reader_pattern(text: str) -> str:
+    """Translate an MQTT filter, such as `plant/+/#`, and return any other pattern unchanged.
+
+    `+` and `#` are also valid levels of a topic name. They stay literal, with a warning, in a
+    pattern that has a `*`, or a `#` before its last level.
+    """
+    levels = text.split("/")
+    if "*" in text or "#" in levels[:-1]:
+        warn_of_literal_wildcards(text)
+        return text
+    return "/".join(_MQTT_WILDCARDS.get(level, level) for level in levels)
+
+
+def warn_of_literal_wildcards(pattern: str) -> None:
+    """Warn if a pattern that is not translated has a level `+` or `#`.
+
+    Permissions are never translated, because an existing one would then grant more topics.
+    """
+    if any(level in _MQTT_WILDCARDS for level in pattern.split("/")):
+        progress(
+            f"warning: + and # are not wildcards in {pattern!r} here; write * for one level and "
+            "** for any number"
+        )

@@ -11,7 +11,7 @@ from orderwire.cli.participant import SamplePrinter
 from orderwire.cli.pubsub import adopt_writers, either_name, joined, report_incompatible, subscribe
 from orderwire.cli.running import first_of, run_until_stopped
 from orderwire.cli.shell.help import SectionedCommand
-from orderwire.cli.shell.names import bridged_name
+from orderwire.cli.shell.names import bridged_name, reader_pattern
 from orderwire.participant import Reader
 from orderwire.participant.durability import Position, Start
 
@@ -86,7 +86,7 @@ def command(
     raw: bool,
     as_json: bool,
 ) -> None:
-    """Print the samples of topics that match a PATTERN (* is one level, ** any number).
+    """Print the samples that match a PATTERN (* or + is one level, ** or # any number).
 
     Without --order it adopts each writer's order, and receives transient-local history. Protobuf
     and ROS 2 payloads are shown as JSON. On a terminal, control characters are escaped. Runs until
@@ -102,9 +102,10 @@ def command(
     async def work(stop: asyncio.Event) -> int:
         order = joining.chosen_order()
         begin = start if position is None else Position(position)
+        wanted = [bridged_name(reader_pattern(each)) for each in patterns]
         printer = SamplePrinter(stop, count, as_json=as_json, raw=raw)
         async with joined(joining.participant(), stop) as participant:
-            names = [await either_name(participant, bridged_name(each)) for each in patterns]
+            names = [await either_name(participant, each) for each in wanted]
             if begin is not None:
                 reader = participant.reader(names[0], order=order, start=begin)
                 await _print_log(reader, printer, stop, commit=position is not None)
