@@ -11,6 +11,8 @@ from typing import Any
 import click
 import msgspec
 
+from orderwire._compiled import VARIABLE as INTERPRETED_VARIABLE
+from orderwire._compiled import why_interpreted
 from orderwire.aio.monitoring.families import Family, Source, by, gauge
 from orderwire.aio.net.deployment import address_from_environment
 from orderwire.bridges.adapter import Adapter, Selection
@@ -189,6 +191,8 @@ def run_bridge(joining: Joining, flow: Flow, create: Callable[[], Adapter]) -> N
         raise click.UsageError("--kafka-topic cannot be combined with a total order")
     log_to_stderr()
     logging.getLogger("orderwire.bridges").setLevel(logging.INFO)
+    if flow.patterns_in:
+        _report_interpreted()
     kind = str(click.get_current_context().command.name)
     name = _participant_name(kind, joining, flow)
     if flow.durability == "persistent" and not (flow.no_spool or joining.spool):
@@ -216,6 +220,13 @@ def run_bridge(joining: Joining, flow: Flow, create: Callable[[], Adapter]) -> N
         return EXIT_FAILED if bridge.report.has_loss else EXIT_GOOD
 
     run_until_stopped(work)
+
+
+def _report_interpreted() -> None:
+    """Repeat the build's warning, which pip hides, unless the user has chosen interpreted code."""
+    reason = why_interpreted()
+    if reason is not None and INTERPRETED_VARIABLE not in reason:
+        progress(f"note: this bridge runs interpreted and needs more CPU: {reason}")
 
 
 def _participant_name(kind: str, joining: Joining, flow: Flow) -> str | None:
