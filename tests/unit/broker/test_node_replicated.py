@@ -91,7 +91,7 @@ from orderwire.broker.wire.generated.sync_group import (
     SyncGroupRequestAssignment,
 )
 from orderwire.broker.wire.records import Record, build_batch, read_records
-from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant, ms
+from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant, RemoteProtocolError, ms
 
 
 def frames(count: int, version: int = 9) -> memoryview:
@@ -355,6 +355,25 @@ def test_without_acknowledgement_nothing_is_waited_for() -> None:
     world.tell(Answer(world.replica.asked[0][0], Appended(0, 0)))
     assert world.replica.asked[0][2] == 1
     assert not world.late
+
+
+def test_a_replicas_refusal_closes_a_connection_that_expects_no_response() -> None:
+    world = World()
+    world.replica.at_once = Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "a follower")
+    with pytest.raises(RemoteProtocolError, match="acks=0"):
+        world.send(ApiKey.PRODUCE, 9, produce(acks=0))
+
+
+def test_a_timeout_keeps_the_results_that_came_at_once() -> None:
+    world = World()
+    results = [[], [Appended(7, 7)]]
+    world.replica.produce = lambda token, *_: [Answer(token, each) for each in results.pop()]
+    request = produce()
+    request.topic_data[0].partition_data.append(PartitionProduceData(0, batch(b"y")))
+    token, _ = world.send(ApiKey.PRODUCE, 9, request)
+    world.wait(ms(1_000))
+    found = [(each.error_code, each.base_offset) for each in produced(world.late[token])]
+    assert found == [(ErrorCode.NONE, 7), (ErrorCode.REQUEST_TIMED_OUT, -1)]
 
 
 @pytest.mark.parametrize("places", [1, 2])

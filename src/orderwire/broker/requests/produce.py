@@ -99,7 +99,7 @@ def produce(
             return Outcome.PARKED
     responses: list[TopicProduceResponse] = []
     waiting = ProduceWaiting(broker, request, responses)
-    failed = needs_delay = durable = False
+    needs_delay = durable = False
     for topic in body.topic_data:
         name, missing = _topic_name(broker, request, topic, now, by_id=by_id)
         answers: list[PartitionProduceResponse] = []
@@ -124,14 +124,13 @@ def produce(
             else:
                 answer = _append(broker, partition, data, now)
             if answer.error_code:
-                failed = True
                 needs_delay = needs_delay or answer.error_code in RETRIED_AT_ONCE
             elif partition is not None and broker.awaits_sync(partition):
                 durable = True
             answers.append(answer)
         responses.append(TopicProduceResponse(name, bytes(topic.topic_id), answers))
     if acks == 0:
-        if failed:
+        if any(each.error_code for topic in responses for each in topic.partition_responses):
             raise RemoteProtocolError("a produce request with acks=0 failed")
         return Outcome.NOTHING
     if waiting.missing:

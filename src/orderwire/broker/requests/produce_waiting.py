@@ -78,13 +78,15 @@ class ProduceWaiting:
         replicas = self._broker.replicas
         assert replicas is not None
         position = len(self._slots)
-        answers.append(PartitionProduceResponse(partition.index))
+        placeholder = PartitionProduceResponse(partition.index)
+        answers.append(placeholder)
         self._slots.append((answers, len(answers) - 1, partition, now))
         self._missing += 1
         acks = self._request.body.acks or 1
         connection = self._request.client.connection
         number = replicas.produce(partition, self, position, connection, records, acks, now)
-        self._asked[position] = number
+        if answers[-1] is placeholder:  # otherwise the replica has responded already
+            self._asked[position] = number
 
     def answered(self, position: int, result: Appended | Refused) -> None:
         """Store a replica's result, and respond if it was the last."""
