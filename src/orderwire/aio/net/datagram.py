@@ -251,6 +251,7 @@ class DatagramSocket:
         with open_socket(address, offload=self.offload)[0] as fresh:
             self._loop.remove_reader(self._socket)
             os.dup2(fresh.fileno(), self._socket.fileno(), inheritable=False)
+            close_on_fork(self._socket)
             add_input(self._socket, self._on_readable)
 
     def encrypt(

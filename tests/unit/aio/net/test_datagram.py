@@ -2,7 +2,9 @@
 
 import asyncio
 import errno
+import os
 import socket
+import stat
 from typing import Any
 
 import pytest
@@ -141,3 +143,18 @@ def test_what_the_kernel_does_not_take_counts_as_lost() -> None:
         one.socket.close()
 
     run(test())
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_forked_child_releases_a_socket_that_has_moved() -> None:
+    async def scenario() -> None:
+        udp, offload = open_socket(LOOPBACK, offload=False)
+        peer = Peer(udp, offload)
+        peer.socket.rebind(LOOPBACK)
+        child = os.fork()
+        if child == 0:
+            os._exit(stat.S_ISSOCK(os.fstat(udp.fileno()).st_mode))
+        peer.socket.close()
+        assert os.waitpid(child, 0)[1] == 0
+
+    run(scenario())
