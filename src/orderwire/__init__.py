@@ -1,4 +1,4 @@
-"""Publish/subscribe messaging with causal or total order as a per-topic quality of service."""
+"""Ordered messaging from device to Spark table. Order is a per-topic quality of service."""
 
 import importlib
 import sys
