@@ -7,7 +7,7 @@ pytest := "uv run pytest -q"
 default:
     @just --list
 
-# Static checks and unit tests: run before every commit
+# Static checks and unit tests
 check: static
     {{pytest}} -n 2 tests/test_tidy.py tests/unit tests/papers tests/vectors
 
@@ -23,9 +23,9 @@ test-all:
 test-release:
     .ci/run release
 
-# Format, lint, types, import contracts, the paper-to-code table, the manual
+# Format, lint, types, import contracts and the manual, in .venv: run before every commit
 static:
-    .ci/run static
+    .ci/run check
 
 # The big sweeps: 10,000 seeded runs per algorithm and the long audits
 slow:
