@@ -1,5 +1,5 @@
 site_name: Orderwire
-site_description: Ordered publish/subscribe, a Kafka-protocol broker and a Spark pipeline
+site_description: Ordered messaging from device to Spark table
 use_directory_urls: false # the built site also works without a web server
 theme:
   name: readthedocs
