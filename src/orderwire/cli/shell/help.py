@@ -1,6 +1,6 @@
 """Help that lists a command's own options first, and the others in titled sections."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from fnmatch import fnmatchcase
 from typing import Any
 
@@ -34,9 +34,37 @@ class SectionedCommand(click.Command):
     """
 
     def __init__(
-        self, *arguments: Any, sections: Mapping[str, str] | None = None, **settings: Any
+        self,
+        name: str | None,
+        context_settings: dict[str, Any] | None = None,
+        callback: Callable[..., Any] | None = None,
+        params: list[click.Parameter] | None = None,
+        help: str | None = None,
+        epilog: str | None = None,
+        short_help: str | None = None,
+        options_metavar: str | None = "[OPTIONS]",
+        add_help_option: bool = True,
+        no_args_is_help: bool = False,
+        hidden: bool = False,
+        deprecated: bool | str = False,
+        *,
+        sections: Mapping[str, str] | None = None,
     ) -> None:
-        super().__init__(*arguments, **settings)
+        """The other parameters are those of `click.Command`."""
+        super().__init__(
+            name,
+            context_settings,
+            callback,
+            params,
+            help,
+            epilog,
+            short_help,
+            options_metavar,
+            add_help_option,
+            no_args_is_help,
+            hidden,
+            deprecated,
+        )
         self._sections = sections or {}
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
