@@ -100,7 +100,9 @@ def test_topics_with_different_readers_are_sent_directly():
         assert direct == DIRECT_WRITES
 
 
-def test_a_direct_send_that_fills_the_socket_is_completed():
+@pytest.mark.skipif(sys.platform != "linux", reason="local links need Linux")
+def test_a_direct_send_that_fills_the_socket_is_completed(monkeypatch):
+    monkeypatch.delenv("ORDERWIRE_LOCAL_LINK", raising=False)
     ana, ben = group()
     with ana, ben:
         topic, stopped, resume = Topic("t", Fifo()), threading.Event(), threading.Event()
