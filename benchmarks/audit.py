@@ -43,28 +43,28 @@ from pyspark.sql import SparkSession
 from orderwire.pipeline.audit.external import audit_on_spark
 from orderwire.pipeline.audit.jobs import audit_files, audit_frame
 from orderwire.pipeline.session import SessionSettings, spark_session
+from orderwire.research.generators.discovery_synthetic import (
+    DomainFaults,
+    DomainSettings,
+    synthetic_domain_batches,
+)
+from orderwire.research.generators.group_synthetic import (
+    GroupTraceSettings,
+    synthetic_group,
+    synthetic_group_batches,
+)
+from orderwire.research.generators.synthetic import (
+    Faults,
+    SyntheticSettings,
+    synthetic_batches,
+    synthetic_table,
+)
 from orderwire.trace.schema import arrow_schema, spark_ddl
 from orderwire.verify.batch.audit import AuditOptions, audit, plan_run
 from orderwire.verify.batch.source import ParquetSource, settings_of
 from orderwire.verify.external.audit import audit_events
 from orderwire.verify.external.log import Log, LogFormat
 from orderwire.verify.external.reader import LogFile
-from orderwire.verify.generators.discovery_synthetic import (
-    DomainFaults,
-    DomainSettings,
-    synthetic_domain_batches,
-)
-from orderwire.verify.generators.group_synthetic import (
-    GroupTraceSettings,
-    synthetic_group,
-    synthetic_group_batches,
-)
-from orderwire.verify.generators.synthetic import (
-    Faults,
-    SyntheticSettings,
-    synthetic_batches,
-    synthetic_table,
-)
 from orderwire.verify.kernels.slices import audit_slice
 from orderwire.verify.kernels.survey import SURVEYED, survey
 from orderwire.verify.report import Report

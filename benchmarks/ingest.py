@@ -45,8 +45,8 @@ from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.session import SessionSettings, spark_session
 from orderwire.pipeline.typed.encodings import proto_files
 from orderwire.pipeline.typed.ingest import ingest_table
+from orderwire.research.generators.synthetic import SyntheticSettings
 from orderwire.schemas.protobuf import message_class
-from orderwire.verify.generators.synthetic import SyntheticSettings
 
 sys.path.append(str(Path(__file__).parents[1] / "tests/support"))
 from maven import connector_jars, resolve_jars

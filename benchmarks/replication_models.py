@@ -27,8 +27,8 @@ from mutants.replication_standby_mutants import TWINS
 from mutants.replication_standby_mutants import caught as standby_caught
 
 from orderwire.broker.replication.settings import Mode
-from orderwire.sim.replication.paper_active_active import Initiators, search
-from orderwire.sim.replication.run import run_replication
+from orderwire.research.sim.replication.paper_active_active import Initiators, search
+from orderwire.research.sim.replication.run import run_replication
 from orderwire.verify.replicated.invariants import by_invariant
 
 SCOPES: dict[str, tuple[int, dict[str, int]]] = {

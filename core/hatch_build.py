@@ -9,7 +9,7 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 HERE = Path(__file__).resolve().parent
 # A source archive holds its own copy of the parent's files.
 PARENT = HERE / "orderwire" if (HERE / "PKG-INFO").exists() else HERE.parent
-WHEEL_PATHS = {"src": "", "experiments": "orderwire/lab/experiments"}
+WHEEL_PATHS = {"src": "", "experiments": "orderwire/research/lab/experiments"}
 
 
 class SharedSources(BuildHookInterface):

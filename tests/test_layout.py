@@ -2,13 +2,19 @@
 
 import graphlib
 import importlib
+import pkgutil
 import re
+import subprocess
+import sys
 from collections import Counter
 from pathlib import Path
 
 import grimp
+import pytest
 
-from orderwire._moved import MOVED
+from orderwire._moved import MOVED, PACKAGES, current_path
+from orderwire.ordering.catalog import ALGORITHMS
+from orderwire.research.baselines.causal.catalog import BASELINES
 
 ROOT = Path(__file__).parents[1]
 FILES = [
@@ -38,7 +44,45 @@ def test_former_paths_give_the_same_modules():
         assert module.__spec__.name == f"orderwire.{new}"
 
 
+@pytest.mark.parametrize("former", PACKAGES)
+def test_former_packages_give_the_same_modules(former):
+    package = importlib.import_module(f"orderwire.{PACKAGES[former]}")
+    names = [each.name for each in pkgutil.walk_packages(package.__path__, f"{package.__name__}.")]
+    assert names
+    for name in names:
+        old = name.replace(PACKAGES[former], former, 1)
+        if old != "orderwire.ordering.catalog":  # both packages have this module
+            assert importlib.import_module(old) is importlib.import_module(name)
+    with pytest.raises(ModuleNotFoundError, match=f"orderwire.{former}.absent"):
+        importlib.import_module(f"orderwire.{former}.absent")
+
+
 def test_the_repository_uses_no_former_path():
-    former = re.compile(rf"\borderwire\.(?:{'|'.join(map(re.escape, MOVED))})\b")
-    found = {path: former.findall(path.read_text()) for path in FILES if path.suffix == ".py"}
-    assert {path: names for path, names in found.items() if names} == {}
+    used = set()
+    for path in FILES:
+        if path.suffix == ".py":
+            for name in re.findall(r"\borderwire\.([\w.]*\w)", path.read_text()):
+                parts = name.split(".")
+                used.update(".".join(parts[: end + 1]) for end in range(len(parts)))
+    assert {name for name in used if current_path(name)} == set()
+
+
+def test_the_catalog_lists_every_baseline():
+    assert {name: ALGORITHMS[name] for name in ALGORITHMS if name in BASELINES} == BASELINES
+    assert [entry.name for entry in ALGORITHMS.values()] == list(ALGORITHMS)
+
+
+def test_a_participant_loads_a_baseline_only_when_it_names_one():
+    program = """
+import sys
+import orderwire.cli.options.joining
+from orderwire import DeltaCausal, Topic, sync
+
+with sync.Participant("a") as participant:
+    participant.writer(Topic("t", order=DeltaCausal(lifetime_ms=250)))
+    print("orderwire.research" in sys.modules)
+    participant.writer(Topic("u", order=DeltaCausal(lifetime_ms=250, algorithm="yavatkar-mcp")))
+    print("orderwire.research" in sys.modules)
+"""
+    output = subprocess.check_output([sys.executable, "-c", program], text=True)
+    assert output.split() == ["False", "True"]

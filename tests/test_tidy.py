@@ -18,7 +18,8 @@ MODULES = sorted(path for path in SOURCE.rglob("*.py") if "generated" not in pat
 
 
 def _package(path: Path) -> str:
-    return path.relative_to(SOURCE).parts[0]
+    parts = path.relative_to(SOURCE).parts
+    return parts[1] if parts[0] == "research" else parts[0]
 
 
 def _banned(tree: ast.AST) -> Iterator[str]:

@@ -70,7 +70,7 @@ if TYPE_CHECKING:
     )
 
 sys.meta_path.insert(0, CompiledModules())
-sys.meta_path.append(MovedModules())
+sys.meta_path.insert(0, MovedModules())
 
 __all__ = [
     "Backbone",

@@ -4,30 +4,74 @@ Both paths give the same module object, so `isinstance`, monkeypatching and old 
 is no deprecation warning, because it would break programs that treat warnings as errors.
 """
 
+import os
 import sys
 from importlib import import_module
-from importlib.machinery import ModuleSpec
+from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 
 
+class _Alias:
+    """A loader that puts an existing module in the place of the requested one."""
+
+    def __init__(self, current: str) -> None:
+        self._current = current
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        """Let the import os
+        import system create a placeholder."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        """Replace the placeholder with the current module."""
+        sys.modules[module.__name__] = import_module(self._current)
+
+
 class MovedModules:
-    """A `sys.meta_path` finder and loader that resolves an old path to its current module."""
+    """A finder for `sys.meta_path` that resolves an old path to its current module.
+
+    It must precede the standard finders. They would find the modules of a moved package under the
+    old name too, and load a second copy of each.
+    """
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         """Return a spec for an old path, and None for any other name."""
         package, _, old = name.partition(".")
-        if package != "orderwire" or old not in MOVED:
+        current = current_path(old) if package == "orderwire" else None
+        if current is None:
             return None
-        return ModuleSpec(name, self)  # type: ignore[arg-type]  # importlib.abc is slow to import
+        # The loader does not inherit from importlib.abc, which is slow to import.
+        return ModuleSpec(name, _Alias(f"orderwire.{current}"))  # type: ignore[arg-type]
 
-    def create_module(self, spec: ModuleSpec) -> None:
-        """Let the import system create a placeholder."""
 
-    def exec_module(self, module: ModuleType) -> None:
-        """Replace the placeholder with the current module."""
-        old = module.__name__.partition(".")[2]
-        sys.modules[module.__name__] = import_module(f"orderwire.{MOVED[old]}")
+def current_path(old: str) -> str | None:
+    """Return where a module has moved, or None if it has not. Paths are below `orderwire`."""
+    if old in MOVED:
+        return MOVED[old]
+    for former, current in PACKAGES.items():
+        if old.startswith(f"{former}."):
+            candidate = current + old.removeprefix(former)
+            if not _exists(old) and _exists(candidate):
+                return candidate
+    return None
 
+
+def _exists(module: str) -> bool:
+    """Whether the module has a file, without importing its package. The source may be in a ZIP."""
+    *packages, name = module.split(".")
+    spec = PathFinder.find_spec(name, [os.path.join(os.path.dirname(__file__), *packages)])
+    return spec is not None and spec.has_location
+
+
+PACKAGES = {
+    "discovery": "research.baselines.discovery",
+    "lab": "research.lab",
+    "ordering": "research.baselines.causal",
+    "ordering.total": "research.baselines.total",
+    "participant.readers": "participant.subscriber",
+    "sim": "research.sim",
+    "verify.generators": "research.generators",
+}
+"""Where to look for a module that is no longer in its package."""
 
 MOVED = {
     "aio.accepting": "aio.net.accepting",
@@ -189,6 +233,7 @@ MOVED = {
     "cli.protection": "cli.options.protection",
     "cli.spark": "cli.options.spark",
     "cli.zookeeper_options": "cli.options.zookeeper",
+    "lab": "research.lab",
     "participant.backbone": "participant.discovery.backbone",
     "participant.discovering": "participant.discovery.discovering",
     "participant.discovery_trace": "participant.discovery.trace",
@@ -197,6 +242,8 @@ MOVED = {
     "participant.foreign": "participant.discovery.foreign",
     "participant.kinds": "participant.discovery.kinds",
     "participant.peers": "participant.discovery.peers",
+    "participant.readers": "participant.subscriber",
+    "participant.reading": "participant.subscriber.options",
     "participant.settling": "participant.discovery.settling",
     "participant.total_domain": "participant.total.domain",
     "participant.total_group": "participant.total.group",
@@ -220,81 +267,83 @@ MOVED = {
     "pipeline.readers": "pipeline.source.readers",
     "pipeline.replication_audit": "pipeline.audit.replication",
     "pipeline.replication_source": "pipeline.audit.replication_source",
-    "sim.artifacts": "sim.causal.artifacts",
-    "sim.causal_vectors": "sim.causal.vectors",
-    "sim.clocks": "sim.engine.clocks",
-    "sim.delays": "sim.engine.delays",
-    "sim.diagram": "sim.causal.diagram",
-    "sim.discovery_churn": "sim.discovery.churn",
-    "sim.discovery_judge": "sim.discovery.judge",
-    "sim.discovery_lan": "sim.discovery.lan",
-    "sim.discovery_population_vectors": "sim.discovery.population_vectors",
-    "sim.discovery_ring_vectors": "sim.discovery.ring_vectors",
-    "sim.discovery_script": "sim.discovery.script",
-    "sim.discovery_script_run": "sim.discovery.script_run",
-    "sim.discovery_upkeep": "sim.discovery.upkeep",
-    "sim.discovery_vectors": "sim.discovery.vectors",
-    "sim.discovery_world": "sim.discovery.world",
-    "sim.drawn_schedules": "sim.causal.drawn_schedules",
-    "sim.explore": "sim.engine.explore",
-    "sim.failure_lines": "sim.total.failure_lines",
-    "sim.group": "sim.causal.group",
-    "sim.host": "sim.engine.host",
-    "sim.judge": "sim.causal.judge",
-    "sim.lan": "sim.switched.lan",
-    "sim.lan_fluid": "sim.switched.fluid",
-    "sim.lan_link": "sim.switched.link",
-    "sim.lan_segments": "sim.switched.segments",
-    "sim.lan_streams": "sim.switched.streams",
-    "sim.measure": "sim.causal.measure",
-    "sim.network": "sim.engine.network",
-    "sim.paper_active_active": "sim.replication.paper_active_active",
-    "sim.paper_selective_total": "sim.total.paper_selective_total",
-    "sim.population": "sim.discovery.population",
-    "sim.replay": "sim.causal.replay",
-    "sim.replication_broker": "sim.replication.broker",
-    "sim.replication_clients": "sim.replication.clients",
-    "sim.replication_cluster": "sim.replication.cluster",
-    "sim.replication_costs": "sim.replication.costs",
-    "sim.replication_delays": "sim.replication.delays",
-    "sim.replication_disk": "sim.replication.disk",
-    "sim.replication_fingerprint": "sim.replication.fingerprint",
-    "sim.replication_flips": "sim.replication.flips",
-    "sim.replication_moments": "sim.replication.moments",
-    "sim.replication_remembered": "sim.replication.remembered",
-    "sim.replication_run": "sim.replication.run",
-    "sim.replication_search": "sim.replication.search",
-    "sim.replication_states": "sim.replication.states",
-    "sim.replication_timed": "sim.replication.timed",
-    "sim.replication_world": "sim.replication.world",
-    "sim.replication_zookeeper": "sim.replication.zookeeper",
-    "sim.run": "sim.causal.run",
-    "sim.scenario": "sim.causal.scenario",
-    "sim.scenarios": "sim.causal.scenarios",
-    "sim.schedule": "sim.causal.schedule",
-    "sim.sdp_run": "sim.discovery.sdp_run",
-    "sim.selective_total_formulas": "sim.total.formulas",
-    "sim.selective_total_judge": "sim.total.judge",
-    "sim.selective_total_run": "sim.total.run",
-    "sim.selective_total_trace": "sim.total.trace",
-    "sim.selective_total_vectors": "sim.total.vectors",
-    "sim.selective_total_window": "sim.total.window",
-    "sim.serial_channel": "sim.total.serial_channel",
-    "sim.swarm": "sim.causal.swarm",
-    "sim.total_order_costs": "sim.total.costs",
-    "sim.vector_format": "sim.engine.vector_format",
-    "sim.workload": "sim.causal.workload",
-    "sim.world": "sim.engine.world",
-    "sim.zookeeper_tree": "sim.replication.zookeeper_tree",
+    "sim": "research.sim",
+    "sim.artifacts": "research.sim.causal.artifacts",
+    "sim.causal_vectors": "research.sim.causal.vectors",
+    "sim.clocks": "research.sim.engine.clocks",
+    "sim.delays": "research.sim.engine.delays",
+    "sim.diagram": "research.sim.causal.diagram",
+    "sim.discovery_churn": "research.sim.discovery.churn",
+    "sim.discovery_judge": "research.sim.discovery.judge",
+    "sim.discovery_lan": "research.sim.discovery.lan",
+    "sim.discovery_population_vectors": "research.sim.discovery.population_vectors",
+    "sim.discovery_ring_vectors": "research.sim.discovery.ring_vectors",
+    "sim.discovery_script": "research.sim.discovery.script",
+    "sim.discovery_script_run": "research.sim.discovery.script_run",
+    "sim.discovery_upkeep": "research.sim.discovery.upkeep",
+    "sim.discovery_vectors": "research.sim.discovery.vectors",
+    "sim.discovery_world": "research.sim.discovery.world",
+    "sim.drawn_schedules": "research.sim.causal.drawn_schedules",
+    "sim.explore": "research.sim.engine.explore",
+    "sim.failure_lines": "research.sim.total.failure_lines",
+    "sim.group": "research.sim.causal.group",
+    "sim.host": "research.sim.engine.host",
+    "sim.judge": "research.sim.causal.judge",
+    "sim.lan": "research.sim.switched.lan",
+    "sim.lan_fluid": "research.sim.switched.fluid",
+    "sim.lan_link": "research.sim.switched.link",
+    "sim.lan_segments": "research.sim.switched.segments",
+    "sim.lan_streams": "research.sim.switched.streams",
+    "sim.measure": "research.sim.causal.measure",
+    "sim.network": "research.sim.engine.network",
+    "sim.paper_active_active": "research.sim.replication.paper_active_active",
+    "sim.paper_selective_total": "research.sim.total.paper_selective_total",
+    "sim.population": "research.sim.discovery.population",
+    "sim.replay": "research.sim.causal.replay",
+    "sim.replication_broker": "research.sim.replication.broker",
+    "sim.replication_clients": "research.sim.replication.clients",
+    "sim.replication_cluster": "research.sim.replication.cluster",
+    "sim.replication_costs": "research.sim.replication.costs",
+    "sim.replication_delays": "research.sim.replication.delays",
+    "sim.replication_disk": "research.sim.replication.disk",
+    "sim.replication_fingerprint": "research.sim.replication.fingerprint",
+    "sim.replication_flips": "research.sim.replication.flips",
+    "sim.replication_moments": "research.sim.replication.moments",
+    "sim.replication_remembered": "research.sim.replication.remembered",
+    "sim.replication_run": "research.sim.replication.run",
+    "sim.replication_search": "research.sim.replication.search",
+    "sim.replication_states": "research.sim.replication.states",
+    "sim.replication_timed": "research.sim.replication.timed",
+    "sim.replication_world": "research.sim.replication.world",
+    "sim.replication_zookeeper": "research.sim.replication.zookeeper",
+    "sim.run": "research.sim.causal.run",
+    "sim.scenario": "research.sim.causal.scenario",
+    "sim.scenarios": "research.sim.causal.scenarios",
+    "sim.schedule": "research.sim.causal.schedule",
+    "sim.sdp_run": "research.sim.discovery.sdp_run",
+    "sim.selective_total_formulas": "research.sim.total.formulas",
+    "sim.selective_total_judge": "research.sim.total.judge",
+    "sim.selective_total_run": "research.sim.total.run",
+    "sim.selective_total_trace": "research.sim.total.trace",
+    "sim.selective_total_vectors": "research.sim.total.vectors",
+    "sim.selective_total_window": "research.sim.total.window",
+    "sim.serial_channel": "research.sim.total.serial_channel",
+    "sim.swarm": "research.sim.causal.swarm",
+    "sim.total_order_costs": "research.sim.total.costs",
+    "sim.vector_format": "research.sim.engine.vector_format",
+    "sim.workload": "research.sim.causal.workload",
+    "sim.world": "research.sim.engine.world",
+    "sim.zookeeper_tree": "research.sim.replication.zookeeper_tree",
     "verify.audit": "verify.batch.audit",
     "verify.causal": "verify.oracles.causal",
     "verify.chain": "verify.oracles.chain",
     "verify.delta": "verify.oracles.delta",
     "verify.discovery": "verify.oracles.discovery",
     "verify.discovery_audit": "verify.batch.discovery_audit",
-    "verify.discovery_synthetic": "verify.generators.discovery_synthetic",
+    "verify.discovery_synthetic": "research.generators.discovery_synthetic",
     "verify.fifo": "verify.oracles.fifo",
-    "verify.group_synthetic": "verify.generators.group_synthetic",
+    "verify.generators": "research.generators",
+    "verify.group_synthetic": "research.generators.group_synthetic",
     "verify.group_views": "verify.oracles.group_views",
     "verify.history": "verify.oracles.history",
     "verify.kafka_batches": "verify.replicated.kafka_batches",
@@ -312,6 +361,6 @@ MOVED = {
     "verify.replication_merge": "verify.replicated.merge",
     "verify.selective_total": "verify.oracles.selective_total",
     "verify.source": "verify.batch.source",
-    "verify.synthetic": "verify.generators.synthetic",
+    "verify.synthetic": "research.generators.synthetic",
     "verify.total_audit": "verify.batch.total_audit",
 }

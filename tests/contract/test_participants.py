@@ -29,7 +29,7 @@ from orderwire.aio.pubsub.binding import EndpointSettings
 from orderwire.ordering.pdu import Delivered
 from orderwire.participant import DATA_BYTES_MAX
 from orderwire.participant.drops import LOOK_PAUSE_S
-from orderwire.sim.causal.replay import replay_inputs
+from orderwire.research.sim.causal.replay import replay_inputs
 from orderwire.trace import MemorySink, events_from_table, read_trace
 from orderwire.trace.events import EventKind
 from orderwire.verify.batch.audit import audit

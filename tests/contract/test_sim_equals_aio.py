@@ -52,10 +52,10 @@ from orderwire.kernel import (
 )
 from orderwire.ordering.catalog import ALGORITHMS, OrderingSettings
 from orderwire.ordering.pdu import Delivered, Discarded, Multicast, OrderingCommand
-from orderwire.sim.causal.run import simulate
-from orderwire.sim.causal.scenario import Liveness, Scenario, ScriptedSend, Workload
-from orderwire.sim.engine.delays import Constant
-from orderwire.sim.engine.network import LinkDelay, NetworkSettings
+from orderwire.research.sim.causal.run import simulate
+from orderwire.research.sim.causal.scenario import Liveness, Scenario, ScriptedSend, Workload
+from orderwire.research.sim.engine.delays import Constant
+from orderwire.research.sim.engine.network import LinkDelay, NetworkSettings
 from orderwire.trace import MemorySink
 from orderwire.verify.batch.audit import audit
 from orderwire.verify.batch.source import TableSource

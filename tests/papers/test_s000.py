@@ -12,8 +12,8 @@ from orderwire.ordering.catalog import ALGORITHMS, Algorithm, OrderingSettings
 from orderwire.ordering.jang_delta import JangDelta
 from orderwire.ordering.jang_delta_codec import JangDeltaCodec, JangDeltaPdu
 from orderwire.ordering.pdu import Delivered, Multicast
-from orderwire.sim.causal.schedule import Replayed, Schedule, ScheduledSend, replay
-from orderwire.sim.vectors import check_paths
+from orderwire.research.sim.causal.schedule import Replayed, Schedule, ScheduledSend, replay
+from orderwire.research.sim.vectors import check_paths
 from orderwire.verify.oracles.history import rebuild
 
 JANG = ALGORITHMS["jang-delta"]

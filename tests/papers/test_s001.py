@@ -14,12 +14,12 @@ from protocol_harness.judging import broken
 from orderwire.kernel import Indicate, Instant, ProcessId, members_of
 from orderwire.ordering.bounded_jang_codec import NO_FLOOR
 from orderwire.ordering.catalog import ALGORITHMS, Algorithm, OrderingSettings
-from orderwire.ordering.fixed_delay import FixedDelay
 from orderwire.ordering.pdu import Delivered
-from orderwire.sim.causal.drawn_schedules import draw_schedule
-from orderwire.sim.causal.schedule import Replayed, Schedule, ScheduledSend, replay
-from orderwire.sim.causal.vectors import read_scenario, schedule_of
-from orderwire.sim.vectors import check_paths
+from orderwire.research.baselines.causal.fixed_delay import FixedDelay
+from orderwire.research.sim.causal.drawn_schedules import draw_schedule
+from orderwire.research.sim.causal.schedule import Replayed, Schedule, ScheduledSend, replay
+from orderwire.research.sim.causal.vectors import read_scenario, schedule_of
+from orderwire.research.sim.vectors import check_paths
 from orderwire.verify.oracles.causal import (
     check_causal_order,
     check_delta_causal_order,

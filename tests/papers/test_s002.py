@@ -20,9 +20,9 @@ from orderwire.discovery.ring import (
     successor_rows,
 )
 from orderwire.kernel import stream
-from orderwire.sim.discovery.script import read_script
-from orderwire.sim.discovery.script_run import ScriptRun
-from orderwire.sim.discovery.world import DiscoveryWorld
+from orderwire.research.sim.discovery.script import read_script
+from orderwire.research.sim.discovery.script_run import ScriptRun
+from orderwire.research.sim.discovery.world import DiscoveryWorld
 
 FIG_3 = (0, 1, 2, 3, 5, 6, 7)
 SIXTEEN = range(16)

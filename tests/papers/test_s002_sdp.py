@@ -11,11 +11,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from orderwire.discovery.sdp_settings import MODERN, PAPER, SdpSettings
 from orderwire.kernel import ms
-from orderwire.sim.discovery.population import TopicSettings, case, uniform
-from orderwire.sim.discovery.sdp_run import SdpResult, SdpScenario, run_sdp
-from orderwire.sim.switched.lan import LanSettings
+from orderwire.research.baselines.discovery.sdp_settings import MODERN, PAPER, SdpSettings
+from orderwire.research.sim.discovery.population import TopicSettings, case, uniform
+from orderwire.research.sim.discovery.sdp_run import SdpResult, SdpScenario, run_sdp
+from orderwire.research.sim.switched.lan import LanSettings
 
 S = ms(1_000)
 

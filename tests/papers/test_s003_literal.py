@@ -4,8 +4,8 @@ import pytest
 from mutants.selective_total_mutants import NoHeld, OwnOrder
 
 from orderwire.ordering.total.tachikawa_st import TachikawaST
-from orderwire.sim.total.paper_selective_total import Pak, PaperGroup, Step4
-from orderwire.sim.total.vectors import Script, ScriptConfig, ScriptStep
+from orderwire.research.sim.total.paper_selective_total import Pak, PaperGroup, Step4
+from orderwire.research.sim.total.vectors import Script, ScriptConfig, ScriptStep
 from orderwire.verify.oracles.selective_total import Logs
 
 

@@ -5,7 +5,7 @@ from itertools import product
 import pytest
 
 from orderwire.kernel.errors import LocalProtocolError
-from orderwire.lab.models.s004 import (
+from orderwire.research.lab.models.s004 import (
     active_active_cost,
     active_standby_cost,
     claimed_end_to_end,

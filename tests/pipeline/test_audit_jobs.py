@@ -17,12 +17,12 @@ from orderwire.cli.audit import command
 from orderwire.pipeline.audit import jobs as audit_jobs
 from orderwire.pipeline.audit.jobs import SparkAudit, audit_files, audit_frame, audit_source
 from orderwire.pipeline.lake import Lake
+from orderwire.research.generators.group_synthetic import GroupTraceSettings, synthetic_group
+from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
 from orderwire.trace.reader import write_trace
 from orderwire.trace.schema import arrow_schema, table_from_events
 from orderwire.verify.batch.audit import AuditOptions, audit
 from orderwire.verify.batch.source import TableSource
-from orderwire.verify.generators.group_synthetic import GroupTraceSettings, synthetic_group
-from orderwire.verify.generators.synthetic import Faults, SyntheticSettings, synthetic_table
 from orderwire.verify.kernels.violations import VIOLATIONS, merge
 from orderwire.verify.report import Report
 from orderwire.verify.verdict import Verdict

@@ -26,9 +26,9 @@ from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.cli.main import main
 from orderwire.persistence.names import kafka_name
 from orderwire.pipeline import session
+from orderwire.research.generators.synthetic import SyntheticSettings, synthetic_table
 from orderwire.trace.publish import TopicSink
 from orderwire.trace.reader import write_trace
-from orderwire.verify.generators.synthetic import SyntheticSettings, synthetic_table
 
 pytestmark = pytest.mark.spark
 

@@ -13,18 +13,18 @@ from pyspark.sql import SparkSession
 
 from orderwire.cli.audit import command
 from orderwire.pipeline.audit.jobs import SparkAudit, audit_files, audit_frame, audit_source
+from orderwire.research.generators.discovery_synthetic import (
+    DomainFaults,
+    DomainSettings,
+    synthetic_domain,
+)
+from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
 from orderwire.trace.events import Event
 from orderwire.trace.reader import write_trace
 from orderwire.trace.schema import table_from_events
 from orderwire.verify.batch.audit import AuditOptions, audit
 from orderwire.verify.batch.discovery_audit import discovery_pairs, open_domain
 from orderwire.verify.batch.source import TableSource, settings_of
-from orderwire.verify.generators.discovery_synthetic import (
-    DomainFaults,
-    DomainSettings,
-    synthetic_domain,
-)
-from orderwire.verify.generators.synthetic import Faults, SyntheticSettings, synthetic_table
 from orderwire.verify.kernels.discovery_measures import PAIRS
 from orderwire.verify.kernels.survey import SURVEYED, survey
 from orderwire.verify.kernels.violations import VIOLATIONS, merge

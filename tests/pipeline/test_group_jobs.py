@@ -10,13 +10,13 @@ from pyspark.sql import SparkSession
 
 from orderwire.pipeline.audit import jobs as audit_jobs
 from orderwire.pipeline.audit.jobs import SparkAudit, audit_files, audit_frame
-from orderwire.sim.total.run import GENERATORS, run
+from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
+from orderwire.research.sim.total.run import GENERATORS, run
 from orderwire.trace.reader import write_trace
 from orderwire.trace.schema import table_from_events
 from orderwire.trace.sinks import MemorySink
 from orderwire.verify.batch.audit import AuditOptions, audit
 from orderwire.verify.batch.source import TableSource
-from orderwire.verify.generators.synthetic import Faults, SyntheticSettings, synthetic_table
 from orderwire.verify.kernels.violations import VIOLATIONS, merge
 from orderwire.verify.report import Report
 

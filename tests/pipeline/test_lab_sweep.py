@@ -22,10 +22,10 @@ from process_state import is_running
 from pyspark.sql import SparkSession
 
 from orderwire.cli.lab import command
-from orderwire.lab.config import Config, Row, run_spec
-from orderwire.lab.experiment import read_experiment
-from orderwire.lab.runs import CALIBRATION, ROWS, run
 from orderwire.pipeline.sweep import SHIPPED, Result, Work, results, run_apart, sweep
+from orderwire.research.lab.config import Config, Row, run_spec
+from orderwire.research.lab.experiment import read_experiment
+from orderwire.research.lab.runs import CALIBRATION, ROWS, run
 
 pytestmark = pytest.mark.spark
 
@@ -183,7 +183,7 @@ def _descendants(pid: int) -> list[int]:
 ELSEWHERE = """
 import json, os, sys
 from pathlib import Path
-from orderwire.lab.config import run_spec
+from orderwire.research.lab.config import run_spec
 from orderwire.pipeline.session import SessionSettings, spark_session
 from orderwire.pipeline.sweep import Work, sweep
 

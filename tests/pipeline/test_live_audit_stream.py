@@ -15,10 +15,10 @@ from orderwire.cli.audit import command
 from orderwire.pipeline.audit.live import LiveAudit, start_live_audit
 from orderwire.pipeline.errors import PipelineError
 from orderwire.pipeline.ingest import TopicSource
+from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
 from orderwire.trace.reader import record_bytes
 from orderwire.verify.batch.audit import AuditOptions, audit
 from orderwire.verify.batch.source import TableSource
-from orderwire.verify.generators.synthetic import Faults, SyntheticSettings, synthetic_table
 from orderwire.verify.report import Report
 from orderwire.verify.verdict import Verdict
 

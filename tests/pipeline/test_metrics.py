@@ -22,9 +22,9 @@ from orderwire.pipeline.metrics_model import (
 )
 from orderwire.pipeline.metrics_stream import start_window_metrics
 from orderwire.pipeline.tables import TABLES
+from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
 from orderwire.trace.errors import TraceError
 from orderwire.trace.reader import write_trace
-from orderwire.verify.generators.synthetic import Faults, SyntheticSettings, synthetic_table
 
 FAULTS = Faults(
     delayed=0.05, lost=0.03, vanished=0.02, late=0.04, doubled=0.02, expired=0.03, overtaken=0.02

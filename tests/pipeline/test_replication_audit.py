@@ -20,7 +20,7 @@ from orderwire.broker.replication.settings import Mode
 from orderwire.cli.main import main
 from orderwire.pipeline.audit.replication import findings_of, history_frame, report_of
 from orderwire.pipeline.audit.replication_source import is_history_source, read_histories
-from orderwire.sim.replication.run import run_replication
+from orderwire.research.sim.replication.run import run_replication
 from orderwire.trace.reader import record_bytes
 from orderwire.verify.replicated.audit import TITLES, audit_table
 from orderwire.verify.replicated.history import (

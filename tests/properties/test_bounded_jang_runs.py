@@ -35,8 +35,14 @@ from orderwire.ordering.bounded_jang_entries import BoundedUndelivered
 from orderwire.ordering.catalog import ALGORITHMS, Algorithm, OrderingSettings
 from orderwire.ordering.pdu import Discarded, Multicast
 from orderwire.ordering.wire import encode_head
-from orderwire.sim.causal.drawn_schedules import draw_schedule
-from orderwire.sim.causal.schedule import Replayed, Schedule, ScheduledSend, _Replayer, replay
+from orderwire.research.sim.causal.drawn_schedules import draw_schedule
+from orderwire.research.sim.causal.schedule import (
+    Replayed,
+    Schedule,
+    ScheduledSend,
+    _Replayer,
+    replay,
+)
 from orderwire.verify.oracles.delta import needless_waits
 from orderwire.verify.oracles.history import rebuild
 

@@ -19,11 +19,11 @@ from protocol_harness.judging import broken
 from protocol_harness.small_scope import small_scope
 
 from orderwire.kernel import Indicate, Instant, ProcessId, Send, destinations, ms, probes, us
-from orderwire.ordering.adelstein_singhal import HOPS
 from orderwire.ordering.catalog import ALGORITHMS, OrderingSettings
 from orderwire.ordering.pdu import Discarded, Multicast
-from orderwire.sim.causal.drawn_schedules import draw_schedule
-from orderwire.sim.causal.schedule import Replayed, Schedule, ScheduledSend, replay
+from orderwire.research.baselines.causal.adelstein_singhal import HOPS
+from orderwire.research.sim.causal.drawn_schedules import draw_schedule
+from orderwire.research.sim.causal.schedule import Replayed, Schedule, ScheduledSend, replay
 from orderwire.trace.events import EventKind
 from orderwire.trace.schema import table_from_events
 from orderwire.verify.batch.audit import AuditOptions, audit

@@ -22,12 +22,12 @@ from protocol_harness.small_scope import SMALL_SCOPE_SCHEDULES, small_scope
 
 from orderwire.kernel import ms, us
 from orderwire.ordering.catalog import ALGORITHMS, OrderingSettings
-from orderwire.sim.causal.drawn_schedules import TRAFFICS, draw_schedule
-from orderwire.sim.causal.measure import Plan, measure
-from orderwire.sim.causal.scenario import Workload
-from orderwire.sim.causal.schedule import Replayed, Schedule, replay
-from orderwire.sim.engine.delays import Exponential
-from orderwire.sim.engine.network import NetworkSettings
+from orderwire.research.sim.causal.drawn_schedules import TRAFFICS, draw_schedule
+from orderwire.research.sim.causal.measure import Plan, measure
+from orderwire.research.sim.causal.scenario import Workload
+from orderwire.research.sim.causal.schedule import Replayed, Schedule, replay
+from orderwire.research.sim.engine.delays import Exponential
+from orderwire.research.sim.engine.network import NetworkSettings
 
 JANG = ALGORITHMS["jang-delta"]
 NEEDLESS = "no-needless-waiting"

@@ -9,8 +9,8 @@ from protocol_harness.judging import broken
 
 from orderwire.kernel import Instant
 from orderwire.ordering.catalog import ALGORITHMS
-from orderwire.sim.causal.drawn_schedules import draw_schedule
-from orderwire.sim.causal.schedule import Schedule, _Replayer
+from orderwire.research.sim.causal.drawn_schedules import draw_schedule
+from orderwire.research.sim.causal.schedule import Schedule, _Replayer
 from orderwire.verify.oracles.delta import NO_NEEDLESS_WAITING
 
 DRIFT_MAX_PERMILLE = 8

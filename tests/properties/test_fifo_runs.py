@@ -8,8 +8,8 @@ import pytest
 from protocol_harness.judging import broken
 
 from orderwire.ordering.catalog import ALGORITHMS
-from orderwire.sim.causal.drawn_schedules import draw_schedule
-from orderwire.sim.causal.schedule import replay
+from orderwire.research.sim.causal.drawn_schedules import draw_schedule
+from orderwire.research.sim.causal.schedule import replay
 
 MODES: dict[str, dict[str, Any]] = {
     "exact clocks": {},

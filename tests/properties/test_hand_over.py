@@ -9,7 +9,7 @@ from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Appended, Refused
 from orderwire.broker.replication.effects import Resign
 from orderwire.broker.replication.settings import Mode
-from orderwire.sim.replication.run import Faults, ReplicationRun
+from orderwire.research.sim.replication.run import Faults, ReplicationRun
 
 MODES = pytest.mark.parametrize("mode", list(Mode), ids=lambda mode: mode.value)
 

@@ -28,8 +28,8 @@ from protocol_harness.small_scope import (
 
 from orderwire.kernel import probes
 from orderwire.ordering.catalog import ALGORITHMS, Algorithm
-from orderwire.sim.causal.drawn_schedules import draw_schedule
-from orderwire.sim.causal.schedule import Schedule, replay
+from orderwire.research.sim.causal.drawn_schedules import draw_schedule
+from orderwire.research.sim.causal.schedule import Schedule, replay
 from orderwire.trace.events import EventKind
 from orderwire.verify.oracles.causal import (
     check_causal_order,

@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from orderwire.kernel import ms, stream
-from orderwire.sim.engine.world import COMMAND, World
-from orderwire.sim.switched.lan import Lan, LanSettings
+from orderwire.research.sim.engine.world import COMMAND, World
+from orderwire.research.sim.switched.lan import Lan, LanSettings
 
 S = ms(1_000)
 HOSTS = 4

@@ -13,11 +13,11 @@ from protocol_harness.drawn_groups import DrawnGroup
 from protocol_harness.random_domains import S, nonsense, trio
 from protocol_harness.random_runs import FAULTS, OWN_FAULTS, RUN, RandomRun, damage, restarted
 
+from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
 from orderwire.trace.events import Event, EventKind
 from orderwire.trace.schema import table_from_events
 from orderwire.verify.batch.audit import AuditOptions, audit
 from orderwire.verify.batch.source import TableSource
-from orderwire.verify.generators.synthetic import Faults, SyntheticSettings, synthetic_table
 from orderwire.verify.kernels.violations import merge
 from orderwire.verify.report import RunReport
 from orderwire.verify.streaming import audit as live_module

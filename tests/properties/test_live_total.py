@@ -10,11 +10,11 @@ from hypothesis import given, note, settings
 from hypothesis import strategies as st
 from protocol_harness.drawn_groups import FAULTS, RUN, DrawnGroup, broken
 
+from orderwire.research.generators.group_synthetic import GroupTraceSettings, synthetic_group
 from orderwire.trace.events import Event, EventKind
 from orderwire.trace.schema import table_from_events
 from orderwire.verify.batch.audit import AuditOptions, audit
 from orderwire.verify.batch.source import TableSource
-from orderwire.verify.generators.group_synthetic import GroupTraceSettings, synthetic_group
 from orderwire.verify.kernels.violations import merge
 from orderwire.verify.oracles.group_views import Group
 from orderwire.verify.report import TOTAL_ORDER_CHECKS, RunReport

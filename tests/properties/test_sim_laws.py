@@ -5,10 +5,10 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from orderwire.ordering.pdu import Delivered, Sent
-from orderwire.sim.causal.run import Run, simulate
-from orderwire.sim.causal.scenario import Liveness
-from orderwire.sim.causal.scenarios import SCENARIOS
-from orderwire.sim.engine.clocks import BoundedClock
+from orderwire.research.sim.causal.run import Run, simulate
+from orderwire.research.sim.causal.scenario import Liveness
+from orderwire.research.sim.causal.scenarios import SCENARIOS
+from orderwire.research.sim.engine.clocks import BoundedClock
 from orderwire.trace.events import EventKind
 from orderwire.verify.oracles.causal import vector_clock
 from orderwire.verify.oracles.history import rebuild

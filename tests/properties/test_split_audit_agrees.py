@@ -10,12 +10,12 @@ import pytest
 from order_harness.local_tasks import LocalSpread
 from protocol_harness import drawn_groups, random_runs
 
+from orderwire.research.generators.group_synthetic import GroupTraceSettings, synthetic_group
+from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
 from orderwire.trace.schema import table_from_events
 from orderwire.verify.batch.audit import AuditOptions, _audit_run
 from orderwire.verify.batch.source import TableSource, settings_of
 from orderwire.verify.batch.total_audit import has_total_order
-from orderwire.verify.generators.group_synthetic import GroupTraceSettings, synthetic_group
-from orderwire.verify.generators.synthetic import Faults, SyntheticSettings, synthetic_table
 from orderwire.verify.kernels.lives import lives_of
 from orderwire.verify.kernels.survey import SURVEYED, survey
 from orderwire.verify.kernels.violations import merge

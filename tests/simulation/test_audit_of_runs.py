@@ -3,8 +3,8 @@
 import msgspec
 import pytest
 
-from orderwire.sim.causal.run import simulate
-from orderwire.sim.causal.scenarios import find_scenario
+from orderwire.research.sim.causal.run import simulate
+from orderwire.research.sim.causal.scenarios import find_scenario
 from orderwire.trace.schema import table_from_events
 from orderwire.verify.batch.audit import AuditOptions, audit
 from orderwire.verify.batch.source import TableSource

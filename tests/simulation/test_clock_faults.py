@@ -8,11 +8,11 @@ from orderwire.kernel import LocalProtocolError, ms
 from orderwire.ordering.catalog import ALGORITHMS
 from orderwire.ordering.clock_sync import ClockSync
 from orderwire.ordering.recovery import Recovering
-from orderwire.sim.causal.run import simulate
-from orderwire.sim.causal.scenario import ClockFault, ClockFaults, Faults
-from orderwire.sim.causal.scenarios import SCENARIOS
-from orderwire.sim.engine.delays import Bimodal
-from orderwire.sim.engine.network import NetworkSettings
+from orderwire.research.sim.causal.run import simulate
+from orderwire.research.sim.causal.scenario import ClockFault, ClockFaults, Faults
+from orderwire.research.sim.causal.scenarios import SCENARIOS
+from orderwire.research.sim.engine.delays import Bimodal
+from orderwire.research.sim.engine.network import NetworkSettings
 from orderwire.trace.schema import table_from_events
 from orderwire.verify.batch.audit import audit
 from orderwire.verify.batch.source import TableSource

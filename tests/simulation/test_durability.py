@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from orderwire.persistence.merge import Merge
-from orderwire.sim.durability import DurabilityRun, Faults
+from orderwire.research.sim.durability import DurabilityRun, Faults
 
 EVERYTHING = Faults(writer_crashes=True, reader_crashes=True, outage=True, retention=True)
 CASES = {

@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 from mutants.broken_twins import TWINS
 
-from orderwire.sim.causal.run import Run, simulate
-from orderwire.sim.causal.scenarios import SCENARIOS
+from orderwire.research.sim.causal.run import Run, simulate
+from orderwire.research.sim.causal.scenarios import SCENARIOS
 from orderwire.trace import table_from_events
 from orderwire.verify.batch.audit import AuditOptions, audit
 from orderwire.verify.batch.source import TableSource

@@ -10,12 +10,12 @@ from mutants.broken_twins import TWINS, Twin
 from orderwire.kernel import ms, us
 from orderwire.ordering.catalog import ALGORITHMS, Algorithm
 from orderwire.ordering.settings import OrderingSettings
-from orderwire.sim.causal.run import simulate
-from orderwire.sim.causal.scenario import Liveness, Scenario, Workload
-from orderwire.sim.causal.scenarios import SCENARIOS
-from orderwire.sim.engine.clocks import ClockSettings
-from orderwire.sim.engine.delays import Bimodal
-from orderwire.sim.engine.network import NetworkSettings
+from orderwire.research.sim.causal.run import simulate
+from orderwire.research.sim.causal.scenario import Liveness, Scenario, Workload
+from orderwire.research.sim.causal.scenarios import SCENARIOS
+from orderwire.research.sim.engine.clocks import ClockSettings
+from orderwire.research.sim.engine.delays import Bimodal
+from orderwire.research.sim.engine.network import NetworkSettings
 from orderwire.verify.verdict import Verdict
 
 SEEDS = range(1, 61)

@@ -12,9 +12,9 @@ import pytest
 from msgspec.structs import replace
 
 from orderwire.ordering.catalog import ALGORITHMS
-from orderwire.sim.causal.run import Run, simulate
-from orderwire.sim.causal.scenario import Scenario
-from orderwire.sim.causal.scenarios import SCENARIOS
+from orderwire.research.sim.causal.run import Run, simulate
+from orderwire.research.sim.causal.scenario import Scenario
+from orderwire.research.sim.causal.scenarios import SCENARIOS
 from orderwire.verify.verdict import Verdict
 
 SMALL_SEEDS = range(1, 81)
@@ -117,10 +117,11 @@ def test_promises_hold_over_ten_thousand_seeds(name: str, algorithm: str) -> Non
 
 
 def test_every_probe_is_demanded_or_excused() -> None:
-    source = Path(simulate.__code__.co_filename).parents[2]
+    source = Path(simulate.__code__.co_filename).parents[3]
+    folders = ("research/baselines/causal", "research/sim/engine", "research/sim/causal")
     written = {
         name
-        for folder in ("ordering", "sim/engine", "sim/causal")
+        for folder in ("ordering", *folders)
         for path in (source / folder).glob("*.py")
         for name in re.findall(r'\bprobe\(\s*"([^"]+)"', path.read_text(encoding="utf-8"))
     }

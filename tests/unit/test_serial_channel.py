@@ -3,9 +3,9 @@
 from typing import Any
 
 from orderwire.kernel import Broadcast, Effects, Indicate, Instant, ProcessId, Send
-from orderwire.ordering.total.csn_pdu import KeepPlace
 from orderwire.ordering.total.pdu import Turn
-from orderwire.sim.total.serial_channel import ChannelSettings, SerialChannel
+from orderwire.research.baselines.total.csn_pdu import KeepPlace
+from orderwire.research.sim.total.serial_channel import ChannelSettings, SerialChannel
 
 
 class Talker:

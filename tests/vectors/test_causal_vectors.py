@@ -15,9 +15,9 @@ from protocol_harness.judging import broken
 
 from orderwire.cli.vectors import command
 from orderwire.ordering.catalog import ALGORITHMS, Algorithm
-from orderwire.sim.causal.schedule import replay
-from orderwire.sim.causal.vectors import read_scenario, schedule_of
-from orderwire.sim.vectors import check_paths
+from orderwire.research.sim.causal.schedule import replay
+from orderwire.research.sim.causal.vectors import read_scenario, schedule_of
+from orderwire.research.sim.vectors import check_paths
 from orderwire.verify.oracles.causal import violating_pairs
 from orderwire.verify.oracles.history import rebuild
 

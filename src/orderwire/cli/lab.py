@@ -9,9 +9,9 @@ from orderwire.cli.options.paths import OVERWRITE, check_output
 from orderwire.cli.options.spark import JSON, session
 from orderwire.cli.output import EXIT_FAILED, emit, emit_json, progress
 from orderwire.cli.shell.help import SectionedCommand
-from orderwire.lab.config import run_row
-from orderwire.lab.experiment import Experiment, experiments, find_experiment
-from orderwire.lab.runs import ROWS, Figure, plan, plot, run
+from orderwire.research.lab.config import run_row
+from orderwire.research.lab.experiment import Experiment, experiments, find_experiment
+from orderwire.research.lab.runs import ROWS, Figure, plan, plot, run
 
 _HOLDS = {True: "holds", False: "does not hold", None: "not checked"}
 _quick = click.option("--quick", is_flag=True, help="Shorter runs, fewer points and seeds.")

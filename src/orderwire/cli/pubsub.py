@@ -11,7 +11,7 @@ from orderwire.cli.running import first_of
 from orderwire.participant import Order, Participant, Reader, Sample, Writer
 from orderwire.participant.durability import Durability, TransientLocal
 from orderwire.participant.persistent.brokers import REQUEST_S, kafka
-from orderwire.participant.readers.following import ORDERS_MAX as ORDERS_MAX
+from orderwire.participant.subscriber.following import ORDERS_MAX as ORDERS_MAX
 from orderwire.persistence.names import kafka_name, topic_name
 
 INCOMPATIBLE_CHECK_S = 0.1

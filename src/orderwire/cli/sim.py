@@ -14,12 +14,12 @@ from orderwire.cli.output import EXIT_FAILED, emit, emit_json, progress
 from orderwire.kernel import Input, InputsHeader, ProcessId, write_input
 from orderwire.kernel.text import decode_text
 from orderwire.ordering.catalog import ALGORITHMS
-from orderwire.sim.causal.artifacts import Outcome, diagram, outcome, write_run
-from orderwire.sim.causal.replay import FAMILY, replay_inputs
-from orderwire.sim.causal.run import Run, simulate
-from orderwire.sim.causal.scenario import Scenario
-from orderwire.sim.causal.scenarios import SCENARIOS, find_scenario
-from orderwire.sim.causal.swarm import drawn
+from orderwire.research.sim.causal.artifacts import Outcome, diagram, outcome, write_run
+from orderwire.research.sim.causal.replay import FAMILY, replay_inputs
+from orderwire.research.sim.causal.run import Run, simulate
+from orderwire.research.sim.causal.scenario import Scenario
+from orderwire.research.sim.causal.scenarios import SCENARIOS, find_scenario
+from orderwire.research.sim.causal.swarm import drawn
 from orderwire.verify.verdict import Verdict
 
 SHOWN_VIOLATIONS_MAX = 5

@@ -6,7 +6,7 @@ from pathlib import Path
 import click
 
 from orderwire.cli.output import EXIT_FAILED, emit, emit_json, progress
-from orderwire.sim.vectors import check_paths
+from orderwire.research.sim.vectors import check_paths
 
 
 @click.command()

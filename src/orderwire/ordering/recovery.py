@@ -6,13 +6,12 @@ everything up to the lost message's timestamp, as if it had expired: it delivers
 timestamp order and discards older messages that arrive afterwards.
 """
 
-from collections.abc import Callable
-from typing import Any, cast
+from collections.abc import Callable, Iterable
+from typing import Any, Protocol, cast, runtime_checkable
 
 from orderwire.kernel import Effects, Indicate, Instant, ProcessId, probe
 from orderwire.ordering.catalog import Algorithm
-from orderwire.ordering.causal_node import CausalNode, CausalPdu, Wait
-from orderwire.ordering.jang_delta_reference import JangDeltaReference
+from orderwire.ordering.causal_node import CausalPdu, Wait
 from orderwire.ordering.pdu import (
     Bursting,
     ClockStepped,
@@ -30,11 +29,24 @@ UNREACHABLE_CHECKS = 8
 """Checks for which a message of a disconnected member is awaited, in case it reconnects."""
 
 
+@runtime_checkable
+class Recoverable(Ordering[Any], Protocol):
+    """A causal core that can stop waiting for a lost message."""
+
+    def missing(self) -> Iterable[Wait]:
+        """Return the predecessors that held messages wait for."""
+        ...
+
+    def abandon(self, stamp: int, /) -> Effects:
+        """Stop waiting for messages up to this timestamp."""
+        ...
+
+
 def create_core(algorithm: Algorithm, me: ProcessId, settings: OrderingSettings) -> Ordering[Any]:
     """Create an algorithm's core, with recovery if it is enabled and the algorithm needs it."""
     core = algorithm.create(me, settings)
     enabled = settings.recovery_ns and settings.lifetime_ns is None
-    if enabled and isinstance(core, CausalNode | JangDeltaReference):
+    if enabled and isinstance(core, Recoverable):
         return Recovering(core, settings)
     return core
 
@@ -45,9 +57,7 @@ class Recovering:
     Timeouts count checks rather than time, so that a clock step does not shorten them.
     """
 
-    def __init__(
-        self, core: CausalNode[Any] | JangDeltaReference, settings: OrderingSettings
-    ) -> None:
+    def __init__(self, core: Recoverable, settings: OrderingSettings) -> None:
         self.on_skip: Callable[[ProcessId], None] | None = None
         """Called with each member whose missing messages are abandoned."""
         self._core = core

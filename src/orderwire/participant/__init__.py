@@ -42,7 +42,6 @@ from orderwire.participant.qos import (
     Unordered,
 )
 from orderwire.participant.reader import Overflow, Reader
-from orderwire.participant.readers.status import DeadlineEvent, WriterEvent
 from orderwire.participant.samples import Counters, MemberChange, ReaderCounters, Sample, Written
 from orderwire.participant.services.responder import Responder
 from orderwire.participant.services.service import (
@@ -51,6 +50,7 @@ from orderwire.participant.services.service import (
     RequestError,
     Service,
 )
+from orderwire.participant.subscriber.status import DeadlineEvent, WriterEvent
 from orderwire.participant.topics import Topic
 from orderwire.participant.total.group import TotalGroup
 from orderwire.participant.total.settings import TotalGroupSettings

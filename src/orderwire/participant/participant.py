@@ -63,13 +63,13 @@ from orderwire.participant.process.waits import Waits
 from orderwire.participant.process.write_queue import WriteQueue
 from orderwire.participant.qos import Order
 from orderwire.participant.reader import Reader
-from orderwire.participant.readers.subscribing import Subscribing
 from orderwire.participant.reporting import Reporter
 from orderwire.participant.routing.control_plane import ControlPlane
 from orderwire.participant.routing.outbox import Outbox
 from orderwire.participant.samples import Counters, add_counters, add_rejected
 from orderwire.participant.services.exchange import REQUESTS, Exchange
 from orderwire.participant.services.requesting import Requesting
+from orderwire.participant.subscriber.subscribing import Subscribing
 from orderwire.participant.topics import Topic
 from orderwire.participant.tracing import Trace
 from orderwire.participant.transient.transfers import Transfers

@@ -30,11 +30,11 @@ from orderwire.participant.bursts.queue import ReaderBase
 from orderwire.participant.control import DURABILITIES, VOLATILE, Declare
 from orderwire.participant.matching import Matching
 from orderwire.participant.qos import Order
-from orderwire.participant.readers.status import ReaderStatus, WriterEvent
 from orderwire.participant.routing.gate import Gate
 from orderwire.participant.routing.order_keys import order_name
 from orderwire.participant.routing.route_table import WriterState
 from orderwire.participant.samples import MemberChange, Sample
+from orderwire.participant.subscriber.status import ReaderStatus, WriterEvent
 from orderwire.participant.subscriptions import ANY_DOMAIN
 from orderwire.participant.topics import Decode, Pattern
 

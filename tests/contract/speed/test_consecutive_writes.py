@@ -28,7 +28,7 @@ from orderwire import (
 from orderwire.aio.pubsub.frames import Kind
 from orderwire.aio.pubsub.streaming import Reassembly
 from orderwire.ordering.pdu import Delivered
-from orderwire.sim.causal.replay import replay_inputs
+from orderwire.research.sim.causal.replay import replay_inputs
 from orderwire.trace import MemorySink
 from orderwire.verify.batch.audit import audit
 from orderwire.verify.batch.source import TableSource

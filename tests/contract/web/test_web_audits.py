@@ -10,10 +10,10 @@ from confluent_kafka import Producer
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.kernel import LocalProtocolError
 from orderwire.pipeline.named_source import NamedTopic
+from orderwire.research.generators import discovery_synthetic as discovery
+from orderwire.research.generators.group_synthetic import GroupTraceSettings, synthetic_group
 from orderwire.trace.errors import TraceError
 from orderwire.trace.reader import record_bytes, write_trace
-from orderwire.verify.generators import discovery_synthetic as discovery
-from orderwire.verify.generators.group_synthetic import GroupTraceSettings, synthetic_group
 from orderwire.verify.replicated.history import write_history
 from orderwire.web import audits
 from orderwire.web.audits import run_audit

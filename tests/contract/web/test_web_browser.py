@@ -13,8 +13,8 @@ from web_harness.console import chromium, console
 
 from orderwire import DeltaCausal, Fifo, Persistent, Topic, Trace, Unordered
 from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
 from orderwire.sync import Participant
-from orderwire.verify.generators.synthetic import Faults, SyntheticSettings, synthetic_table
 
 pytestmark = pytest.mark.extended
 MARKUP = "<img/src=x/onerror=alert(1)>"

@@ -29,7 +29,7 @@ from orderwire.broker.coordination.commands import (
     Znode,
 )
 from orderwire.kernel import NS_PER_S
-from orderwire.sim.replication.zookeeper_tree import Hint, ZookeeperTree
+from orderwire.research.sim.replication.zookeeper_tree import Hint, ZookeeperTree
 
 pytestmark = [pytest.mark.network, pytest.mark.timeout(240)]
 

@@ -14,8 +14,8 @@ from snippets import ROOT, Snippet, run_in_shell, snippets
 from orderwire.cli.main import main
 from orderwire.pipeline import DataLossError, TopicChangedError, follow_audit
 from orderwire.pipeline.source import kafka_client
+from orderwire.research.generators.synthetic import SyntheticSettings, synthetic_table
 from orderwire.trace.reader import record_bytes
-from orderwire.verify.generators.synthetic import SyntheticSettings, synthetic_table
 
 STOPPED = Event()
 STOPPED.set()

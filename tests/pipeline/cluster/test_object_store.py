@@ -21,10 +21,10 @@ from orderwire.pipeline.ingestion.log import IngestCommit, IngestLog, Position
 from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.storage.maintenance import optimize, vacuum
 from orderwire.pipeline.tables import TABLES
+from orderwire.research.generators.synthetic import SyntheticSettings, synthetic_table
 from orderwire.trace.locations import files_under, put
 from orderwire.trace.reader import read_trace
 from orderwire.trace.schema import sort_trace
-from orderwire.verify.generators.synthetic import SyntheticSettings, synthetic_table
 
 RAW = "raw_messages"
 

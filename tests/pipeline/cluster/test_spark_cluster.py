@@ -19,13 +19,13 @@ from orderwire.aio.child_process import kill_group
 from orderwire.persistence.records import SCHEMA_HEADER
 from orderwire.persistence.schemas import SCHEMAS_TOPIC, encode_schema, reference
 from orderwire.pipeline.lake import Lake
+from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
 from orderwire.schemas import Schema
 from orderwire.trace.locations import files_under, put
 from orderwire.trace.publish import TopicSink
 from orderwire.trace.reader import write_trace
 from orderwire.verify.batch.audit import audit
 from orderwire.verify.batch.source import TableSource
-from orderwire.verify.generators.synthetic import Faults, SyntheticSettings, synthetic_table
 
 pytestmark = [pytest.mark.spark, pytest.mark.timeout(900)]
 DRIVERS = Path(__file__).with_name("drivers.py")

@@ -21,8 +21,8 @@ from orderwire.broker.replication.standby.replica import ActiveStandby
 from orderwire.broker.replication.standby.term import Term
 from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant, RemoteProtocolError, stream
-from orderwire.sim.replication.clients import ProducerSettings, WorldSettings
-from orderwire.sim.replication.run import Faults, Outcome, ReplicationRun, RunSettings
+from orderwire.research.sim.replication.clients import ProducerSettings, WorldSettings
+from orderwire.research.sim.replication.run import Faults, Outcome, ReplicationRun, RunSettings
 from orderwire.verify.replicated.invariants import by_invariant
 
 LOG = LogConfig(segment_bytes=2_000, recovery_bytes=500, index_interval_bytes=300)

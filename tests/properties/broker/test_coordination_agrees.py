@@ -23,8 +23,8 @@ from orderwire.broker.coordination.partition import (
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.replication.effects import ChangeIsr, Elect, Replace, Resign, SetSync
 from orderwire.broker.replication.view import BrokerId, PartitionView
-from orderwire.sim.replication.zookeeper import PartitionZnodes
-from orderwire.sim.replication.zookeeper_tree import ZookeeperTree
+from orderwire.research.sim.replication.zookeeper import PartitionZnodes
+from orderwire.research.sim.replication.zookeeper_tree import ZookeeperTree
 
 BROKERS = (BrokerId(1), BrokerId(2), BrokerId(3))
 PATHS = PartitionPaths("t", 0)

@@ -12,8 +12,8 @@ from broker_harness.replication_cores import CORES
 from broker_harness.replication_shapes import aimed_run, drawn_run, judged
 
 from orderwire.broker.replication.settings import Mode
-from orderwire.sim.replication.moments import KINDS
-from orderwire.sim.replication.run import Faults, ReplicationRun, RunSettings
+from orderwire.research.sim.replication.moments import KINDS
+from orderwire.research.sim.replication.run import Faults, ReplicationRun, RunSettings
 
 MODES = list(Mode)
 NAMES = [mode.value for mode in MODES]

@@ -8,8 +8,8 @@ from orderwire.broker.replication.active.member import Member
 from orderwire.broker.replication.settings import Mode, ReplicationSettings
 from orderwire.broker.settings import Flush
 from orderwire.kernel import NS_PER_MS, NS_PER_S
-from orderwire.sim.replication.clients import ProducerSettings, WorldSettings
-from orderwire.sim.replication.run import Faults, RunSettings, run_replication
+from orderwire.research.sim.replication.clients import ProducerSettings, WorldSettings
+from orderwire.research.sim.replication.run import Faults, RunSettings, run_replication
 
 MODES = [Mode.ACTIVE_ACTIVE, Mode.ACTIVE_ACTIVE_LANES]
 NAMES = [mode.value for mode in MODES]

@@ -6,8 +6,8 @@ from broker_harness.replication_shapes import drawn_run, judged
 
 from orderwire.broker.replication.settings import Mode, ReplicationSettings
 from orderwire.kernel import NS_PER_MS
-from orderwire.sim.replication.clients import ProducerSettings, WorldSettings
-from orderwire.sim.replication.run import Faults, RunSettings
+from orderwire.research.sim.replication.clients import ProducerSettings, WorldSettings
+from orderwire.research.sim.replication.run import Faults, RunSettings
 
 LANES = Mode.ACTIVE_ACTIVE_LANES
 

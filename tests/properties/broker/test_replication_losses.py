@@ -12,7 +12,7 @@ from broker_harness.replication_shapes import drawn_run, judged
 
 from orderwire.broker.flush import Flush
 from orderwire.broker.replication.settings import Mode
-from orderwire.sim.replication.run import Faults, RunSettings
+from orderwire.research.sim.replication.run import Faults, RunSettings
 from orderwire.verify.replicated.invariants import (
     Batch,
     Committed,

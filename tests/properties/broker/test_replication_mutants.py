@@ -13,7 +13,7 @@ from mutants.replication_standby_mutants import TWINS, twin_run
 from mutants.replication_standby_mutants import caught as standby_caught
 
 from orderwire.broker.replication.settings import Mode
-from orderwire.sim.replication.run import run_replication
+from orderwire.research.sim.replication.run import run_replication
 
 
 @pytest.mark.paper("S004:5.3")

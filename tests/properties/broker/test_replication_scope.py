@@ -14,8 +14,8 @@ from broker_harness.replication_shapes import drawn_run
 
 from orderwire.broker.replication.settings import Mode
 from orderwire.kernel import NS_PER_MS
-from orderwire.sim.replication.cluster import pair_of
-from orderwire.sim.replication.run import Faults, ReplicationRun, RunSettings
+from orderwire.research.sim.replication.cluster import pair_of
+from orderwire.research.sim.replication.run import Faults, ReplicationRun, RunSettings
 from orderwire.verify.replicated.invariants import LogStart
 
 MODES = list(Mode)

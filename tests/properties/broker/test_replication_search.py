@@ -13,8 +13,8 @@ from broker_harness.replication_cores import CORES
 from broker_harness.replication_scopes import searched, sending, writers
 
 from orderwire.broker.replication.settings import Mode
-from orderwire.sim.replication.disk import main_log
-from orderwire.sim.replication.search import SEARCH_SETTINGS, Scope, Search, replay
+from orderwire.research.sim.replication.disk import main_log
+from orderwire.research.sim.replication.search import SEARCH_SETTINGS, Scope, Search, replay
 from orderwire.verify.replicated.invariants import Batch
 
 MODES = list(Mode)

@@ -10,8 +10,8 @@ from orderwire.broker.replication.settings import (
     ReplicationSettings,
 )
 from orderwire.kernel import NS_PER_MS, NS_PER_S, stream
-from orderwire.sim.replication.costs import Costs
-from orderwire.sim.replication.timed import TimedPlan, TimedRun
+from orderwire.research.sim.replication.costs import Costs
+from orderwire.research.sim.replication.timed import TimedPlan, TimedRun
 from orderwire.verify.replicated.invariants import Judge
 
 SEEDS = 8

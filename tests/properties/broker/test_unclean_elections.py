@@ -9,7 +9,7 @@ from broker_harness.replication_shapes import drawn_run, judged
 
 from orderwire.broker.replication.leadership import Leadership
 from orderwire.broker.replication.settings import Mode
-from orderwire.sim.replication.run import Faults, RunSettings, run_replication
+from orderwire.research.sim.replication.run import Faults, RunSettings, run_replication
 from orderwire.verify.replicated.invariants import Batch, Committed, Lost, judge
 
 MODES = list(Mode)

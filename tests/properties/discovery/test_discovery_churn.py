@@ -14,7 +14,7 @@ import pytest
 from protocol_harness.discovery_runs import off
 
 from orderwire.discovery.settings import LITERAL
-from orderwire.sim.discovery.churn import ChurnResult, ChurnSettings, churn
+from orderwire.research.sim.discovery.churn import ChurnResult, ChurnSettings, churn
 
 SERVER = ChurnSettings()
 GOSSIP = ChurnSettings(gossip_heartbeats=True)

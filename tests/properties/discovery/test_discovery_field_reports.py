@@ -38,7 +38,7 @@ from orderwire.discovery.messages import (
 from orderwire.discovery.ring import UP
 from orderwire.discovery.settings import FEW_MESSAGES
 from orderwire.kernel import RemoteProtocolError
-from orderwire.sim.discovery.world import SERVER, DiscoveryWorld
+from orderwire.research.sim.discovery.world import SERVER, DiscoveryWorld
 
 LAN = (MS // 5, 2 * MS)
 

@@ -10,7 +10,7 @@ import pytest
 from protocol_harness.discovery_runs import MS, NO_REPAIR, S, domain, drawn_delay, exact_within
 
 from orderwire.discovery.settings import Mechanisms
-from orderwire.sim.discovery.world import DiscoveryWorld
+from orderwire.research.sim.discovery.world import DiscoveryWorld
 
 PARTICIPANTS = 6
 END_NS = 3 * S

@@ -23,7 +23,7 @@ from orderwire.discovery.settings import (
     DiscoverySettings,
     Mechanisms,
 )
-from orderwire.sim.discovery.world import DiscoveryWorld
+from orderwire.research.sim.discovery.world import DiscoveryWorld
 
 ALL = Mechanisms()
 LAN = (MS // 5, 2 * MS)

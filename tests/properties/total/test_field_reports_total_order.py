@@ -16,15 +16,15 @@ from orderwire.kernel import (
     ms,
 )
 from orderwire.ordering.pdu import Delivered, Multicast
-from orderwire.ordering.total.catalog import ALGORITHMS
-from orderwire.ordering.total.csn_pdu import KeepPlace
-from orderwire.ordering.total.flushing import Message
 from orderwire.ordering.total.pdu import ChangeView, Data, Installed, Member, Nak, Suspected, Turn
 from orderwire.ordering.total.settings import TotalSettings
-from orderwire.ordering.total.skeen_agreement import SkeenAgreement
-from orderwire.ordering.total.two_phase import Decision, Held, Offer
-from orderwire.sim.total.run import GENERATORS, SLOT_NS, Change, Outcome, Plan, run
-from orderwire.sim.total.serial_channel import ChannelSettings, Outage, SerialChannel
+from orderwire.research.baselines.total.catalog import ALGORITHMS
+from orderwire.research.baselines.total.csn_pdu import KeepPlace
+from orderwire.research.baselines.total.flushing import Message
+from orderwire.research.baselines.total.skeen_agreement import SkeenAgreement
+from orderwire.research.baselines.total.two_phase import Decision, Held, Offer
+from orderwire.research.sim.total.run import GENERATORS, SLOT_NS, Change, Outcome, Plan, run
+from orderwire.research.sim.total.serial_channel import ChannelSettings, Outage, SerialChannel
 
 NAMES = list(ALGORITHMS)
 BOTH = destinations((0, 1))

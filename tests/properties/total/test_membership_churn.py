@@ -5,10 +5,10 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from orderwire.sim.causal.run import Run, simulate
-from orderwire.sim.causal.scenario import Scenario
-from orderwire.sim.causal.scenarios import SCENARIOS
-from orderwire.sim.causal.swarm import drawn
+from orderwire.research.sim.causal.run import Run, simulate
+from orderwire.research.sim.causal.scenario import Scenario
+from orderwire.research.sim.causal.scenarios import SCENARIOS
+from orderwire.research.sim.causal.swarm import drawn
 from orderwire.trace.events import Event, EventKind
 from orderwire.verify.verdict import Verdict
 

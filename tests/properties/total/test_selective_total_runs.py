@@ -13,7 +13,6 @@ from orderwire.kernel import (
     RemoteProtocolError,
     ms,
 )
-from orderwire.ordering.total.catalog import ALGORITHMS
 from orderwire.ordering.total.pdu import (
     ChangeView,
     Data,
@@ -24,10 +23,11 @@ from orderwire.ordering.total.pdu import (
     RstPak,
 )
 from orderwire.ordering.total.settings import Delivery, TotalSettings
-from orderwire.ordering.total.st_csn import StCsn
 from orderwire.ordering.total.tachikawa_st import TachikawaST
-from orderwire.sim.total.run import GENERATORS, HEAVY, LARGE, leaving, run
-from orderwire.sim.total.vectors import Script, ScriptConfig, ScriptStep
+from orderwire.research.baselines.total.catalog import ALGORITHMS
+from orderwire.research.baselines.total.st_csn import StCsn
+from orderwire.research.sim.total.run import GENERATORS, HEAVY, LARGE, leaving, run
+from orderwire.research.sim.total.vectors import Script, ScriptConfig, ScriptStep
 from orderwire.trace import MemorySink
 from orderwire.verify.batch.audit import audit
 from orderwire.verify.batch.source import TableSource

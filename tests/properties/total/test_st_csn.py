@@ -4,12 +4,12 @@ import pytest
 from mutants.selective_total_mutants import CountsPutAgain
 
 from orderwire.kernel import Destinations, ProcessId
-from orderwire.ordering.total.catalog import algorithm
 from orderwire.ordering.total.settings import Delivery, TotalSettings
-from orderwire.ordering.total.st_csn import StCsn
-from orderwire.sim.total.costs import Load, measure
-from orderwire.sim.total.run import SLOT_NS, Outcome, Plan, run
-from orderwire.sim.total.serial_channel import ChannelSettings, Outage
+from orderwire.research.baselines.total.catalog import algorithm
+from orderwire.research.baselines.total.st_csn import StCsn
+from orderwire.research.sim.total.costs import Load, measure
+from orderwire.research.sim.total.run import SLOT_NS, Outcome, Plan, run
+from orderwire.research.sim.total.serial_channel import ChannelSettings, Outage
 
 ALL = Destinations(0b111)
 

@@ -3,8 +3,8 @@
 import pytest
 
 from orderwire.kernel import LocalProtocolError
-from orderwire.ordering.total.catalog import ALGORITHMS, Promises, algorithm
-from orderwire.sim.total.run import GENERATORS, run
+from orderwire.research.baselines.total.catalog import ALGORITHMS, Promises, algorithm
+from orderwire.research.sim.total.run import GENERATORS, run
 
 
 @pytest.mark.parametrize("generator", GENERATORS)

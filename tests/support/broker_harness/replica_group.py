@@ -18,7 +18,7 @@ from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.broker.wire.batch import CONTROL, BatchHeader
 from orderwire.broker.wire.records import Record, build_batch
 from orderwire.kernel import NS_PER_MS, Instant
-from orderwire.sim.replication.zookeeper import PartitionZnodes
+from orderwire.research.sim.replication.zookeeper import PartitionZnodes
 
 Make = Callable[
     [BrokerId, MemoryStorage, LogConfig, ReplicationSettings, Instant], ActiveActiveReplica

@@ -8,7 +8,7 @@ from orderwire.broker.replication.settings import Mode, ReplicationSettings
 from orderwire.broker.replication.standby.replica import ActiveStandby
 from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel import NS_PER_MS, Instant
-from orderwire.sim.replication.cluster import MakeReplica
+from orderwire.research.sim.replication.cluster import MakeReplica
 
 LOG = LogConfig(segment_bytes=1_000)
 """Small segments, so that every run has several."""

@@ -15,7 +15,7 @@ from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.wire.batch import NO_PRODUCER, walk
 from orderwire.broker.wire.records import Record, build_batch, records_of_batch
 from orderwire.kernel import NS_PER_MS, Instant
-from orderwire.sim.replication.zookeeper import PartitionZnodes
+from orderwire.research.sim.replication.zookeeper import PartitionZnodes
 
 NOON = Instant(1_700_000_000_000_000_000)
 

@@ -6,8 +6,8 @@ from typing import Any
 from broker_harness.replication_cores import CORES
 
 from orderwire.broker.replication.settings import Mode
-from orderwire.sim.replication.clients import ProducerSettings
-from orderwire.sim.replication.search import SEARCH_SETTINGS, Found, Scope, Search
+from orderwire.research.sim.replication.clients import ProducerSettings
+from orderwire.research.sim.replication.search import SEARCH_SETTINGS, Found, Scope, Search
 
 
 def sending(mode: Mode, acks: int = -1) -> tuple[ProducerSettings, ...]:

@@ -16,10 +16,10 @@ from orderwire.broker.replication.settings import (
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.settings import Flush
 from orderwire.kernel import NS_PER_MS, NS_PER_S, stream
-from orderwire.sim.replication.clients import ProducerSettings, WorldSettings
-from orderwire.sim.replication.cluster import MakeReplica
-from orderwire.sim.replication.moments import KINDS
-from orderwire.sim.replication.run import Faults, Outcome, RunSettings, run_replication
+from orderwire.research.sim.replication.clients import ProducerSettings, WorldSettings
+from orderwire.research.sim.replication.cluster import MakeReplica
+from orderwire.research.sim.replication.moments import KINDS
+from orderwire.research.sim.replication.run import Faults, Outcome, RunSettings, run_replication
 
 ALL_FAULTS = tuple(
     each

@@ -10,7 +10,7 @@ from kazoo.protocol.states import KazooState
 
 from orderwire.broker.coordination import commands
 from orderwire.broker.coordination.commands import Failure, MultiFailure
-from orderwire.sim.replication.zookeeper_tree import Hint, ZookeeperTree
+from orderwire.research.sim.replication.zookeeper_tree import Hint, ZookeeperTree
 
 HOST = "zookeeper"
 _ERRORS = {

@@ -9,16 +9,19 @@ from mutants.broken_twins import ORDER, Twin
 
 from orderwire.kernel import Effects, Instant, ProcessId, members_of
 from orderwire.kernel.ids import Destinations
-from orderwire.ordering.adelstein_singhal import HOPS, AdelsteinSinghal
 from orderwire.ordering.causal_node import CausalNode, Held, PduT, Wait
 from orderwire.ordering.pdu import DiscardReason
-from orderwire.ordering.prakash_raynal_singhal import PrakashRaynalSinghal
-from orderwire.ordering.predecessor_sets import PredecessorSetsPdu, Sending, unite
-from orderwire.ordering.rodrigues_deadline import RodriguesDeadline, RodriguesDeadlinePdu
 from orderwire.ordering.settings import OrderingSettings
-from orderwire.ordering.tags_codec import EntriesPdu
-from orderwire.ordering.yavatkar_mcp import YavatkarMcp
-from orderwire.ordering.yoshimoto_maxcb import YoshimotoMaxCbOldest
+from orderwire.research.baselines.causal.adelstein_singhal import HOPS, AdelsteinSinghal
+from orderwire.research.baselines.causal.prakash_raynal_singhal import PrakashRaynalSinghal
+from orderwire.research.baselines.causal.predecessor_sets import PredecessorSetsPdu, Sending, unite
+from orderwire.research.baselines.causal.rodrigues_deadline import (
+    RodriguesDeadline,
+    RodriguesDeadlinePdu,
+)
+from orderwire.research.baselines.causal.tags_codec import EntriesPdu
+from orderwire.research.baselines.causal.yavatkar_mcp import YavatkarMcp
+from orderwire.research.baselines.causal.yoshimoto_maxcb import YoshimotoMaxCbOldest
 
 
 class ExactDuplicates(CausalNode[PduT]):

@@ -12,10 +12,13 @@ from orderwire.kernel import Effects, Instant, ProcessId
 from orderwire.ordering.catalog import Algorithm
 from orderwire.ordering.causal_node import CausalPdu
 from orderwire.ordering.jang_delta_codec import Entries, JangDeltaPdu
-from orderwire.ordering.jang_delta_reference import ControlInformation, JangDeltaReference
 from orderwire.ordering.pdu import DiscardReason, Ordering
 from orderwire.ordering.settings import OrderingSettings
-from orderwire.sim.causal.schedule import Schedule, ScheduledSend
+from orderwire.research.baselines.causal.jang_delta_reference import (
+    ControlInformation,
+    JangDeltaReference,
+)
+from orderwire.research.sim.causal.schedule import Schedule, ScheduledSend
 
 
 class AnyCodec:

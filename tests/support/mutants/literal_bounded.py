@@ -12,9 +12,9 @@ from mutants.broken_twins import AnyCodec
 from orderwire.kernel import Effects, Instant, ProcessId, Send
 from orderwire.ordering.catalog import Algorithm
 from orderwire.ordering.jang_delta_codec import JangDeltaPdu
-from orderwire.ordering.jang_delta_reference import JangDeltaReference
 from orderwire.ordering.pdu import OrderingCommand
 from orderwire.ordering.settings import OrderingSettings
+from orderwire.research.baselines.causal.jang_delta_reference import JangDeltaReference
 
 
 class LiteralBoundedPdu(JangDeltaPdu, frozen=True, gc=False):

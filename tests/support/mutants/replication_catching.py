@@ -7,8 +7,8 @@ from typing import NamedTuple
 import msgspec
 
 from orderwire.kernel import OrderwireError
-from orderwire.sim.replication.moments import KINDS
-from orderwire.sim.replication.run import Faults, Outcome, RunSettings
+from orderwire.research.sim.replication.moments import KINDS
+from orderwire.research.sim.replication.run import Faults, Outcome, RunSettings
 from orderwire.verify.replicated.invariants import by_invariant
 
 DRAWS = 40

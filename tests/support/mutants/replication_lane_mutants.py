@@ -20,7 +20,7 @@ from orderwire.broker.replication.lanes.waiting import Waiting, WaitingRequests
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel import NS_PER_MS, Instant
-from orderwire.sim.replication.run import Outcome, RunSettings, run_replication
+from orderwire.research.sim.replication.run import Outcome, RunSettings, run_replication
 
 _take_over = LaneLeader._take_over
 _open_lane = ActiveActiveLanes.open_lane

@@ -26,8 +26,8 @@ from orderwire.broker.replication.settings import (
 )
 from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel import NS_PER_MS, Instant
-from orderwire.sim.replication.cluster import MakeReplica
-from orderwire.sim.replication.run import RunSettings, run_replication
+from orderwire.research.sim.replication.cluster import MakeReplica
+from orderwire.research.sim.replication.run import RunSettings, run_replication
 
 
 class Unfenced(ActiveActiveReplica):

@@ -22,7 +22,7 @@ from orderwire.broker.replication.standby.replica import ActiveStandby, ToFollow
 from orderwire.broker.replication.standby.term import Term
 from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel import Instant
-from orderwire.sim.replication.run import Outcome, RunSettings, run_replication
+from orderwire.research.sim.replication.run import Outcome, RunSettings, run_replication
 
 _produce = ActiveStandby.produce
 _receive = ActiveStandby.receive

@@ -3,11 +3,11 @@
 import msgspec
 
 from orderwire.kernel import Broadcast, Effects, Indicate, Instant, ProcessId
-from orderwire.ordering.total.csn_pdu import PutAgain
 from orderwire.ordering.total.pdu import Data, Record, number_at
 from orderwire.ordering.total.receipt import Place, Receipt
-from orderwire.ordering.total.st_csn import StCsn
 from orderwire.ordering.total.tachikawa_st import TachikawaST
+from orderwire.research.baselines.total.csn_pdu import PutAgain
+from orderwire.research.baselines.total.st_csn import StCsn
 
 
 class NoPrefix(TachikawaST):

@@ -7,8 +7,8 @@ from typing import Any
 
 from orderwire.discovery.settings import BootstrapSettings, DiscoverySettings, Mechanisms
 from orderwire.kernel import NS_PER_MS, NS_PER_S, stream
-from orderwire.sim.discovery.script import message_name
-from orderwire.sim.discovery.world import SERVER, DiscoveryWorld, Faults
+from orderwire.research.sim.discovery.script import message_name
+from orderwire.research.sim.discovery.world import SERVER, DiscoveryWorld, Faults
 
 Delay = Callable[[str, str], int]
 MS, S = NS_PER_MS, NS_PER_S

@@ -16,7 +16,7 @@ from orderwire.discovery.messages import Message
 from orderwire.discovery.settings import BootstrapSettings, DiscoverySettings
 from orderwire.discovery.summaries import CompactSummaries
 from orderwire.kernel import Instant, ms, stream
-from orderwire.sim.discovery.world import DiscoveryWorld, Faults, Process
+from orderwire.research.sim.discovery.world import DiscoveryWorld, Faults, Process
 
 Foreign = dict[tuple[str, str], list[EndpointData]]
 """Domain and guid → endpoints."""

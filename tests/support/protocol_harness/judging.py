@@ -3,7 +3,7 @@
 from typing import Any
 
 from orderwire.ordering.catalog import Algorithm
-from orderwire.sim.causal.schedule import Replayed, Schedule, replay
+from orderwire.research.sim.causal.schedule import Replayed, Schedule, replay
 from orderwire.trace.events import EventKind
 from orderwire.verify.oracles.causal import check_causal_order, check_delta_causal_order
 from orderwire.verify.oracles.delta import (

@@ -10,7 +10,13 @@ from orderwire.discovery.messages import Message, encode
 from orderwire.discovery.settings import LITERAL, BootstrapSettings, DiscoverySettings
 from orderwire.kernel import NS_PER_MS, NS_PER_S, stream
 from orderwire.participant.discovery.trace import DiscoveryRecorder
-from orderwire.sim.discovery.world import SERVER, DiscoveryCore, DiscoveryWorld, Faults, Process
+from orderwire.research.sim.discovery.world import (
+    SERVER,
+    DiscoveryCore,
+    DiscoveryWorld,
+    Faults,
+    Process,
+)
 from orderwire.trace.discovery_events import DiscoveryTimeline
 from orderwire.trace.events import NO_ORDER, DiscoveryRun, Event, RunSettings
 

@@ -11,9 +11,9 @@ import pytest
 from click.testing import CliRunner
 
 from orderwire.cli.audit import command
+from orderwire.research.generators.discovery_synthetic import DomainSettings, synthetic_domain
+from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
 from orderwire.trace.reader import write_trace
-from orderwire.verify.generators.discovery_synthetic import DomainSettings, synthetic_domain
-from orderwire.verify.generators.synthetic import Faults, SyntheticSettings, synthetic_table
 
 
 def trace(path: Path, *, delayed: float = 0.0, algorithm: str = "jang-delta") -> str:

@@ -17,9 +17,9 @@ from deltalake import DeltaTable, write_deltalake
 from snippets import ROOT, run_in_shell, snippets
 
 from orderwire.cli.main import main
+from orderwire.research.generators.group_synthetic import GroupTraceSettings, synthetic_group
+from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
 from orderwire.verify.external.reader import LogFile, pieces_of
-from orderwire.verify.generators.group_synthetic import GroupTraceSettings, synthetic_group
-from orderwire.verify.generators.synthetic import Faults, SyntheticSettings, synthetic_table
 
 HEADER = "process,event,message\n"
 LOG = HEADER + "a,send,007\nb,deliver,007\nb,send,7\nNA,deliver,7\nNA,deliver,007\n"

@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from orderwire.cli.sim import command
-from orderwire.sim.causal.run import digest
+from orderwire.research.sim.causal.run import digest
 from orderwire.trace import events_from_table, read_trace
 
 

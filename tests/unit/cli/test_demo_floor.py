@@ -16,9 +16,9 @@ from orderwire.demo.floor import (
 from orderwire.demo.settings import INSTRUMENTS, Update
 from orderwire.kernel import ms
 from orderwire.report.html import write_report
+from orderwire.research.generators.group_synthetic import GroupTraceSettings, synthetic_group
 from orderwire.verify.batch.audit import audit
 from orderwire.verify.batch.source import TableSource
-from orderwire.verify.generators.group_synthetic import GroupTraceSettings, synthetic_group
 from orderwire.verify.report import RunReport
 
 

@@ -33,7 +33,7 @@ from orderwire.discovery.summaries import (
 )
 from orderwire.kernel import Instant, LocalProtocolError, RemoteProtocolError, ms, stream
 from orderwire.participant.topics import Pattern
-from orderwire.sim.discovery.world import DiscoveryWorld, Faults
+from orderwire.research.sim.discovery.world import DiscoveryWorld, Faults
 
 READER, WRITER = EndpointKind
 ANA = ParticipantData("guid-1", "ana")

@@ -6,7 +6,17 @@ from typing import Any
 
 import pytest
 
-from orderwire.discovery.omg_sdp import (
+from orderwire.kernel import (
+    Broadcast,
+    Indicate,
+    Instant,
+    LocalProtocolError,
+    ProcessId,
+    RemoteProtocolError,
+    Send,
+    ms,
+)
+from orderwire.research.baselines.discovery.omg_sdp import (
     Gone,
     Joined,
     Learned,
@@ -17,7 +27,7 @@ from orderwire.discovery.omg_sdp import (
     SendData,
     Start,
 )
-from orderwire.discovery.sdp_messages import (
+from orderwire.research.baselines.discovery.sdp_messages import (
     ACKNACK_BYTES,
     ENDPOINTS_MAX,
     HEARTBEAT_BYTES,
@@ -32,17 +42,7 @@ from orderwire.discovery.sdp_messages import (
     endpoint_ack,
     endpoint_data,
 )
-from orderwire.discovery.sdp_settings import MODERN, PAPER, VENDORS, SdpSettings
-from orderwire.kernel import (
-    Broadcast,
-    Indicate,
-    Instant,
-    LocalProtocolError,
-    ProcessId,
-    RemoteProtocolError,
-    Send,
-    ms,
-)
+from orderwire.research.baselines.discovery.sdp_settings import MODERN, PAPER, VENDORS, SdpSettings
 
 S = ms(1_000)
 ME, YOU = ProcessId(0), ProcessId(1)

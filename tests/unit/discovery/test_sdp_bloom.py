@@ -5,17 +5,23 @@ from typing import Any
 
 import pytest
 
-from orderwire.discovery.omg_sdp import Indicate, Joined, Learned, SendData, Start
-from orderwire.discovery.sdp_bloom import BloomFilter, SdpBloom
-from orderwire.discovery.sdp_messages import (
+from orderwire.kernel import Broadcast, Instant, ProcessId, Send, ms
+from orderwire.research.baselines.discovery.omg_sdp import (
+    Indicate,
+    Joined,
+    Learned,
+    SendData,
+    Start,
+)
+from orderwire.research.baselines.discovery.sdp_bloom import BloomFilter, SdpBloom
+from orderwire.research.baselines.discovery.sdp_messages import (
     AckNack,
     Announcement,
     Heartbeat,
     Request,
     endpoint_data,
 )
-from orderwire.discovery.sdp_settings import SdpSettings
-from orderwire.kernel import Broadcast, Instant, ProcessId, Send, ms
+from orderwire.research.baselines.discovery.sdp_settings import SdpSettings
 
 YOU = ProcessId(1)
 S = ms(1_000)

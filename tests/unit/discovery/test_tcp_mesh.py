@@ -10,8 +10,8 @@ from orderwire.discovery.entrance import OutsideEntrance
 from orderwire.discovery.messages import Contact, Heartbeat, Maps, Row, Sync
 from orderwire.discovery.ring import UP
 from orderwire.discovery.settings import DiscoverySettings
-from orderwire.discovery.tcp_mesh import MeshNode
 from orderwire.kernel import Indicate, Instant, LocalProtocolError, RemoteProtocolError, ms
+from orderwire.research.baselines.discovery.tcp_mesh import MeshNode
 
 NOW = Instant(0)
 

@@ -22,10 +22,10 @@ from orderwire.discovery.map_codec import decode_delta, decode_map, decode_parti
 from orderwire.discovery.messages import MapRecord
 from orderwire.discovery.summaries import decode_summary
 from orderwire.kernel import LocalProtocolError, RemoteProtocolError, read_inputs
-from orderwire.lab.experiment import read_experiment
 from orderwire.participant import control
-from orderwire.sim.causal.scenario import read_scenario
-from orderwire.sim.vectors import VectorError, _read_object
+from orderwire.research.lab.experiment import read_experiment
+from orderwire.research.sim.causal.scenario import read_scenario
+from orderwire.research.sim.vectors import VectorError, _read_object
 
 DEEP = b"\x91" * (5_000 if sys.version_info < (3, 12) else 1_000_000) + b"\xc0"
 """MessagePack arrays nested beyond the recursion limit, which is higher in newer Pythons."""

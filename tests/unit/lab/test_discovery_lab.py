@@ -8,13 +8,18 @@ import pytest
 from click.testing import CliRunner
 
 from orderwire.cli.lab import command
-from orderwire.lab.claims import judge_claims
-from orderwire.lab.config import Config, Row, code_version, run_row, run_spec
-from orderwire.lab.discovery_config import PROTOCOLS, SDP, DiscoveryConfig
-from orderwire.lab.experiment import Experiment, experiments, find_experiment, read_experiment
-from orderwire.lab.picture import draw
-from orderwire.lab.runs import plan
-from orderwire.lab.table import Sample, tidy
+from orderwire.research.lab.claims import judge_claims
+from orderwire.research.lab.config import Config, Row, code_version, run_row, run_spec
+from orderwire.research.lab.discovery_config import PROTOCOLS, SDP, DiscoveryConfig
+from orderwire.research.lab.experiment import (
+    Experiment,
+    experiments,
+    find_experiment,
+    read_experiment,
+)
+from orderwire.research.lab.picture import draw
+from orderwire.research.lab.runs import plan
+from orderwire.research.lab.table import Sample, tidy
 
 TINY = """
 name = "tiny"

@@ -9,18 +9,18 @@ from msgspec.structs import replace
 
 from orderwire.cli.lab import command
 from orderwire.kernel import ms
-from orderwire.lab.claims import judge_claims
-from orderwire.lab.config import Config, Row, run_row
-from orderwire.lab.experiment import Claim, experiments, find_experiment, read_experiment
-from orderwire.lab.runs import plan
-from orderwire.lab.table import Sample, mean_of, tidy
 from orderwire.ordering.catalog import algorithm
 from orderwire.ordering.settings import OrderingSettings
-from orderwire.sim.causal.measure import Plan, measure
-from orderwire.sim.causal.scenario import ScriptedSend, Workload
-from orderwire.sim.engine.delays import Constant
-from orderwire.sim.engine.host import Computation
-from orderwire.sim.engine.network import NetworkSettings
+from orderwire.research.lab.claims import judge_claims
+from orderwire.research.lab.config import Config, Row, run_row
+from orderwire.research.lab.experiment import Claim, experiments, find_experiment, read_experiment
+from orderwire.research.lab.runs import plan
+from orderwire.research.lab.table import Sample, mean_of, tidy
+from orderwire.research.sim.causal.measure import Plan, measure
+from orderwire.research.sim.causal.scenario import ScriptedSend, Workload
+from orderwire.research.sim.engine.delays import Constant
+from orderwire.research.sim.engine.host import Computation
+from orderwire.research.sim.engine.network import NetworkSettings
 
 TINY = """
 name = "tiny"

@@ -5,11 +5,16 @@ import json
 import msgspec
 import pytest
 
-from orderwire.lab.config import FAMILIES, Row, code_version, run_spec
-from orderwire.lab.experiment import Experiment, experiments, find_experiment, read_experiment
-from orderwire.lab.models.s004 import TABLE_5, claimed_end_to_end, sigma_of
-from orderwire.lab.replication_config import MODES, TEXT_MESSAGES, ReplicationConfig
-from orderwire.sim.replication.timed import TimedResult
+from orderwire.research.lab.config import FAMILIES, Row, code_version, run_spec
+from orderwire.research.lab.experiment import (
+    Experiment,
+    experiments,
+    find_experiment,
+    read_experiment,
+)
+from orderwire.research.lab.models.s004 import TABLE_5, claimed_end_to_end, sigma_of
+from orderwire.research.lab.replication_config import MODES, TEXT_MESSAGES, ReplicationConfig
+from orderwire.research.sim.replication.timed import TimedResult
 
 FIGURES = [name for name in experiments() if name.startswith("s004-")]
 TINY = """

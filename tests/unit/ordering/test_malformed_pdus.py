@@ -25,16 +25,16 @@ from orderwire.kernel import (
     ms,
     us,
 )
-from orderwire.ordering.adelstein_singhal import AdelsteinSinghalPdu
 from orderwire.ordering.bounded_jang_codec import NO_FLOOR, BoundedJangPdu
 from orderwire.ordering.catalog import ALGORITHMS, OrderingSettings
 from orderwire.ordering.fifo import FifoPdu
 from orderwire.ordering.jang_delta_codec import JangDeltaPdu
 from orderwire.ordering.pdu import Multicast, Sent
-from orderwire.ordering.predecessor_sets import PredecessorSetsPdu
-from orderwire.ordering.rodrigues_deadline import RodriguesDeadlinePdu
-from orderwire.ordering.tags_codec import EntriesPdu, MatrixPdu, PairsPdu
 from orderwire.ordering.wire import encode_head, encode_varint
+from orderwire.research.baselines.causal.adelstein_singhal import AdelsteinSinghalPdu
+from orderwire.research.baselines.causal.predecessor_sets import PredecessorSetsPdu
+from orderwire.research.baselines.causal.rodrigues_deadline import RodriguesDeadlinePdu
+from orderwire.research.baselines.causal.tags_codec import EntriesPdu, MatrixPdu, PairsPdu
 
 SMALL = OrderingSettings(members=5, lifetime_ns=ms(250), max_cb=3)
 LARGE = OrderingSettings(members=40, lifetime_ns=ms(250), tick_ns=us(100), max_cb=3)

@@ -18,7 +18,8 @@ from orderwire.kernel import (
 )
 from orderwire.ordering.catalog import ALGORITHMS, OrderingSettings
 from orderwire.ordering.pdu import Multicast
-from orderwire.ordering.tags_codec import (
+from orderwire.ordering.wire import FRONT_BYTES, encode_head, encode_varint
+from orderwire.research.baselines.causal.tags_codec import (
     Entries,
     EntriesCodec,
     EntriesPdu,
@@ -33,7 +34,6 @@ from orderwire.ordering.tags_codec import (
     turned_round,
     waits_for,
 )
-from orderwire.ordering.wire import FRONT_BYTES, encode_head, encode_varint
 
 ME = ProcessId(0)
 AGES = (1, 2, 100, 5_000, 70_000, 3_000_000, 20_000_000)

@@ -8,13 +8,13 @@ import pytest
 from orderwire.report.discovery_cost import hops_of, pairs_figure, traffic_figure
 from orderwire.report.discovery_figure import Known, discovery_figure, known_of
 from orderwire.report.style import save
+from orderwire.research.generators.discovery_synthetic import DomainSettings, synthetic_domain
+from orderwire.research.generators.synthetic import SyntheticSettings, synthetic_table
 from orderwire.trace.discovery_events import SILENT, DiscoveryTimeline
 from orderwire.trace.events import NO_ORDER, DiscoveryRun, Event, RunSettings
 from orderwire.trace.schema import table_from_events
 from orderwire.verify.batch.audit import audit
 from orderwire.verify.batch.source import TableSource
-from orderwire.verify.generators.discovery_synthetic import DomainSettings, synthetic_domain
-from orderwire.verify.generators.synthetic import SyntheticSettings, synthetic_table
 
 MS = 1_000_000
 

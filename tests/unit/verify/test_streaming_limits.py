@@ -5,8 +5,8 @@ import pyarrow.compute as pc
 import pytest
 
 from orderwire.kernel import NS_PER_S
-from orderwire.verify.generators.discovery_synthetic import DomainSettings, synthetic_domain
-from orderwire.verify.generators.synthetic import SyntheticSettings, synthetic_table
+from orderwire.research.generators.discovery_synthetic import DomainSettings, synthetic_domain
+from orderwire.research.generators.synthetic import SyntheticSettings, synthetic_table
 from orderwire.verify.streaming import audit, discovery
 from orderwire.verify.streaming.audit import LiveRun
 from orderwire.verify.verdict import Verdict

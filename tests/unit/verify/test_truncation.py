@@ -4,11 +4,11 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
+from orderwire.research.generators.discovery_synthetic import DomainSettings, synthetic_domain
+from orderwire.research.generators.group_synthetic import GroupTraceSettings, synthetic_group
+from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
 from orderwire.verify.batch.audit import AuditOptions, audit
 from orderwire.verify.batch.source import TableSource
-from orderwire.verify.generators.discovery_synthetic import DomainSettings, synthetic_domain
-from orderwire.verify.generators.group_synthetic import GroupTraceSettings, synthetic_group
-from orderwire.verify.generators.synthetic import Faults, SyntheticSettings, synthetic_table
 from orderwire.verify.streaming.audit import LiveRun
 from orderwire.verify.verdict import Verdict
 

@@ -18,10 +18,10 @@ from orderwire.pipeline.audit.live import LiveAudit, Progress
 from orderwire.pipeline.lake_files import exclusive
 from orderwire.pipeline.source.client import MemoryClient, MemoryMessage
 from orderwire.pipeline.source.offsets import TopicPartition, Watermarks
+from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
 from orderwire.trace.reader import record_bytes
 from orderwire.verify.batch.audit import audit
 from orderwire.verify.batch.source import TableSource
-from orderwire.verify.generators.synthetic import Faults, SyntheticSettings, synthetic_table
 from orderwire.verify.report import example_rows
 from orderwire.verify.verdict import Verdict
 

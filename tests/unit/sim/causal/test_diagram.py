@@ -2,10 +2,10 @@
 
 from msgspec.structs import replace
 
-from orderwire.sim.causal.artifacts import diagram, first_ordered_pair
-from orderwire.sim.causal.diagram import chain, explain, space_time
-from orderwire.sim.causal.run import simulate
-from orderwire.sim.causal.scenarios import SCENARIOS
+from orderwire.research.sim.causal.artifacts import diagram, first_ordered_pair
+from orderwire.research.sim.causal.diagram import chain, explain, space_time
+from orderwire.research.sim.causal.run import simulate
+from orderwire.research.sim.causal.scenarios import SCENARIOS
 from orderwire.trace.events import Event, EventKind
 
 

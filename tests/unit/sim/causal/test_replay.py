@@ -17,9 +17,9 @@ from orderwire.kernel import (
 from orderwire.ordering.catalog import ALGORITHMS, Algorithm
 from orderwire.ordering.settings import OrderingSettings
 from orderwire.ordering.unordered import Unordered
-from orderwire.sim.causal.replay import FAMILY, replay_inputs, replay_line
-from orderwire.sim.causal.run import simulate
-from orderwire.sim.causal.scenarios import SCENARIOS
+from orderwire.research.sim.causal.replay import FAMILY, replay_inputs, replay_line
+from orderwire.research.sim.causal.run import simulate
+from orderwire.research.sim.causal.scenarios import SCENARIOS
 
 
 @pytest.mark.parametrize("algorithm", ["unordered", "fifo", "jang-delta"])

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from orderwire.kernel import ms
 from orderwire.ordering.settings import OrderingSettings
-from orderwire.sim.causal.run import simulate
-from orderwire.sim.causal.scenario import (
+from orderwire.research.sim.causal.run import simulate
+from orderwire.research.sim.causal.scenario import (
     Crash,
     Faults,
     Liveness,
@@ -20,11 +20,11 @@ from orderwire.sim.causal.scenario import (
     Workload,
     read_scenario,
 )
-from orderwire.sim.causal.scenarios import SCENARIOS, find_scenario
-from orderwire.sim.causal.swarm import drawn
-from orderwire.sim.engine.delays import Constant, Exponential
-from orderwire.sim.engine.host import Computation
-from orderwire.sim.engine.network import NetworkSettings
+from orderwire.research.sim.causal.scenarios import SCENARIOS, find_scenario
+from orderwire.research.sim.causal.swarm import drawn
+from orderwire.research.sim.engine.delays import Constant, Exponential
+from orderwire.research.sim.engine.host import Computation
+from orderwire.research.sim.engine.network import NetworkSettings
 from orderwire.trace.events import EventKind
 from orderwire.verify.verdict import Verdict
 

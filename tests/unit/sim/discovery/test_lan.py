@@ -5,16 +5,16 @@ from msgspec.structs import replace
 
 from orderwire.discovery.messages import CONTACT_BYTES, HEAD_BYTES, ROW_BYTES
 from orderwire.kernel import ms
-from orderwire.sim.discovery.lan import (
+from orderwire.research.sim.discovery.lan import (
     DiscoveryResult,
     DiscoveryScenario,
     Ids,
     Variant,
     run_discovery,
 )
-from orderwire.sim.discovery.population import case, mixed, uniform
-from orderwire.sim.discovery.upkeep import UpkeepPlan, run_upkeep
-from orderwire.sim.switched.lan import LanSettings
+from orderwire.research.sim.discovery.population import case, mixed, uniform
+from orderwire.research.sim.discovery.upkeep import UpkeepPlan, run_upkeep
+from orderwire.research.sim.switched.lan import LanSettings
 
 EXACT = [each for each in Variant if not each.literal]
 

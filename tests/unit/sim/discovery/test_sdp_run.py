@@ -3,11 +3,11 @@
 import msgspec
 import pytest
 
-from orderwire.discovery.sdp_settings import MODERN, PAPER, VENDORS
 from orderwire.kernel import ms
-from orderwire.sim.discovery.population import TopicSettings, uniform
-from orderwire.sim.discovery.sdp_run import SdpScenario, run_sdp
-from orderwire.sim.switched.lan import LanSettings
+from orderwire.research.baselines.discovery.sdp_settings import MODERN, PAPER, VENDORS
+from orderwire.research.sim.discovery.population import TopicSettings, uniform
+from orderwire.research.sim.discovery.sdp_run import SdpScenario, run_sdp
+from orderwire.research.sim.switched.lan import LanSettings
 
 S = ms(1_000)
 ROOMY = LanSettings(host_queue_bytes=None, switch_queue_bytes=None)

@@ -3,7 +3,7 @@
 import pytest
 
 from orderwire.kernel import stream
-from orderwire.sim.engine.delays import (
+from orderwire.research.sim.engine.delays import (
     Bimodal,
     Constant,
     Delay,

@@ -5,9 +5,9 @@ from typing import Any
 import pytest
 
 from orderwire.kernel import Via, stream
-from orderwire.sim.engine.delays import Bimodal, Constant, Uniform
-from orderwire.sim.engine.network import LinkDelay, Network, NetworkSettings
-from orderwire.sim.engine.world import World
+from orderwire.research.sim.engine.delays import Bimodal, Constant, Uniform
+from orderwire.research.sim.engine.network import LinkDelay, Network, NetworkSettings
+from orderwire.research.sim.engine.world import World
 
 DATAGRAM, STREAM = Via.DATAGRAM, Via.STREAM
 

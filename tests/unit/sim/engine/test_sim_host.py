@@ -20,11 +20,11 @@ from orderwire.kernel import (
     Woken,
     stream,
 )
-from orderwire.sim.engine.clocks import BoundedClock, Clock, TrueClock
-from orderwire.sim.engine.delays import Constant
-from orderwire.sim.engine.host import ChargedHost, Computation, Host
-from orderwire.sim.engine.network import Network, NetworkSettings
-from orderwire.sim.engine.world import COMMAND, World
+from orderwire.research.sim.engine.clocks import BoundedClock, Clock, TrueClock
+from orderwire.research.sim.engine.delays import Constant
+from orderwire.research.sim.engine.host import ChargedHost, Computation, Host
+from orderwire.research.sim.engine.network import Network, NetworkSettings
+from orderwire.research.sim.engine.world import COMMAND, World
 
 
 class Ping(msgspec.Struct, frozen=True):

@@ -11,8 +11,8 @@ from orderwire.broker.replication.active import messages as active_active_messag
 from orderwire.broker.replication.lanes import messages as lane_messages
 from orderwire.broker.replication.standby import messages as active_standby_messages
 from orderwire.broker.replication.view import BrokerId
-from orderwire.sim.replication.flips import flip_bit
-from orderwire.sim.replication.moments import (
+from orderwire.research.sim.replication.flips import flip_bit
+from orderwire.research.sim.replication.moments import (
     COUNT_MAX,
     KINDS,
     PATIENCE_NS,

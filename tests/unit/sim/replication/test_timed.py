@@ -13,8 +13,8 @@ from orderwire.broker.replication.settings import (
 from orderwire.broker.wire.records import Record, build_batch
 from orderwire.kernel import NS_PER_MS, NS_PER_S
 from orderwire.kernel.errors import LocalProtocolError
-from orderwire.sim.replication.costs import Costs, Meter, batches_in
-from orderwire.sim.replication.timed import TimedPlan, run_timed
+from orderwire.research.sim.replication.costs import Costs, Meter, batches_in
+from orderwire.research.sim.replication.timed import TimedPlan, run_timed
 
 PATIENT = ReplicationSettings(
     flush=Flush.MESSAGE,

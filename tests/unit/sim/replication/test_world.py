@@ -6,8 +6,8 @@ from broker_harness.replication_crude import CrudeReplica
 from orderwire.broker.replication.effects import Effects
 from orderwire.broker.wire.parts import Buffer
 from orderwire.kernel import Instant
-from orderwire.sim.replication.clients import ProducerSettings, WorldSettings
-from orderwire.sim.replication.run import Faults, RunSettings, run_replication
+from orderwire.research.sim.replication.clients import ProducerSettings, WorldSettings
+from orderwire.research.sim.replication.run import Faults, RunSettings, run_replication
 from orderwire.verify.replicated.invariants import by_invariant
 
 CLIENTS = (

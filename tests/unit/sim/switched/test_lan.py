@@ -7,8 +7,8 @@ import pytest
 import simpy
 
 from orderwire.kernel import ms, stream, us
-from orderwire.sim.engine.world import COMMAND, World
-from orderwire.sim.switched.lan import Lan, LanSettings
+from orderwire.research.sim.engine.world import COMMAND, World
+from orderwire.research.sim.switched.lan import Lan, LanSettings
 
 HOP_NS = us(6)
 WIRE_NS = 196 * 80

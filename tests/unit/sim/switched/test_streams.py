@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 from orderwire.kernel import ms, stream, us
-from orderwire.sim.engine.world import COMMAND, World
-from orderwire.sim.switched.lan import Lan, LanSettings
-from orderwire.sim.switched.streams import MSS_BYTES
+from orderwire.research.sim.engine.world import COMMAND, World
+from orderwire.research.sim.switched.lan import Lan, LanSettings
+from orderwire.research.sim.switched.streams import MSS_BYTES
 
 MODELS = ("fluid", "segments")
 S = ms(1_000)

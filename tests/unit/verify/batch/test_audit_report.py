@@ -6,12 +6,12 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
 from orderwire.trace.errors import TraceError, TraceVersionError
 from orderwire.trace.events import Event, EventKind, RunSettings
 from orderwire.trace.schema import arrow_schema, table_from_events
 from orderwire.verify.batch.audit import AuditOptions, audit
 from orderwire.verify.batch.source import ParquetSource, TableSource
-from orderwire.verify.generators.synthetic import Faults, SyntheticSettings, synthetic_table
 from orderwire.verify.kernels.slices import Extent, Slice, plan_slices
 from orderwire.verify.kernels.survey import SURVEYED, survey
 from orderwire.verify.report import promised

@@ -9,6 +9,12 @@ import pyarrow as pa
 import pytest
 from protocol_harness.random_domains import SECONDS, S, trio
 
+from orderwire.research.generators.discovery_synthetic import (
+    DomainFaults,
+    DomainSettings,
+    synthetic_domain,
+)
+from orderwire.research.generators.synthetic import SyntheticSettings, synthetic_table
 from orderwire.trace.discovery_events import DiscoveryTimeline
 from orderwire.trace.events import Event, EventKind, RunSettings
 from orderwire.trace.reader import write_trace
@@ -16,12 +22,6 @@ from orderwire.trace.schema import events_from_table, table_from_events
 from orderwire.verify.batch.audit import AuditOptions, audit
 from orderwire.verify.batch.discovery_audit import discovery_pairs, open_domain
 from orderwire.verify.batch.source import ParquetSource, TableSource, settings_of
-from orderwire.verify.generators.discovery_synthetic import (
-    DomainFaults,
-    DomainSettings,
-    synthetic_domain,
-)
-from orderwire.verify.generators.synthetic import SyntheticSettings, synthetic_table
 from orderwire.verify.kernels.survey import SURVEYED, survey
 from orderwire.verify.oracles.discovery import Domain as Definitions
 from orderwire.verify.report import Report, RunReport

@@ -2,9 +2,9 @@
 
 import pytest
 
+from orderwire.research.generators.group_synthetic import GroupTraceSettings, synthetic_group
 from orderwire.verify.batch.audit import audit
 from orderwire.verify.batch.source import TableSource
-from orderwire.verify.generators.group_synthetic import GroupTraceSettings, synthetic_group
 from orderwire.verify.verdict import Verdict
 
 

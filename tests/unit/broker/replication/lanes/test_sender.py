@@ -11,7 +11,7 @@ from orderwire.broker.replication.lanes.messages import LaneData, LaneFetch, Lan
 from orderwire.broker.replication.lanes.replica import ActiveActiveLanes
 from orderwire.broker.replication.settings import BULK_GAP_NS, BULK_RECORDS, Mode
 from orderwire.kernel import NS_PER_MS, NS_PER_S
-from orderwire.sim.replication.run import run_replication
+from orderwire.research.sim.replication.run import run_replication
 
 pytestmark = pytest.mark.paper("S004:4.3")
 SIZE = 100_000

@@ -1,1 +1,0 @@
-"""Readers that follow their writers' order, and events about writers and deadlines."""

@@ -1,0 +1,1 @@
+"""Creates readers, makes them follow their writers' order, and reports their status."""

@@ -1,0 +1,1 @@
+"""Published algorithms that the experiments compare with Orderwire's own."""
