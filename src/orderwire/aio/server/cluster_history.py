@@ -10,6 +10,7 @@ import logging
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Protocol
 
@@ -130,7 +131,8 @@ class ClusterHistory:
     def flush(self) -> None:
         """Write the new rows to the spool, where they survive a crash of the process."""
         if not self._closed:
-            self._spool.flush()
+            with suppress(OSError):  # The next tick retries, and logs the error.
+                self._spool.flush()
             self._arm()
 
     def _record(self, topic: str, index: int, event: Told) -> None:

@@ -76,11 +76,11 @@ class HistorySpool:
         self._unwritten += self._framed(row)
 
     def flush(self) -> None:
-        """Write the buffered rows."""
-        if self._unwritten:
-            os.write(self._file, self._unwritten)
-            self.size_bytes += len(self._unwritten)
-            self._unwritten.clear()
+        """Write the buffered rows. After an error, the next call writes the rest."""
+        while self._unwritten:
+            written = os.write(self._file, self._unwritten)
+            self.size_bytes += written
+            del self._unwritten[:written]
 
     def replace(self, rows: Iterable[Row]) -> None:
         """Rewrite the file with only these rows."""

@@ -1,6 +1,7 @@
 """A broker's own history: bounded, kept over a kill, and honest about what it lost."""
 
 import asyncio
+import resource
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -10,6 +11,7 @@ import pytest
 from orderwire.aio.server import cluster_history
 from orderwire.aio.server.cluster_history import SPOOL, ClusterHistory
 from orderwire.aio.server.history_options import HistoryOptions
+from orderwire.aio.server.history_spool import HistorySpool
 from orderwire.broker.log import LogConfig
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC
 from orderwire.broker.partitions import Partition
@@ -164,3 +166,19 @@ def test_a_topic_that_fails_is_tried_again_and_then_told_of(
     asyncio.run(asyncio.wait_for(run(), SECONDS_MAX))
     told = kept.told()["2/a"]
     assert [type(each) for each in told] == [Missing if lost else ToldElected]
+
+
+def test_a_full_disk_neither_raises_nor_tears_the_spool(tmp_path: Path) -> None:
+    history = made(tmp_path, "a")
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (10, limits[1]))
+    try:
+        for epoch in range(2):  # The first write is short, and the next one fails.
+            history.noted("t", 0, Elected(epoch))
+            history.flush()
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    history.close()
+    spool = HistorySpool(tmp_path / SPOOL)
+    assert [row.event for row in spool.recover()] == [ToldElected(0, ME), ToldElected(1, ME)]
+    spool.close()
