@@ -240,10 +240,10 @@ class Link(BufferedProtocol):
         if self._timer is not None:
             self._timer.cancel()
         if self.hello is None:
-            self.close("it has not said who it is")
+            self.close("the peer sent no handshake")
             return
         if self._loop.time() - self._received_at > SILENCE_S:
-            self.close(f"nothing has come for {SILENCE_S:g} s")
+            self.close(f"nothing was received for {SILENCE_S:g} s")
             return
         queued_before = self._written_before - self._delivered_before
         is_congested = self._is_congested(self._transport)

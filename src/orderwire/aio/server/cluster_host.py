@@ -436,7 +436,7 @@ class ClusterHost:
     def links_broken(self) -> None:
         """Restart all links now, and notify the replicas."""
         self._breaking = False
-        self.links.restart("a replica begins anew")
+        self.links.restart("a replica is restarting")
         self._turn(lambda replicas, now: replicas.lost.links_broken(now))
 
     def _log_event(self, topic: Topic, index: int, event: Event) -> None:

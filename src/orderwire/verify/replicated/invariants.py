@@ -256,8 +256,6 @@ class Judge:
         proves to be a republished orphan."""
         self._unaware: dict[int, list[str | None]] = {}
         """Broker that is not yet aware of a loss → the messages committed before it, by offset."""
-        self._passed: list[Delivered] = []
-        """Fetches that passed the committed offset when they occurred."""
 
     def take(self, event: Event) -> None:
         """Check the next event."""
@@ -386,7 +384,6 @@ class Judge:
         ):
             return  # The same read would have been valid just before the loss.
         if event.next_position > self.end:
-            self._passed.append(event)
             sentence = f"{event.consumer} passed {self.end}, which is not committed"
             self._report("I3", sentence, absent=True)
             return

@@ -88,7 +88,7 @@ class TotemRing(Flushing):
         self._token = None
         self._passed: Token | None = None
         """The last token that this member passed on."""
-        self._broadcast = self._idle_hops = 0
+        self._broadcast = 0
         self._idle_ns = self._hold_ns
         self._resend_ns = self._settings.control_ns
 
