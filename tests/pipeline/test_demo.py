@@ -15,7 +15,9 @@ from pathlib import Path
 
 import psutil
 import pytest
-from report_tables import assert_replicas_as_told, tables_of
+from web_harness.report_tables import assert_replicas_as_told, tables_of
+
+from orderwire.demo.script import default_text
 
 pytestmark = [pytest.mark.spark, pytest.mark.network, pytest.mark.timeout(420)]
 
@@ -32,10 +34,8 @@ END_SECONDS_MAX = 60
 def demo(folder: Path, *options: str) -> Iterator[tuple[subprocess.Popen[bytes], str]]:
     """Start a demo whose processes, and theirs, carry a mark in their environment; end it."""
     mark = uuid.uuid4().hex
-    text = folder / "tale.txt"
-    text.write_bytes(TEXT.encode())
     with subprocess.Popen(
-        [*DEMO, "--text", str(text), "--folder", str(folder / "my run"), "--json", *options],
+        [*DEMO, "--folder", str(folder / "my run"), "--json", *options],
         env={**os.environ, MARK: mark, "PYTHONDONTWRITEBYTECODE": "1"},
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
@@ -63,8 +63,29 @@ def assert_nothing_left(mark: str) -> None:
     assert left == []
 
 
-def test_demo_keeps_every_promise_and_leaves_nothing_running(tmp_path: Path) -> None:
-    with demo(tmp_path, "--members", "4") as (process, mark):
+def assert_the_incident_opens_the_report(cell, page):
+    assert (cell["written"], cell["rows"], cell["destroyed"], cell["lost"]) == (133, 121, 12, 12)
+    assert cell["spooled"] == 60
+    gaps = [(gap["source"], gap["topic"], gap["state"], gap["count"]) for gap in cell["gaps"]]
+    assert gaps == [("camera", "cell/inspections", "lost", 12)]
+    chain = [message["text"] for message in cell["chain"]]
+    assert (chain[0], chain[-1]) == ("command: speed 100 %", "alarm: motor above 90 °C")
+    assert [text.partition(",")[0] for text in chain[1:-1]] == ["reading: 9.0 A"] * 5
+    assert cell["causes"] == 2 + 42 + 5
+    tables = tables_of(page)
+    assert list(tables)[:2] == ["What led to the alarm?", "Is anything missing?"]
+    assert [row["message"] for row in tables["What led to the alarm?"]] == chain
+    assert re.search('<iframe [^>]*srcdoc="[^"]*lost samples: 12', page)
+
+
+@pytest.mark.parametrize("content", ["plant", "text"])
+def test_demo_keeps_every_promise_and_leaves_nothing_running(tmp_path: Path, content) -> None:
+    options, source = ["--members", "4"], default_text().decode()
+    if content == "text":
+        source = TEXT
+        (tmp_path / "tale.txt").write_bytes(TEXT.encode())
+        options += ["--text", str(tmp_path / "tale.txt")]
+    with demo(tmp_path, *options) as (process, mark):
         out, err = process.communicate(timeout=400)
     assert process.returncode == 0, (err + out).decode()[-6_000:]
     assert_nothing_left(mark)
@@ -81,12 +102,12 @@ def test_demo_keeps_every_promise_and_leaves_nothing_running(tmp_path: Path) -> 
     assert err.index(b"first result") < err.index(b"starting Spark")
     assert found["control"]["violations"] > 0
     assert found["text"] == {
-        "bytes": len(TEXT.encode()),
-        "characters": len(TEXT),
-        "words": len(TEXT.split()),
+        "bytes": len(source.encode()),
+        "characters": len(source),
+        "words": len(source.split()),
         "matches_file": True,
     }
-    log, lines = found["log"], TEXT.count("\n")
+    log, lines = found["log"], source.count("\n")
     client = "kcat" if shutil.which("kcat") else "confluent-kafka"
     assert log["readers"] == [
         {"name": name, "messages": lines, "matches": True}
@@ -112,7 +133,7 @@ def test_demo_keeps_every_promise_and_leaves_nothing_running(tmp_path: Path) -> 
     assert kept["audit"]["verdict"] == "VALID", kept["audit"]
     checks = {check["id"]: check for check in kept["audit"]["checks"]}
     assert list(checks) == [f"I{number}" for number in range(1, 11)]
-    messages = -(-len(TEXT.encode()) // 100)
+    messages = -(-len(source.encode()) // 100)
     for invariant in ("I1", "I3", "I9"):
         assert checks[invariant]["examined"] == messages
     assert {name for name, check in checks.items() if not check["promised"]} == {"I4"}
@@ -120,8 +141,8 @@ def test_demo_keeps_every_promise_and_leaves_nothing_running(tmp_path: Path) -> 
     assert 0 < text["took_over_s"] <= kept["took_over_s"] < 30
     assert text["isr"] == [0, 1, 2]
     assert text["epoch"] > 0
-    assert sum(text["taken_bytes"]) > len(TEXT.encode())
-    assert sum(text["sent_bytes"]) > 2 * len(TEXT.encode()), "Spark and a reader have read it"
+    assert sum(text["taken_bytes"]) > len(source.encode())
+    assert sum(text["sent_bytes"]) > 2 * len(source.encode()), "Spark and a reader have read it"
     book = found["book"]
     assert (book["equal"], book["complete"], book["audit"]["verdict"]) == (True, True, "VALID")
     total = {check["id"]: check for check in book["audit"]["checks"]}
@@ -133,7 +154,7 @@ def test_demo_keeps_every_promise_and_leaves_nothing_running(tmp_path: Path) -> 
     assert 0 < found["control_bytes"]["ours"] < found["control_bytes"]["rst_matrix"]
     page = Path(found["report"]).read_text()
     assert_replicas_as_told(page, kept)
-    assert page.count("<svg") == 9
+    assert page.count("<svg") == (10 if content == "plant" else 9)
     violation = re.search(r"(\w+) read (\w+)'s answer \S+ before (\w+)'s question", page)
     assert violation is not None
     assert len(set(violation.groups())) == 3
@@ -143,8 +164,13 @@ def test_demo_keeps_every_promise_and_leaves_nothing_running(tmp_path: Path) -> 
         for group in ("ordered", "control")
     ]
     assert {"Discovery traffic", "Order book in total order"} <= tables.keys()
-    assert tables["What led to this message?"][-1]["position"] == f"{lines // 2:,}"
-    assert [row["verdict"] for row in tables["Chat log checks"]] == ["VALID"] * 6
+    if content == "plant":
+        assert_the_incident_opens_the_report(found["cell"], page)
+        log_checks = tables["Handover log checks"]
+    else:
+        assert tables["What led to this message?"][-1]["position"] == f"{lines // 2:,}"
+        log_checks = tables["Chat log checks"]
+    assert [row["verdict"] for row in log_checks] == ["VALID"] * 6
     passed = {row["check"] for row in tables["Order book checks"] if row["verdict"] == "VALID"}
     assert {"T1", "T2", "T3", "T4", "T5"} <= passed
     for figure in (

@@ -22,7 +22,7 @@ COMMANDS: Mapping[str, str] = {
     "chaos": "Inject faults into a local cluster and audit the result.",
     "cluster": "Inspect, scale or recover replicated brokers, or run them alone.",
     "count": "Count the bytes, characters and words in a topic with Spark.",
-    "demo": "Run an end-to-end demo and audit it with Spark.",
+    "demo": "Run a small plant, from devices to Spark tables.",
     "doctor": "Check the installation, certificates, network and QoS.",
     "fleet": "Enrol, revoke and retire robots.",
     "ingest": "Ingest topics into Delta tables exactly once with Spark.",

@@ -15,6 +15,8 @@ from pathlib import Path
 
 import msgspec
 
+from orderwire.demo.cell.incident import investigate
+from orderwire.demo.cell.messages import Shift
 from orderwire.demo.chat_log import Contents, chat_summary
 from orderwire.demo.chat_order import chat_order
 from orderwire.demo.children import Leader
@@ -31,6 +33,7 @@ from orderwire.demo.settings import (
     GUEST,
     LIFETIME_MS,
     ORDERED,
+    SHIFT_SECONDS_MAX,
     TEXT_TOPIC,
     TRACE_TOPIC,
     AnalystSettings,
@@ -86,7 +89,8 @@ def main() -> None:
 def analyse(settings: AnalystSettings, orders: queue.SimpleQueue[bytes]) -> Findings:
     """Audit live until every member has left, then read everything back and judge it.
 
-    `orders` has what became of the replicas, as JSON, once the leader has heard `ingested`.
+    `orders` receives JSON from the leader: the cell's `Shift` if there is a cell, and a `Told`
+    after this process has reported `ingested`.
     """
     folder = Path(settings.folder)
     source = TopicSource(bootstrap=settings.brokers)
@@ -127,14 +131,19 @@ def analyse(settings: AnalystSettings, orders: queue.SimpleQueue[bytes]) -> Find
             lake.append_batch("violations", audited.violations, APPLICATION, 0)
             control = f"{settings.run}/{CONTROL}"
             inversion, around = _example(audited, control, partial(excerpt, events, control))
-        _stage("ingesting the text and the chat; auditing the chat's log against the trace")
+        _stage("ingesting the members' log, and auditing it against the trace")
         discovery = f"{settings.run}/{DISCOVERY}"
         metrics_job = background.submit(run_metrics, events.where(events.run_id != discovery))
         log_audit = audit_log(lake, settings.brokers, spark=spark)
         text, chat = text_job.result(), chat_job.result()
         Leader.say("ingested")
-        landed = landed_messages(spark, lake, CHAT_TOPIC)
-        order_job = background.submit(chat_order, landed, chat.messages)
+        incident_job = order_job = None
+        if settings.has_cell:
+            shift = msgspec.json.decode(orders.get(timeout=SHIFT_SECONDS_MAX), type=Shift)
+            incident_job = background.submit(investigate, spark, lake, shift, folder)
+        else:
+            landed = landed_messages(spark, lake, CHAT_TOPIC)
+            order_job = background.submit(chat_order, landed, chat.messages)
         delays = {_group(run): buckets for run, buckets in delay_histogram(events).items()}
         names = dict(enumerate([*settings.members, GUEST]))
         known = known_of(news_of_discovery(events, discovery), discovery, names)
@@ -145,8 +154,10 @@ def analyse(settings: AnalystSettings, orders: queue.SimpleQueue[bytes]) -> Find
         with audit_source(spark, told.floor.trace) as audited:
             run = next(run for run in audited.report.runs if _group(run.run_id) == BOOK)
             book = floor_told(told.floor, run)
-        _stage("measuring latency and overhead")
-        runs, order = metrics_job.result(), order_job.result()
+        _stage("querying causes; measuring latency and overhead")
+        runs = metrics_job.result()
+        incident = incident_job.result() if incident_job else None
+        order = order_job.result() if order_job else None
         lake.append_table("metrics", metric_rows(runs), APPLICATION, 0)
         metrics = {_group(run.run_id): run for run in runs}
     shutil.rmtree(scratch, ignore_errors=True)
@@ -174,6 +185,7 @@ def analyse(settings: AnalystSettings, orders: queue.SimpleQueue[bytes]) -> Find
         received=told.received,
         log=chat_summary(told.chat, chat, log_audit) if told.chat else None,
         chat_order=order,
+        incident=incident,
     )
 
 

@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -70,10 +70,11 @@ class Conference:
         impairment: Impairment,
         folder: Path,
         started: list[Child],
+        names: Sequence[str] = MEMBER_NAMES,
     ) -> "Conference":
         """Start the members; each is added to `started` at once, so that it can be stopped."""
-        names = list(MEMBER_NAMES[:count])
-        domain = await _open_domain()
+        names = list(names[:count])
+        domain = await open_domain(DOMAIN)
         members = []
         for me, name in enumerate(names):
             settings = MemberSettings(
@@ -197,8 +198,8 @@ class Conference:
         )
 
 
-async def _open_domain() -> DiscoveryHost[Any, Any]:
-    """Start the server that gives ids."""
-    transport = await DiscoveryTransport.open("127.0.0.1:0", domain=DOMAIN)
+async def open_domain(name: str) -> DiscoveryHost[Any, Any]:
+    """Start the bootstrap server of a discovery domain."""
+    transport = await DiscoveryTransport.open("127.0.0.1:0", domain=name)
     server = BootstrapServer(BootstrapSettings(), monotonic_now(), epoch=int(time.time()))
     return DiscoveryHost(server, transport, lambda indication: None)

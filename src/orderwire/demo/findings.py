@@ -5,6 +5,7 @@ from typing import Any
 
 import msgspec
 
+from orderwire.demo.cell.incident import Incident, incident_failures, incident_summary
 from orderwire.demo.chat_log import ChatLog, chat_failures
 from orderwire.demo.chat_order import ChatOrder
 from orderwire.demo.floor import FoundFloor, floor_holds
@@ -67,6 +68,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     log: dict[str, Any] | None = None
     """The result of `chat_summary`."""
     chat_order: ChatOrder | None = None
+    incident: Incident | None = None
 
     def in_time(self, group: str) -> int:
         """Return how many messages the group's applications read within their lifetime.
@@ -168,6 +170,7 @@ def summary(found: Findings, report: Path) -> dict[str, Any]:
     )
     failures += [failure for holds, failure in expected if not holds]
     failures += chat_failures(found.log) if found.log else []
+    failures += incident_failures(found.incident) if found.incident else []
     return {
         "verdict": (Verdict.INVALID if failures else Verdict.VALID).value,
         "failures": failures,
@@ -179,5 +182,6 @@ def summary(found: Findings, report: Path) -> dict[str, Any]:
         "replicas": found.replicas,
         "book": found.book,
         "log": found.log,
+        "cell": incident_summary(found.incident) if found.incident else None,
         "report": str(report),
     }

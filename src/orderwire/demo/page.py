@@ -6,6 +6,7 @@ from typing import Any
 import numpy as np
 
 from orderwire.demo.audits import checks_table
+from orderwire.demo.cell.page import incident_sections, incident_verdicts
 from orderwire.demo.chat_log import chat_failures
 from orderwire.demo.chat_order import order_section
 from orderwire.demo.findings import Findings, control_bytes, summary
@@ -31,7 +32,19 @@ def write_page(folder: Path, settings: AnalystSettings, found: Findings) -> Path
     path = folder / "report.html"
     told = summary(found, path)
     figures = folder / "figures"
+    content = "handover" if found.incident else "chat"
+    setting = (
+        f"{len(settings.members)} members exchange {content} messages over loopback sockets that"
+        f" delay, lose, duplicate and reorder; message lifetime Δ = {LIFETIME_MS} ms."
+    )
+    verdicts = _verdicts(told, content)
     sections: list[Section] = []
+    if found.incident is not None:
+        sections += incident_sections(found.incident, folder)
+        text = f"Beside the cell runs a production line, with and without causal order. {setting}"
+        sections.append(Section(title="Guarantees under faults", text=text, verdicts=verdicts))
+        setting = "a robot cell overheats during an uplink outage."
+        verdicts = incident_verdicts(found.incident)
     if found.inversion is not None:
         figure = space_time_figure(found.around, found.inversion, settings.members)
         sections.append(
@@ -93,27 +106,27 @@ def write_page(folder: Path, settings: AnalystSettings, found: Findings) -> Path
         }
         figure = member_share_figure(names, outcomes, f"Messages per member, {group} group")
         sections.append(Section(title="", svg=save(figure, figures, f"members-{group}")[0]))
-    sections += _log_sections(found.log) if found.log else []
+    sections += _log_sections(found.log, content) if found.log else []
     sections += [order_section(found.chat_order)] if found.chat_order else []
     sections += _discovery_sections(found, figures)
     sections += floor_sections(told["book"], found.floor, figures)
     sections += replica_sections(told["replicas"])
     sections.append(_audit_section(found))
-    sections.append(_text_section(found))
+    if found.incident is None:
+        sections.append(_text_section(found))
     return write_report(
         path,
         title="Orderwire demo report",
-        subtitle=f"Run {settings.run}: {len(names)} members over loopback sockets that delay, lose,"
-        f" duplicate and reorder; message lifetime Δ = {LIFETIME_MS} ms."
+        subtitle=f"Run {settings.run}: {setting}"
         f" Verdict: {'; '.join([told['verdict'], *told['failures']])}.",
-        verdicts=_verdicts(told),
+        verdicts=verdicts,
         sections=sections,
         footer="Spark computed the checks, latencies and byte counts from the traces; the"
         " applications counted the messages they read. The Delta tables are in the lake folder.",
     )
 
 
-def _verdicts(told: dict[str, object]) -> list[Verdict]:
+def _verdicts(told: dict[str, object], content: str) -> list[Verdict]:
     groups = {name: told[name] for name in (ORDERED, CONTROL)}
     cards = []
     for name, group in groups.items():
@@ -156,7 +169,9 @@ def _verdicts(told: dict[str, object]) -> list[Verdict]:
     if isinstance(log := told["log"], dict):
         cards.append(
             Verdict(
-                label="chat log audit", value=log["audit"]["verdict"], good=not chat_failures(log)
+                label=f"{content} log audit",
+                value=log["audit"]["verdict"],
+                good=not chat_failures(log),
             )
         )
     share = ordered["in_time"] / max(1, ordered["written"])
@@ -177,21 +192,21 @@ def _verdicts(told: dict[str, object]) -> list[Verdict]:
     return cards
 
 
-def _log_sections(log: dict[str, Any]) -> list[Section]:
+def _log_sections(log: dict[str, Any], content: str) -> list[Section]:
     rows: list[list[object]] = [
         [each["name"], each["messages"], "equal" if each["matches"] else "differ"]
         for each in log["readers"]
     ]
     return [
         Section(
-            title="Persistent chat",
-            text=f"The ordered group wrote {log['written']:,} chat messages, of which"
-            f" {log['read_live']:,} reached the room's next speaker live. The same writes went to"
+            title=f"Persistent {content}",
+            text=f"The ordered group wrote {log['written']:,} {content} messages, of which"
+            f" {log['read_live']:,} reached the next member in turn live. The same writes went to"
             f" the Kafka topic {log['topic']}, which was read after all members had left. The late"
             f" joiner read {log['early_replies']:,} replies before the message that they answer.",
             table=Table(["reader", "messages", "contents"], rows),
         ),
-        Section(title="Chat log checks", table=checks_table(log["audit"])),
+        Section(title=f"{content.capitalize()} log checks", table=checks_table(log["audit"])),
     ]
 
 

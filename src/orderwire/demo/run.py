@@ -21,7 +21,7 @@ from orderwire.demo.chat_log import read_chat
 from orderwire.demo.children import Child, ChildError
 from orderwire.demo.conference import READY_SECONDS_MAX, Conference
 from orderwire.demo.floor import trade
-from orderwire.demo.script import MEMBER_NAMES, utterances_of
+from orderwire.demo.script import MEMBER_NAMES, STATION_NAMES, utterances_of
 from orderwire.demo.settings import (
     ANALYSIS_SECONDS_MAX,
     CHAT_TOPIC,
@@ -30,6 +30,7 @@ from orderwire.demo.settings import (
     KAFKA_SECONDS_MAX,
     MESSAGE_BYTES,
     ORDERED,
+    SHIFT_SECONDS_MAX,
     SPARK_START_SECONDS_MAX,
     TEXT_TOPIC,
     TRACE_TOPIC,
@@ -58,8 +59,18 @@ class Demo:
     """One run of the demo, which writes only below `folder`."""
 
     def __init__(
-        self, run: str, folder: Path, text: bytes, members: int, seed: int, display: Progress
+        self,
+        run: str,
+        folder: Path,
+        text: bytes,
+        members: int,
+        seed: int,
+        display: Progress,
+        has_cell: bool = False,
     ) -> None:
+        """With `has_cell`, the members are the stations of a plant, which also has a robot cell."""
+        self._has_cell = has_cell
+        self._names = (STATION_NAMES if has_cell else MEMBER_NAMES)[:members]
         self._run = run
         self._folder = folder
         self._logs = folder / "logs"
@@ -120,7 +131,7 @@ class Demo:
         display.step("creating topics")
         await asyncio.to_thread(_prepare_topics, bootstrap, self._members)
         prefix = f"text-{self._run}-"
-        display.step(f"starting {self._members} members and a guest; writing the text to a topic")
+        display.step(f"starting {self._members} members and a guest")
         conference = await Conference.gather(
             run=self._run,
             count=self._members,
@@ -129,6 +140,7 @@ class Demo:
             impairment=msgspec.structs.replace(IMPAIRMENT, seed=1_000 * self._seed),
             folder=self._logs,
             started=self._children,
+            names=self._names,
         )
         try:
             sent = await asyncio.to_thread(_write_text, bootstrap, self._text, prefix)
@@ -137,13 +149,14 @@ class Demo:
             analyst = await self._start_analyst(bootstrap)
             display.step("starting Spark; running the order book and killing its relay")
             zookeeper = brokers.cluster.zookeeper
-            book, _ = await _together(
+            book, cell, _ = await _together(
                 trade(self._run, zookeeper, self._folder, self._logs, self._children),
+                self._run_cell(analyst),
                 conference.leave(),
             )
         finally:
             await conference.close()
-        display.step("reading the chat from the log, as a late joiner and with a Kafka client")
+        display.step("replaying the log, as a late joiner and with a Kafka client")
         chat = await read_chat(bootstrap, utterances_of(self._text), conference.read_live)
 
         def show(message: dict[str, Any]) -> None:
@@ -159,6 +172,8 @@ class Demo:
         answer, _ = await _together(
             analyst.wait_for("found", ANALYSIS_SECONDS_MAX, show), asyncio.to_thread(brokers.close)
         )
+        if cell is not None:
+            await cell.stop()
         found: dict[str, Any] = answer["found"]
         found["discovery"] |= msgspec.to_builtins(conference.discovery)
         for group in (ORDERED, CONTROL):
@@ -167,7 +182,7 @@ class Demo:
 
     async def _talk(self, conference: Conference, brokers: Brokers) -> None:
         display = self._display
-        display.step("running the conference; killing and restarting the guest and a broker")
+        display.step("sending over a lossy network; killing and restarting the guest and a broker")
         compared = False
 
         def compare() -> None:
@@ -181,7 +196,7 @@ class Demo:
                 )
 
         def count(sent: int, read: int) -> None:
-            display.detail = f"{sent:,} chat messages sent, {read:,} chat and voice messages read"
+            display.detail = f"{sent:,} lines sent, {read:,} lines and periodic frames read"
             if sent >= _FIRST_RESULT_MESSAGES:
                 compare()
 
@@ -189,13 +204,26 @@ class Demo:
         compare()
         await conference.quiesce()
 
+    async def _run_cell(self, analyst: Child) -> Child | None:
+        """Run the cell's shift and report it to the analyst. Its process then serves the log."""
+        if not self._has_cell:
+            return None
+        self._display.line("robot cell: cutting the uplink, erasing a spool, overheating the motor")
+        folder = str(self._folder / "cell")
+        cell = await Child.start("cell", "orderwire.demo.cell.shift", folder, self._logs)
+        self._children.append(cell)
+        finished = await cell.wait_for("finished", SHIFT_SECONDS_MAX)
+        await analyst.tell(finished["shift"])
+        return cell
+
     async def _start_analyst(self, bootstrap: str) -> Child:
         settings = AnalystSettings(
             run=self._run,
-            members=list(MEMBER_NAMES[: self._members]),
+            members=list(self._names),
             brokers=bootstrap,
             folder=str(self._folder),
             text_path=str(self._text_path),
+            has_cell=self._has_cell,
         )
         analyst = await Child.start("analyst", "orderwire.demo.analyst", settings, self._logs)
         self._children.append(analyst)

@@ -18,6 +18,9 @@ UTTERANCES_MAX = 2_400
 """In all rooms together: more lines than this are told several at a time."""
 ROOM_MEMBERS = 3
 MEMBER_NAMES = ("anna", "ben", "carl", "dora", "emil", "fay", "gus", "hana")
+STATION_NAMES = ("feeder", "press", "welder", "lathe", "gauge", "packer", "crane", "oven")
+"""The members' names when they exchange the default text."""
+_PARTS = 400
 
 
 class ScriptError(Exception):
@@ -37,10 +40,13 @@ class Room(msgspec.Struct, frozen=True):
 
 
 def default_text() -> bytes:
-    """Return prose that every Python installation carries: the language reference's topics."""
-    import pydoc_data.topics
-
-    return "\n".join(text for _, text in sorted(pydoc_data.topics.topics.items())).encode()
+    """Return the messages with which the stations of a production line hand parts over."""
+    lines = []
+    for part in range(1, _PARTS + 1):
+        lines.append(f"part {part:03} is clamped, ready to machine\n")
+        lines.append(f"part {part:03} is machined, ready to measure\n")
+        lines.append(f"part {part:03} measures {24.97 + part % 7 / 100:.2f} mm, load the next\n")
+    return "".join(lines).encode()
 
 
 def read_text(path: Path | None) -> bytes:

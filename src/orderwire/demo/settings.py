@@ -23,6 +23,7 @@ TIMER_SLACK_MS = LIFETIME_MS
 lifetime: a message delivered after its deadline counts as overdue."""
 
 KAFKA_SECONDS_MAX = 20.0
+SHIFT_SECONDS_MAX = 180.0
 SPARK_START_SECONDS_MAX = 180.0
 ANALYSIS_SECONDS_MAX = 240.0
 
@@ -125,6 +126,8 @@ class AnalystSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     brokers: str
     folder: str
     text_path: str | None
+    has_cell: bool = False
+    """Whether the robot cell runs. Its alarm then replaces the order queries on the chat."""
 
 
 def settle_s() -> float:

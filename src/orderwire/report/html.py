@@ -15,15 +15,6 @@ class Table(msgspec.Struct, frozen=True):
     rows: Sequence[Sequence[object]]
 
 
-class Section(msgspec.Struct, frozen=True, kw_only=True):
-    """A heading (unless empty), a sentence, then a figure or a table or both."""
-
-    title: str
-    text: str = ""
-    svg: Path | None = None
-    table: Table | None = None
-
-
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     """A figure one would rather read from afar."""
 
@@ -31,6 +22,18 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     value: str
     good: bool | None = None
     """Green, red, or neither."""
+
+
+class Section(msgspec.Struct, frozen=True, kw_only=True):
+    """A heading (unless empty), a paragraph, and then whichever other parts are given."""
+
+    title: str
+    text: str = ""
+    svg: Path | None = None
+    table: Table | None = None
+    verdicts: Sequence[Verdict] = ()
+    page: Path | None = None
+    """A self-contained HTML file to embed."""
 
 
 _PAGE = Template(
@@ -51,6 +54,8 @@ p { color: var(--soft); margin: .2rem 0 .8rem; }
 .verdict span { color: var(--soft); font-size: .9rem; }
 .good b { color: #1a7f37; } .bad b { color: #cf222e; }
 svg { max-width: 100%; height: auto; }
+iframe { width: 100%; height: 32rem; box-sizing: border-box;
+         border: 1px solid var(--line); border-radius: .6rem; }
 .wide { overflow-x: auto; }
 table { border-collapse: collapse; font-size: .92rem; margin: .4rem 0; }
 th, td { padding: .3rem .9rem .3rem 0; border-bottom: 1px solid var(--line); text-align: left; }
@@ -58,7 +63,7 @@ td.number, th.number { text-align: right; font-variant-numeric: tabular-nums; }
 footer { margin-top: 3rem; color: var(--soft); font-size: .9rem; }
 </style></head><body>
 <h1>$title</h1><p>$subtitle</p>
-<div class="verdicts">$verdicts</div>
+$verdicts
 $sections
 <footer>$footer</footer>
 </body></html>
@@ -101,6 +106,21 @@ def _svg(path: Path, number: int) -> str:
     return f'<div class="wide">{text}</div>'
 
 
+def _cards(verdicts: Sequence[Verdict]) -> str:
+    colours = {True: " good", False: " bad", None: ""}
+    cards = "".join(
+        f'<div class="verdict{colours[verdict.good]}"><b>{escape(verdict.value)}</b>'
+        f"<span>{escape(verdict.label)}</span></div>"
+        for verdict in verdicts
+    )
+    return f'<div class="verdicts">{cards}</div>'
+
+
+def _frame(page: Path, title: str) -> str:
+    source = escape(page.read_text(encoding="utf-8"))
+    return f'<iframe title="{escape(title)}" sandbox="allow-scripts" srcdoc="{source}"></iframe>'
+
+
 def write_report(
     path: Path,
     *,
@@ -111,18 +131,16 @@ def write_report(
     footer: str,
 ) -> Path:
     """Write the page and return its path."""
-    colours = {True: " good", False: " bad", None: ""}
-    cards = "".join(
-        f'<div class="verdict{colours[verdict.good]}"><b>{escape(verdict.value)}</b>'
-        f"<span>{escape(verdict.label)}</span></div>"
-        for verdict in verdicts
-    )
     parts = []
     for number, section in enumerate(sections):
         if section.title:
             parts.append(f"<h2>{escape(section.title)}</h2>")
         if section.text:
             parts.append(f"<p>{escape(section.text)}</p>")
+        if section.verdicts:
+            parts.append(_cards(section.verdicts))
+        if section.page is not None:
+            parts.append(_frame(section.page, section.title))
         if section.svg is not None:
             parts.append(_svg(section.svg, number))
         if section.table is not None:
@@ -131,7 +149,7 @@ def write_report(
         _PAGE.substitute(
             title=escape(title),
             subtitle=escape(subtitle),
-            verdicts=cards,
+            verdicts=_cards(verdicts),
             sections="\n".join(parts),
             footer=escape(footer),
         ),

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from report_tables import tables_of
+from web_harness.report_tables import tables_of
 
 from orderwire.demo.floor import (
     FoundFloor,

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from broker_harness.replication_histories import broken, history
-from report_tables import assert_replicas_as_told, tables_of
+from web_harness.report_tables import assert_replicas_as_told, tables_of
 
 from orderwire.demo.replicas import (
     FoundReplicas,

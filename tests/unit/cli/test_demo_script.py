@@ -31,9 +31,10 @@ def test_a_large_text_is_told_in_bounded_pieces() -> None:
     assert max(map(len, parts)) <= UTTERANCE_BYTES_MAX
 
 
-def test_default_text_is_real_prose_of_the_python_installation() -> None:
+def test_default_text_has_one_handover_per_message() -> None:
     text = default_text()
-    assert len(text) > 100_000
+    assert utterances_of(text) == text.splitlines(keepends=True)
+    assert len(set(text.splitlines())) == 1_200
     assert read_text(None) == text
 
 

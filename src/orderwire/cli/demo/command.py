@@ -42,7 +42,7 @@ STEP_SECONDS = 2.0
     "--text",
     "text_path",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="UTF-8 text that the members exchange.  [default: Python's language reference]",
+    help="Run a chat with the lines of this text file, instead of the plant.",
 )
 @click.option(
     "--folder",
@@ -54,7 +54,7 @@ STEP_SECONDS = 2.0
     type=click.IntRange(3, len(MEMBER_NAMES)),
     default=MEMBERS,
     show_default=True,
-    help="Number of conference members.",
+    help="Number of members on the lossy network.",
 )
 @click.option(
     "--seed", default=0, show_default=True, help="Random seed for simulated delay and packet loss."
@@ -63,20 +63,21 @@ STEP_SECONDS = 2.0
 def command(
     text_path: Path | None, folder: Path | None, members: int, seed: int, as_json: bool
 ) -> None:
-    """Run an end-to-end demo on this machine and audit it with Spark.
+    """Run a small plant on this machine, from its devices to Spark tables.
 
-    Members discover each other and exchange chat and voice messages over loopback sockets with
-    simulated delay, loss and reordering: once in Δ-causal order, and once unordered as a control.
-    The ordered chat is persistent on three replicated brokers, and is read again by a late joiner,
-    by kcat (or confluent-kafka) and by Spark. Four traders share an order book in total order. A
-    participant, a broker and the order book's relay are killed along the way. Spark audits the
-    traces and the chat's log, and writes report.html.
+    A robot cell overheats while its uplink is down. Its devices spool their samples, and one spool
+    is erased. report.html shows what led to the alarm, and which samples are missing.
+
+    Meanwhile the members of a production line exchange messages with simulated delay, loss and
+    reordering: in Δ-causal order, and unordered as a control. Three replicated brokers log them,
+    and four traders share an order book in total order. A participant, a broker and a relay are
+    killed along the way, and Spark audits the traces and the log.
 
     Takes about a minute and needs Java 17 or later. Progress goes to standard error. Exit status: 0
     if every guarantee held, 1 if one did not or a step failed, 2 for a usage error.
 
     \b
-    Example: orderwire demo --text book.txt
+    Example: orderwire demo --folder first-run
     """
     from orderwire.cli.demo.display import Display
 
@@ -100,7 +101,8 @@ def command(
         with display, child_environment():
             from orderwire.demo.run import Demo
 
-            found = asyncio.run(Demo(run, folder, text, members, seed, display).run())
+            demo = Demo(run, folder, text, members, seed, display, has_cell=text_path is None)
+            found = asyncio.run(demo.run())
     except (asyncio.CancelledError, KeyboardInterrupt):
         progress("interrupted; all processes have been stopped")
         sys.exit(130)
@@ -138,6 +140,8 @@ def _create_folder(given: Path | None, run: str) -> Path:
 def _print(found: dict[str, Any]) -> None:
     from rich.table import Table
 
+    if found["cell"] is not None:
+        _print_cell(found["cell"])
     table = Table("group", "written", "in time", "overdue", "late", "lost", "order violations")
     keys = ("written", "in_time", "overdue", "late", "lost", "violations")
     for name in ("ordered", "control"):
@@ -145,8 +149,9 @@ def _print(found: dict[str, Any]) -> None:
     plain_console().print(table)
     emit("overdue: expired at the receiver before it was read; late: expired in transit")
     log = found["log"]
+    content = "chat" if found["cell"] is None else "handover"
     emit(
-        f"persistent chat: log audit {log['audit']['verdict']}; {log['written']:,} written;"
+        f"persistent {content}: log audit {log['audit']['verdict']}; {log['written']:,} written;"
         f" read live {log['read_live']:,}, "
         + ", ".join(f"by {each['name']} {each['messages']:,}" for each in log["readers"])
     )
@@ -183,6 +188,18 @@ def _print(found: dict[str, Any]) -> None:
     for failure in found["failures"]:
         emit(f"FAILED: {failure}")
     emit(f"verdict: {found['verdict']} after {found['seconds']} s; report: {found['report']}")
+
+
+def _print_cell(cell: dict[str, Any]) -> None:
+    emit(f"What led to the alarm? {cell['causes']:,} rows; from the last command on:")
+    for message in cell["chain"]:
+        emit(f"  {message['source']:<11} {message['text']}")
+    emit(
+        f"Is anything missing? {cell['written']:,} samples written, {cell['spooled']:,} spooled"
+        f" through the outage, {cell['destroyed']:,} erased on purpose."
+    )
+    emit(f"  The table has {cell['rows']:,} rows, and the lake reports {cell['lost']:,} as lost.")
+    emit("The production line, on a lossy network:")
 
 
 def _within(seconds: float | None) -> str:

@@ -1,0 +1,1 @@
+"""The robot cell of the demo: an alarm during an uplink outage, and a deliberate loss."""
