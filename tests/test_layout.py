@@ -76,12 +76,12 @@ def test_a_participant_loads_a_baseline_only_when_it_names_one():
     program = """
 import sys
 import orderwire.cli.options.joining
-from orderwire import DeltaCausal, Topic, sync
+from orderwire import DeltaCausal, Published, Topic, sync
 
 with sync.Participant("a") as participant:
     participant.writer(Topic("t", order=DeltaCausal(lifetime_ms=250)))
     print("orderwire.research" in sys.modules)
-    participant.writer(Topic("u", order=DeltaCausal(lifetime_ms=250, algorithm="yavatkar-mcp")))
+    participant.writer(Topic("u", order=Published(lifetime_ms=250, algorithm="yavatkar-mcp")))
     print("orderwire.research" in sys.modules)
 """
     output = subprocess.check_output([sys.executable, "-c", program], text=True)

@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from rotation import CASES_PER_TEST, PARTS
 from tiers import RULES, TESTS, prefixes
 
 SAMPLE = """
@@ -25,6 +26,13 @@ def test_sweep(): pass
 @pytest.mark.release
 @pytest.mark.extended
 def test_matrix(): pass
+"""
+SWEEP = """
+import pytest
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(100))
+def test_seeds(seed): pass
 """
 LEAKS = """
 import os, socket, subprocess, isolation, pytest
@@ -61,7 +69,7 @@ def run_pytest(folder: Path, tests: str, *arguments: str) -> str:
     """Run these tests with the project's settings and plugins, and return the output."""
     for each in ("support", "properties"):
         (folder / "tests" / each).mkdir(parents=True)
-    plugins = ("tests/support/tiers.py", "tests/support/isolation.py")
+    plugins = [f"tests/support/{name}.py" for name in ("tiers", "rotation", "isolation")]
     for name in ("pyproject.toml", "tests/tiers.toml", *plugins):
         shutil.copy(TESTS.parent / name, folder / name)
     (folder / "tests/properties/test_a.py").write_text(tests)
@@ -105,9 +113,32 @@ def test_selection(
 
 
 @pytest.mark.extended
-def test_a_file_is_in_exactly_one_half(tmp_path):
-    outputs = [run_pytest(tmp_path / half, SAMPLE, "-n0", f"--half={half}") for half in "01"]
-    assert sorted(output.count("PASSED") for output in outputs) == [0, 1]
+def test_a_file_is_in_exactly_one_part(tmp_path):
+    outputs = [run_pytest(tmp_path / f"{n}", SAMPLE, "-n0", f"--part={n}") for n in range(PARTS)]
+    assert "".join(outputs).count("PASSED") == 1
+
+
+@pytest.mark.extended
+def test_the_seed_selects_a_slice_of_both_tiers(tmp_path):
+    def passed(folder, seed):
+        options = ("-n0", "-m", "release or slow", f"--slice={seed}")
+        output = run_pytest(tmp_path / folder, SAMPLE + SWEEP, *options)
+        return re.findall(r"PASSED \S+::test_(\S+)", output)
+
+    first = passed("a", 1)
+    assert first == passed("b", 1) != passed("c", 2)
+    tests = sorted(name.partition("[")[0] for name in first)
+    assert tests == ["matrix", *["seeds"] * CASES_PER_TEST, "sweep"]
+
+
+@pytest.mark.extended
+def test_a_slice_reports_a_failure_and_names_the_test_that_it_interrupts(tmp_path):
+    options = ("-n0", "--slice=1")
+    assert "1 failed" in run_pytest(tmp_path / "a", "def test_it(): assert False", *options)
+    endless = "import threading\ndef test_it(): threading.Event().wait()"
+    output = run_pytest(tmp_path / "b", endless, *options, "--slice-seconds=1")
+    assert re.search("UNFINISHED .*::test_it", output)
+    assert "passed" not in output
 
 
 @pytest.mark.extended

@@ -2,13 +2,11 @@
 
 `pytest` runs the default tier; `-m extended`, `-m release` and `-m slow` run the others. A test
 file or id on the command line runs whatever its tier. A marker or `tests/tiers.toml` sets the tier.
-`--half 0` and `--half 1` divide the files between two runs.
 """
 
 import re
 import sys
 import tomllib
-import zlib
 from pathlib import Path
 
 import pytest
@@ -37,22 +35,6 @@ def _paths(config: pytest.Config) -> set[Path]:
 
 def _folder(nodeid: str) -> str:
     return nodeid.removeprefix("tests/").partition("/")[0]
-
-
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--half", type=int, choices=(0, 1), help="run only this half of the files")
-
-
-def is_in_half(file: str, half: int) -> bool:
-    """Whether a half has this file, which is given by its path below tests/."""
-    return bool(prefixes(RULES["both_halves"]).match(file)) or zlib.crc32(file.encode()) % 2 == half
-
-
-def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    half = config.getoption("half")
-    if half is None or not collection_path.match("test_*.py"):
-        return None
-    return None if is_in_half(collection_path.relative_to(TESTS).as_posix(), half) else True
 
 
 class _Scheduler(LoadFileScheduling):
