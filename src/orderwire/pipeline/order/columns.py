@@ -33,19 +33,25 @@ ORDER = pa.schema(
 
 def order_columns(topics: pa.Array, partitions: pa.Array, headers: pa.Array) -> dict[str, pa.Array]:
     """Return the `ORDER` columns of records, given their Kafka topics, partitions and headers."""
-    keys, values = headers.flatten().flatten()
+    entries = headers.flatten()
+    keys, values = entries.flatten()
     wanted = pc.equal(keys, HEADER)
     rows = pc.list_parent_indices(headers).filter(wanted)
     if not len(rows):
         return {field.name: pa.nulls(len(headers), field.type) for field in ORDER}
-    found: list[tuple[Any, ...]] = [(None,) * len(ORDER)] * len(headers)
+
+    nulls = (None,) * len(ORDER)
+    metadata: list[tuple[Any, ...]] = [nulls] * len(headers)
     columns = rows, values.filter(wanted), topics.take(rows), partitions.take(rows)
     for row, value, topic, partition in zip(*(each.to_pylist() for each in columns), strict=True):
-        if header := decode_header(value):
+        header = decode_header(value)
+        if header:
             causes = header.causes if header.belongs(topic, partition) else None
-            if owner := owner_of(topic):
-                header.source, header.topic = owner, believed_stream_name(owner, header.topic)
-            found[row] = (
+            owner = owner_of(topic)
+            if owner:
+                header.source = owner
+                header.topic = believed_stream_name(owner, header.topic)
+            metadata[row] = (
                 header.source,
                 header.stream,
                 header.sequence,
@@ -53,4 +59,7 @@ def order_columns(topics: pa.Array, partitions: pa.Array, headers: pa.Array) -> 
                 header.topic,
                 causes,
             )
-    return dict(zip(ORDER.names, map(pa.array, zip(*found, strict=True), ORDER.types), strict=True))
+
+    transposed = zip(*metadata, strict=True)
+    arrays = map(pa.array, transposed, ORDER.types)
+    return dict(zip(ORDER.names, arrays, strict=True))

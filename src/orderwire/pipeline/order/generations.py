@@ -22,6 +22,7 @@ def changes(*columns: I64) -> Bools:
 def running_max(values: I64, begins: Bools) -> I64:
     """Return the highest value so far within each group of consecutive rows."""
     distinct, ranks = np.unique(values, return_inverse=True)
+    # Shifting each group above all earlier ones restarts the maximum at its first row.
     shift = np.cumsum(begins) * len(distinct)
     highest: I64 = distinct[np.maximum.accumulate(ranks + shift) - shift]
     return highest
@@ -33,30 +34,58 @@ def log_order(offset: I64, stream: I64, sequence: I64, stamp: I64) -> I64:
     The records of each stream come in sequence. The stream of a plain record is 0.
     """
     plain = stream == 0
-    number, version = np.where(plain, offset, sequence), np.where(plain, stamp, 0)
+    number = np.where(plain, offset, sequence)
+    version = np.where(plain, stamp, 0)
     rows = np.lexsort((offset, version, number, stream))
     rows = rows[changes(stream[rows], number[rows], version[rows])]
-    offset, begins = offset[rows], changes(stream[rows]) | plain[rows]
+    offset = offset[rows]
+    begins = changes(stream[rows]) | plain[rows]
     by_time = np.argsort(running_max(stamp[rows], begins), kind="stable")
-    place = np.argsort(by_time)
 
-    rival = np.full(len(rows), -1)  # by place: the last earlier record of another generation
-    descends = np.flatnonzero(~begins[1:] & (offset[1:] <= offset[:-1]))
-    rival[place[descends + 1]] = place[descends]
+    conflict = _descending_offsets(offset, begins, by_time)
     offset = offset[by_time]
-    same = np.argsort(offset, kind="stable")
-    repeats = np.flatnonzero(~changes(offset[same]))
-    rival[same[repeats]] = np.maximum(rival[same[repeats]], same[repeats - 1])
+    _add_repeated_offsets(conflict, offset)
+    generation = _generations(conflict, offset)
+    by_generation = np.lexsort((offset, generation))
+    ordered: I64 = rows[by_time[by_generation]]
+    return ordered
 
-    spans: list[list[int]] = []  # as few as possible, each with one beginning of a generation
-    later = np.flatnonzero(rival >= 0)
-    for low, high in zip(rival[later].tolist(), later.tolist(), strict=True):
+
+def _descending_offsets(offset: I64, begins: Bools, by_time: I64) -> I64:
+    """Return the conflicts between consecutive records of a stream whose offsets do not ascend.
+
+    A record's conflict is the last earlier record known to be of another generation, or -1.
+    Both are identified by their positions in the order of time.
+    """
+    position = np.argsort(by_time)
+    same_stream = ~begins[1:]
+    descends = np.flatnonzero(same_stream & (offset[1:] <= offset[:-1]))
+    conflict = np.full(len(offset), -1)
+    conflict[position[descends + 1]] = position[descends]
+    return conflict
+
+
+def _add_repeated_offsets(conflict: I64, offset: I64) -> None:
+    """Add the conflicts between records with equal offsets. Both arrays are sorted by time."""
+    by_offset = np.argsort(offset, kind="stable")
+    repeats = np.flatnonzero(~changes(offset[by_offset]))
+    later = by_offset[repeats]
+    earlier = by_offset[repeats - 1]
+    conflict[later] = np.maximum(conflict[later], earlier)
+
+
+def _generations(conflict: I64, offset: I64) -> I64:
+    """Return each record's generation, using the fewest that separate all conflicting records."""
+    spans: list[list[int]] = []  # one generation begins within each span
+    later = np.flatnonzero(conflict >= 0)
+    for low, high in zip(conflict[later].tolist(), later.tolist(), strict=True):
         if spans and low < spans[-1][1]:
             spans[-1][0] = max(low, spans[-1][0])
         else:
             spans.append([low, high])
-    generation = np.zeros(len(rows), np.int64)
+
+    begins = np.zeros(len(offset), np.int64)
     for low, high in spans:
-        generation[low + 1 + np.argmin(np.diff(offset[low : high + 1]))] = 1
-    ordered: I64 = rows[by_time[np.lexsort((offset, np.cumsum(generation)))]]
-    return ordered
+        largest_drop = np.argmin(np.diff(offset[low : high + 1]))
+        begins[low + 1 + largest_drop] = 1
+    return np.cumsum(begins)

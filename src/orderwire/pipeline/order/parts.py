@@ -45,9 +45,11 @@ class LocalParts:
 
     def shuffle(self, count: int, *others: Self) -> Self:
         """See `Parts`."""
-        return type(self)(each for parts in (self, *others) for each in parts.values)
+        combined = (item for parts in (self, *others) for item in parts.values)
+        return type(self)(combined)
 
     def keep(self) -> tuple[Self, list[Any]]:
         """See `Parts`."""
         reports = [value for key, value in self.values if key == DRIVER]
-        return type(self)(each for each in self.values if each[0] != DRIVER), reports
+        kept = ((key, value) for key, value in self.values if key != DRIVER)
+        return type(self)(kept), reports

@@ -70,31 +70,34 @@ def replay_order(rows: Rows, *more: DataFrame, column: str = "_position") -> Dat
     size = survey(records)
     count = _slices(size)
     positions = _positions(records, size, count)
-    names = [f"{RECORD}_{name}" for name in (*RECORD_KEY, "position")]
-    *same, position = names
-    sides = (
-        frame.withColumns(dict(zip(same, key, strict=True))).drop(RECORD),
-        positions.toDF(*names),
-    )
-    left, right = (side.repartition(count, *same) if count > 1 else side for side in sides)
+
+    key_names = [f"{RECORD}_{name}" for name in RECORD_KEY]
+    position = f"{RECORD}_position"
+    key_columns = dict(zip(key_names, key, strict=True))
+    keyed_rows = frame.withColumns(key_columns).drop(RECORD)
+    positions = positions.toDF(*key_names, position)
+    if count > 1:
+        keyed_rows = keyed_rows.repartition(count, *key_names)
+        positions = positions.repartition(count, *key_names)
+
     # Spark cannot estimate the tasks' output, and might broadcast it through the driver.
-    joined = left.join(right.hint("merge"), same)
+    joined = keyed_rows.join(positions.hint("merge"), key_names)
     if count > 1:  # the session may have too few shuffle partitions
         joined = joined.repartitionByRange(count, position)
     ordered = joined.orderBy(position).withColumn(column, F.col(position))
-    return ordered.drop(*names)
+    return ordered.drop(*key_names, position)
 
 
 def _record_key() -> list[Column]:
     """Return `RECORD_KEY`. Plain records of a recreated topic differ only in their timestamps."""
-    offset, partition, topic = (F.col(f"{RECORD}.{name}") for name in RECORD_KEY[:3])
-    stream, sequence, stamp = (
-        F.col(f"{RECORD}.order.{name}").cast("long") for name in ("stream", "sequence", "stamp")
-    )
-    key = (
-        *(offset.cast("long"), partition.cast("int"), topic, stream),
-        F.when(stream == 0, stamp).otherwise(sequence),
-    )
+    offset = F.col(f"{RECORD}.offset").cast("long")
+    partition = F.col(f"{RECORD}.partition").cast("int")
+    topic = F.col(f"{RECORD}.topic")
+    stream = F.col(f"{RECORD}.order.stream").cast("long")
+    sequence = F.col(f"{RECORD}.order.sequence").cast("long")
+    stamp = F.col(f"{RECORD}.order.stamp").cast("long")
+    version = F.when(stream == 0, stamp).otherwise(sequence)
+    key = (offset, partition, topic, stream, version)
     return [each.alias(name) for each, name in zip(key, RECORD_KEY, strict=True)]
 
 
@@ -102,7 +105,9 @@ def _slices(size: Size) -> int:
     rows = max(size.rows, size.causes // _CAUSES_PER_ROW)
     if rows <= _ONE_TASK_ROWS:
         return 1
-    return max(min(_SLICES, rows // _SLICE_ROWS_MIN), ceil(rows / _SLICE_ROWS_MAX))
+    preferred = min(_SLICES, rows // _SLICE_ROWS_MIN)
+    required = ceil(rows / _SLICE_ROWS_MAX)
+    return max(preferred, required)
 
 
 def _positions(records: DataFrame, size: Size, count: int) -> DataFrame:
@@ -112,17 +117,20 @@ def _positions(records: DataFrame, size: Size, count: int) -> DataFrame:
         offset = F.col("offset")
         if changed:  # each of these partitions must be in one block
             names = [f"{topic}/{partition}" for topic, partition in changed]
-            offset = F.when(~F.concat_ws("/", "topic", "partition").isin(names), offset)
+            is_changed = F.concat_ws("/", "topic", "partition").isin(names)
+            offset = F.when(~is_changed, offset)
         blocks = records.repartitionByRange(count, "topic", "partition", offset)
         return SparkParts.of(blocks, partial(read_block, changed))
 
     lanes_max = _STATES_MAX // count
+    can_split = count > 1 and size.streams <= lanes_max
     with suppress(TooWideError):
-        if count > 1 and size.streams <= lanes_max and (found := prepare(read, count, lanes_max)):
-            layout, blocks = found
+        prepared = prepare(read, count, lanes_max) if can_split else None
+        if prepared is not None:
+            layout, blocks = prepared
             outputs = replay_in_slices(layout, blocks, count, fetch_rows(layout))
             frames = (
-                output.rows([*firsts], partial(slice_keys, layout, firsts), _POSITIONS)
+                output.rows(list(firsts), partial(slice_keys, layout, firsts), _POSITIONS)
                 for output, firsts in outputs.items()
             )
             return reduce(lambda one, other: one.union(other), frames)
@@ -163,37 +171,44 @@ def _selected(frame: DataFrame, of: Selection) -> DataFrame:
     if isinstance(of, DataFrame):
         return with_record(of)
     if isinstance(of, Row):
-        values = of.asDict()
-        prefix = "" if values.get("_offset") is None else "_"
-        if missing := [name for name in _LOCATION if values.get(prefix + name) is None]:
-            raise OptionError(f"the row lacks its {', '.join(missing)}; keep its metadata columns")
-        for name in _LOCATION:
-            frame = frame.where(F.col(f"{RECORD}.{name}") == values[prefix + name])
-        for name in ("_stream", "_sequence", f"{prefix}timestamp_ms"):  # offsets can repeat
-            if values.get(name) is not None and name in frame.columns:
-                frame = frame.where(F.col(name).isNull() | (F.col(name) == values[name]))
-        return frame
+        return _matching_row(frame, of)
     if not isinstance(of, Column | str):
         raise OptionError(f"expected a condition, a Row or a DataFrame, not {type(of).__name__}")
     return frame.where(of)
 
 
+def _matching_row(frame: DataFrame, row: Row) -> DataFrame:
+    """Return the rows of a frame that hold the same record as a collected row."""
+    values = row.asDict()
+    prefix = "" if values.get("_offset") is None else "_"
+    missing = [name for name in _LOCATION if values.get(prefix + name) is None]
+    if missing:
+        raise OptionError(f"the row lacks its {', '.join(missing)}; keep its metadata columns")
+    for name in _LOCATION:
+        frame = frame.where(F.col(f"{RECORD}.{name}") == values[prefix + name])
+    for name in ("_stream", "_sequence", f"{prefix}timestamp_ms"):  # offsets can repeat
+        if values.get(name) is not None and name in frame.columns:
+            frame = frame.where(F.col(name).isNull() | (F.col(name) == values[name]))
+    return frame
+
+
 def _edges(records: DataFrame, sign: int) -> DataFrame:
     """Return an edge from each record to each of its causes; the reverse for a negative sign."""
     pairs = records.select("stream", "sequence", "stamp", F.explode("causes").alias("cause"))
-    ends = [
-        (F.col(f"{end}stream"), sign * F.col(f"{end}sequence")) for end in ("", "cause.")[::sign]
-    ]
-    return pairs.select(*ends[0], *ends[1], "stamp").toDF(
-        "stream", "sequence", "to", "reached", "stamp"
-    )
+    record = F.col("stream"), sign * F.col("sequence")
+    cause = F.col("cause.stream"), sign * F.col("cause.sequence")
+    origin = record if sign > 0 else cause
+    target = cause if sign > 0 else record
+    edges = pairs.select(*origin, *target, "stamp")
+    return edges.toDF("stream", "sequence", "to", "reached", "stamp")
 
 
 def _with_frontier(frame: DataFrame, stream: str, frontier: Frontier, name: str) -> DataFrame:
     """Keep the rows whose stream is in the frontier, and add its value as a column."""
     key = f"{name}_stream"
-    columns = [pa.array(each, pa.int64()) for each in (list(frontier), list(frontier.values()))]
-    known = frame.sparkSession.createDataFrame(pa.table(columns, [key, name]))
+    streams = pa.array(list(frontier), pa.int64())
+    numbers = pa.array(list(frontier.values()), pa.int64())
+    known = frame.sparkSession.createDataFrame(pa.table([streams, numbers], [key, name]))
     return frame.join(F.broadcast(known), F.col(stream) == F.col(key)).drop(key)
 
 
@@ -210,7 +225,8 @@ def _follow_paths(edges: DataFrame, count: int, frontier: Frontier, result: Fron
     distinct = edges.groupBy("stream", "to", "reached").agg(F.min("sequence").alias("sequence"))
     remaining = distinct.select("stream", "sequence", "to", "reached").repartition(1)
     follow = partial(follow_edges, frontier)
-    raise_frontier(result, _highest(remaining.mapInArrow(follow, "to long, reached long")))
+    reached = remaining.mapInArrow(follow, "to long, reached long")
+    raise_frontier(result, _highest(reached))
 
 
 def _reachable(frame: DataFrame, of: Selection, sign: int) -> DataFrame:
@@ -222,10 +238,12 @@ def _reachable(frame: DataFrame, of: Selection, sign: int) -> DataFrame:
     selected = records_of(_selected(frame, of)).where("stream > 0")
     frontier = _highest(selected.selectExpr("stream as to", f"{sign} * sequence as reached"))
     result = {stream: value - 1 for stream, value in frontier.items()}
-    size, edges = survey(records_of(frame)), _edges(records_of(frame), sign)
+    size = survey(records_of(frame))
+    edges = _edges(records_of(frame), sign)
     for _ in range(ROUNDS_MAX):
         within = _with_frontier(edges, "stream", frontier, "known").where("sequence <= known")
-        raise_frontier(result, found := _highest(within))
+        found = _highest(within)
+        raise_frontier(result, found)
         if not raise_frontier(frontier, found):
             break
     else:

@@ -1,6 +1,6 @@
 """Finds the ordering metadata in the rows of typed tables, `raw_messages` and Spark sources."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import reduce
 
 from pyspark.sql import Column, DataFrame
@@ -38,7 +38,8 @@ def with_record(rows: DataFrame) -> DataFrame:
     topic, partition, offset, headers = (
         prefix + name for name in ("topic", "partition", "offset", "headers")
     )
-    has_columns = {*ORDER.names} <= {*types} and types["_causes"].startswith("array<struct<stream:")
+    has_names = all(name in types for name in ORDER.names)
+    has_columns = has_names and types["_causes"].startswith("array<struct<stream:")
     missing = [name for name in (topic, partition, offset) if name not in types]
     if not has_columns and headers not in types:
         missing += [name for name in ORDER.names if name not in types] or ["_causes"]
@@ -47,18 +48,17 @@ def with_record(rows: DataFrame) -> DataFrame:
             f"the rows lack the columns {', '.join(missing)}; keep a table's metadata columns, or "
             "read a topic with the option includeOrder or includeHeaders"
         )
-    times = {prefix + name: prefix + name for name in ("timestamp_ms", "timestampMs")}
-    times[f"{prefix}timestamp"] = f"unix_millis({prefix}timestamp)"
-    time = next((sql for name, sql in times.items() if name in types), "0")
-    time = f"bigint(least(greatest(coalesce({time}, -1), -1), {_MILLISECONDS_MAX}))"
+
     cases = []
     if has_columns:
         causes = "transform(_causes, c -> struct(c.stream as stream, c.sequence as sequence))"
-        own = _fields("_stream", "_sequence", "_stream_topic", "_source", "_stamp_ns", causes)
+        own = _order_struct("_stream", "_sequence", "_stream_topic", "_source", "_stamp_ns", causes)
         cases.append(f"when _causes is not null then {own}")
     if headers in types:
         first = f"get({headers}, 0)"
-        wanted = f"{first}.key = '{HEADER}'" + (" and _causes is null" if has_columns else "")
+        wanted = f"{first}.key = '{HEADER}'"
+        if has_columns:
+            wanted += " and _causes is null"
         items = f"from_json(string({first}.value), 'array<string>')"
         rows = rows.withColumn(_HEADER, F.expr(f"if({wanted}, {items}, null)"))
         cases.append(_from_header(topic, partition))
@@ -67,7 +67,8 @@ def with_record(rows: DataFrame) -> DataFrame:
         cases.append(
             f"when _stream is not null and _stream_topic is null then raise_error('{problem}')"
         )
-    plain = _fields("0L", "0L", "''", "''", f"({time} + 1) * {NS_PER_MS} - 1", _NO_CAUSES)
+
+    plain = _order_struct("0L", "0L", "''", "''", _plain_stamp(types, prefix), _NO_CAUSES)
     record = F.struct(
         F.col(topic).alias("topic"),
         F.col(partition).alias("partition"),
@@ -77,9 +78,24 @@ def with_record(rows: DataFrame) -> DataFrame:
     return rows.withColumn(RECORD, record).drop(_HEADER)
 
 
-def _fields(*values: str) -> str:
+def _plain_stamp(columns: Collection[str], prefix: str) -> str:
+    """Return SQL for a plain record's timestamp: the last nanosecond of its Kafka timestamp."""
+    if f"{prefix}timestamp_ms" in columns:
+        time_ms = f"{prefix}timestamp_ms"
+    elif f"{prefix}timestampMs" in columns:
+        time_ms = f"{prefix}timestampMs"
+    elif f"{prefix}timestamp" in columns:
+        time_ms = f"unix_millis({prefix}timestamp)"
+    else:
+        time_ms = "0"
+    clamped_ms = f"bigint(least(greatest(coalesce({time_ms}, -1), -1), {_MILLISECONDS_MAX}))"
+    return f"({clamped_ms} + 1) * {NS_PER_MS} - 1"
+
+
+def _order_struct(*values: str) -> str:
     names = ("stream", "sequence", "stream_topic", "source", "stamp", "causes")
-    return f"struct({', '.join(map('{} as {}'.format, values, names))})"
+    fields = [f"{value} as {name}" for value, name in zip(values, names, strict=True)]
+    return f"struct({', '.join(fields)})"
 
 
 def _from_header(topic: str, partition: str) -> str:
@@ -89,11 +105,12 @@ def _from_header(topic: str, partition: str) -> str:
     )
     stream, sequence, stamp = (f"try_cast({each} as long)" for each in (stream, sequence, stamp))
     cause = "try_cast(get(c, 0) as long) as stream, try_cast(get(c, 1) as long) as sequence"
-    causes = (
-        f"filter(transform(from_json({causes}, 'array<array<string>>'), c -> struct({cause})), "
-        "c -> c.stream > 0 and c.sequence > 0)"
+    parsed = f"from_json({causes}, 'array<array<string>>')"
+    typed = f"transform({parsed}, c -> struct({cause}))"
+    valid = f"filter({typed}, c -> c.stream > 0 and c.sequence > 0)"
+    fields = _order_struct(
+        stream, sequence, name, source, stamp, f"coalesce({valid}, {_NO_CAUSES})"
     )
-    fields = _fields(stream, sequence, name, source, stamp, f"coalesce({causes}, {_NO_CAUSES})")
     return (
         f"when ({version} = '2' or {version} = '1' and {partition} = {PARTITION}) "
         f"and {log} = {topic} and {stream} > 0 and {sequence} > 0 and {stamp} is not null "
@@ -109,27 +126,39 @@ def combined(frames: Sequence[DataFrame]) -> DataFrame:
     if not frames:
         raise OptionError("pass at least one DataFrame")
     frames = [with_record(frame) for frame in frames]
+    conflicting = _conflicting_columns(frames)
+    aligned = (_as_text(frame, conflicting) for frame in frames)
+    return reduce(lambda union, frame: union.unionByName(frame, allowMissingColumns=True), aligned)
+
+
+def _conflicting_columns(frames: Sequence[DataFrame]) -> set[str]:
+    """Return the lower-case names of the columns with several types that are not all numeric."""
     types: dict[str, dict[str, DataType]] = {}
     for frame in frames:
         for field in frame.schema:
-            types.setdefault(field.name.lower(), {})[field.dataType.simpleString()] = field.dataType
-    mixed = {
-        name
-        for name, used in types.items()
-        if len(used) > 1 and not all(isinstance(each, NumericType) for each in used.values())
-    } - {RECORD}
+            used = types.setdefault(field.name.lower(), {})
+            used[field.dataType.simpleString()] = field.dataType
 
-    def aligned(frame: DataFrame) -> DataFrame:
-        texts = {
-            field.name: _quoted(field.name).cast("string")
-            if isinstance(field.dataType, AtomicType)
-            else F.to_json(_quoted(field.name))
-            for field in frame.schema
-            if field.name.lower() in mixed
-        }
-        return frame.withColumns(texts) if texts else frame
+    conflicting = set()
+    for name, used in types.items():
+        all_numeric = all(isinstance(data_type, NumericType) for data_type in used.values())
+        if len(used) > 1 and not all_numeric and name != RECORD:
+            conflicting.add(name)
+    return conflicting
 
-    return reduce(lambda a, b: a.unionByName(b, allowMissingColumns=True), map(aligned, frames))
+
+def _as_text(frame: DataFrame, names: set[str]) -> DataFrame:
+    """Convert the columns with these lower-case names to strings, or to JSON if they are nested."""
+    texts = {}
+    for field in frame.schema:
+        if field.name.lower() not in names:
+            continue
+        column = _quoted(field.name)
+        if isinstance(field.dataType, AtomicType):
+            texts[field.name] = column.cast("string")
+        else:
+            texts[field.name] = F.to_json(column)
+    return frame.withColumns(texts) if texts else frame
 
 
 def records_of(rows: DataFrame) -> DataFrame:

@@ -58,7 +58,8 @@ class State(NamedTuple):
     @classmethod
     def first(cls, layout: Layout) -> "State":
         """Return the state before the first row."""
-        streams, lanes = len(layout.ids), len(layout.log)
+        streams = len(layout.ids)
+        lanes = len(layout.log)
         sizes = dict.fromkeys(cls._fields, streams) | {
             "position": len(layout.size),
             "finished": layout.kafka_topic.max() + 1,
@@ -113,52 +114,28 @@ class Replay:
         self.released: list[int] = []
         self.position: list[int] = start.position.tolist()
         self._scanned = sum(self.position)
-        self._fetch, self._until = fetch, inf
-        self._size, self._ends, self._goals = (each.tolist() for each in (layout.size, *box))
-        self._stream, self._log = layout.stream.tolist(), layout.log.tolist()
-        self._lanes = np.searchsorted(layout.stream, np.arange(len(layout.ids) + 1)).tolist()
-        self._topic, self._source = layout.topic.tolist(), layout.source.tolist()
-        self._writer, self._spread = layout.writer.tolist(), layout.spread.tolist()
-        self._kafka_topic, self._changed = layout.kafka_topic.tolist(), layout.changed.tolist()
-        self._siblings = Counter(self._kafka_topic)
-        self._topics = int(layout.topic.max()) + 1
+        self._fetch = fetch
+        self._steps_max = inf
+        self._ends = box.ends.tolist()
+        self._goals = box.goals.tolist()
+        self._load_layout(layout)
+        self._load_state(layout, start)
 
         lane, index, number, stamp, fresh = (
             integers(rows, name) for name in ("lane", "index", "number", "stamp", "fresh")
         )
-        stream, log = layout.stream[lane], layout.log[lane]
-        self._lane, self._number, self._stamp = _view(lane), _view(number), _view(stamp)
-        self._fresh, self._index = _view(fresh), _view(index)
-        self._time, self._tie = map(_view, keys or (stamp, number * layout.spread[stream]))
+        stream = layout.stream[lane]
+        log = layout.log[lane]
+        self._lane = _view(lane)
+        self._number = _view(number)
+        self._stamp = _view(stamp)
+        self._fresh = _view(fresh)
+        self._index = _view(index)
+        time, tiebreak = keys or (stamp, number * layout.spread[stream])
+        self._time = _view(time)
+        self._tiebreak = _view(tiebreak)
         self._bounds, self._cited, self._cited_number = map(_view, causes_of(rows))
-
-        self._delivered = [*start.delivered.tolist(), 0]  # the last is for absent streams
-        self._logged, self._newest = start.logged.tolist(), start.newest.tolist()
-        self._joined = (start.joined | layout.spread).tolist()
-        self._skewed, self._finished = start.skewed.tolist(), start.finished.tolist()
-        self._former, self._former_number = start.former.tolist(), start.former_number.tolist()
-        self._awaits, self._since = start.awaits.tolist(), [0] * len(start.since)
-        begun = np.bincount(layout.stream, start.logged > 0) > 0
-        self._begun = (begun | (layout.ids < 0)).tolist()  # plain records have no incarnations
-        self._successors = {
-            self._former[each] - 1: each
-            for each in np.flatnonzero(start.awaits * start.former).tolist()
-        }
-
-        firsts = np.append(0, np.cumsum(layout.size))
-        places = firsts[log] + index
-        self._cursor = np.searchsorted(places, firsts[:-1] + start.position).tolist()
-        unfinished = start.position < layout.size
-        self._unfinished = Counter(layout.kafka_topic[unfinished].tolist())
-        self._exhausted = [each for each in self._siblings if not self._unfinished[each]]
-        self._starved = bool(np.any(unfinished & (start.position >= box.ends)))
-        self._heads = [
-            (self._time[self._cursor[each]], self._tie[self._cursor[each]], each)
-            for each in np.flatnonzero(start.position < box.ends).tolist()
-        ]
-        heapify(self._heads)
-        run_log, run_index, self._round, self._refetch = start.step.tolist()
-        self._run = -1 if run_log < 0 else int(np.searchsorted(places, firsts[run_log] + run_index))
+        self._seek(layout, start, box, log, index)
 
         self._held: dict[int, deque[int]] = {}
         self._firsts: defaultdict[int, list[tuple[int, int, int]]] = defaultdict(list)
@@ -168,33 +145,95 @@ class Replay:
         self._awake: defaultdict[int, list[tuple[int, int, int]]] = defaultdict(list)
         """Topic → heap of the timestamp, stream and first row of streams that may be due."""
         self._queue: list[tuple[int, tuple[bool, int, int]]] = []
-        """Heap of the round and turn of the topics and lanes that may release rows."""
+        """Heap of the round and priority of the topics and lanes that may release rows."""
         self._queued: set[int] = set()
-        self._now: tuple[int, tuple[Any, ...]] = 0, ()
+        self._current_entry: tuple[int, tuple[Any, ...]] = 0, ()
         self._forced = -1
         """The length of `released` when a stream that is not joined last broke a cycle."""
         self._sleepers: defaultdict[int, list[tuple[int, int]]] = defaultdict(list)
         """Stream → heap of the awaited number and the stream that waits for it."""
         self._watchers: dict[int, list[int]] = {}
         """Lane → the streams whose first row must not overtake this lane's."""
+        beginning_sources = np.unique(layout.source[stream[number == 1]]).tolist()
         self._oldest: dict[int, list[tuple[int, int]]] = {
-            each: [] for each in np.unique(layout.source[stream[number == 1]]).tolist()
+            source: [] for source in beginning_sources
         }
         """Source with a stream still to begin → heap of its lanes' first held rows, by time."""
-        held = (fresh > 0) & (index < start.position[log]) & (number > start.floors(layout)[lane])
+
+        scanned = index < start.position[log]
+        unreleased = number > start.floors(layout)[lane]
+        held = (fresh > 0) & scanned & unreleased
         self._restore(np.flatnonzero(held).tolist(), start.since.tolist())
 
+    def _load_layout(self, layout: Layout) -> None:
+        """Copy the layout into lists, which are faster to index than arrays."""
+        self._size = layout.size.tolist()
+        self._stream = layout.stream.tolist()
+        self._log = layout.log.tolist()
+        self._lane_bounds = np.searchsorted(layout.stream, np.arange(len(layout.ids) + 1)).tolist()
+        self._topic = layout.topic.tolist()
+        self._source = layout.source.tolist()
+        self._writer = layout.writer.tolist()
+        self._spread = layout.spread.tolist()
+        self._kafka_topic = layout.kafka_topic.tolist()
+        self._changed = layout.changed.tolist()
+        self._partition_counts = Counter(self._kafka_topic)
+        self._topics = int(layout.topic.max()) + 1
+
+    def _load_state(self, layout: Layout, start: State) -> None:
+        """Copy the parts of a state that do not refer to rows."""
+        self._delivered = [*start.delivered.tolist(), 0]  # the last is for absent streams
+        self._logged = start.logged.tolist()
+        self._newest = start.newest.tolist()
+        self._joined = (start.joined | layout.spread).tolist()
+        self._skewed = start.skewed.tolist()
+        self._finished = start.finished.tolist()
+        self._former = start.former.tolist()
+        self._former_number = start.former_number.tolist()
+        self._awaits = start.awaits.tolist()
+        self._since = [0] * len(start.since)
+        begun = np.bincount(layout.stream, start.logged > 0) > 0
+        self._begun = (begun | (layout.ids < 0)).tolist()  # plain records have no incarnations
+        awaiting = np.flatnonzero(start.awaits * start.former).tolist()
+        self._successors = {self._former[stream] - 1: stream for stream in awaiting}
+
+    def _seek(self, layout: Layout, start: State, box: Box, log: I64, index: I64) -> None:
+        """Find the next row of each log, and the row that began the current run."""
+        log_base = np.append(0, np.cumsum(layout.size))
+        row_keys = log_base[log] + index
+        self._cursor = np.searchsorted(row_keys, log_base[:-1] + start.position).tolist()
+
+        unfinished = start.position < layout.size
+        self._unfinished = Counter(layout.kafka_topic[unfinished].tolist())
+        self._exhausted = [topic for topic in self._partition_counts if not self._unfinished[topic]]
+        at_limit = start.position >= box.ends
+        self._starved = bool(np.any(unfinished & at_limit))
+
+        self._heads: list[tuple[int, int, int]] = []
+        for open_log in np.flatnonzero(~at_limit).tolist():
+            row = self._cursor[open_log]
+            self._heads.append((self._time[row], self._tiebreak[row], open_log))
+        heapify(self._heads)
+
+        run_log, run_index, self._round, self._refetch = start.step.tolist()
+        self._run = -1
+        if run_log >= 0:
+            self._run = int(np.searchsorted(row_keys, log_base[run_log] + run_index))
+
     def _restore(self, held: list[int], since: list[int]) -> None:
+        """Rebuild the queues of held rows, and resume an interrupted round."""
         for row in held:
-            if (lane := self._lane[row]) in self._held:
+            lane = self._lane[row]
+            if lane in self._held:
                 self._held[lane].append(row)
             else:
                 self._hold(lane, row)
-        for unit, waits in enumerate(self._since):  # only a guessed state lacks the time
-            self._since[unit] = waits and (since[unit] or -1)
+        for unit, waits in enumerate(self._since):
+            if waits:
+                self._since[unit] = since[unit] or -1  # only a guessed state lacks the time
         if self._round >= 0:
-            self._now = 0, self._turn(self._round)
-            self._queue.append(self._now)
+            self._current_entry = 0, self._priority(self._round)
+            self._queue.append(self._current_entry)
         for lane in self._held:
             self._wake(self._stream[lane])
 
@@ -202,20 +241,33 @@ class Replay:
         """Return the state. Two replays at the same step return equal ones."""
         stale = [0] * len(self._log)
         for lane, rows in self._held.items():
-            if self._number[rows[0]] <= self._delivered[self._stream[lane]]:
-                stale[lane] = self._number[rows[0]]
-        run = self._run
-        step = (self._log[self._lane[run]], self._index[run]) if run >= 0 else (-1, 0)
-        fields = (
-            *(self.position, self._delivered[:-1], self._logged, self._newest, self._joined),
-            *(self._skewed, self._finished, self._former, self._former_number, self._awaits),
-            *(self._since, stale, (*step, self._round, self._refetch)),
+            first_number = self._number[rows[0]]
+            if first_number <= self._delivered[self._stream[lane]]:
+                stale[lane] = first_number
+        run_log = -1
+        run_index = 0
+        if self._run >= 0:
+            run_log = self._log[self._lane[self._run]]
+            run_index = self._index[self._run]
+        return State(
+            position=np.array(self.position, np.int64),
+            delivered=np.array(self._delivered[:-1], np.int64),
+            logged=np.array(self._logged, np.int64),
+            newest=np.array(self._newest, np.int64),
+            joined=np.array(self._joined, np.int64),
+            skewed=np.array(self._skewed, np.int64),
+            finished=np.array(self._finished, np.int64),
+            former=np.array(self._former, np.int64),
+            former_number=np.array(self._former_number, np.int64),
+            awaits=np.array(self._awaits, np.int64),
+            since=np.array(self._since, np.int64),
+            stale=np.array(stale, np.int64),
+            step=np.array([run_log, run_index, self._round, self._refetch], np.int64),
         )
-        return State(*(np.array(each, np.int64) for each in fields))
 
     def advance(self, steps: float = inf) -> bool:
         """Scan or release about this many rows at most. Return whether all rows are done."""
-        self._until = self._scanned + len(self.released) + steps
+        self._steps_max = self._scanned + len(self.released) + steps
         while True:
             if self._run >= 0 and not self._continue_run():
                 return False
@@ -223,7 +275,7 @@ class Replay:
                 return False
             if self._refetch:
                 self._fetched()
-            elif self._starved or self._scanned + len(self.released) >= self._until:
+            elif self._starved or self._scanned + len(self.released) >= self._steps_max:
                 return False
             elif self._heads:
                 self._scan()
@@ -232,23 +284,27 @@ class Replay:
             elif not self._break_deadlock():
                 return False
 
-    def _next(self) -> int:
-        """Take the oldest head of the logs."""
+    def _take_oldest_head(self) -> int:
+        """Advance the log with the oldest head, and return that row."""
         log = self._heads[0][2]
         row = self._cursor[log]
-        self._cursor[log] = following = row + 1
-        self.position[log] = position = self.position[log] + 1
+        following = row + 1
+        self._cursor[log] = following
+        position = self.position[log] + 1
+        self.position[log] = position
         self._scanned += 1
         if position < self._ends[log]:
-            heapreplace(self._heads, (self._time[following], self._tie[following], log))
+            heapreplace(self._heads, (self._time[following], self._tiebreak[following], log))
             self._refetch = not position % self._fetch
             return row  # type: ignore[no-any-return]
         heappop(self._heads)
         if position < self._size[log]:
-            self._starved, self._refetch = True, not position % self._fetch
+            self._starved = True
+            self._refetch = not position % self._fetch
         else:
             self._refetch = not self._heads
-            self._unfinished[topic := self._kafka_topic[log]] -= 1
+            topic = self._kafka_topic[log]
+            self._unfinished[topic] -= 1
             if not self._unfinished[topic]:
                 self._exhausted.append(topic)
         return row  # type: ignore[no-any-return]
@@ -260,16 +316,18 @@ class Replay:
             self._exhausted.clear()
             for topic in self._awake:
                 self._enqueue(topic)
-        self._refetch, self._round = False, ROUND
+        self._refetch = False
+        self._round = ROUND
 
     def _scan(self) -> None:
-        row = self._next()
-        lane, number = self._lane[row], self._number[row]
+        row = self._take_oldest_head()
+        lane = self._lane[row]
+        number = self._number[row]
         stream = self._stream[lane]
         if not self._begun[stream]:
             self._begin(stream)
         if stream in self._successors:
-            self._precede(stream, row)
+            self._delay_successor(stream, row)
         waiting = self._waiting[self._topic[stream]]
         if waiting and not self._joined[stream]:
             self._join(stream, lane)
@@ -279,7 +337,8 @@ class Replay:
         if awaits and not self._logged[lane]:
             self._wake(stream)
         self._logged[lane] = number
-        if number <= (last := self._delivered[stream]):
+        last = self._delivered[stream]
+        if number <= last:
             return
         if lane in self._held:
             self._held[lane].append(row)
@@ -299,10 +358,13 @@ class Replay:
             self._round = ROUND
 
     def _continue_run(self) -> bool:
-        """Release the successors of a row that have its causes, before any held row gets a turn."""
-        first, heads, bounds = self._run, self._heads, self._bounds
+        """Release the successors of a row that have its causes, ahead of all held rows."""
+        first = self._run
+        heads = self._heads
+        bounds = self._bounds
         lane = self._lane[first]
-        stream, log = self._stream[lane], self._log[lane]
+        stream = self._stream[lane]
+        log = self._log[lane]
         causes = slice(bounds[first], bounds[first + 1])
         while not self._refetch:
             if self._starved:
@@ -323,7 +385,7 @@ class Replay:
             ):
                 break
             self._logged[lane] = self._number[row]
-            self._release(stream, self._next())
+            self._release(stream, self._take_oldest_head())
         self._run = -1
         return True
 
@@ -333,18 +395,23 @@ class Replay:
         former = self._newest[self._writer[stream]] - 1
         self._newest[self._writer[stream]] = stream + 1
         if former >= 0:
-            self._former[stream], self._former_number[stream] = former + 1, max(self._seen(former))
+            self._former[stream] = former + 1
+            self._former_number[stream] = max(self._logged_by_lane(former))
             if self._joined[stream] or self._joined[former]:
                 self._joined[stream] = self._awaits[stream] = True
                 self._successors[former] = stream
 
-    def _seen(self, stream: int) -> list[int]:
-        return self._logged[self._lanes[stream] : self._lanes[stream + 1]]  # type: ignore[no-any-return]
+    def _logged_by_lane(self, stream: int) -> list[int]:
+        first = self._lane_bounds[stream]
+        end = self._lane_bounds[stream + 1]
+        logged: list[int] = self._logged[first:end]
+        return logged
 
-    def _precede(self, stream: int, row: int) -> None:
+    def _delay_successor(self, stream: int, row: int) -> None:
         """Make the next incarnation also wait for this row, unless that refutes their order."""
-        successor, log = self._successors[stream], self._log[self._lane[row]]
-        lanes = range(self._lanes[successor], self._lanes[successor + 1])
+        successor = self._successors[stream]
+        log = self._log[self._lane[row]]
+        lanes = range(self._lane_bounds[successor], self._lane_bounds[successor + 1])
         if not self._awaits[successor]:
             del self._successors[stream]
         elif (
@@ -359,20 +426,25 @@ class Replay:
 
     def _join(self, stream: int, lane: int) -> None:
         self._joined[stream] = True
-        if rows := self._held.get(lane):
+        rows = self._held.get(lane)
+        if rows:
             self._hold(lane, rows[0])
             self._held[lane] = rows
             self._wake(stream)
 
     def _hold(self, lane: int, row: int) -> None:
-        """Begin a lane's held rows."""
-        stream, now = self._stream[lane], self._scanned
-        self._held[lane], self._since[self._topics + lane] = deque((row,)), now
+        """Create a lane's queue of held rows, with this row as its first."""
+        stream = self._stream[lane]
+        now = self._scanned
+        self._held[lane] = deque((row,))
+        self._since[self._topics + lane] = now
         if self._joined[stream]:
             heappush(self._firsts[stream], (self._number[row], -lane, row))
-            self._waiting[topic := self._topic[stream]] += 1
+            topic = self._topic[stream]
+            self._waiting[topic] += 1
             self._since[topic] = self._since[topic] or now
-        if (oldest := self._oldest.get(self._source[stream])) is not None:
+        oldest = self._oldest.get(self._source[stream])
+        if oldest is not None:
             heappush(oldest, (self._stamp[row], row))
 
     def _pop(self, stream: int, lane: int) -> None:
@@ -383,33 +455,37 @@ class Replay:
             row = rows[0]
             if self._joined[stream]:
                 heapreplace(self._firsts[stream], (self._number[row], -lane, row))
-            if oldest := self._oldest.get(self._source[stream]):
+            oldest = self._oldest.get(self._source[stream])
+            if oldest:
                 heappush(oldest, (self._stamp[row], row))
         else:
             del self._held[lane]
             self._since[self._topics + lane] = 0
             if self._joined[stream]:
                 heappop(self._firsts[stream])
-                self._waiting[topic := self._topic[stream]] -= 1
+                topic = self._topic[stream]
+                self._waiting[topic] -= 1
                 if not self._waiting[topic]:
                     self._since[topic] = 0
         if lane in self._watchers:
-            for each in self._watchers.pop(lane):
-                self._wake(each)
+            for watcher in self._watchers.pop(lane):
+                self._wake(watcher)
 
     def _is_due(self, stream: int, row: int) -> bool:
         """Whether a stream's first row can be released. If not, the stream sleeps until it may."""
-        delivered, cited, numbers = self._delivered, self._cited, self._cited_number
-        last, number = delivered[stream], self._number[row]
+        delivered = self._delivered
+        cited = self._cited
+        numbers = self._cited_number
+        last = delivered[stream]
+        number = self._number[row]
         delivered[stream] = number - 1  # earlier rows that are absent will not appear
         for at in range(self._bounds[row], self._bounds[row + 1]):
             if delivered[cited[at]] < numbers[at]:
                 heappush(self._sleepers[cited[at]], (numbers[at], stream))
                 break
         else:
-            if (former := self._former[stream]) and (
-                delivered[former - 1] < self._former_number[stream]
-            ):
+            former = self._former[stream]
+            if former and delivered[former - 1] < self._former_number[stream]:
                 heappush(self._sleepers[former - 1], (self._former_number[stream], stream))
             elif number > 1 or not self._overtakes(stream, row):
                 delivered[stream] = last
@@ -423,7 +499,9 @@ class Replay:
         oldest = self._oldest[self._source[stream]]
         while oldest and oldest[0][0] < self._stamp[row] and not self._skewed[stream]:
             older = oldest[0][1]
-            if (rows := self._held.get(lane := self._lane[older])) and rows[0] == older:
+            lane = self._lane[older]
+            rows = self._held.get(lane)
+            if rows and rows[0] == older:
                 self._watchers.setdefault(lane, []).append(stream)
                 return True
             heappop(oldest)
@@ -438,54 +516,75 @@ class Replay:
             self._notify(stream)
 
     def _notify(self, stream: int) -> None:
-        sleepers, delivered = self._sleepers[stream], self._delivered[stream]
+        sleepers = self._sleepers[stream]
+        delivered = self._delivered[stream]
         while sleepers and sleepers[0][0] <= delivered:
-            self._wake(heappop(sleepers)[1])
+            _, sleeper = heappop(sleepers)
+            self._wake(sleeper)
 
     def _wake(self, stream: int) -> None:
         if not self._joined[stream]:
-            if (lane := self._lanes[stream]) in self._held:
+            lane = self._lane_bounds[stream]
+            if lane in self._held:
                 self._enqueue(self._topics + lane)
-        elif firsts := self._firsts[stream]:
-            row, topic = firsts[0][2], self._topic[stream]
+            return
+        firsts = self._firsts[stream]
+        if firsts:
+            row = firsts[0][2]
+            topic = self._topic[stream]
             heappush(self._awake[topic], (self._stamp[row], stream, row))
             self._enqueue(topic)
 
-    def _turn(self, unit: int) -> tuple[bool, int, int]:
+    def _priority(self, unit: int) -> tuple[bool, int, int]:
+        """Return a unit's sort key in a round: topics before lanes, then the longest wait first.
+
+        A unit is a topic or a lane, numbered as in `State.since`.
+        """
         return unit >= self._topics, self._since[unit], unit
 
     def _enqueue(self, unit: int) -> None:
         if unit not in self._queued and self._since[unit]:
             self._queued.add(unit)
-            turn, (current, latest) = self._turn(unit), self._now
-            heappush(self._queue, (current + (turn <= latest), turn))
+            priority = self._priority(unit)
+            round_number, current_priority = self._current_entry
+            if priority <= current_priority:  # the current round has already passed this unit
+                round_number += 1
+            heappush(self._queue, (round_number, priority))
 
     def _release_held(self) -> bool:
         """Run rounds until nothing is due. Return False if they stop at a limit."""
         while self._queue:
             if self._queue[0][0] and len(self.released) == self._forced:
-                self._queue, self._queued = [], set()  # a first round without a release is the last
+                # After a forced release, stop if the first round has released nothing.
+                self._queue = []
+                self._queued = set()
                 break
-            self._now = heappop(self._queue)
-            self._round = unit = self._now[1][2]
+            self._current_entry = heappop(self._queue)
+            _, (_, _, unit) = self._current_entry
+            self._round = unit
             self._queued.discard(unit)
-            if not (
-                self._release_topic(unit)
-                if unit < self._topics
-                else self._release_lane(unit - self._topics)
-            ):
-                heappush(self._queue, self._now)
+            if unit < self._topics:
+                completed = self._release_topic(unit)
+            else:
+                completed = self._release_lane(unit - self._topics)
+            if not completed:
+                heappush(self._queue, self._current_entry)
                 return False
-        self._now, self._round = (0, ()), IDLE
+        self._current_entry = (0, ())
+        self._round = IDLE
         return True
 
     def _must_stop(self, stream: int, row: int) -> bool:
         steps = self._scanned + len(self.released)
-        return self._number[row] > self._goals[stream] or steps >= self._until  # type: ignore[no-any-return]
+        return self._number[row] > self._goals[stream] or steps >= self._steps_max  # type: ignore[no-any-return]
 
     def _release_lane(self, lane: int) -> bool:
-        stream, rows = self._stream[lane], self._held.get(lane)
-        while rows and not self._joined[stream] and self._is_due(stream, row := rows[0]):
+        stream = self._stream[lane]
+        rows = self._held.get(lane)
+        while rows and not self._joined[stream]:
+            row = rows[0]
+            if not self._is_due(stream, row):
+                break
             if self._must_stop(stream, row):
                 return False
             self._pop(stream, lane)
@@ -496,15 +595,15 @@ class Replay:
         """Release a topic's held rows by timestamp, up to the oldest gap."""
         awake = self._awake[topic]
         while awake:
-            _, stream, row = head = heappop(awake)
+            head = heappop(awake)
+            _, stream, row = head
             firsts = self._firsts[stream]
             if not firsts or firsts[0][2] != row:
                 continue
             ahead = self._number[row] - self._delivered[stream]
             if ahead > 0:
-                if (self._awaits[stream] and self._keeps_awaiting(stream, row)) or (
-                    ahead > 1 and self._spread[stream]
-                ):
+                awaits_former = self._awaits[stream] and self._keeps_awaiting(stream, row)
+                if awaits_former or (ahead > 1 and self._spread[stream]):
                     heappush(awake, head)
                     break
                 if not self._is_due(stream, row):
@@ -516,27 +615,31 @@ class Replay:
             if ahead > 0:
                 self._release(stream, row)
             if firsts:
-                heappush(awake, (self._stamp[firsts[0][2]], stream, firsts[0][2]))
+                following = firsts[0][2]
+                heappush(awake, (self._stamp[following], stream, following))
         return True
 
     def _keeps_awaiting(self, stream: int, row: int) -> bool:
         """Stop awaiting a former stream once this one is in every log, or all are scanned."""
         topic = self._kafka_topic[self._log[self._lane[row]]]
-        if self._finished[topic] or sum(map(bool, self._seen(stream))) >= self._siblings[topic]:
+        if self._finished[topic] or self._is_in_every_log(stream, topic):
             self._awaits[stream] = False
         return bool(self._awaits[stream])
+
+    def _is_in_every_log(self, stream: int, kafka_topic: int) -> bool:
+        scanned_lanes = sum(map(bool, self._logged_by_lane(stream)))
+        return scanned_lanes >= self._partition_counts[kafka_topic]
+
+    def _deadlock_priority(self, lane: int) -> tuple[int, int]:
+        """Return the timestamp of a lane's first held row, and when the lane began to wait."""
+        row = self._held[lane][0]
+        return self._stamp[row], self._since[self._topics + lane]
 
     def _break_deadlock(self) -> bool:
         """Drop the rules that rest on timestamps. In a cycle of causes, release the oldest row."""
         streams = {self._stream[lane] for lane in self._held}
         if all(self._skewed[stream] for stream in streams):
-            lane = min(
-                self._held,
-                key=lambda lane: (
-                    self._stamp[self._held[lane][0]],
-                    self._since[self._topics + lane],
-                ),
-            )
+            lane = min(self._held, key=self._deadlock_priority)
             stream = self._stream[lane]
             row = self._firsts[stream][0][2] if self._joined[stream] else self._held[lane][0]
             if self._must_stop(stream, row):

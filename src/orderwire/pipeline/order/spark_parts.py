@@ -2,7 +2,6 @@
 
 import pickle
 from collections.abc import Callable, Iterable, Iterator
-from functools import reduce
 from typing import Any, Self, TypeAlias
 from uuid import uuid4
 
@@ -24,21 +23,22 @@ Batches: TypeAlias = Iterable[pa.RecordBatch]
 
 def _encoded(values: Keyed) -> Iterator[pa.RecordBatch]:
     for key, value in values:
-        name, data = uuid4().bytes, pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
+        value_id = uuid4().bytes
+        data = pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
         for start in range(0, len(data), _CHUNK_BYTES):
-            yield pa.record_batch(
-                [[key], [name], [start], [data[start : start + _CHUNK_BYTES]]], _CHUNKS
-            )
+            end = start + _CHUNK_BYTES
+            yield pa.record_batch([[key], [value_id], [start], [data[start:end]]], _CHUNKS)
 
 
 def _decoded(batches: Batches) -> Iterator[tuple[int, Any]]:
     chunks: dict[tuple[int, bytes], dict[int, bytes]] = {}
     for batch in batches:
-        for key, name, start, data in zip(*batch.to_pydict().values(), strict=True):
-            chunks.setdefault((key, name), {})[start] = data
+        for key, value_id, start, data in zip(*batch.to_pydict().values(), strict=True):
+            chunks.setdefault((key, value_id), {})[start] = data
     while chunks:
-        (key, _), found = chunks.popitem()
-        yield key, pickle.loads(b"".join([found.pop(start) for start in sorted(found)]))
+        (key, _), pieces = chunks.popitem()
+        # No local holds the bytes, so they are freed before the caller processes the value.
+        yield key, pickle.loads(b"".join([pieces.pop(start) for start in sorted(pieces)]))
 
 
 class SparkParts:
@@ -49,14 +49,17 @@ class SparkParts:
 
     @classmethod
     def of(cls, rows: DataFrame, read: Callable[[int, pa.Table], Keyed]) -> Self:
-        """Make values of the number and the rows of each partition that is not empty."""
+        """Call `read` with the number and the rows of each partition that is not empty."""
 
         def task(batches: Batches) -> Iterator[pa.RecordBatch]:
-            if received := [batch for batch in batches if len(batch)]:
+            received = [batch for batch in batches if len(batch)]
+            if received:
                 table = pa.Table.from_batches(received)
-                yield from _encoded(read(table["part"][0].as_py(), table.drop_columns("part")))
+                part = table["part"][0].as_py()
+                yield from _encoded(read(part, table.drop_columns("part")))
 
-        return cls(rows.withColumn("part", F.spark_partition_id()).mapInArrow(task, _CHUNKS_DDL))
+        numbered = rows.withColumn("part", F.spark_partition_id())
+        return cls(numbered.mapInArrow(task, _CHUNKS_DDL))
 
     def map(self, step: Step) -> Self:
         """See `Parts`."""
@@ -68,14 +71,18 @@ class SparkParts:
 
     def shuffle(self, count: int, *others: Self) -> Self:
         """See `Parts`."""
-        chunks = reduce(lambda chunks, other: chunks.union(other._chunks), others, self._chunks)
+        chunks = self._chunks
+        for other in others:
+            chunks = chunks.union(other._chunks)
         return type(self)(chunks.repartitionById(count, "key"))
 
     def keep(self) -> tuple[Self, list[Any]]:
         """See `Parts`. Spark deletes the stored values when no DataFrame needs them any more."""
         kept = self._chunks.localCheckpoint(eager=False, storageLevel=StorageLevel.DISK_ONLY)
-        reports = _decoded(kept.where(F.col("key") == DRIVER).toArrow().to_batches())
-        return type(self)(kept.where(F.col("key") != DRIVER)), [value for _, value in reports]
+        for_driver = kept.where(F.col("key") == DRIVER)
+        reports = _decoded(for_driver.toArrow().to_batches())
+        remaining = kept.where(F.col("key") != DRIVER)
+        return type(self)(remaining), [value for _, value in reports]
 
     def rows(self, keys: list[int], convert: Callable[[int, Any], Batches], ddl: str) -> DataFrame:
         """Convert the values of some keys into rows."""

@@ -42,12 +42,18 @@ def survey(records: DataFrame) -> Size:
     counts = causes.groupBy("stream", "cause", *names).agg(F.count_if(first), F.count("at"))
     found = counts.toDF(*Link._fields, "rows", "causes").limit(_LINKS_MAX + 1).toArrow()
     if len(found) > _LINKS_MAX:
-        totals = F.count("*"), F.sum(F.size("causes")), F.approx_count_distinct("stream")
-        return Size(*records.agg(*totals).collect()[0])
-    *links, rows, cited = found.to_pydict().values()
-    if problem := missing_causes([*map(Link, *links)]):
+        totals = records.agg(
+            F.count("*"), F.sum(F.size("causes")), F.approx_count_distinct("stream")
+        )
+        return Size(*totals.collect()[0])
+
+    columns = found.to_pydict()
+    link_columns = [columns[name] for name in Link._fields]
+    problem = missing_causes(list(map(Link, *link_columns)))
+    if problem:
         _LOG.warning("%s", problem)
-    return Size(sum(rows), sum(cited), len({*links[0]}))
+    streams = set(columns["stream"])
+    return Size(rows=sum(columns["rows"]), causes=sum(columns["causes"]), streams=len(streams))
 
 
 def missing_causes(links: list[Link]) -> str | None:
@@ -59,7 +65,8 @@ def missing_causes(links: list[Link]) -> str | None:
     if not named:
         plain = "no row is from a persistent topic, so the rows have no causes and no causal order"
         return plain if links else None
-    parents: dict[Hashable, Hashable] = {}
+
+    parents: dict[Hashable, Hashable] = {}  # a union-find forest of streams and topics
 
     def root(node: Hashable) -> Hashable:
         while (parent := parents.get(node, node)) != node:
@@ -71,18 +78,25 @@ def missing_causes(links: list[Link]) -> str | None:
         if link.cause is not None:
             parents[root(link.stream)] = root(link.cause)
     writers = {(root(link.stream), link.source) for link in named}
-    related = len(writers) > len({group for group, _ in writers})
+    groups = {group for group, _ in writers}
+    writers_connected = len(writers) > len(groups)
+
     for link in named:
         parents[root(link.stream)] = root(link.topic)
-    topics = {root(topic): topic for topic in sorted({str(link.topic) for link in named})[::-1]}
+    # In descending order, each group ends up with its alphabetically first topic.
+    topic_names = sorted({str(link.topic) for link in named}, reverse=True)
+    topics = {root(topic): topic for topic in topic_names}
     if len(topics) > 1:
         return f"no cause connects the topics {_listed(topics.values())}. {_CONDITION}"
-    if len(sources := {str(source) for _, source in writers}) > 1 and not related:
+    sources = {str(source) for _, source in writers}
+    if len(sources) > 1 and not writers_connected:
         return f"no cause connects the writers {_listed(sources)}. {_CONDITION}"
     return None
 
 
 def _listed(names: Iterable[str]) -> str:
     ordered = sorted(names)
-    more = f" and {len(ordered) - _NAMES_MAX} more" * (len(ordered) > _NAMES_MAX)
-    return f"{', '.join(map(repr, ordered[:_NAMES_MAX]))}{more}, so only timestamps order them"
+    listed = ", ".join(repr(name) for name in ordered[:_NAMES_MAX])
+    if len(ordered) > _NAMES_MAX:
+        listed += f" and {len(ordered) - _NAMES_MAX} more"
+    return f"{listed}, so only timestamps order them"

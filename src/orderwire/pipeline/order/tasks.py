@@ -19,7 +19,7 @@ Its `sequence` does not affect the order, and can hold its timestamp to complete
 """
 _FETCH_ROWS_MAX = 8_192
 _QUEUED_ROWS = 500_000
-"""Divided among the partitions."""
+"""The rows that the replaying reader buffers, in total over all partitions."""
 
 
 def fetch_rows(layout: Layout) -> int:
@@ -29,17 +29,21 @@ def fetch_rows(layout: Layout) -> int:
 
 def replay_positions(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     """Return `RECORD_KEY` and `position` of each record, in the order of a replaying reader."""
-    if not (received := [batch for batch in batches if len(batch)]):
+    received = [batch for batch in batches if len(batch)]
+    if not received:
         return
     table = pa.Table.from_batches(received)
     read = partial(read_block, block=0, table=table, alone=True)
     prepared = prepare(lambda changed: LocalParts(read(changed)), 1)
     assert prepared is not None
-    layout, ((_, rows),) = prepared[0], prepared[1].values
+    layout, blocks = prepared
+    _, rows = blocks.values[0]
+
     replay = Replay(layout, rows, State.first(layout), Box.whole(layout), fetch_rows(layout))
     replay.advance()
     assert len(replay.released) == layout.records
-    yield from keys_of(layout, rows.drop_columns("causes").take(replay.released), 0)
+    ordered = rows.drop_columns("causes").take(replay.released)
+    yield from keys_of(layout, ordered, 0)
 
 
 def follow_edges(
@@ -49,26 +53,31 @@ def follow_edges(
 
     An edge can be followed once the frontier of its `stream` is at least its `sequence`.
     """
-    if not (received := [batch for batch in batches if len(batch)]):
+    received = [batch for batch in batches if len(batch)]
+    if not received:
         return
-    edges = pa.Table.from_batches(received).sort_by(
-        [("stream", "ascending"), ("sequence", "ascending")]
-    )
+    edges = pa.Table.from_batches(received)
+    edges = edges.sort_by([("stream", "ascending"), ("sequence", "ascending")])
     stream, sequence, to, reached = (integers(edges, name).data for name in edges.column_names)
     starts = np.flatnonzero(changes(np.asarray(stream))).tolist()
-    unfollowed = {stream[at]: at for at in starts}
-    frontier, pending = dict(frontier), list(frontier)
+    next_edge = {stream[at]: at for at in starts}
+
+    frontier = dict(frontier)
+    pending = list(frontier)
     found: dict[int, int] = {}
     while pending:
         current = pending.pop()
-        at = unfollowed.get(current, len(edges))
+        at = next_edge.get(current, len(edges))
         while at < len(edges) and stream[at] == current and sequence[at] <= frontier[current]:
-            other, value = to[at], reached[at]
-            found[other] = max(value, found.get(other, value))
-            if other not in frontier or value > frontier[other]:
-                frontier[other] = value
-                pending.append(other)
+            target = to[at]
+            value = reached[at]
+            found[target] = max(value, found.get(target, value))
+            if target not in frontier or value > frontier[target]:
+                frontier[target] = value
+                pending.append(target)
             at += 1
-        unfollowed[current] = at
-    columns = [pa.array(each, pa.int64()) for each in (list(found), list(found.values()))]
-    yield pa.record_batch(columns, ["to", "reached"])
+        next_edge[current] = at
+
+    streams = pa.array(list(found), pa.int64())
+    numbers = pa.array(list(found.values()), pa.int64())
+    yield pa.record_batch([streams, numbers], ["to", "reached"])
