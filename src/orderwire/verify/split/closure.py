@@ -1,4 +1,4 @@
-"""Whether a view holds every path that decides about the order of its own messages."""
+"""Check that a slice's view contains every path that affects the order of its own messages."""
 
 from typing import NamedTuple
 
@@ -14,7 +14,7 @@ from orderwire.verify.split.tasks import opens
 
 
 class Pasts(NamedTuple):
-    """What a view shows of happened-before."""
+    """The part of the happened-before relation that a slice's view determines."""
 
     unknown: Bools
     """The step's past contains a later message. All paths from an owned send to any other step
@@ -30,25 +30,52 @@ def pasts_of(view: View, columns: Columns) -> Pasts | None:
     from scipy.sparse import csr_matrix
     from scipy.sparse.csgraph import breadth_first_order, connected_components
 
-    count, sends, delivered = len(columns), columns.rows(SEND), columns.rows(DELIVER)
-    names = name_messages(np.arange(count), columns.source, columns.number)
-    send = np.zeros(names.count, np.int64)
-    send[names.message[sends]] = sends
-    local = np.flatnonzero(~opens(columns.process))
-    owned, later = sends[view.owned[sends]], np.flatnonzero(view.after_later)
-    # Two more nodes: `count` precedes the steps in `later`; `count + 1` also the owned sends.
-    causes = [local - 1, send[names.message[delivered]], np.full(len(later), count)]
-    causes.append(np.full(len(owned) + 1, count + 1))
-    edges = np.concatenate(causes), np.concatenate([local, delivered, later, owned, [count]])
-    graph = csr_matrix((np.ones(len(edges[0])), edges), (count + 2, count + 2))
-    unknown, reached = np.zeros((2, count + 2), np.bool_)
-    unknown[breadth_first_order(graph, count, return_predecessors=False)] = True
-    reached[breadth_first_order(graph, count + 1, return_predecessors=False)] = True
-    if unknown[owned].any() or view.before_earlier[reached[:count]].any():
+    count = len(columns)
+    sends = columns.rows(SEND)
+    deliveries = columns.rows(DELIVER)
+    send_of_delivery = _sends_of(columns, sends, deliveries)
+    with_predecessor = np.flatnonzero(~opens(columns.process))
+    owned_sends = sends[view.owned[sends]]
+    after_later = np.flatnonzero(view.after_later)
+
+    # The graph has a node per step and two roots for the searches. `later_root` precedes the steps
+    # that follow a later message. `common_root` precedes `later_root` and the owned sends.
+    later_root = count
+    common_root = count + 1
+    node_count = count + 2
+    causes = np.concatenate(
+        [
+            with_predecessor - 1,
+            send_of_delivery,
+            np.full(len(after_later), later_root),
+            np.full(len(owned_sends) + 1, common_root),
+        ]
+    )
+    effects = np.concatenate([with_predecessor, deliveries, after_later, owned_sends, [later_root]])
+    graph = csr_matrix((np.ones(len(causes)), (causes, effects)), (node_count, node_count))
+
+    def reachable_steps(root: int) -> Bools:
+        reachable = np.zeros(node_count, np.bool_)
+        reachable[breadth_first_order(graph, root, return_predecessors=False)] = True
+        return reachable[:count]
+
+    unknown = reachable_steps(later_root)
+    reached = reachable_steps(common_root)
+    if unknown[owned_sends].any() or view.before_earlier[reached].any():
         return None
-    components = connected_components(graph, connection="strong", return_labels=False)
-    early = delivered[columns.time_ns[delivered] <= columns.time_ns[causes[1]]]
-    return Pasts(unknown[:count], components < count + 2, early[reached[early] & ~unknown[early]])
+
+    component_count = connected_components(graph, connection="strong", return_labels=False)
+    early = deliveries[columns.time_ns[deliveries] <= columns.time_ns[send_of_delivery]]
+    on_known_path = reached[early] & ~unknown[early]
+    return Pasts(unknown=unknown, cyclic=component_count < node_count, early=early[on_known_path])
+
+
+def _sends_of(columns: Columns, sends: I64, deliveries: I64) -> I64:
+    """Return the row of each delivery's send."""
+    names = name_messages(np.arange(len(columns)), columns.source, columns.number)
+    send_of_message = np.zeros(names.count, np.int64)
+    send_of_message[names.message[sends]] = sends
+    return send_of_message[names.message[deliveries]]
 
 
 def owned_knots(view: View, columns: GroupColumns) -> I64 | Narrow:
@@ -59,20 +86,24 @@ def owned_knots(view: View, columns: GroupColumns) -> I64 | Narrow:
     """
     message = columns.names.message
 
-    def among(rows: Bools) -> Bools:
-        return np.bincount(message[rows], minlength=columns.names.count) > 0
+    def has_path(from_steps: Bools, to_steps: Bools) -> bool:
+        is_origin = np.bincount(message[from_steps], minlength=columns.names.count) > 0
+        reachable = behind(columns, is_origin)
+        return bool(reachable[message[to_steps]].any())
 
     knot = knots_of(columns)[message]
-    if (
-        behind(columns, among(view.after_later))[message[view.owned]].any()
-        or behind(columns, among(view.after_later | view.owned))[message[view.before_earlier]].any()
-    ):
+    follows_later = has_path(view.after_later, view.owned)
+    if follows_later or has_path(view.after_later | view.owned, view.before_earlier):
         crossing = np.intersect1d(knot[view.after_later], knot[view.before_earlier])
         return Narrow.KNOT if (crossing >= 0).any() else Narrow.MARGIN
+
+    # Sort by knot and then by cell, so that a knot's first row determines its owner.
     rows = np.flatnonzero(knot >= 0)
     rows = rows[np.lexsort((view.cell[rows], knot[rows]))]
-    first = opens(knot[rows])
-    return np.sort(rows[view.owned[rows[first]][np.cumsum(first) - 1]])
+    starts_knot = opens(knot[rows])
+    knot_is_owned = view.owned[rows[starts_knot]]
+    row_is_owned = knot_is_owned[np.cumsum(starts_knot) - 1]
+    return np.sort(rows[row_is_owned])
 
 
 def join_disagreements(rows: pa.Table) -> tuple[pa.Table, list[dict[str, int]]]:
@@ -80,15 +111,20 @@ def join_disagreements(rows: pa.Table) -> tuple[pa.Table, list[dict[str, int]]]:
 
     Returns these rows and their details, in which `late` is the sum over all knots.
     """
-    first: dict[tuple[int, int], tuple[int, dict[str, int]]] = {}
-    process, details = rows["process"].to_pylist(), rows["detail"].to_pylist()
+    first_by_pair: dict[tuple[int, int], tuple[int, dict[str, int]]] = {}
+    process = rows["process"].to_pylist()
+    details = rows["detail"].to_pylist()
     for row in np.argsort(integers(rows, "position"), kind="stable").tolist():
         detail = msgspec.json.decode(details[row])
-        kept, known = first.setdefault((process[row], detail["other"]), (row, detail))
-        if kept != row:
-            known["late"] += detail["late"]
-    joined = [first[pair] for pair in sorted(first)]
-    return rows.take(pa.array([row for row, _ in joined], pa.int64())), [it for _, it in joined]
+        pair = (process[row], detail["other"])
+        first_row, first_detail = first_by_pair.setdefault(pair, (row, detail))
+        if first_row != row:
+            first_detail["late"] += detail["late"]
+
+    firsts = [first_by_pair[pair] for pair in sorted(first_by_pair)]
+    first_rows = pa.array([row for row, _ in firsts], pa.int64())
+    first_details = [detail for _, detail in firsts]
+    return rows.take(first_rows), first_details
 
 
 def step_columns(steps: pa.Table, reason: int) -> Columns:
@@ -109,14 +145,20 @@ def step_columns(steps: pa.Table, reason: int) -> Columns:
     )
 
 
+def _anchors(columns: Columns, rows: I64) -> I64:
+    """Return for each row the send of its message, or else the message's first row."""
+    names = name_messages(rows, columns.source[rows], columns.number[rows])
+    anchor_of_message = np.zeros(names.count, np.int64)
+    # The last assignment to an index wins, so the reverse order keeps the first row.
+    anchor_of_message[names.message[::-1]] = rows[::-1]
+    is_send = columns.kind[rows] == SEND
+    anchor_of_message[names.message[is_send]] = rows[is_send]
+    return anchor_of_message[names.message]
+
+
 def step_table(columns: Columns, rows: I64, matched: Bools) -> pa.Table:
     """Return these rows, which hold all steps of their messages, as the table `STEPS`."""
-    names = name_messages(rows, columns.source[rows], columns.number[rows])
-    anchor = np.zeros(names.count, np.int64)
-    anchor[names.message[::-1]] = rows[::-1]
-    sent = columns.kind[rows] == SEND
-    anchor[names.message[sent]] = rows[sent]
-    anchor = anchor[names.message]
+    anchor = _anchors(columns, rows)
     return pa.table(
         {
             "process": columns.process[rows].astype(np.int32),

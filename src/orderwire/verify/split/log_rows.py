@@ -1,8 +1,8 @@
-"""Giving the rows of another system's log their positions in `Log`, without holding them together.
+"""Assign the rows of another system's log their positions in `Log`, with a distributed sort.
 
 `Log` sorts rows by process, time and place in the files. Here tasks decode pieces of the files,
 and sort ranges of that key. A log that `Log` would refuse raises UnsplittableError, so that the
-audit in one piece words the error.
+audit in one piece reports the error.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -43,14 +43,17 @@ ROWS = "rows"
 _SAMPLES_PER_TASK = 200
 _BY_TIME = ("process", "time", "rank", "offset", "row")
 _AS_WRITTEN = ("process", "rank", "offset", "row")
-"""`rank` is that of the row's unit: its file, or its partition of an ingested topic."""
+"""A unit is a file, or a partition of an ingested topic. `rank` orders units by earliest time."""
+_Mark = dict[str, Any]
+"""A row's `process`, `file` and `line`, and in `mark` how it relates to the previous row."""
+_Marker = Callable[[pa.Table], list[_Mark]]
 
 
 class Piece(NamedTuple):
-    """What one task decodes."""
+    """The part of a file that one task decodes."""
 
     number: int
-    """Of the file."""
+    """The index of the file."""
     file: LogFile
     span: tuple[int, int] | None
 
@@ -59,8 +62,11 @@ class Outline(Log):
     """A log's names and notes, without its rows."""
 
     def __init__(self, files: list[str], names: list[str]) -> None:
-        self.files, self.names = files, names
-        self.notes, self.unordered, self.ignored = [], "", 0
+        self.files = files
+        self.names = names
+        self.notes = []
+        self.unordered = ""
+        self.ignored = 0
 
 
 class Positioned(NamedTuple):
@@ -73,7 +79,7 @@ class Positioned(NamedTuple):
     by_sender: bool
     """Message ids are unique only per sender."""
     duration: float
-    """No value of the column `clock` is higher."""
+    """An upper bound of the column `clock`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,60 +110,79 @@ def position_rows(
     Raises UnsplittableError, also for fewer than `rows_min` rows.
     """
     stride = max(1, task_size(rows_min) // _SAMPLES_PER_TASK)
-    decoded, found = numbered.run(partial(_decode, pieces, layout, stride))
-    filled = [it for it in found if it.rows]
-    words = {word for it in found for word in it.words}
-    senders = {named for it in found for named in it.senders}
-    if (count := sum(it.rows for it in found)) < rows_min:
+    decoded, summaries = numbered.run(partial(_decode, pieces, layout, stride))
+    count = sum(summary.rows for summary in summaries)
+    if count < rows_min:
         raise UnsplittableError("")
-    if words - {*meanings(words, layout.events)} or len(senders) > 1:
-        raise UnsplittableError("some rows have an unknown event or lack a sender")
-    if len({it.spelling for it in filled}) > 1:
-        raise UnsplittableError("its times are spelled in several ways")
-    outline = _outline(pieces, found, layout)
-    timed = filled[0].spelling is not None
-    keys = _keys(outline, pieces, found)
+    _require_consistent(summaries, layout)
+
+    outline = _outline(pieces, summaries, layout)
+    nonempty = [summary for summary in summaries if summary.rows]
+    timed = nonempty[0].spelling is not None
+    keys = _keys(outline, pieces, summaries)
     sample = pa.concat_tables(
-        keys.add(number, it.sample) for number, it in enumerate(found) if it.rows
+        keys.add(number, summary.sample) for number, summary in enumerate(summaries) if summary.rows
     )
     tasks = -(-count // task_size(count))
     ranges, sizes, marks = _sort(decoded, keys, sample, _BY_TIME, tasks, _marks_by_time, None)
 
-    def where(row: Mapping[str, Any]) -> str:
+    def location(row: Mapping[str, Any]) -> str:
         return f"{outline.files[row['file']]}, line {row['line']}"
 
     unsorted = {row["process"] for row in marks if row["mark"] == "back"}
     if not timed:
         outline.notes.append(NO_TIMES)
-        for row in [row for row in marks if row["mark"] == "unit"][:1]:
-            outline.unordered = IN_SEVERAL_FILES.format(outline.names[row["process"]])
+        in_several_units = [row["process"] for row in marks if row["mark"] == "unit"]
+        if in_several_units:
+            outline.unordered = IN_SEVERAL_FILES.format(outline.names[in_several_units[0]])
     elif unsorted:
+        # Sort one process as written, to find the first line at which its time decreases.
         _, _, back = _sort(decoded, keys, sample, _AS_WRITTEN, tasks, _marks_back, min(unsorted))
-        outline.notes.append(SORTED_BY_TIME.format(where(back[0])))
-        for row in [row for row in marks if row["mark"] == "tie" and row["process"] in unsorted][
-            :1
-        ]:
-            outline.unordered = SAME_TIME.format(where(row))
-    latest = max(float(pc.max(it.units["time_max"]).as_py()) for it in filled)
-    duration = latest - keys.earliest if timed else 1.0
-    return Positioned(outline, ranges, [*accumulate(sizes, initial=0)], True in senders, duration)
+        outline.notes.append(SORTED_BY_TIME.format(location(back[0])))
+        ties = [row for row in marks if row["mark"] == "tie" and row["process"] in unsorted]
+        if ties:
+            outline.unordered = SAME_TIME.format(location(ties[0]))
+
+    latest = max(float(pc.max(summary.units["time_max"]).as_py()) for summary in nonempty)
+    return Positioned(
+        outline=outline,
+        ranges=ranges,
+        starts=list(accumulate(sizes, initial=0)),
+        by_sender=any(True in summary.senders for summary in summaries),
+        duration=latest - keys.earliest if timed else 1.0,
+    )
+
+
+def _require_consistent(summaries: Sequence[_Decoded], layout: LogFormat) -> None:
+    """Raise UnsplittableError unless all events are known and all pieces have the same format."""
+    words = {word for summary in summaries for word in summary.words}
+    unknown_words = words - set(meanings(words, layout.events))
+    has_sender = {named for summary in summaries for named in summary.senders}
+    if unknown_words or len(has_sender) > 1:
+        raise UnsplittableError("some rows have an unknown event or lack a sender")
+    spellings = {summary.spelling for summary in summaries if summary.rows}
+    if len(spellings) > 1:
+        raise UnsplittableError("its times are spelled in several ways")
 
 
 def _decode(
     pieces: Sequence[Piece], layout: LogFormat, stride: int, number: int, _: Tables
 ) -> tuple[Tables, _Decoded]:
+    piece = pieces[number]
     try:
-        part, lines = read_piece(pieces[number].file, layout.columns, pieces[number].span)
+        part, lines = read_piece(piece.file, layout.columns, piece.span)
         events = pc.utf8_lower(whole(part.rows, "event")).dictionary_encode()
         words = events.dictionary.to_pylist()
         known = meanings(words, layout.events)
-        kind = np.array([known.get(word, OTHER) for word in words], np.int8)[events.indices]
+        kind_of_word = np.array([known.get(word, OTHER) for word in words], np.int8)
+        kind = kind_of_word[events.indices]
         rows = part.rows.append_column("kind", pa.array(kind)).filter(kind != OTHER)
         spelling, times = _times(whole(rows, "time"), layout.time_format)
     except (TraceError, pa.ArrowException) as error:
         raise UnsplittableError(f"a piece of it cannot be read: {error}") from None
     if any(pc.any(pc.equal(rows[name], "")).as_py() for name in REQUIRED):
         raise UnsplittableError("some rows lack a process or a message")
+
     if "log" not in rows.column_names:
         rows = rows.append_column("log", pa.nulls(len(rows), pa.string()))
         rows = rows.append_column("offset", pa.array(np.zeros(len(rows), np.int64)))
@@ -165,7 +190,9 @@ def _decode(
         raise UnsplittableError("some ingested rows lack a partition or an offset")
     rows = rows.drop_columns(["event", "time"]).append_column("time", times)
     rows = rows.append_column("row", pa.array(np.arange(len(rows))))
+
     senders = rows["sender"].filter(pc.equal(rows["kind"], DELIVER))
+    has_sender = pc.unique(pc.not_equal(senders, ""))
     keys = rows.select(["process", "time", "log", "offset", "row", "line"])
     return {ROWS: rows}, _Decoded(
         part=Part(part.name, columns=part.columns, notes=part.notes),
@@ -174,7 +201,7 @@ def _decode(
         ignored=len(kind) - len(rows),
         words=words,
         names=pc.unique(rows["process"]).to_pylist(),
-        senders={*pc.unique(pc.not_equal(senders, "")).to_pylist()},
+        senders=set(has_sender.to_pylist()),
         spelling=spelling,
         units=keys.group_by("log", use_threads=False).aggregate(
             [("time", "min"), ("time", "max"), ("offset", "min"), ("offset", "max")]
@@ -184,12 +211,12 @@ def _decode(
 
 
 def _times(texts: pa.Array, time_format: str | None) -> tuple[object, pa.Array]:
-    """Return what must be equal in all pieces, and the times as integers or decimals."""
+    """Return the time format, which all pieces must share, and integer or decimal times."""
     empty = np.asarray(pc.equal(texts, ""), np.bool_)
     if empty.all():
         return None, pa.array(np.zeros(len(texts), np.int64))
     spelling, readings = time_readings(texts, time_format)
-    complete = [at for at, it in enumerate(readings) if not it.null_count]
+    complete = [index for index, reading in enumerate(readings) if not reading.null_count]
     if empty.any() or len(complete) != 1:
         raise UnsplittableError("some of its times have no reading, or two")
     times = readings[complete[0]]
@@ -198,18 +225,26 @@ def _times(texts: pa.Array, time_format: str | None) -> tuple[object, pa.Array]:
     return (spelling, *complete), times
 
 
-def _outline(pieces: Sequence[Piece], found: Sequence[_Decoded], layout: LogFormat) -> Outline:
+def _outline(pieces: Sequence[Piece], summaries: Sequence[_Decoded], layout: LogFormat) -> Outline:
     parts: dict[int, Part] = {}
-    for piece, it in zip(pieces, found, strict=True):
-        part = parts.setdefault(piece.number, replace(it.part, columns={}))
-        for name, use in it.part.columns.items():
+    for piece, summary in zip(pieces, summaries, strict=True):
+        part = parts.setdefault(piece.number, replace(summary.part, columns={}))
+        for name, use in summary.part.columns.items():
             part.columns[name] = use or part.columns.get(name, "")
-    names = sorted({name for it in found for name in it.names})
+    names = sorted({name for summary in summaries for name in summary.names})
     outline = Outline([part.name for part in parts.values()], names)
     outline.notes = [note for part in parts.values() for note in part.notes]
     outline.used_columns, outline.ignored_columns = column_usage([*parts.values()], layout)
-    outline.ignored = sum(it.ignored for it in found)
+    outline.ignored = sum(summary.ignored for summary in summaries)
     return outline
+
+
+class _Span(NamedTuple):
+    """The rows of one unit in one piece: their earliest time and range of offsets or numbers."""
+
+    time_min: Any
+    start: int
+    stop: int
 
 
 class _Unit(NamedTuple):
@@ -234,25 +269,38 @@ class _Keys:
     files: int
 
     def add(self, number: int, rows: pa.Table) -> pa.Table:
-        file, line, row = self.starts[number]
-        logs = whole(rows, "log").fill_null("").dictionary_encode()
-        own = [self.units[self.files if it else file, it] for it in logs.dictionary.to_pylist()]
-        rank, first, length = np.array(own, np.int64)[logs.indices].T
-        rows_before = integers(rows, "row") + row
-        place = np.where(whole(rows, "log").is_valid(), integers(rows, "offset"), rows_before)
+        """Return rows of piece `number` with keys that are comparable across the whole log."""
+        file, first_line, first_row = self.starts[number]
+        partitions = whole(rows, "log").fill_null("").dictionary_encode()
+        units = [self._unit(file, partition) for partition in partitions.dictionary.to_pylist()]
+        rank, unit_first, unit_length = np.array(units, np.int64)[partitions.indices].T
+        row_number = integers(rows, "row") + first_row
         times = whole(rows, "time").cast(self.time_type)
+
+        # For planning only: the time since the first event, or the progress through the unit.
+        if self.timed:
+            clock = _floats(times) - self.earliest
+        else:
+            ingested = whole(rows, "log").is_valid()
+            position = np.where(ingested, integers(rows, "offset"), row_number)
+            clock = (position - unit_first) / unit_length
+
         columns = {
             "process": pc.index_in(rows["process"], self.names),
             "time": times,
-            "line": integers(rows, "line") + line,
-            "row": rows_before,
+            "line": integers(rows, "line") + first_line,
+            "row": row_number,
             "file": np.full(len(rows), file, np.int32),
             "rank": rank.astype(np.int32),
-            # For planning only: the time since the first event, or the progress through the unit.
-            "clock": _floats(times) - self.earliest if self.timed else (place - first) / length,
+            "clock": clock,
         }
-        kept = {name: rows[name] for name in rows.column_names if name != "log"}
-        return pa.table(kept | columns)
+        existing = {name: rows[name] for name in rows.column_names if name != "log"}
+        return pa.table(existing | columns)
+
+    def _unit(self, file: int, partition: str) -> _Unit:
+        if partition:
+            return self.units[self.files, partition]
+        return self.units[file, ""]
 
 
 def _floats(times: pa.Array) -> npt.NDArray[np.float64]:
@@ -260,32 +308,48 @@ def _floats(times: pa.Array) -> npt.NDArray[np.float64]:
     return values
 
 
-def _keys(outline: Outline, pieces: Sequence[Piece], found: Sequence[_Decoded]) -> _Keys:
-    starts, line, row = [], 0, 0
-    spans: dict[tuple[int, str], list[tuple[Any, int, int]]] = {}
-    for piece, it in zip(pieces, found, strict=True):
-        line = line if piece.span and piece.span[0] else 0
+def _rank_units(spans: Mapping[tuple[int, str], list[_Span]]) -> dict[tuple[int, str], _Unit]:
+    """Merge the spans of each unit, and rank the units by their earliest time."""
+    earliest = {key: min(span.time_min for span in parts) for key, parts in spans.items()}
+    ranked = sorted(spans, key=lambda key: (earliest[key], key))
+    units = {}
+    for rank, key in enumerate(ranked):
+        start = min(span.start for span in spans[key])
+        stop = max(span.stop for span in spans[key])
+        units[key] = _Unit(rank, first=start, length=stop - start)
+    return units
+
+
+def _keys(outline: Outline, pieces: Sequence[Piece], summaries: Sequence[_Decoded]) -> _Keys:
+    starts = []
+    line = 0
+    row = 0
+    spans: dict[tuple[int, str], list[_Span]] = {}
+    for piece, summary in zip(pieces, summaries, strict=True):
+        starts_file = piece.span is None or piece.span[0] == 0
+        if starts_file:
+            line = 0
         starts.append((piece.number, line, row))
-        for unit in it.units.to_pylist():
+        for unit in summary.units.to_pylist():
             if unit["log"] is None:
-                key, span = (piece.number, ""), (row, row + it.rows)
+                key = (piece.number, "")
+                span = _Span(unit["time_min"], row, row + summary.rows)
             else:
-                key = len(outline.files), unit["log"]
-                span = unit["offset_min"], unit["offset_max"] + 1
-            spans.setdefault(key, []).append((unit["time_min"], *span))
-        line, row = line + it.lines, row + it.rows
-    units, begins = {}, {key: min(parts)[0] for key, parts in spans.items()}
-    for rank, key in enumerate(sorted(spans, key=lambda key: (begins[key], key))):
-        first = min(span[1] for span in spans[key])
-        units[key] = _Unit(rank, first, max(span[2] for span in spans[key]) - first)
-    types = [it.sample["time"].type for it in found if it.rows]
+                key = (len(outline.files), unit["log"])
+                span = _Span(unit["time_min"], unit["offset_min"], unit["offset_max"] + 1)
+            spans.setdefault(key, []).append(span)
+        line += summary.lines
+        row += summary.rows
+
+    time_types = [summary.sample["time"].type for summary in summaries if summary.rows]
+    earliest = min(span.time_min for parts in spans.values() for span in parts)
     return _Keys(
         names=pa.array(outline.names, pa.string()),
-        time_type=max(types, key=lambda kind: kind.bit_width),
-        timed=any(it.spelling for it in found),
-        earliest=float(min(begins.values())),
+        time_type=max(time_types, key=lambda time_type: time_type.bit_width),
+        timed=any(summary.spelling for summary in summaries),
+        earliest=float(earliest),
         starts=starts,
-        units=units,
+        units=_rank_units(spans),
         files=len(outline.files),
     )
 
@@ -296,12 +360,24 @@ def _sort_key(rows: pa.Table, names: Sequence[str]) -> npt.NDArray[np.bytes_]:
     for name in names:
         values = whole(rows, name)
         width = values.type.byte_width
-        data = np.frombuffer(values.buffers()[1] or b"", np.uint8)[values.offset * width :]
-        big_endian = data[: len(values) * width].reshape(-1, width)[:, ::-1].copy()
-        big_endian[:, 0] ^= 0x80
+        data = np.frombuffer(values.buffers()[1] or b"", np.uint8)
+        start = values.offset * width
+        stop = start + len(values) * width
+        little_endian = data[start:stop].reshape(-1, width)
+        big_endian = little_endian[:, ::-1].copy()
+        big_endian[:, 0] ^= 0x80  # Flip the sign bit, so that negative values sort first.
         fields.append(big_endian)
     joined = np.concatenate(fields, axis=1)
     return joined.view(f"S{joined.shape[1]}").ravel()
+
+
+class _SortedRange(NamedTuple):
+    """A task's summary of the rows that it sorted."""
+
+    size: int
+    ends: pa.Table
+    """The first and the last row."""
+    marks: list[_Mark]
 
 
 def _sort(
@@ -310,25 +386,32 @@ def _sort(
     sample: pa.Table,
     by: Sequence[str],
     tasks: int,
-    mark: Any,
+    mark: _Marker,
     process: int | None,
-) -> tuple[Spread, list[int], list[dict[str, Any]]]:
+) -> tuple[Spread, list[int], list[_Mark]]:
     """Sort all rows, or those of one process.
 
     Returns the ranges, their sizes, and in order the rows that `mark` finds among neighbours.
     """
     if process is not None:
-        own = sample.filter(pc.field("process") == process)
-        tasks, sample = 1 + tasks * len(own) // len(sample), own
-    ordered = np.sort(_sort_key(sample, by))
-    edges = ordered[np.arange(1, tasks) * len(ordered) // tasks]
-    sent = decoded.exchange(partial(_route, keys, by, edges, process), tasks)
-    ranges, found = sent.run(partial(_sort_range, by, mark))
-    filled = [it for it in found if it[0]]
-    marks = list(filled[0][2])
-    for (_, before, _), (_, after, own_marks) in pairwise(filled):
-        marks += [*mark(pa.concat_tables([before[1:], after[:1]])), *own_marks]
-    return ranges, [it[0] for it in found], marks
+        process_sample = sample.filter(pc.field("process") == process)
+        tasks = 1 + tasks * len(process_sample) // len(sample)
+        sample = process_sample
+    sample_keys = np.sort(_sort_key(sample, by))
+    quantile_rows = np.arange(1, tasks) * len(sample_keys) // tasks
+    edges = sample_keys[quantile_rows]
+    routed = decoded.exchange(partial(_route, keys, by, edges, process), tasks)
+    ranges, summaries = routed.run(partial(_sort_range, by, mark))
+
+    nonempty = [summary for summary in summaries if summary is not None and summary.size]
+    marks = list(nonempty[0].marks)
+    for before, after in pairwise(nonempty):
+        # No task has both rows at the boundary between two ranges.
+        boundary = pa.concat_tables([before.ends[1:], after.ends[:1]])
+        marks += mark(boundary)
+        marks += after.marks
+    sizes = [0 if summary is None else summary.size for summary in summaries]
+    return ranges, sizes, marks
 
 
 def _route(
@@ -336,30 +419,37 @@ def _route(
 ) -> Iterator[Parcel]:
     if len(tables[ROWS]):
         rows = keys.add(number, tables[ROWS])
-        rows = rows if process is None else rows.filter(pc.field("process") == process)
-        yield from parcels(ROWS, rows, np.searchsorted(edges, _sort_key(rows, by), side="right"))
+        if process is not None:
+            rows = rows.filter(pc.field("process") == process)
+        task = np.searchsorted(edges, _sort_key(rows, by), side="right")
+        yield from parcels(ROWS, rows, task)
 
 
 def _sort_range(
-    by: Sequence[str], mark: Any, _: int, tables: Tables
-) -> tuple[Tables, tuple[int, Any, list[dict[str, Any]]]]:
+    by: Sequence[str], mark: _Marker, _: int, tables: Tables
+) -> tuple[Tables, _SortedRange | None]:
     if ROWS not in tables:
-        return {}, (0, None, [])
-    rows = tables[ROWS].take(np.argsort(_sort_key(tables[ROWS], by), kind="stable"))
-    summary = len(rows), rows.take([0, len(rows) - 1]), mark(rows)
+        return {}, None
+    rows = tables[ROWS]
+    rows = rows.take(np.argsort(_sort_key(rows, by), kind="stable"))
+    summary = _SortedRange(size=len(rows), ends=rows.take([0, len(rows) - 1]), marks=mark(rows))
     return {ROWS: rows.drop_columns(["time", "rank", "offset", "row"])}, summary
 
 
-def _marked(rows: pa.Table, name: str, after_previous: Any) -> list[dict[str, Any]]:
-    """Return each process's first row that differs in this way from its previous row."""
+def _marked(rows: pa.Table, name: str, condition: npt.NDArray[np.bool_]) -> list[_Mark]:
+    """Mark each process's first row that meets a condition; entry i compares rows i and i + 1."""
     process = integers(rows, "process")
-    at: I64 = np.flatnonzero((process[1:] == process[:-1]) & after_previous) + 1
-    found = rows.select(["process", "file", "line"]).take(at[opens(process[at])])
-    return [{**row, "mark": name} for row in found.to_pylist()]
+    same_process = process[1:] == process[:-1]
+    matching: I64 = np.flatnonzero(same_process & condition) + 1
+    first_per_process = matching[opens(process[matching])]
+    locations = rows.select(["process", "file", "line"]).take(first_per_process)
+    return [{**row, "mark": name} for row in locations.to_pylist()]
 
 
-def _marks_by_time(rows: pa.Table) -> list[dict[str, Any]]:
-    written, time = _sort_key(rows, _AS_WRITTEN), _sort_key(rows, ["time"])
+def _marks_by_time(rows: pa.Table) -> list[_Mark]:
+    """In rows sorted by time, mark reversals of the written order, ties, and changes of unit."""
+    written = _sort_key(rows, _AS_WRITTEN)
+    time = _sort_key(rows, ["time"])
     return [
         *_marked(rows, "back", written[1:] < written[:-1]),
         *_marked(rows, "tie", time[1:] == time[:-1]),
@@ -367,6 +457,7 @@ def _marks_by_time(rows: pa.Table) -> list[dict[str, Any]]:
     ]
 
 
-def _marks_back(rows: pa.Table) -> list[dict[str, Any]]:
+def _marks_back(rows: pa.Table) -> list[_Mark]:
+    """In rows sorted as written, mark where the time decreases."""
     time = _sort_key(rows, ["time"])
     return _marked(rows, "back", time[1:] < time[:-1])

@@ -77,14 +77,14 @@ SPLIT_NEEDED = (*NEEDED[1:], "incarnation", "channel_number")
 """Columns of the trace that a split audit reads."""
 _BLOCKS_PER_TASK = 32
 _RESIDUE = {"missing": MISSING, "stray": STRAY, "tallies": TALLY}
-_OF_MESSAGES = ("send", "receive", "deliver", "discard")
-_OF_VIEWS = ("members", "backwards", "skipped")
-"""Kinds of T4 that every task finds, because each has all views."""
+_MESSAGE_EVENT_KINDS = ("send", "receive", "deliver", "discard")
+_VIEW_VIOLATION_KINDS = ("members", "backwards", "skipped")
+"""Kinds of T4 that every task finds, because each has all membership views. Task 0 reports them."""
 
 
 @dataclass(frozen=True, slots=True)
 class SplitFindings:
-    """What the tasks found together."""
+    """The combined findings of all tasks."""
 
     settled: Settled
     """Its violations are the few that the driver found. It has no `pairs`."""
@@ -120,83 +120,121 @@ def audit_split(
     `total` adds T1 to T5. A task gets about `target` events. Raises UnsplittableError.
     """
     tasks = -(-events // target)
-    slices = -(-events // min(target, max(EVENTS_MIN, CELLS_MAX // max(1, settings.members))))
+    slice_events_max = max(EVENTS_MIN, CELLS_MAX // max(1, settings.members))
+    slices = -(-events // min(target, slice_events_max))
     block_bits = min(24, (target // _BLOCKS_PER_TASK).bit_length())
+
+    # 1. By block of a timeline.
     timelines = Timelines(run_id, settings, lives, tasks, block_bits)
     blocks = trace.exchange(timelines.route, tasks)
-    wellformed, of_blocks = blocks.run(partial(_check_blocks, timelines))
-    landmarks = pa.concat_tables([it.rows for it in of_blocks if it.rows is not None])
-    own = timelines.check_landmarks(landmarks)
+    wellformed, block_summaries = blocks.run(partial(_check_blocks, timelines))
+    landmarks = pa.concat_tables([it.rows for it in block_summaries if it.rows is not None])
+    driver_violations = timelines.check_landmarks(landmarks)
 
-    run = _Run(timelines, landmarks, total, sample_stride(events, slices))
-    messages, of_messages = blocks.exchange(run.route_messages, tasks).run(run.check_messages)
-    checked = sum((it.counts for it in of_messages), Counter[str]())
+    # 2. By message.
+    stage = _MessageStage(timelines, landmarks, total, sample_stride(events, slices))
+    by_message = blocks.exchange(stage.route_messages, tasks)
+    messages, message_summaries = by_message.run(stage.check_messages)
+    checked = _sum_counts(message_summaries)
 
+    # 3. By sender and destination.
+    run_tables = _run_tables(run_id, settings, landmarks, _sum_counts(block_summaries))
+    residue_tasks = 1 + checked["residue"] // target
+    residue = messages.exchange(partial(_route_residue, residue_tasks), residue_tasks)
+    unaccounted, residue_results = residue.run(partial(_settle, run_id, settings, run_tables))
+
+    # 4. By slice of messages.
+    sample = pa.concat_tables([it.rows for it in message_summaries])
+    in_slices = partial(judge_in_slices, messages, sample, members=settings.members)
+    check_causal = partial(_check_causal, run_id, settings)
+    ordered, order_summaries = in_slices(check_causal, causal=True, slices=slices)
+    if _needs_single_replay(driver_violations, [*block_summaries, *order_summaries]):
+        ordered, order_summaries = in_slices(check_causal, causal=True, slices=1)
+    if total:
+        check_total = partial(_check_total, run_id, settings.members)
+        knots, knot_summaries = in_slices(check_total, causal=False, slices=slices)
+        pairs, pair_summaries = _merge_disagreements(knots, knot_summaries, target)
+        ordered = [*ordered, *knots, *pairs]
+        order_summaries = [*order_summaries, *knot_summaries, *pair_summaries]
+
+    examples = [it.examples for it in (*block_summaries, *message_summaries, *order_summaries)]
+    examples += [rows for _, rows in residue_results]
+    return SplitFindings(
+        settled=_merge_settled([part for part, _ in residue_results], driver_violations),
+        violations=[wellformed, messages, unaccounted, *ordered],
+        examples=examples,
+        checked={check: count for check, count in checked.items() if check != "residue"},
+        departed=sorted({process for it in message_summaries for process in it.processes}),
+    )
+
+
+def _sum_counts(summaries: Sequence[_Summary]) -> Counter[str]:
+    return sum((summary.counts for summary in summaries), Counter[str]())
+
+
+def _run_tables(
+    run_id: str, settings: RunSettings, landmarks: pa.Table, counts: Counter[str]
+) -> Tables:
+    """Return the tables about the whole run that `settle` needs in every task."""
     outline = audit_slice(landmarks, Slice(run_id=run_id), settings)
-    counts = sum((it.counts for it in of_blocks), Counter[str]())
-    known = {
+    count_columns = [[counts[name]] for name in COUNTS.names]
+    return {
         "timelines": outline.timelines,
         "edges": outline.edges,
-        "counts": pa.table([[counts[name]] for name in COUNTS.names], schema=COUNTS),
+        "counts": pa.table(count_columns, schema=COUNTS),
     }
-    settlers = 1 + checked["residue"] // target
-    residue = messages.exchange(partial(_route_residue, settlers), settlers)
-    unaccounted, of_pairs = residue.run(partial(_settle, run_id, settings, known))
-
-    sample = pa.concat_tables([it.rows for it in of_messages])
-    in_slices = partial(judge_in_slices, messages, sample, members=settings.members)
-    causal = partial(_judge_causal, run_id, settings)
-    ordered, of_slices = in_slices(causal, causal=True, slices=slices)
-    # The replay breaks a cycle at the oldest delivery that waits. With clocks far apart, that one
-    # can be anywhere in the run.
-    seen = sum((it.counts for it in (*of_blocks, *of_slices)), Counter(own["kind"].to_pylist()))
-    if seen["cyclic"] and (seen["skewed"] or seen["backwards"]):
-        ordered, of_slices = in_slices(causal, causal=True, slices=1)
-    if total:
-        judge = partial(_judge_total, run_id, settings.members)
-        knots, more = in_slices(judge, causal=False, slices=slices)
-        ordered, of_slices = [*ordered, *knots], [*of_slices, *more]
-    if disagreements := sum(it.counts["T1"] for it in of_slices):
-        joiners = 1 + disagreements // target
-        rows = joined(knots)
-        pairs, more = rows.exchange(partial(_route_pairs, joiners), joiners).run(_join_pairs)
-        ordered, of_slices = [*ordered, pairs], [*of_slices, *more]
-
-    parts = [part for part, _ in of_pairs]
-    settled = replace(
-        parts[0],
-        violations=own,
-        accounting={key: sum(it.accounting[key] for it in parts) for key in parts[0].accounting},
-        incomplete=sorted({process for part in parts for process in part.incomplete}),
-    )
-    examples = [it.examples for it in (*of_blocks, *of_messages, *of_slices)]
-    return SplitFindings(
-        settled=settled,
-        violations=[wellformed, messages, unaccounted, *ordered],
-        examples=[*examples, *(rows for _, rows in of_pairs)],
-        checked={check: count for check, count in checked.items() if check != "residue"},
-        departed=sorted({process for it in of_messages for process in it.processes}),
-    )
 
 
-def _found(*tables: pa.Table) -> tuple[dict[str, pa.Table], _Summary]:
+def _needs_single_replay(driver_violations: pa.Table, summaries: Sequence[_Summary]) -> bool:
+    """Return whether causal order must be checked again, in one slice.
+
+    The replay breaks a cycle at the oldest waiting delivery. With clocks far apart, that delivery
+    can be anywhere in the run.
+    """
+    counts = Counter(driver_violations["kind"].to_pylist()) + _sum_counts(summaries)
+    unreliable_clocks = counts["skewed"] > 0 or counts["backwards"] > 0
+    return counts["cyclic"] > 0 and unreliable_clocks
+
+
+def _merge_disagreements(
+    knots: Sequence[Spread], summaries: Sequence[_Summary], target: int
+) -> tuple[list[Spread], list[_Summary]]:
+    """Reduce the T1 violations of all slices to one per pair of processes."""
+    disagreements = sum(summary.counts["T1"] for summary in summaries)
+    if not disagreements:
+        return [], []
+    tasks = 1 + disagreements // target
+    by_process = joined(knots).exchange(partial(_route_pairs, tasks), tasks)
+    pairs, pair_summaries = by_process.run(_join_pairs)
+    return [pairs], pair_summaries
+
+
+def _merge_settled(parts: Sequence[Settled], violations: pa.Table) -> Settled:
+    first = parts[0]
+    accounting = {key: sum(part.accounting[key] for part in parts) for key in first.accounting}
+    incomplete = sorted({process for part in parts for process in part.incomplete})
+    return replace(first, violations=violations, accounting=accounting, incomplete=incomplete)
+
+
+def _task_result(*tables: pa.Table) -> tuple[dict[str, pa.Table], _Summary]:
+    """Merge violations into a task's output tables and its summary for the driver."""
     rows = merge(tables)
     return {VIOLATIONS_TABLE: rows}, _Summary(examples_of(rows))
 
 
 def _check_blocks(timelines: Timelines, _: int, tables: Tables) -> tuple[Tables, _Summary]:
     if EVENTS not in tables:
-        return _found()
+        return _task_result()
     violations, landmarks, counts = timelines.check(tables[EVENTS])
-    kept, summary = _found(violations)
+    outputs, summary = _task_result(violations)
     summary.rows = landmarks
     summary.counts.update(dict(zip(COUNTS.names, counts, strict=True)))
     summary.counts["backwards"] = len(violations.filter(pc.field("kind") == "backwards"))
-    return kept, summary
+    return outputs, summary
 
 
 @dataclass(frozen=True, slots=True)
-class _Run:
+class _MessageStage:
     """The tasks that check whole messages."""
 
     timelines: Timelines
@@ -205,50 +243,65 @@ class _Run:
     stride: int
 
     def route_messages(self, number: int, tables: Tables) -> Iterator[Parcel]:
+        """Send events to the task of their message, and receipts to that of their number."""
         if EVENTS not in tables:
             return
-        events, tasks = tables[EVENTS], self.timelines.tasks
+        events = tables[EVENTS]
+        tasks = self.timelines.tasks
         if self.total:
             receipts = events.select(CHANNEL_NEEDED).filter(ON_CHANNEL)
-            found = self.timelines.channel_order(number, receipts, self.landmarks)
-            yield number, VIOLATIONS_TABLE, found
-            place = integers(receipts, "channel_number")
-            yield from parcels("receipts", receipts, hashed(tasks, place))
+            violations = self.timelines.channel_order(number, receipts, self.landmarks)
+            yield number, VIOLATIONS_TABLE, violations
+            channel_number = integers(receipts, "channel_number")
+            yield from parcels("receipts", receipts, hashed(tasks, channel_number))
         yield number, EVENTS, events.filter(pc.field("kind") == EventKind.LOST.value)
-        events = events.filter(pc.field("kind").isin(_OF_MESSAGES))
-        name = integers(events, "source"), integers(events, "number")
-        yield from parcels(EVENTS, events, hashed(tasks, *name))
+        events = events.filter(pc.field("kind").isin(_MESSAGE_EVENT_KINDS))
+        task = hashed(tasks, integers(events, "source"), integers(events, "number"))
+        yield from parcels(EVENTS, events, task)
 
     def check_messages(self, number: int, tables: Tables) -> tuple[Tables, _Summary]:
-        run_id, settings = self.timelines.run_id, self.timelines.settings
-        marks = self.landmarks.filter(pc.field("kind").isin(["start", "install", "end"]))
-        events = pa.concat_tables([tables.get(EVENTS, marks[:0]), marks])
+        """Check a task's messages, and keep their steps and residue for the later stages."""
+        run_id = self.timelines.run_id
+        settings = self.timelines.settings
+        lifecycle = self.landmarks.filter(pc.field("kind").isin(["start", "install", "end"]))
+        events = pa.concat_tables([tables.get(EVENTS, lifecycle[:0]), lifecycle])
         columns, _ = drop_repeats(run_id, columns_of(events))
-        matches, every = match(columns, settings.members), np.ones(len(columns), np.bool_)
-        decided = np.ones(len(matches.send_rows), np.bool_)
-        copies = audit_copies(run_id, columns, matches, settings, every, decided)
-        found = [copies.violations, lifetime(run_id, columns, matches, settings, every)]
+        matches = match(columns, settings.members)
+
+        all_rows = np.ones(len(columns), np.bool_)
+        all_sends = np.ones(len(matches.send_rows), np.bool_)
+        copies = audit_copies(run_id, columns, matches, settings, all_rows, all_sends)
+        violations = [copies.violations, lifetime(run_id, columns, matches, settings, all_rows)]
         if settings.clock == "shared":
-            found.append(early_effects(run_id, columns, matches, every, settings.epsilon_ns))
+            violations.append(
+                early_effects(run_id, columns, matches, all_rows, settings.epsilon_ns)
+            )
         steps = _steps(columns, matches)
-        counts, departed = Counter(residue=len(copies.missing) + len(copies.stray)), []
+        counts = Counter(residue=len(copies.missing) + len(copies.stray))
+
+        departed: Sequence[int] = []
         if self.total:
             events = events.filter(pc.field("kind").isin(GROUP_PARTS["views"]))
             views = audit_part(run_id, "views", events, settings, NO_LIVES)
-            rows, departed = views.violations, views.departed
-            found.append(rows.filter(~pc.field("kind").isin(_OF_VIEWS)) if number else rows)
-            found.append(tables.get(VIOLATIONS_TABLE, no_violations()))
+            departed = views.departed
+            if number == 0:
+                violations.append(views.violations)
+            else:
+                found_by_all = pc.field("kind").isin(_VIEW_VIOLATION_KINDS)
+                violations.append(views.violations.filter(~found_by_all))
+            violations.append(tables.get(VIOLATIONS_TABLE, no_violations()))
             delivered = int(np.count_nonzero(integers(steps, "kind") == DELIVER))
             counts.update(T1=delivered, T2=delivered, T3=views.checked["T3"])
-            counts.update(T4=0 if number else views.checked["T4"])
+            counts.update(T4=views.checked["T4"] if number == 0 else 0)
         if "receipts" in tables:
             channel = audit_part(run_id, "channel", tables["receipts"], settings, NO_LIVES)
-            found.append(channel.violations.filter(pc.field("kind") == "other-pdu"))
+            violations.append(channel.violations.filter(pc.field("kind") == "other-pdu"))
             counts.update(channel.checked)
-        kept, summary = _found(*found)
-        kept |= {STEPS: steps, "missing": copies.missing, "stray": copies.stray}
-        kept["tallies"] = tally_table(copies.tallies)
-        return kept, _Summary(summary.examples, sample_of(steps, self.stride), counts, departed)
+
+        outputs, summary = _task_result(*violations)
+        outputs |= {STEPS: steps, "missing": copies.missing, "stray": copies.stray}
+        outputs["tallies"] = tally_table(copies.tallies)
+        return outputs, _Summary(summary.examples, sample_of(steps, self.stride), counts, departed)
 
 
 def _steps(columns: Columns, matches: Matches) -> pa.Table:
@@ -256,34 +309,43 @@ def _steps(columns: Columns, matches: Matches) -> pa.Table:
     matched = np.zeros(len(columns), np.bool_)
     matched[matches.rows[matches.send >= 0]] = True
     wanted = matched & (columns.kind == DISCARD) & (columns.reason == OVERTAKEN)
-    matched[matches.send_rows] = wanted[matches.send_rows] = True
-    rows = matches.rows[columns.kind[matches.rows] == DELIVER]
-    message = name_messages(rows, columns.source[rows], columns.number[rows]).message
-    wanted[rows[first_of(message, columns.process[rows], matches.members)]] = True
+    matched[matches.send_rows] = True
+    wanted[matches.send_rows] = True
+
+    deliveries = matches.rows[columns.kind[matches.rows] == DELIVER]
+    message = name_messages(
+        deliveries, columns.source[deliveries], columns.number[deliveries]
+    ).message
+    is_first = first_of(message, columns.process[deliveries], matches.members)
+    wanted[deliveries[is_first]] = True
     return step_table(columns, np.flatnonzero(wanted), matched[wanted])
 
 
 def _route_residue(tasks: int, _: int, tables: Tables) -> Iterator[Parcel]:
     for name in _RESIDUE:
-        pair = integers(tables[name], "source"), integers(tables[name], "process")
-        yield from parcels(name, tables[name], hashed(tasks, *pair))
+        rows = tables[name]
+        source = integers(rows, "source")
+        destination = integers(rows, "process")
+        yield from parcels(name, rows, hashed(tasks, source, destination))
 
 
 def _settle(
-    run_id: str, settings: RunSettings, known: Tables, _: int, tables: Tables
+    run_id: str, settings: RunSettings, run_tables: Tables, _: int, tables: Tables
 ) -> tuple[Tables, tuple[Settled, pa.Table]]:
     parts = {name: tables.get(name, schema.empty_table()) for name, schema in _RESIDUE.items()}
-    settled = settle(run_id, settings, {**parts, **known}, whole=True)
-    kept, summary = _found(settled.violations)
-    small = replace(settled, violations=no_violations(), pairs=settled.pairs.schema.empty_table())
-    return kept, (small, summary.examples)
+    settled = settle(run_id, settings, {**parts, **run_tables}, whole=True)
+    outputs, summary = _task_result(settled.violations)
+    no_pairs = settled.pairs.schema.empty_table()
+    for_driver = replace(settled, violations=no_violations(), pairs=no_pairs)
+    return outputs, (for_driver, summary.examples)
 
 
-def _judge_causal(
+def _check_causal(
     run_id: str, settings: RunSettings, view: View
 ) -> tuple[Tables, _Summary] | Narrow:
     columns = step_columns(view.steps, OVERTAKEN)
-    if (pasts := pasts_of(view, columns)) is None:
+    pasts = pasts_of(view, columns)
+    if pasts is None:
         return Narrow.MARGIN
     unknown = pasts.unknown
     causal, fifo, unjustified = causal_order(
@@ -291,45 +353,54 @@ def _judge_causal(
     )
     if settings.lifetime_ns is None:  # as in `audit_columns`
         unjustified = no_violations()
+
     # A step with an unknown past is decided only if a witness with a known past has overtaken it.
-    limit = np.full(settings.members, np.iinfo(np.int64).max)
-    np.minimum.at(limit, columns.process[unknown], columns.position[unknown])
+    first_unknown = np.full(settings.members, np.iinfo(np.int64).max)
+    np.minimum.at(first_unknown, columns.process[unknown], columns.position[unknown])
 
-    def beyond(rows: pa.Table, name: str) -> int:
-        return int(np.count_nonzero(integers(rows, name) >= limit[integers(rows, "process")]))
+    def count_unknown(rows: pa.Table, position_column: str) -> int:
+        """Count the violations whose step in this column has an unknown past."""
+        limit = first_unknown[integers(rows, "process")]
+        return int(np.count_nonzero(integers(rows, position_column) >= limit))
 
-    doubtful = np.count_nonzero(unknown & view.owned & (columns.kind == DELIVER))
-    if beyond(unjustified, "position") or any(
-        beyond(rows, "position") < doubtful or beyond(rows, "witness_position")
-        for rows in (causal, fifo)
-    ):
+    unknown_deliveries = np.count_nonzero(unknown & view.owned & (columns.kind == DELIVER))
+    if count_unknown(unjustified, "position"):
         return Narrow.MARGIN
-    kept, summary = _found(causal, fifo, unjustified)
-    skewed = len(pasts.early) and (
-        doubtful or columns.time_ns[pasts.early].min() <= view.earlier_ns
-    )
-    summary.counts.update(cyclic=int(pasts.cyclic), skewed=int(bool(skewed)))
-    return kept, summary
+    for violations in (causal, fifo):
+        all_overtaken = count_unknown(violations, "position") >= unknown_deliveries
+        if not all_overtaken or count_unknown(violations, "witness_position"):
+            return Narrow.MARGIN
+
+    outputs, summary = _task_result(causal, fifo, unjustified)
+    skewed = False
+    if len(pasts.early):
+        earliest_ns = columns.time_ns[pasts.early].min()
+        skewed = bool(unknown_deliveries or earliest_ns <= view.earlier_ns)
+    summary.counts.update(cyclic=int(pasts.cyclic), skewed=int(skewed))
+    return outputs, summary
 
 
-def _judge_total(run_id: str, members: int, view: View) -> tuple[Tables, _Summary] | Narrow:
+def _check_total(run_id: str, members: int, view: View) -> tuple[Tables, _Summary] | Narrow:
     columns = step_columns(view.steps, OVERTAKEN)
-    if isinstance(rows := owned_knots(view, as_group(columns, members)), Narrow):
+    rows = owned_knots(view, as_group(columns, members))
+    if isinstance(rows, Narrow):
         return rows
-    found = total_order(run_id, as_group(columns.take(rows), members))
-    kept, summary = _found(found.filter(pc.field("check") == "T2"))
-    kept["pairs"] = found.filter(pc.field("check") == "T1")
-    summary.counts["T1"] = len(kept["pairs"])
-    return kept, summary
+    violations = total_order(run_id, as_group(columns.take(rows), members))
+    outputs, summary = _task_result(violations.filter(pc.field("check") == "T2"))
+    outputs["pairs"] = violations.filter(pc.field("check") == "T1")
+    summary.counts["T1"] = len(outputs["pairs"])
+    return outputs, summary
 
 
 def _route_pairs(tasks: int, _: int, tables: Tables) -> Iterator[Parcel]:
     if "pairs" in tables:
-        yield from parcels("pairs", tables["pairs"], integers(tables["pairs"], "process") % tasks)
+        pairs = tables["pairs"]
+        yield from parcels("pairs", pairs, integers(pairs, "process") % tasks)
 
 
 def _join_pairs(_: int, tables: Tables) -> tuple[Tables, _Summary]:
     rows, details = join_disagreements(tables.get("pairs", no_violations()))
     texts = pa.array([msgspec.json.encode(detail).decode() for detail in details], pa.string())
-    at = rows.schema.get_field_index("detail")
-    return _found(rows.set_column(at, rows.schema.field(at), texts))
+    index = rows.schema.get_field_index("detail")
+    rows = rows.set_column(index, rows.schema.field(index), texts)
+    return _task_result(rows)

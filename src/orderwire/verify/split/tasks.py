@@ -56,9 +56,12 @@ def hashed(tasks: int, *keys: npt.NDArray[Any]) -> I64:
 def parcels(name: str, rows: pa.Table, task: I64, at_least: int = 0) -> Iterator[Parcel]:
     """Divide rows by their task, in order. The first `at_least` tasks get even empty parcels."""
     sizes = np.bincount(task, minlength=at_least)
-    rows = rows.take(np.argsort(task.astype(np.min_scalar_type(len(sizes))), kind="stable"))
+    task_type = np.min_scalar_type(len(sizes))  # Narrow integers sort faster.
+    rows = rows.take(np.argsort(task.astype(task_type), kind="stable"))
     starts = np.cumsum(sizes) - sizes
-    for number in np.flatnonzero((sizes > 0) | (np.arange(len(sizes)) < at_least)).tolist():
+    always_sent = np.arange(len(sizes)) < at_least
+    receivers = np.flatnonzero((sizes > 0) | always_sent)
+    for number in receivers.tolist():
         yield number, name, rows.slice(starts[number], sizes[number])
 
 

@@ -1,7 +1,7 @@
 """The checks along each process's timeline (W1, and the order of T5), in blocks of positions.
 
-A task judges every event whose predecessor lies in the same block. It returns a few landmarks of
-each block, from which the driver judges the first events of the blocks.
+A task checks every event whose predecessor lies in the same block. It returns a few events of each
+block, the landmarks, with which the driver checks the first events of the blocks.
 """
 
 from collections.abc import Iterator
@@ -25,6 +25,7 @@ from orderwire.verify.kernels.columns import (
     RECEIVE,
     SEND,
     START,
+    Bools,
     Columns,
     columns_of,
     integers,
@@ -43,8 +44,15 @@ from orderwire.verify.split.tasks import (
 
 EVENTS = "events"
 CHANNEL_NEEDED = (
-    *("process", "position", "kind", "time_ns", "source", "number"),
-    *("destinations", "incarnation", "channel_number"),
+    "process",
+    "position",
+    "kind",
+    "time_ns",
+    "source",
+    "number",
+    "destinations",
+    "incarnation",
+    "channel_number",
 )
 ON_CHANNEL = (pc.field("kind") == EventKind.RECEIVE.value) & pc.field("channel_number").is_valid()
 
@@ -58,7 +66,7 @@ class Timelines:
     lives: Lives
     tasks: int
     block_bits: int
-    """A block spans 2 to this power of positions."""
+    """A block spans `2**block_bits` positions."""
 
     def route(self, _: int, tables: Tables) -> Iterator[Parcel]:
         """Send events of the trace to the task of their block."""
@@ -68,80 +76,110 @@ class Timelines:
     def check(self, events: pa.Table) -> tuple[pa.Table, pa.Table, list[int]]:
         """Return a task's violations, its landmarks, and its counts (`slices.COUNTS`)."""
         order = order_of(integers(events, "process"), integers(events, "position"))
-        events = events if order is None else events.take(order)
-        repeated = columns_of(events)
-        columns, conflicts = drop_repeats(self.run_id, repeated)
+        if order is not None:
+            events = events.take(order)
+        with_repeats = columns_of(events)
+        columns, conflicts = drop_repeats(self.run_id, with_repeats)
         if len(conflicts):
             raise UnsplittableError("two different events have the same position")
-        if len(columns) < len(repeated):
-            events = events.filter(opens(repeated.process, repeated.position))
-        delivered, discarded = len(columns.rows(DELIVER)), len(columns.rows(DISCARD))
-        return (
-            self._violations(columns, "left anti"),
-            events.take(self._landmarks(events, columns)),
-            [len(columns), delivered, delivered + discarded],
-        )
+        if len(columns) < len(with_repeats):
+            events = events.filter(opens(with_repeats.process, with_repeats.position))
+
+        delivered = len(columns.rows(DELIVER))
+        discarded = len(columns.rows(DISCARD))
+        violations = self._violations(columns, at_block_starts=False)
+        landmarks = events.take(self._landmarks(events, columns))
+        return violations, landmarks, [len(columns), delivered, delivered + discarded]
 
     def check_landmarks(self, landmarks: pa.Table) -> pa.Table:
         """Return the violations at the first events of all blocks."""
         columns = columns_of(landmarks)
-        for row in np.flatnonzero((columns.kind == START) & (columns.position == 0)):
+        starts = np.flatnonzero((columns.kind == START) & (columns.position == 0))
+        for row in starts:
             stop = np.searchsorted(columns.process, columns.process[row], side="right")
             if columns.time_ns[row:stop].min() < columns.time_ns[row]:
                 raise UnsplittableError("a process has events that are earlier than its start")
-        return self._violations(columns, "left semi")
+        return self._violations(columns, at_block_starts=True)
 
     def channel_order(self, number: int, receipts: pa.Table, landmarks: pa.Table) -> pa.Table:
         """Return T5's violations at a task's receipts, except `other-pdu`."""
-        peaks = landmarks.select(CHANNEL_NEEDED).filter(ON_CHANNEL)
-        both = pa.concat_tables([receipts, peaks])
-        found = audit_part(self.run_id, "channel", both, self.settings, NO_LIVES).violations
-        return found.filter(self._task(found) == number).filter(pc.field("kind") != "other-pdu")
+        landmark_receipts = landmarks.select(CHANNEL_NEEDED).filter(ON_CHANNEL)
+        events = pa.concat_tables([receipts, landmark_receipts])
+        violations = audit_part(self.run_id, "channel", events, self.settings, NO_LIVES).violations
+        in_own_blocks = violations.filter(self._task(violations) == number)
+        return in_own_blocks.filter(pc.field("kind") != "other-pdu")
 
     def _task(self, rows: pa.Table) -> I64:
         block = integers(rows, "position") >> self.block_bits
         return hashed(self.tasks, integers(rows, "process"), block)
 
-    def _lowest(self, columns: Columns, rows: I64, value: I64 | None = None) -> I64:
-        """Return the first of these rows in each block, or the first with the lowest value."""
-        first = opens(columns.process[rows], columns.position[rows] >> self.block_bits)
-        if value is None or not len(rows):
-            return rows[first]
-        lowest = np.minimum.reduceat(value, np.flatnonzero(first))
-        return self._lowest(columns, rows[value == lowest[np.cumsum(first) - 1]])
+    def _starts_block(self, columns: Columns, rows: I64) -> Bools:
+        block = columns.position[rows] >> self.block_bits
+        return opens(columns.process[rows], block)
+
+    def _first_per_block(self, columns: Columns, rows: I64) -> I64:
+        """Return the first of these rows in each block."""
+        return rows[self._starts_block(columns, rows)]
+
+    def _lowest_per_block(self, columns: Columns, rows: I64, value: I64) -> I64:
+        """Return the first of these rows with the lowest value in each block."""
+        if not len(rows):
+            return rows
+        starts_block = self._starts_block(columns, rows)
+        block_minimum = np.minimum.reduceat(value, np.flatnonzero(starts_block))
+        is_lowest = value == block_minimum[np.cumsum(starts_block) - 1]
+        return self._first_per_block(columns, rows[is_lowest])
 
     def _landmarks(self, events: pa.Table, columns: Columns) -> I64:
-        every, sends = np.arange(len(columns)), columns.rows(SEND)
-        found = [self._lowest(columns, rows) for rows in (every, every[::-1], sends, sends[::-1])]
-        found.append(self._lowest(columns, every, columns.time_ns))
-        found.append(np.flatnonzero(np.isin(columns.kind, (START, END, GONE, INSTALL))))
-        numbered = events["channel_number"].is_valid().to_numpy()
-        if len(rows := np.flatnonzero(numbered & (columns.kind == RECEIVE))):
-            place = places(
-                *(
-                    events[name].fill_null(0).to_numpy()[rows]
-                    for name in ("incarnation", "channel_number")
-                )
-            )
-            found.append(self._lowest(columns, rows, -place))
-        return np.unique(np.concatenate(found))
+        """Return the rows that the checks across blocks need.
 
-    def _violations(self, columns: Columns, join: str) -> pa.Table:
-        """Check timelines; keep the findings at the blocks' first events, or those elsewhere."""
-        found = timelines(self.run_id, columns, self.settings.members)
-        if not len(found):
-            return found
-        firsts = self._lowest(columns, np.arange(len(columns)))
-        rows = np.append(firsts, self._lowest(columns, columns.rows(SEND)))
+        These are all lifecycle and membership events, and each block's first and last event,
+        first and last send, earliest event, and receipt with the highest channel position.
+        """
+        all_rows = np.arange(len(columns))
+        sends = columns.rows(SEND)
+        landmarks = [
+            self._first_per_block(columns, all_rows),
+            self._first_per_block(columns, all_rows[::-1]),
+            self._first_per_block(columns, sends),
+            self._first_per_block(columns, sends[::-1]),
+            self._lowest_per_block(columns, all_rows, columns.time_ns),
+            np.flatnonzero(np.isin(columns.kind, (START, END, GONE, INSTALL))),
+        ]
+        on_channel = events["channel_number"].is_valid().to_numpy()
+        receipts = np.flatnonzero(on_channel & (columns.kind == RECEIVE))
+        if len(receipts):
+            channel_position = _channel_positions(events, receipts)
+            landmarks.append(self._lowest_per_block(columns, receipts, -channel_position))
+        return np.unique(np.concatenate(landmarks))
+
+    def _violations(self, columns: Columns, *, at_block_starts: bool) -> pa.Table:
+        """Check timelines; keep the violations at the starts of blocks, or those elsewhere.
+
+        For the numbering of sends, a block starts at its first send.
+        """
+        violations = timelines(self.run_id, columns, self.settings.members)
+        if not len(violations):
+            return violations
+        first_events = self._first_per_block(columns, np.arange(len(columns)))
+        first_sends = self._first_per_block(columns, columns.rows(SEND))
+        rows = np.append(first_events, first_sends)
         keys = {
             "process": columns.process[rows].astype(np.int32),
             "position": columns.position[rows],
-            "of_send": np.arange(len(rows)) >= len(firsts),
+            "of_send": np.arange(len(rows)) >= len(first_events),
         }
-        marked = found.append_column("of_send", pc.equal(found["kind"], "numbering"))
-        marked = marked.join(pa.table(keys), list(keys), join_type=join, use_threads=False)
+        join_type = "left semi" if at_block_starts else "left anti"
+        marked = violations.append_column("of_send", pc.equal(violations["kind"], "numbering"))
+        marked = marked.join(pa.table(keys), list(keys), join_type=join_type, use_threads=False)
         for row in marked.filter(marked["of_send"]).to_pylist():
             expected = msgspec.json.decode(row["detail"])["expected_number"]
             if row["source"] != row["process"] or row["number"] < expected:
                 raise UnsplittableError("the numbers of a process's sends do not increase")
-        return marked.drop_columns("of_send").cast(found.schema)
+        return marked.drop_columns("of_send").cast(violations.schema)
+
+
+def _channel_positions(events: pa.Table, receipts: I64) -> I64:
+    incarnation = events["incarnation"].fill_null(0).to_numpy()[receipts]
+    channel_number = events["channel_number"].fill_null(0).to_numpy()[receipts]
+    return places(incarnation, channel_number)
