@@ -3,7 +3,6 @@
 from collections import Counter
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import Any
 
 from orderwire.demo.cell.messages import (
     ALARMS,
@@ -32,8 +31,8 @@ class Cell(AsyncExitStack):
         self.written = Counter[str]()
         self._spools, self._bootstrap, self._broker = spools, bootstrap, broker
         self._devices: dict[str, Participant] = {}
-        self._writers: dict[str, Writer[Any]] = {}
-        self._readers: dict[str, Reader[Any]] = {}
+        self._writers: dict[str, Writer] = {}
+        self._readers: dict[str, Reader] = {}
         self._speed_percent = 0
         self._celsius = 58.0
 
