@@ -35,10 +35,18 @@ class Pair:
         self.hits = self.misses = 0
 
     def both(self, method, *arguments):
-        effects = getattr(self.plain, method)(*arguments)
-        assert getattr(self.fast, method)(*arguments) == effects
+        """Give both cores an input. If one refuses it, so must the other."""
+        outcomes = []
+        for core in self.plain, self.fast:
+            try:
+                outcomes.append(getattr(core, method)(*arguments))
+            except RemoteProtocolError as error:
+                outcomes.append(str(error))
+        assert outcomes[0] == outcomes[1]
         assert state_of(self.fast) == state_of(self.plain)
-        return effects
+        if isinstance(outcomes[0], str):
+            raise RemoteProtocolError(outcomes[0])
+        return outcomes[0]
 
     def send(self, destinations, now, predicts=True):
         """Return each copy's destination and bytes."""
