@@ -34,8 +34,10 @@ from orderwire import (
     TransientLocal,
     Unordered,
 )
+from orderwire.aio.discovery.transport import DiscoveryTransport
 from orderwire.aio.net import datagram
 from orderwire.aio.pubsub import shared_memory
+from orderwire.aio.pubsub.dialling import Dialler
 from orderwire.aio.pubsub.local_pairing import Pairing
 from orderwire.trace import MemorySink
 from orderwire.verify.batch.audit import audit
@@ -162,7 +164,7 @@ async def test_only_the_invited_member_of_the_same_user_is_paired(stranger):
         tunnelled=False, host="127.0.0.1", local_host="127.0.0.1", send=lambda *a: sent.extend(a)
     )
     host, guest = (Pairing(lambda *pair: paired.append(pair)) for _ in range(2))
-    host.invite(1, stream)
+    host.invite(1, stream, stream.host)
     _, listener, source = sent
     if stranger == "user":
         os.seteuid(12_345)
@@ -192,7 +194,7 @@ async def test_a_member_that_is_busy_when_invited_is_paired_later(monkeypatch):
         tunnelled=False, host="127.0.0.1", local_host="127.0.0.1", send=lambda *a: sent.extend(a)
     )
     host, guest = (Pairing(lambda *pair: paired.append(pair)) for _ in range(2))
-    host.invite(1, stream)
+    host.invite(1, stream, stream.host)
     loop = asyncio.get_running_loop()
     real_time = loop.time
     monkeypatch.setattr(loop, "time", lambda: real_time() + 10)
@@ -522,3 +524,31 @@ async def test_a_killed_member_leaves_nothing_behind(killed):
             assert await writer.flush(WAIT_S) == {"ben": 1}
         assert shared_mappings() == []
         assert "@orderwire" not in Path("/proc/thread-self/net/unix").read_text()
+
+
+@in_a_loop
+async def test_members_of_a_busy_host_are_paired_although_a_tunnel_connected_first(monkeypatch):
+    monkeypatch.setattr(Dialler, "_connect", lambda *_: asyncio.Event().wait())
+    attach = DiscoveryTransport.attach  # On loopback, a member would use no rendezvous server.
+    monkeypatch.setattr(
+        DiscoveryTransport,
+        "attach",
+        lambda *given, **options: attach(*given, **options | {"now": True}),
+    )
+    address = free_members("seed")["seed"]
+    joining = {"domain": "busy", "seeds": [address]}
+    async with (
+        Participant("seed", listen=address, **joining),
+        Participant("ana", **joining) as ana,
+        Participant("ben", **joining) as ben,
+    ):
+        reader = ben.reader(TOPIC)
+        writer = await matched(ana, TOPIC)
+        assert ana._endpoint.connections.is_tunnelled(ben.id)
+        await until(lambda: local(ana, ben) and local(ben, ana))
+        frames = [frame(size, size) for size in (1, 1_400, 60_000, 600_000, 20)]
+        for each in frames:
+            await write(writer, each)
+        assert await writer.flush(WAIT_S) == {}
+        assert [sample.data for sample in await take(reader, len(frames))] == frames
+        assert slots(ana)

@@ -92,7 +92,7 @@ class Connections:
         """Called in each handshake, to choose the address for the member's datagrams."""
         self.on_read: Callable[[ProcessId, Stream], None] = lambda peer, stream: None
         """Called after each read from a member's stream."""
-        self.invite: Callable[[ProcessId, Stream], None] = lambda peer, stream: None
+        self.invite: Callable[[ProcessId, Stream, str], None] = lambda peer, stream, host: None
         self.on_invited: Callable[[ProcessId, memoryview], None] = lambda peer, invitation: None
         """The two sides of pairing for a local link. The lower id invites."""
         self.silence_s = silence_s
@@ -326,7 +326,7 @@ class Connections:
             self.keys.connect(peer, identity, partial(stream.send, FrameKind.KEY))
         self._on_handshake(peer, hello)
         if self._may_pair(peer) and self._me < peer:
-            self.invite(peer, stream)
+            self.invite(peer, stream, self._addresses[peer][0])
         for data in self._queued_control.pop(peer, ()):
             stream.send(FrameKind.CONTROL, data)
         if self.on_connected is not None:

@@ -70,14 +70,14 @@ class Pairing:
         self._listeners: dict[ProcessId, socket.socket] = {}
         self._closed = False
 
-    def invite(self, peer: ProcessId, stream: Stream) -> None:
-        """Offer a socket to a member whose address is one of this host's."""
-        if (
-            self._closed
-            or stream.tunnelled
-            or not stream.local_host
-            or not is_assigned(stream.host)
-        ):
+    def invite(self, peer: ProcessId, stream: Stream, listed_host: str) -> None:
+        """Offer a socket to a member whose address is one of this host's.
+
+        On a busy host, a tunnel can complete before the direct connection. Its stream then ends at
+        a third party, so the member's `listed_host` decides.
+        """
+        host = listed_host if stream.tunnelled else stream.host
+        if self._closed or not stream.local_host or not is_assigned(host):
             return
         mine, theirs = secrets.token_bytes(TOKEN_BYTES), secrets.token_bytes(TOKEN_BYTES)
         try:
