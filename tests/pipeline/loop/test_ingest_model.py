@@ -9,9 +9,16 @@ from lake_harness.plant import KINDS, Plant
 from orderwire.pipeline.ingestion import planner
 from orderwire.pipeline.ingestion.selection import Selection
 
+CI_SEEDS = (26, 77)
 SEEDS = [
-    seed if seed in (26, 77) else pytest.param(seed, marks=pytest.mark.release)
-    for seed in range(200)
+    *CI_SEEDS,
+    *(pytest.param(seed, marks=pytest.mark.release) for seed in range(10)),
+    # These take about an hour.
+    *(
+        pytest.param(seed, marks=pytest.mark.slow)
+        for seed in range(10, 200)
+        if seed not in CI_SEEDS
+    ),
 ]
 TRACE_SEEDS = [
     seed if seed < 2 else pytest.param(seed, marks=pytest.mark.slow) for seed in range(200)
