@@ -2,6 +2,7 @@
 
 import asyncio
 import shutil
+import socket
 
 import pytest
 
@@ -33,5 +34,43 @@ def test_a_session_is_given_up_only_when_the_server_refuses_it(tmp_path):
             await asyncio.to_thread(server.start)
             expected = [Session.SUSPENDED, Session.LOST, Session.CONNECTED]
             assert [await states.get() for _ in expected] == expected
+
+    asyncio.run(work())
+
+
+def ignore_a_reconnection(port):
+    """Return the connection of a client that asks to resume its session, without responding."""
+    with socket.create_server(("127.0.0.1", port)) as listener:
+        while True:
+            connection, _ = listener.accept()
+            session_id = connection.recv(28, socket.MSG_WAITALL)[20:]
+            if any(session_id):
+                return connection
+            connection.close()
+
+
+@pytest.mark.release
+@pytest.mark.network
+def test_a_session_survives_a_connection_that_a_starting_server_ignores(tmp_path):
+    settings = ClientSettings(
+        session_ns=15_000 * NS_PER_MS,
+        give_up_ns=1,
+        retry_max_ns=200 * NS_PER_MS,
+        outlasts_outage=True,
+    )
+
+    async def work():
+        states = asyncio.Queue()
+        async with (
+            managed_zookeeper(tmp_path) as server,
+            ZookeeperClient(server.address, settings, on_session=states.put_nowait) as client,
+        ):
+            await client.create("/a")
+            port = int(server.address.rpartition(":")[2])
+            await asyncio.to_thread(server.kill)
+            with await asyncio.to_thread(ignore_a_reconnection, port):
+                await asyncio.to_thread(server.start)
+                expected = [Session.CONNECTED, Session.SUSPENDED, Session.CONNECTED]
+                assert [await states.get() for _ in expected] == expected
 
     asyncio.run(work())

@@ -49,6 +49,7 @@ class Failover:
 
     def __init__(self, kazoo: Any, session_ms: int, tls: ssl.SSLContext | None = None) -> None:
         """`tls` replaces the context that kazoo builds from the files for each connection."""
+        self._kazoo = kazoo
         self._tls = tls
         self.session_ms = session_ms
         """The session timeout: as requested at first, then as negotiated."""
@@ -87,4 +88,8 @@ class Failover:
         return connection
 
     def _handshake(self, timeout_s: float, *arguments: Any, **options: Any) -> Any:
+        if self._kazoo._session_id:
+            # A starting server may accept a connection and never respond. Wait only as long as for
+            # a ping, so that there is time to try that server again before the session expires.
+            timeout_s = min(timeout_s, self.session_ms / 1_000 / 3)
         return self._kazoo_invoke(min(timeout_s, self._timeout_s), *arguments, **options)
