@@ -8,7 +8,7 @@ import grimp
 from orderwire.pipeline.executors import _LIBRARIES, _REQUIRED
 
 TASK_MODULES = (
-    "lab.config",
+    "research.lab.config",
     "pipeline.audit.external",
     "pipeline.audit.live",
     "pipeline.audit.topic_trace",
