@@ -188,3 +188,12 @@ def test_a_bound_before_the_year_1_is_unknown(lake):
     commit.write_text(commit.read_text().replace("00:00:00.000000Z", "00:00:00.000+00:53", 1))
     ((file, logged),) = lake.statistics("t").items()
     assert (logged["min.at"], logged["max.at"].year, lake.files("t")) == (None, 1, [file])
+
+
+def test_a_table_with_local_timestamps_is_writable_after_a_property_has_changed(lake):
+    rows = [{"id": day, "at": datetime(2026, 1, day)} for day in (1, 2)]
+    append(lake, "t", pa.Table.from_pylist(rows[:1]), 0)
+    DeltaTable(lake.path("t")).alter.set_table_properties({"delta.appendOnly": "false"})
+    append(lake, "t", pa.Table.from_pylist(rows[1:]), 1)
+    optimize(lake, "t")
+    assert lake.read_arrow("t").sort_by("id").to_pylist() == rows

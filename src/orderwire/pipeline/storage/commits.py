@@ -40,6 +40,7 @@ _UNESCAPED = "/=+,;:@&$!~()'"
 _FEATURES = {
     *("appendOnly", "changeDataFeed", "checkConstraints", "generatedColumns", "invariants"),
     *("timestampNtz", "v2Checkpoint", "vacuumProtocolCheck"),
+    "variantType",  # deltalake adds it when it sets a property of a table with `timestampNtz`
 }
 """The table features that need nothing further in a commit."""
 
