@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from decimal import Decimal
 
 import msgspec
+import pyarrow as pa
 from pyspark import StorageLevel
 from pyspark.sql import DataFrame, Window
 from pyspark.sql import functions as F
@@ -79,10 +80,11 @@ def _in_chunks(lines: DataFrame) -> DataFrame:
         return lines.select("line")
     starts, total = [], 0
     for part, part_bytes in sizes:
-        starts.append((part, total))
+        starts.append({"part": part, "start": total})
         total += part_bytes
+    # A list would need Python workers, which can print tracebacks when Spark closes them.
+    parts = lines.sparkSession.createDataFrame(pa.Table.from_pylist(starts), "part int, start long")
     # The window buffers thousands of rows in memory, so it receives only their sizes.
-    parts = lines.sparkSession.createDataFrame(starts, "part int, start long")
     sized = lines.select("part", "position", size.alias("size")).join(F.broadcast(parts), "part")
     end = F.col("start") + F.sum("size").over(Window.partitionBy("part").orderBy("position"))
     chunks = sized.select("position", (end / CHUNK_BYTES).cast("int").alias("chunk"))
