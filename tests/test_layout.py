@@ -13,7 +13,7 @@ import grimp
 import pytest
 
 from orderwire._moved import MOVED, PACKAGES, current_path
-from orderwire.ordering.catalog import ALGORITHMS
+from orderwire.ordering.catalog import ALGORITHMS, algorithm
 from orderwire.research.baselines.causal.catalog import BASELINES
 
 ROOT = Path(__file__).parents[1]
@@ -86,3 +86,8 @@ with sync.Participant("a") as participant:
 """
     output = subprocess.check_output([sys.executable, "-c", program], text=True)
     assert output.split() == ["False", "True"]
+
+
+def test_a_program_can_add_an_algorithm_to_the_catalog(monkeypatch):
+    monkeypatch.setitem(ALGORITHMS, "own", ALGORITHMS["fifo"])
+    assert algorithm("own") is algorithm("fifo")

@@ -1,5 +1,6 @@
 """The ordering algorithms by name."""
 
+from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from importlib import import_module
@@ -112,25 +113,25 @@ _BASELINE_NAMES = (
 )
 
 
-class _Catalog(Mapping[str, Algorithm]):
-    """All algorithms. The baselines are imported when one of them is first looked up."""
+class _Baselines(Mapping[str, Algorithm]):
+    """The baselines, which are imported when one of them is first looked up."""
 
     def __getitem__(self, name: str) -> Algorithm:
         if name not in _BASELINE_NAMES:
-            return _BUILT_IN[name]
+            raise KeyError(name)
         module = import_module("orderwire.research.baselines.causal.catalog")
         entry: Algorithm = module.BASELINES[name]
         return entry
 
     def __iter__(self) -> Iterator[str]:
-        yield from _BUILT_IN
-        yield from _BASELINE_NAMES
+        return iter(_BASELINE_NAMES)
 
     def __len__(self) -> int:
-        return len(_BUILT_IN) + len(_BASELINE_NAMES)
+        return len(_BASELINE_NAMES)
 
 
-ALGORITHMS: Mapping[str, Algorithm] = _Catalog()
+# A ChainMap lists its last map first, and stores a program's own entries in its first.
+ALGORITHMS: Mapping[str, Algorithm] = ChainMap({}, _Baselines(), _BUILT_IN)  # type: ignore[arg-type]
 
 
 def algorithm(name: str) -> Algorithm:
