@@ -18,8 +18,7 @@ class _Alias:
         self._current = current
 
     def create_module(self, spec: ModuleSpec) -> None:
-        """Let the import os
-        import system create a placeholder."""
+        """Let the import system create a placeholder."""
 
     def exec_module(self, module: ModuleType) -> None:
         """Replace the placeholder with the current module."""
