@@ -18,6 +18,7 @@ from typing import cast
 from orderwire.aio.net.accepting import accept_no_more, turns
 from orderwire.aio.net.certificates import Contents
 from orderwire.aio.net.deployment import LOOPBACK
+from orderwire.aio.net.forwarding import copy_stream
 from orderwire.aio.net.renewal import RenewingContext, TlsFiles, watch_peer
 from orderwire.broker.log import descriptors
 from orderwire.kernel.extras import optional_imports
@@ -29,7 +30,6 @@ with optional_imports():
 
 _HANDSHAKE_S = 20.0
 _BACKLOG = 1_024
-_READ_BYTES = 1 << 16
 _CONTEXTS_MAX = 256
 _AUTHORITY = x509.Name.from_rfc4514_string("CN=Orderwire ZooKeeper")
 _UNNAMED = x509.Name.from_rfc4514_string("CN=Orderwire ZooKeeper client")
@@ -124,7 +124,7 @@ class TlsProxy:
                 ssl_handshake_timeout=_HANDSHAKE_S,
             )
             try:
-                await asyncio.gather(_copy(requests, server), _copy(responses, client))
+                await asyncio.gather(copy_stream(requests, server), copy_stream(responses, client))
             finally:
                 server.transport.abort()
 
@@ -154,15 +154,6 @@ class TlsProxy:
             .sign(self._server_key, hashes.SHA256())
         )
         return certificate.public_bytes(serialization.Encoding.PEM)
-
-
-async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    with suppress(OSError):
-        while (data := await reader.read(_READ_BYTES)) and not writer.is_closing():
-            writer.write(data)
-            await writer.drain()
-    if not writer.is_closing():
-        writer.close()
 
 
 def _private_pem(key: ec.EllipticCurvePrivateKey) -> bytes:

@@ -4,9 +4,9 @@ import asyncio
 from contextlib import suppress
 
 from orderwire.aio.net.accepting import accept_no_more
+from orderwire.aio.net.forwarding import copy_stream
 
 _HOST = "127.0.0.1"
-_READ_BYTES = 1 << 16
 
 
 class Uplink:
@@ -49,13 +49,6 @@ class Uplink:
         with suppress(OSError):
             responses, server = await asyncio.open_connection(_HOST, self._server_port)
             try:
-                await asyncio.gather(_copy(requests, server), _copy(responses, client))
+                await asyncio.gather(copy_stream(requests, server), copy_stream(responses, client))
             finally:
                 server.transport.abort()
-
-
-async def _copy(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
-    while data := await source.read(_READ_BYTES):
-        target.write(data)
-        await target.drain()
-    target.close()
