@@ -105,6 +105,8 @@ def restore(directory, files):
 def unreadable(path, start):
     """Return a `pread` for a disk on which one block of a file fails."""
     pread, file = os.pread, path.stat()
+    # The spool may delete the file. The link keeps a new file from reusing its inode number.
+    os.link(path, path.parent.with_name(f"inode-{file.st_ino}"))
 
     def failing(descriptor, size, position):
         if os.path.samestat(os.fstat(descriptor), file) and position < start + BLOCK:
