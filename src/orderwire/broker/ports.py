@@ -54,6 +54,9 @@ class ClusterMember(Protocol):
 class LocalReplicas(ClusterMember, Protocol):
     """The replicas on this broker."""
 
+    def will_open(self, topic_id: bytes, index: int) -> bool:
+        """Whether a replica is being opened, and no full or hung disk prevents that."""
+
     def found(self, topic_id: bytes, index: int) -> Partition | None:
         """Return a local partition by topic id."""
 

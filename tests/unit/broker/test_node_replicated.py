@@ -1282,6 +1282,36 @@ def test_the_latest_log_takes_the_place_of_who_was_in_sync() -> None:
     assert world.cluster.replaced == [Replace(BrokerId(0), 5, 3)], "who is silent is left out"
 
 
+def test_an_unclean_election_does_not_pass_over_a_log_that_is_opening() -> None:
+    """Otherwise an old backup, which opens sooner, wins and truncates the newer log."""
+    starting = World(original=1, aside=lambda *job: None)  # The job that opens the log never ends.
+    responses = []
+    for question in (Question.EPOCH, Question.LOG_END):
+        starting.broker.replicas.questions.answer(question, ID, 0, 0, responses.append, 0)
+
+    restored = bereft(0)
+    restored.replica.fill(5)
+    restored.cluster.alive = [BrokerId(0), BrokerId(1)]
+    token, _ = elect(restored, 0, kind=1)
+    logs(restored, 1, *responses)
+    assert not restored.cluster.replaced
+    assert held(restored.late[token]) == [(0, ErrorCode.ELIGIBLE_LEADERS_NOT_AVAILABLE)]
+
+    elect(restored, 0, kind=1)
+    logs(restored, 1, 3, 10)
+    assert restored.cluster.replaced == [Replace(BrokerId(1), 5, 3)]
+
+
+def test_an_unclean_election_waits_for_the_log_of_the_broker_that_holds_it() -> None:
+    world = World(original=1, aside=lambda *job: None)
+    world.cluster.of = msgspec.structs.replace(world.cluster.of, original=None, isr=(2,))
+    world.cluster.alive = [BrokerId(0), BrokerId(1)]
+    token, _ = elect(world, 0, kind=1)
+    logs(world, 1, 3, 5)
+    assert not world.cluster.replaced
+    assert held(world.late[token]) == [(0, ErrorCode.ELIGIBLE_LEADERS_NOT_AVAILABLE)]
+
+
 def test_nobody_takes_the_place_of_who_may_have_everything() -> None:
     world = World(original=1)
     assert held(elect(world, 0, 5, kind=1)[1]) == [

@@ -13,7 +13,7 @@ from orderwire.broker.ports import (
 )
 from orderwire.broker.replica_manager.lane_ranks import LaneRanks
 from orderwire.broker.replica_manager.metadata_wait import Named, Settling
-from orderwire.broker.replica_manager.unclean_election import standing
+from orderwire.broker.replica_manager.unclean_election import log_state
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 
 ASK_AGAIN_NS = 25 * NS_PER_MS
@@ -74,6 +74,9 @@ class Questions:
             find = ranks.known if question is Question.KNOWN_RANK else ranks.allocate
             done(find(topic_id, value))
             return
+        if question in (Question.EPOCH, Question.LOG_END):
+            done(log_state(self._replicas, topic_id, index, question))
+            return
         if question in _LEADER_REQUESTS:
 
             def resume(then: Instant) -> None:
@@ -99,8 +102,6 @@ class Questions:
                 done(partition.log.start_offset)
             case Question.HAND_OVER:
                 done(self.hand_over(partition, now) or 0)
-            case Question.EPOCH | Question.LOG_END:
-                done(standing(partition, question))
 
     def _assigned_end(self, partition: Partition) -> int | Refused:
         """Return the next offset to assign, if this broker is the confirmed leader."""

@@ -623,6 +623,13 @@ class Replicas:
         self.lost.take_reason(topic_id, index)
         return True
 
+    def will_open(self, topic_id: bytes, index: int) -> bool:
+        """Whether a replica is being opened, and no full or hung disk prevents that."""
+        opening = self._opening.get((topic_id, index))
+        if opening is None or self.disks.hung:
+            return False
+        return opening.begun or self.cluster.view(opening.topic, index) is None
+
     def is_opening(self, topic_id: bytes) -> bool:
         """Whether a replica of the topic is being opened, so its files must not be deleted yet."""
         return any(key[0] == topic_id for key in self._opening)

@@ -24,6 +24,7 @@ from orderwire.broker.replication.view import BrokerId, PartitionView
 _QUESTIONS = (Question.EPOCH, Question.LOG_END)
 _NOT_OPEN = Refused(ErrorCode.REPLICA_NOT_AVAILABLE, "this broker's replica is not open")
 _RESTORING = Refused(ErrorCode.OFFSET_NOT_AVAILABLE, "restoring a quarantined log; try again")
+_OPENING = Refused(ErrorCode.OFFSET_NOT_AVAILABLE, "still opening its log; try again")
 
 
 def put_in_place(
@@ -44,6 +45,16 @@ def put_in_place(
         done(_no_eligible_leader(topic, index, "all replicas are offline"))
         return
     _Election(replicas, topic, index, view, candidates, done, waits=waits).begin()
+
+
+def log_state(
+    replicas: LocalReplicas, topic_id: bytes, index: int, question: Question
+) -> int | Refused:
+    """Return `standing` for this broker's replica, which need not be open."""
+    partition = replicas.found(topic_id, index)
+    if partition is not None:
+        return standing(partition, question)
+    return _OPENING if replicas.will_open(topic_id, index) else _NOT_OPEN
 
 
 def standing(partition: Partition, question: Question) -> int | Refused:
@@ -104,8 +115,7 @@ class _Election:
         replicas, topic, index = self._replicas, self._topic, self._index
         for one, question in product(self._candidates, _QUESTIONS):
             if one == replicas.me:
-                local = replicas.found(topic.topic_id, index)
-                self._answered(one, question, standing(local, question) if local else _NOT_OPEN)
+                self._answered(one, question, log_state(replicas, topic.topic_id, index, question))
             else:
                 answered = partial(self._answered, one, question)
                 replicas.cluster.ask(one, question, topic, index, 0, answered)
@@ -120,11 +130,10 @@ class _Election:
         best: tuple[tuple[int, int], BrokerId] | None = None
         for one in self._candidates:
             epoch, end = (self._responses[one, question] for question in _QUESTIONS)
-            if _RESTORING in (epoch, end):
-                self._done(
-                    _no_eligible_leader(topic, index, f"broker {one} is {_RESTORING.message}")
-                )
-                return
+            for busy in (_RESTORING, _OPENING):  # Its log may be the most recent.
+                if busy in (epoch, end):
+                    self._done(_no_eligible_leader(topic, index, f"broker {one} is {busy.message}"))
+                    return
             if isinstance(epoch, Refused) or isinstance(end, Refused):
                 if one not in view.isr:
                     continue
