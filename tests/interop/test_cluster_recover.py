@@ -36,10 +36,12 @@ def recover(*options: str) -> Any:
 
 
 def produce(address: str, topic: str, count: int, **settings: Any) -> dict[int, bytes]:
-    producer = Acked(address, topic, **settings, **{"enable.idempotence": True})
+    # With several batches in flight, librdkafka may report no offset for one that it retries.
+    settings |= {"enable.idempotence": True, "max.in.flight": 1}
+    producer = Acked(address, topic, **settings)
     producer.send(count)
     producer.flush()
-    assert len(producer.at) == count
+    assert len(producer.at) == count, producer.errors
     return producer.at
 
 
