@@ -261,6 +261,22 @@ def test_only_a_later_value_of_another_writer_replaces_a_missed_one():
     assert story.read(BOTH, "a1 a2").broken == {"last-value", "gap-count"}
 
 
+def test_a_write_that_blocks_may_replace_one_that_began_later():
+    def owed_b1(story):
+        for _ in range(5):  # longer than the clocks' slack
+            story.add("healed")
+        story.write("b1", key="x").read("dora", "a1")
+        violations = checker.RULES["last-value"](checker.History(story.events))
+        return {text.split()[0] for text in violations if "ben#1" in text}
+
+    def begun():
+        return Story("fifo", "transient").write("a1", key="x", flushed=False)
+
+    assert "dora" not in owed_b1(begun())
+    assert "dora" in owed_b1(begun().read("carl", "a1")), "a1 was delivered before b1 began"
+    assert "dora" in owed_b1(begun().write("a2", key="y")), "its call returned before b1 began"
+
+
 def test_an_older_value_must_not_replace_the_last():
     story = Story("fifo", "transient").write("a1 a2", key="x")
     story.read("carl", "a2").read("dora", "a2", dropped_before=1)

@@ -79,7 +79,9 @@ class History:
         self.flushed = {(each["writer"], each["topic"]): each["seq"] for each in self.of["flushed"]}
         self.deliveries: defaultdict[str, list[Event]] = defaultdict(list)
         self.received: defaultdict[str, set[SampleId]] = defaultdict(set)
+        self._first_delivered: defaultdict[SampleId, float] = defaultdict(lambda: math.inf)
         for each in self.of["deliver"]:
+            self._first_delivered[_id(each)] = min(self._first_delivered[_id(each)], each["at"])
             if _id(each) in self.writes and _id(each) not in self.received[each["reader"]]:
                 self.deliveries[each["reader"]].append(each)
                 self.received[each["reader"]].add(_id(each))
@@ -112,6 +114,15 @@ class History:
             }
             for reader in self.readers.values()
         }
+
+    def sent_by(self, write: Event) -> float:
+        """Return the latest time at which a delivered sample can have been sent.
+
+        A write is recorded before its call, which may block. The sample was sent before its first
+        delivery, and before its writer's next write.
+        """
+        following = self.writes.get((write["writer"], write["seq"] + 1))
+        return min(self._first_delivered[_id(write)], following["at"] if following else math.inf)
 
     def is_open(self, endpoint: Event) -> bool:
         """Whether a writer or reader was still in use at the end."""
@@ -463,9 +474,11 @@ def _position(history: History) -> Iterator[str]:
             yield f"{reader} received the committed samples {_named(repeated)} again"
 
 
-def _replaces(one: Event, other: Event) -> bool:
+def _replaces(history: History, one: Event, other: Event) -> bool:
     """Whether a write by another writer may be the later one in group time."""
-    return bool(one["writer"] != other["writer"] and one["at"] > other["at"] - CLOCK_SLACK_S)
+    if one["writer"] == other["writer"]:
+        return False
+    return bool(one["at"] > other["at"] - CLOCK_SLACK_S or history.sent_by(one) > other["at"])
 
 
 def _last_value(history: History) -> Iterator[str]:
@@ -484,7 +497,7 @@ def _last_value(history: History) -> Iterator[str]:
             if history.is_open(writer)
             for key, last in {each["key"]: each for each in writes}.items()
             if values.get((writer["id"], last["topic"], key)) != last["seq"]
-            and not any(_replaces(each, last) for each in by_key[last["topic"], key])
+            and not any(_replaces(history, each, last) for each in by_key[last["topic"], key])
         ]
         if stale:
             yield f"{reader['id']} did not end with the last values {_named(stale)}"
