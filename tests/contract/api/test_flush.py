@@ -41,8 +41,13 @@ def test_samples_for_a_member_that_ended_are_reported_once(order, whole, caplog)
             stop_receiving(ben)
             for _ in range(3):
                 writer.write(b"in flight")
-            with pytest.raises(TimeoutError, match=r"after 0\.2 s, .* unacknowledged by ben$"):
-                await flush(0.2)
+            async with asyncio.timeout(30):
+                while True:  # until Carl has acknowledged
+                    with pytest.raises(TimeoutError) as pending:
+                        await flush(0.2)
+                    if "carl" not in str(pending.value):
+                        break
+            pending.match(r"after 0\.2 s, .* unacknowledged by ben$")
             await ben._endpoint.close()
             with caplog.at_level(logging.WARNING):
                 assert await flush(30) == {"ben": 3}
