@@ -1,10 +1,11 @@
-"""Producers and consumers that write down everything they did and heard.
+"""Producers and consumers that record every request and response.
 
-Each message is named once, by its producer and a number.  Producers without idempotence send it
-once only: nothing would tell a second copy apart.  But librdkafka sends again, as if it could not
-be stored, what is on its way to a broker that is no longer among those that there are.  Its log
-tells of that, and which broker a message went to: without idempotence a session is a connection,
-and nothing holds together what one broker was given and what the next.
+Each message has a unique name, made of its producer's name and a number. Producers without
+idempotence do not retry, because a duplicate could not be identified. However, librdkafka resends a
+message in flight to a broker that has left the cluster, as if it could not have been stored. Its
+log reports such a resend, and the broker that each message went to. The broker matters because
+without idempotence a session is one connection: nothing orders the messages sent to one broker
+relative to those sent to the next.
 """
 
 import contextlib
@@ -20,9 +21,9 @@ import msgspec
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 
 NOT_TOLD = -2
-"""Offset of a message that was acknowledged without one."""
+"""Placeholder offset for a message that was acknowledged without one."""
 PADDING = 60
-"""Bytes behind each message's name."""
+"""Bytes of padding after each message's name."""
 CLIENT_SETTINGS: dict[str, Any] = {
     "log_level": 0,
     "reconnect.backoff.ms": 20,
@@ -33,13 +34,13 @@ CLIENT_SETTINGS: dict[str, Any] = {
 }
 _SENT_AGAIN = "encountered error: Local: Broker handle destroyed"
 _SENT_TO = re.compile(r"/(\d+): \S+ \[\d+\]: Produce MessageSet")
-"""How librdkafka's log tells of it."""
+"""Patterns in librdkafka's log: a resend, and the broker that a message was sent to."""
 _BURST_MAX = 4
 _CONSUMED_MAX = 500
 
 
 class Sent(msgspec.Struct):
-    """A message that a producer was given, and what it heard of it."""
+    """A message passed to a producer, and its delivery report."""
 
     name: str
     partition: int
@@ -50,11 +51,11 @@ class Sent(msgspec.Struct):
     offset: int = -1
     error: str = ""
     sent_again: bool = False
-    """By the client, on its own account, though the first may be stored."""
+    """Whether librdkafka resent it, although the first attempt may have been stored."""
 
 
 class Moved(msgspec.Struct, frozen=True):
-    """A consumer got from a position to the next."""
+    """A consumer advanced from `position` to `next_position` by reading these records."""
 
     consumer: str
     partition: int
@@ -64,7 +65,7 @@ class Moved(msgspec.Struct, frozen=True):
 
 
 class Producing(threading.Thread):
-    """One producer; it goes on until it is told to stop, and then waits for its answers."""
+    """A producer thread. It runs until `stop`, then waits for its outstanding acknowledgements."""
 
     def __init__(
         self,
@@ -81,7 +82,7 @@ class Producing(threading.Thread):
         super().__init__(name=name, daemon=True)
         self.sent: list[Sent] = []
         self.failures: list[str] = []
-        """Of the client itself, which then begins anew."""
+        """Errors raised by the client itself. Each one causes a new client to be created."""
         self._servers = bootstrap
         self._topic = topic
         self._partitions = partitions
@@ -92,12 +93,12 @@ class Producing(threading.Thread):
         self._stopping = threading.Event()
         self._life = 0
         self._fresh: dict[int, int] = {}
-        """How often each partition's session has begun anew."""
+        """By partition, how many times a new session has begun."""
         self._brokers: dict[int, str] = {}
-        """Which broker each partition's messages went to last."""
+        """By partition, the broker that the last message was sent to."""
 
     def stop(self) -> None:
-        """Ask it to end."""
+        """Ask the thread to stop."""
         self._stopping.set()
 
     def run(self) -> None:
@@ -140,7 +141,7 @@ class Producing(threading.Thread):
         return Producer(settings, logger=log)
 
     def _told(self, line: str) -> None:
-        """Take a line of the log: of the last message, as one is on its way at a time."""
+        """Handle a log line. It concerns the last message, because only one is in flight."""
         one = self.sent[-1]
         if _SENT_AGAIN in line:
             one.sent_again = True
@@ -177,7 +178,7 @@ class Producing(threading.Thread):
                     one.offset = NOT_TOLD if offset is None else offset
                 else:
                     one.error = str(error.name())
-                    # Whatever became of it, what is sent from here on may come before.
+                    # The failed message may still be stored, even after later ones.
                     self._begin_session(one.partition)
 
             producer.produce(self._topic, value, partition=partition, on_delivery=heard)
@@ -193,14 +194,14 @@ class Producing(threading.Thread):
 
 
 class _Listening(logging.Handler):
-    """Hands on librdkafka's log, which comes while its user polls."""
+    """Forwards librdkafka's log lines, which are emitted while the client is polled."""
 
     def __init__(self, told: Callable[[str], None]) -> None:
         super().__init__()
         self._told = told
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Take a line."""
+        """Pass one line to the callback."""
         self._told(record.getMessage())
 
 
@@ -217,7 +218,7 @@ class Consuming(threading.Thread):
         self._stopping = threading.Event()
 
     def stop(self) -> None:
-        """Ask it to end."""
+        """Ask the thread to stop."""
         self._stopping.set()
 
     def run(self) -> None:

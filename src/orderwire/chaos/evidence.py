@@ -1,4 +1,4 @@
-"""What the brokers leave behind: their files, read without their code, and their notes."""
+"""Reads the brokers' data files, without broker code, and the replica events in their logs."""
 
 import re
 from collections.abc import Iterable, Iterator, Mapping
@@ -17,7 +17,7 @@ _FIELD = re.compile(r"(\w+)=(-?\w+|'[^']*')")
 
 
 class Note(msgspec.Struct, frozen=True):
-    """A line of a broker's log that tells what a replica did."""
+    """A replica event, parsed from one line of a broker's log."""
 
     at: str
     broker: int
@@ -28,20 +28,20 @@ class Note(msgspec.Struct, frozen=True):
 
 
 class Found(msgspec.Struct, frozen=True):
-    """A partition at one broker, as its files say."""
+    """The contents of one replica's files."""
 
     batches: tuple[Batch, ...]
-    """Of the main log, up to the first that is not whole."""
+    """The batches of the main log, up to the first incomplete one."""
     damaged: int | None
-    """Offset of a batch that fails its checksum."""
+    """The offset of the first batch that fails its checksum."""
     messages: frozenset[str]
-    """In any file, of whatever format."""
+    """The message names found in any file of the folder, whatever its format."""
     numbered: dict[int, int] = {}
-    """First offset of an idempotent producer's batch → the epoch of its producer."""
+    """The producer epoch of each idempotent batch, by the batch's first offset."""
 
 
 def partition_folder(broker: Path, topic_id: str, partition: int) -> Path:
-    """Where a broker keeps a partition."""
+    """Return a partition's folder within a broker's data directory."""
     return broker / "topics" / topic_id / str(partition)
 
 
@@ -51,7 +51,7 @@ def segments(folder: Path) -> list[Path]:
 
 
 def find(folder: Path, prefix: str = "") -> Found:
-    """Read a partition's folder while its broker is down, or nothing is written."""
+    """Read a partition's folder. Its broker must be stopped, or not be writing."""
     batches: list[Batch] = []
     damaged: int | None = None
     numbered: dict[int, int] = {}
@@ -91,7 +91,7 @@ def lost_offsets(replicas: Iterable[Mapping[str, Any]]) -> list[range]:
 
 
 def notes_of(log: Path, broker: int) -> Iterator[Note]:
-    """What a broker noted of its replicas, in order."""
+    """Yield the replica events in a broker's log, in order."""
     for line in log.read_text(errors="replace").splitlines():
         match = _NOTE.match(line)
         if match is not None:
@@ -101,7 +101,7 @@ def notes_of(log: Path, broker: int) -> Iterator[Note]:
 
 
 def folder_name(topic_id: Any) -> str:
-    """What brokers call the folder of a topic."""
+    """Return the name of a topic's folder, given librdkafka's topic id."""
     word = (1 << 64) - 1
     upper, lower = topic_id.get_most_significant_bits(), topic_id.get_least_significant_bits()
     return f"{upper & word:016x}{lower & word:016x}"

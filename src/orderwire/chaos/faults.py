@@ -1,4 +1,4 @@
-"""What can befall a cluster of real processes: each fault begins, lasts, and is undone."""
+"""Faults for a cluster of real processes. Each is injected, lasts a while, and is undone."""
 
 import contextlib
 import resource
@@ -25,20 +25,20 @@ from orderwire.chaos.wires import ZOOKEEPER, Wires, wire
 from orderwire.verify.replicated.kafka_batches import batches_of
 
 SLOW_SYNC_US = 150_000
-"""What each fdatasync of a slow disk takes longer."""
+"""The delay that a slow disk adds to each fdatasync."""
 _ROOM_BYTES = 1_500
-"""A full disk lets files grow by so much."""
+"""On a full disk, files can grow this far beyond the size of the topic's largest file."""
 
 
 class Target(msgspec.Struct, frozen=True):
-    """What a fault may ask about the cluster when it begins."""
+    """The cluster and its state at the start of a fault."""
 
     cluster: ClusterProcess
     wires: Wires
     folder: Path
     topic_id: str
     originals: Mapping[int, int]
-    """Original of each partition."""
+    """The leader of each partition."""
     high_watermarks: Mapping[int, int]
     session_s: float
     draw: Random
@@ -49,15 +49,15 @@ class Target(msgspec.Struct, frozen=True):
 
     @property
     def brokers(self) -> list[int]:
-        """All of them."""
+        """The ids of all brokers."""
         return list(range(len(self.cluster.brokers)))
 
     def some_original(self) -> int:
-        """The original of a drawn partition."""
+        """Return the leader of a random partition."""
         return self.originals[self.draw.choice(sorted(self.originals))]
 
     def some_secondary(self) -> int:
-        """A broker that is not the original of the first partition."""
+        """Return a random broker that does not lead the first partition."""
         first = self.originals[min(self.originals)]
         return self.draw.choice([each for each in self.brokers if each != first])
 
@@ -70,7 +70,7 @@ class Target(msgspec.Struct, frozen=True):
 
 
 Fault: TypeAlias = Callable[[Target], Iterator[list[int]]]
-"""Begins it, yields the brokers that are gone for the others, and undoes it."""
+"""A generator that injects the fault, yields the brokers that the others lose, and undoes it."""
 
 
 def _kill(target: Target, *brokers: int) -> list[int]:
@@ -94,7 +94,7 @@ def _last(target: Target, least_s: float, most_s: float) -> None:
 
 
 def kill_original(target: Target) -> Iterator[list[int]]:
-    """`kill -9` of an original; back at once, or after others have taken over."""
+    """`kill -9` of a leader, which restarts before or after the failover."""
     gone = _kill(target, target.some_original())
     yield gone
     _last(target, 0, 2 * target.session_s)
@@ -102,7 +102,7 @@ def kill_original(target: Target) -> Iterator[list[int]]:
 
 
 def kill_secondary(target: Target) -> Iterator[list[int]]:
-    """`kill -9` of another broker."""
+    """`kill -9` of a broker that does not lead the first partition."""
     gone = _kill(target, target.some_secondary())
     yield gone
     _last(target, 0, 2 * target.session_s)
@@ -118,7 +118,7 @@ def kill_all(target: Target) -> Iterator[list[int]]:
 
 
 def kill_two(target: Target) -> Iterator[list[int]]:
-    """`kill -9` of an original, and of the next while the first is away."""
+    """`kill -9` of a leader, and of a second broker while the first is down."""
     first = target.some_original()
     gone = _kill(target, first)
     yield gone
@@ -129,7 +129,7 @@ def kill_two(target: Target) -> Iterator[list[int]]:
 
 
 def stop_properly(target: Target) -> Iterator[list[int]]:
-    """SIGTERM, and a start."""
+    """SIGTERM of a broker, then a restart."""
     broker = target.draw.choice(target.brokers)
     target.cluster.brokers[broker].stop()
     yield [broker]
@@ -138,7 +138,7 @@ def stop_properly(target: Target) -> Iterator[list[int]]:
 
 
 def freeze(target: Target) -> Iterator[list[int]]:
-    """SIGSTOP of an original past its session, SIGCONT: a zombie."""
+    """SIGSTOP of a leader for longer than its session timeout. SIGCONT then makes it a zombie."""
     broker = target.some_original()
     target.cluster.freeze(broker)
     try:
@@ -149,7 +149,7 @@ def freeze(target: Target) -> Iterator[list[int]]:
 
 
 def pause(target: Target) -> Iterator[list[int]]:
-    """SIGSTOP for less than a session."""
+    """SIGSTOP of a broker for less than its session timeout."""
     broker = target.draw.choice(target.brokers)
     target.cluster.freeze(broker)
     try:
@@ -160,7 +160,7 @@ def pause(target: Target) -> Iterator[list[int]]:
 
 
 def part(target: Target) -> Iterator[list[int]]:
-    """One broker does not reach the others; ZooKeeper it does."""
+    """One broker cannot reach the other brokers, but still reaches ZooKeeper."""
     broker = target.draw.choice(target.brokers)
     wires = [wire(broker, each) for each in target.brokers if each != broker]
     (target.wires.stall if target.draw.random() < 0.5 else target.wires.cut)(*wires)
@@ -172,7 +172,7 @@ def part(target: Target) -> Iterator[list[int]]:
 
 
 def part_pair(target: Target) -> Iterator[list[int]]:
-    """Two brokers do not reach each other; all else is well."""
+    """Two brokers cannot reach each other. All other links work."""
     a, b = target.draw.sample(target.brokers, 2)
     (target.wires.stall if target.draw.random() < 0.5 else target.wires.cut)(wire(a, b))
     try:
@@ -183,7 +183,7 @@ def part_pair(target: Target) -> Iterator[list[int]]:
 
 
 def isolate(target: Target) -> Iterator[list[int]]:
-    """An original reaches neither the others nor ZooKeeper; clients still reach it."""
+    """A leader reaches neither the other brokers nor ZooKeeper. Clients still reach it."""
     broker = target.some_original()
     ends = [each for each in target.brokers if each != broker]
     target.wires.stall(wire(broker, ZOOKEEPER), *(wire(broker, each) for each in ends))
@@ -195,7 +195,7 @@ def isolate(target: Target) -> Iterator[list[int]]:
 
 
 def expire(target: Target) -> Iterator[list[int]]:
-    """An original's session ends while it reaches everybody but ZooKeeper."""
+    """A leader's session expires, because only its link to ZooKeeper is stalled."""
     broker = target.some_original()
     target.wires.stall(wire(broker, ZOOKEEPER))
     try:
@@ -206,7 +206,7 @@ def expire(target: Target) -> Iterator[list[int]]:
 
 
 def zookeeper_restarts(target: Target) -> Iterator[list[int]]:
-    """ZooKeeper is killed and starts again over its data."""
+    """ZooKeeper is killed and restarts with its data."""
     server = target.cluster.server
     assert server is not None
     server.kill()
@@ -239,7 +239,7 @@ def _lose_metadata(target: Target, backup: Path | None) -> Iterator[list[int]]:
 
 
 def full_disk(target: Target) -> Iterator[list[int]]:
-    """Files cannot grow any more (RLIMIT_FSIZE): the broker stops; it starts when there is room."""
+    """Files cannot grow (RLIMIT_FSIZE), so the broker stops. It restarts without the limit."""
     broker = target.draw.choice(target.brokers)
     sizes = [
         path.stat().st_size
@@ -262,7 +262,7 @@ def full_disk(target: Target) -> Iterator[list[int]]:
 
 
 def slow_disk(target: Target) -> Iterator[list[int]]:
-    """Each fdatasync of one broker takes longer (strace puts the delay in)."""
+    """Each fdatasync of one broker is delayed by strace."""
     process = target.cluster.brokers[target.draw.choice(target.brokers)]
     with tampering(process.pid, f"fdatasync:delay_enter={SLOW_SYNC_US}"):
         yield []
@@ -291,7 +291,7 @@ def damaged_files(kind: Kind, scope: Scope, target: Target) -> Iterator[list[int
 
 
 def flipped_bit(target: Target) -> Iterator[list[int]]:
-    """A bit of what is committed is another when a killed broker comes back."""
+    """One bit of a committed batch flips while its broker is down after a kill."""
     broker = target.draw.choice(target.brokers)
     gone = _kill(target, broker)
     yield gone
@@ -309,7 +309,7 @@ def flipped_bit(target: Target) -> Iterator[list[int]]:
 
 
 def torn_tail(target: Target) -> Iterator[list[int]]:
-    """The last write of a killed broker came to the disk in part."""
+    """The last write of a killed broker reached the disk only in part."""
     broker = target.draw.choice(target.brokers)
     gone = _kill(target, broker)
     yield gone
@@ -437,7 +437,7 @@ FAULTS: Mapping[str, tuple[Fault, int]] = {
     **MOVES,
     **DISKS,
 }
-"""By name, with how often it is drawn."""
+"""Every fault by name, with its weight in the random choice."""
 
 
 def unavailable(name: str) -> str | None:
@@ -450,18 +450,18 @@ def unavailable(name: str) -> str | None:
 
 
 def usable(names: Sequence[str]) -> tuple[str, ...]:
-    """These faults but for those for which this machine lacks a tool."""
+    """Return those of these faults that this machine can inject."""
     return tuple(each for each in names if unavailable(each) is None)
 
 
 def drawn(draw: Random, names: Sequence[str]) -> str:
-    """Draw a fault by its weight."""
+    """Choose a random fault by weight."""
     return draw.choices(names, [FAULTS[each][1] for each in names])[0]
 
 
 @contextmanager
 def befalling(name: str, target: Target) -> Iterator[list[int]]:
-    """Within: the fault has begun.  At the end it is undone."""
+    """Inject a fault on entry, and undo it on exit."""
     steps = FAULTS[name][0](target)
     gone = next(steps)
     try:

@@ -1,13 +1,14 @@
-"""The history of a chaos run's partitions, from what clients heard and brokers left.
+"""Builds each partition's history in a chaos run from the clients' records and the brokers' files.
 
-What is committed is known at the end only: the brokers' files up to their high watermarks.  So the
-commits come first in the history, then what clients were told, which must agree with them.
+The committed records are known only at the end: they are those in the brokers' files below the high
+watermarks. The history therefore lists the commits first, and then the responses to clients, which
+must agree with them.
 
-An idempotent client that gives a message up takes a new epoch.  Under that it sends again, with
-other numbers, all that it had no answer for, in every partition: no broker can know those for
-copies.  Such a copy is a message of its own here, `NAME+EPOCH`; but only where the client has told
-its user that something failed.  So is, as `NAME+OFFSET`, what a client without idempotence says
-that it has sent again.
+An idempotent client that fails a message starts a new producer epoch. It then resends every
+unacknowledged message, in every partition, with new sequence numbers, so no broker can detect the
+duplicates. Such a duplicate counts as a separate message, `NAME+EPOCH`, but only if the client has
+reported a failure to the application. Likewise, a message that a client without idempotence reports
+as resent counts as `NAME+OFFSET`.
 """
 
 from collections.abc import Mapping, Sequence, Set
@@ -34,13 +35,13 @@ from orderwire.verify.replicated.invariants import (
 from orderwire.verify.replicated.merge import Noted, merged
 
 COPY = "+"
-"""Between the name of a message and the number of a copy."""
+"""Separates a message's name from the number of its duplicate."""
 UNKNOWN_BROKER = -1
-"""Of a delivery: the client does not tell who answered."""
+"""The broker of a delivery, because the client does not report which one responded."""
 
 
 class Sample(msgspec.Struct, frozen=True):
-    """A high watermark that a broker told."""
+    """A high watermark that a broker reported."""
 
     partition: int
     broker: int
@@ -49,13 +50,13 @@ class Sample(msgspec.Struct, frozen=True):
 
 
 class Life(msgspec.Struct, frozen=True):
-    """What a broker left."""
+    """A broker's data directory, log file and final high watermarks."""
 
     broker: int
     folder: Path
     log: Path
     high_watermarks: Mapping[int, int]
-    """At the end, by partition."""
+    """By partition."""
 
 
 def histories(
@@ -75,8 +76,8 @@ def histories(
 ) -> dict[int, list[Event]]:
     """Return each partition's history; messages are the names that begin with `prefix`.
 
-    With `written`, by partition, what brokers did is what they wrote into a topic; without it, what
-    their logs and files say. `replicas` is the final assignment; by default, every broker.
+    The brokers' events come from `written`, the content of their history topic by partition, or
+    else from their logs and files. `replicas` is the final assignment; by default, every broker.
     """
     notes = [note for life in lives for note in notes_of(life.log, life.broker)]
     notes.sort(key=lambda note: note.at)
@@ -141,8 +142,8 @@ def _history(
         if one.answered_s and not one.error:
             offset = one.offset
             if offset == NOT_TOLD:
-                # An idempotent client takes a message for stored when a later one is: it is told
-                # no offset.
+                # An idempotent client treats a message as stored once a later one is, and reports
+                # no offset for it.
                 offset = places.get(one.name, NOT_TOLD)
             name = _named(at.get(offset, ""), one.name)
             events.append(Acknowledged((name,), one.acks, offset))
@@ -152,7 +153,7 @@ def _history(
             UNKNOWN_BROKER,
             one.position,
             one.next_position,
-            one.next_position,  # clients keep the newest of all answers only
+            one.next_position,  # clients keep only the latest high watermark
             tuple((offset, _named(at.get(offset, ""), name)) for offset, name in one.records),
         )
         for one in moved
@@ -170,7 +171,7 @@ def _history(
 def _called_as_on(
     disks: Mapping[int, Found], written: Mapping[str, Sequence[Noted]]
 ) -> dict[str, list[Noted]]:
-    """Name messages in what brokers wrote as they are named on their disks: copies too."""
+    """Give the messages in the history topic their names on disk, which mark duplicates."""
     names = {
         (batch.first, batch.digest): batch.messages
         for disk in disks.values()
@@ -193,14 +194,14 @@ def _called_as_on(
 
 
 def _life(one: Sent) -> tuple[str, ...]:
-    """The producer, and which of its lives sent this, where it has several."""
+    """Return the producer that sent a message and, if it has several, its incarnation."""
     return tuple(one.session.split(".")[:2])
 
 
 def _with_copies(
     disks: Mapping[int, Found], gave_up: Set[str], again: Set[str]
 ) -> dict[int, Found]:
-    """Name the copies that clients made: of what they had given up, and of what they sent again."""
+    """Rename the duplicates that clients made after a failure or by a resend."""
 
     def number(disk: Found, batch: Batch, name: str) -> int:
         return batch.first if name in again else disk.numbered.get(batch.first, 0)
@@ -231,7 +232,7 @@ def _with_copies(
 
 
 def _copies(disks: Mapping[int, Found]) -> dict[str, list[str]]:
-    """Message → its copies, in the order of their numbers."""
+    """Return each message's duplicates, in the order of their numbers."""
     found = {name for disk in disks.values() for batch in disk.batches for name in batch.messages}
     copies: dict[str, list[str]] = {}
     for name in sorted((each for each in found if COPY in each), key=_copy_number):
@@ -244,12 +245,12 @@ def _copy_number(name: str) -> int:
 
 
 def _named(stands: str, name: str) -> str:
-    """The name of what stands there, if that is a copy of this message."""
+    """Return the stored name `stands` if it is this message or its duplicate, else `name`."""
     return stands if stands.partition(COPY)[0] == name else name
 
 
 def _places(disks: Mapping[int, Found], high_watermarks: Mapping[int, int]) -> dict[str, int]:
-    """Message → its first committed offset."""
+    """Return each message's first committed offset."""
     places: dict[str, int] = {}
     best = max(disks, key=lambda broker: high_watermarks[broker])
     for batch in disks[best].batches:
@@ -260,5 +261,5 @@ def _places(disks: Mapping[int, Found], high_watermarks: Mapping[int, int]) -> d
 
 
 def _believed(disk: Found) -> tuple[Batch, ...]:
-    """A batch that fails its checksum is not what it says."""
+    """Return the batches without the corrupt one, whose contents cannot be trusted."""
     return tuple(each for each in disk.batches if each.first != disk.damaged)

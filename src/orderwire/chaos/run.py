@@ -1,7 +1,7 @@
-"""A cluster under drawn faults, with clients: rounds, then peace, then the evidence.
+"""Runs a cluster and its clients through rounds of seeded faults, then collects the evidence.
 
 `ChaosRun(settings, folder).run()` returns the history of every partition and how long clients had
-to wait for new originals.
+to wait for new leaders. The code calls a leader the `original`, as the paper does.
 """
 
 import asyncio
@@ -66,7 +66,7 @@ from orderwire.verify.replicated.visibility import ALL_PARTITIONS, Stored, Visib
 TOPIC = "chaos"
 REPLICAS = 3
 WRITTEN_SECONDS_MAX = 60.0
-"""How long brokers may take to write the last of their history."""
+"""How long brokers may take to write their last events to the history topic."""
 _LOOK_S = 0.1
 _COORDINATED = ("__consumer_offsets", "__transaction_state")
 _EXERCISED_AFTER_ROUNDS = 10
@@ -76,7 +76,7 @@ _PORTS = (20_000, 30_000)
 
 
 class ChaosSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What is done to whom."""
+    """The cluster, workload and faults of a run."""
 
     mode: Mode = Mode.ACTIVE_ACTIVE
     seed: int = 1
@@ -85,13 +85,13 @@ class ChaosSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     partitions: int = 3
     session_ms: int = 1_500
     pause_ms: int = 30
-    """Between two bursts of a producer, about."""
+    """The mean pause between two bursts of a producer."""
     quiet_ms: int = 300
-    """Between everybody in sync and the next fault, at least."""
+    """The minimum time from full ISRs to the next fault."""
     history: bool = False
-    """Brokers write their history into a topic, which is judged beside their files."""
+    """Whether brokers write their history to a topic, which is checked as well as their files."""
     seconds_max: float = 3_600.0
-    """No round begins later."""
+    """No round begins after this many seconds."""
     compaction: bool = True
     """Also write to a compacted topic."""
     transactions: bool = True
@@ -101,7 +101,7 @@ class ChaosSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
 
 class Round(msgspec.Struct, frozen=True):
-    """One fault and what came of it."""
+    """One fault and its outcome."""
 
     number: int
     fault: str
@@ -109,33 +109,32 @@ class Round(msgspec.Struct, frozen=True):
     began_s: float
     lasted_s: float
     healed_s: float
-    """From its end until all partitions had everybody in sync."""
+    """The time from the end of the fault until every partition had a full ISR."""
     gaps_s: tuple[float, ...]
-    """For each partition whose original was gone: the longest time without an acknowledgement, or
-    what of it was left when the original's session had ended."""
+    """For each partition that lost its leader, the longest time without an acknowledgement. If the
+    leader's ZooKeeper session ended during that time, only the remainder counts."""
     waits_s: tuple[float, ...]
-    """All of it."""
+    """The same intervals in full, including the wait for the session to end."""
 
 
 class ChaosResult(msgspec.Struct, frozen=True, kw_only=True):
-    """What a run leaves."""
+    """The outcome of a run."""
 
     rounds: list[Round]
     histories: Mapping[int, list[Event]]
     """By partition, from the brokers' logs and files; I11–I14 under `ALL_PARTITIONS`."""
     written: Mapping[int, list[Event]] | None
-    """The same with what they wrote into their topic instead."""
+    """The same histories, with the brokers' events taken from their history topic instead."""
     messages: list[Sent]
     sent: int
     acknowledged: int
     consumed: int
     odd: list[str]
-    """What went wrong beside the histories: brokers that did not start, tracebacks, consumers'
-    errors."""
+    """Anomalies outside the histories: brokers that did not start, tracebacks, consumer errors."""
     exercised: Mapping[str, Mapping[str, int]] = {}
     """Counts by feature: `compaction`, `transactions`, `reassignment` and `disks`."""
     violations: Sequence[Violation] = ()
-    """Of the disk faults' rules. The histories do not show these."""
+    """Violations of the disk faults' rules. The histories do not show these."""
 
 
 class ChaosRun:
@@ -151,13 +150,13 @@ class ChaosRun:
         self._tell = tell
         self._draw = stream(settings.seed, "chaos/faults")
         self._gone_at: dict[int, list[float]] = {}
-        """When each broker's znode went."""
+        """By broker, the times at which its znode disappeared."""
         self._topic_ids: dict[str, str] = {}
         self._has_moves = any(each in MOVES for each in settings.faults)
         self._brokers = REPLICAS + self._has_moves
 
     def run(self) -> ChaosResult:
-        """Do it all.  Raises ChaosFailed, OSError, BrokerDidNotStart."""
+        """Start the cluster and run all rounds. Raises ChaosFailed, OSError, BrokerDidNotStart."""
         settings = self.settings
         reasons = "; ".join(filter(None, map(unavailable, settings.faults)))
         if not usable(settings.faults):
@@ -268,7 +267,8 @@ class ChaosRun:
             consumer.stop()
             consumer.join(30)
             self.odd += [f"{consumer.name}: {error}" for error in dict.fromkeys(consumer.errors)]
-        # Now, not before: replicas are level, too, while a round of the last messages is under way.
+        # Wait again: replicas also look equal while the last messages' replication round is in
+        # flight.
         try:
             status.wait(is_quiescent)
         except ChaosFailed as error:
@@ -372,7 +372,7 @@ class ChaosRun:
     def _written(
         self, cluster: ClusterProcess, high: Mapping[int, Mapping[int, int]]
     ) -> dict[int, Parts]:
-        """What brokers wrote of themselves, once all of it is there."""
+        """Read the history topic, waiting until it includes the final high watermarks."""
         parts: dict[int, Parts] = {}
         end = time.monotonic() + WRITTEN_SECONDS_MAX
         while time.monotonic() < end:
@@ -471,7 +471,7 @@ class ChaosRun:
         originals: Mapping[int, int],
         producers: list[Producing],
     ) -> tuple[list[float], list[float]]:
-        """How long each partition without its original took nothing."""
+        """Return `Round.gaps_s` and `Round.waits_s` for the partitions that lost their leader."""
         gaps: list[float] = []
         waits: list[float] = []
         now = time.monotonic()
@@ -501,7 +501,7 @@ class ChaosRun:
 
     @contextlib.contextmanager
     def _watching(self, zookeeper: str) -> Iterator[None]:
-        """Note when a broker's session ends."""
+        """Record when each broker's ZooKeeper session ends."""
         stopping = threading.Event()
 
         async def watch() -> None:
@@ -528,7 +528,7 @@ class ChaosRun:
 
 
 def _free_port() -> int:
-    """A port that nobody has, outside of the range from which the kernel gives ports away."""
+    """Return an unused port outside the kernel's ephemeral range."""
     while True:
         port = random.randrange(*_PORTS)
         with socket.socket() as probe, contextlib.suppress(OSError):

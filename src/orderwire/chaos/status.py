@@ -94,7 +94,7 @@ class ClusterStatus:
 
     @contextmanager
     def reopening(self, broker: int) -> Iterator[None]:
-        """Within, a broker may close and reopen its replicas between two polls.
+        """Within this block, a broker may close and reopen its replicas between two polls.
 
         As after a restart, a reopened replica begins at the last high watermark that it stored.
         """

@@ -1,8 +1,8 @@
-"""Wires between brokers, and from brokers to ZooKeeper, that can be stalled and cut.
+"""Proxied links ("wires") between brokers, and to ZooKeeper, that can be stalled and cut.
 
-Each broker tells the others the address of a proxy here.  A wire is stalled as a network that
-drops everything: connections stay, nothing comes, and what was sent comes late.  A wire that is cut
-breaks its connections and refuses new ones.
+Each broker advertises the address of its proxy to the others. A stalled wire acts like a network
+that drops every packet: connections stay open, and data arrives only after the stall. A cut wire
+breaks its connections and rejects new ones.
 """
 
 import asyncio
@@ -24,12 +24,12 @@ Wire: TypeAlias = tuple[int, int]
 
 
 def wire(a: int, b: int) -> Wire:
-    """The wire between these two."""
+    """Return the wire between two endpoints."""
     return (min(a, b), max(a, b))
 
 
 class Wires:
-    """Proxies in a thread of their own."""
+    """TCP proxies that run in their own thread."""
 
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
@@ -43,7 +43,7 @@ class Wires:
         self._served: list[_Door] = []
 
     def to_broker(self, broker: int, host: str, port: int) -> int:
-        """Proxy a broker's internal listener; returns the port.  Who calls says hello."""
+        """Proxy a broker's internal listener; return the port. A peer's hello identifies it."""
 
         def who(first: bytes) -> Wire | None:
             try:
@@ -56,16 +56,16 @@ class Wires:
         return self._serve(door)
 
     def reopen(self, broker: int) -> None:
-        """Listen for a broker again that had gone: its port was refused meanwhile, as is right."""
+        """Reopen a restarted broker's proxy, which refused connections while it was down."""
         door = self._doors[broker]
         self._serve(door)
 
     def to_zookeeper(self, broker: int, host: str, port: int) -> int:
-        """Proxy ZooKeeper for one broker; returns the port."""
+        """Proxy ZooKeeper for one broker; return the port."""
         return self._serve(_Door(host, port, lambda _: wire(broker, ZOOKEEPER), stays=True))
 
     def stall(self, *wires: Wire) -> None:
-        """Let nothing through."""
+        """Hold back all traffic on these wires."""
 
         def work() -> None:
             for each in wires:
@@ -74,7 +74,7 @@ class Wires:
         self._call(work)
 
     def cut(self, *wires: Wire) -> None:
-        """Break what there is and refuse what comes."""
+        """Abort the connections on these wires, and reject new ones."""
 
         def work() -> None:
             for each in wires:
@@ -86,7 +86,7 @@ class Wires:
         self._call(work)
 
     def heal(self) -> None:
-        """Let everything through again."""
+        """Restore all stalled and cut wires."""
 
         def work() -> None:
             self._cut.clear()
@@ -96,7 +96,7 @@ class Wires:
         self._call(work)
 
     def close(self) -> None:
-        """End every connection."""
+        """Close all listeners and connections, and stop the thread."""
 
         async def work() -> None:
             for door in self._served:
@@ -134,7 +134,7 @@ class Wires:
                 task = self._loop.create_task(self._carry(reader, writer, door))
                 self._tasks.add(task)
                 task.add_done_callback(self._tasks.discard)
-                # Who is cancelled before it begins aborts nothing itself.
+                # A task that is cancelled before it starts never runs its own cleanup.
                 task.add_done_callback(lambda _: writer.transport.abort())
 
             async with door.changing:
@@ -149,12 +149,12 @@ class Wires:
     async def _carry(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, door: "_Door"
     ) -> None:
-        """Carry one connection until either side ends it."""
+        """Forward one connection until either side closes it."""
         out: asyncio.StreamWriter | None = None
         between: Wire | None = None
         try:
             first = await reader.read(_PIECE_BYTES)
-            if not first:  # somebody looks whether we listen
+            if not first:  # a liveness probe, which only connects
                 await door.look()
             between = door.who(first) if first else None
             if between is None or between in self._cut:
@@ -172,7 +172,7 @@ class Wires:
             ]
             try:
                 await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
-                # What either side says last is held up by a stalled wire, too.
+                # A stalled wire also delays the closing of the connection.
                 await gate.wait()
             finally:
                 for way in ways:
@@ -190,7 +190,7 @@ class Wires:
 
 
 class _Door:
-    """Where something listens, and who calls there."""
+    """One proxy listener: its target address, and how to identify a connection's wire."""
 
     def __init__(
         self, host: str, port: int, who: Callable[[bytes], Wire | None], *, stays: bool = False
@@ -205,7 +205,7 @@ class _Door:
         self._stays = stays
 
     async def connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Call what stands behind.  Where nobody listens any more, neither do we."""
+        """Connect to the target. If it refuses, close this listener too, unless `stays` is set."""
         try:
             return await asyncio.open_connection(self._host, self._port)
         except ConnectionRefusedError:
@@ -214,14 +214,14 @@ class _Door:
             raise
 
     async def shut(self) -> None:
-        """Listen no more."""
+        """Close the listener."""
         async with self.changing:
             if self.server is not None:
                 await accept_no_more(self.server)
                 self.server = None
 
     async def look(self) -> None:
-        """See whether somebody listens behind."""
+        """Probe whether the target is listening."""
         _, writer = await self.connect()
         writer.transport.abort()
 

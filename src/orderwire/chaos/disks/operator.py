@@ -1,4 +1,4 @@
-"""Runs `orderwire log repair` as an operator does who knows which transactions were committed."""
+"""Runs `orderwire log repair` like an operator who knows which transactions were committed."""
 
 import json
 import subprocess
