@@ -60,7 +60,7 @@ APPLICATION = "demo"
 LIVE_INTERVAL = "2 seconds"
 LIVE_SECONDS_MAX = 300
 REPLICAS_SECONDS_MAX = 120
-"""How long the leader may take to say what became of the replicas, once they are read."""
+"""How long to wait for the parent's report on the replicas, after the ingest."""
 GROUPS = (ORDERED, CONTROL)
 RUNS = (*GROUPS, DISCOVERY)
 SESSION_MEMORY_MIB = 640
@@ -69,7 +69,7 @@ _CANDIDATES = 50
 
 
 def main() -> None:
-    """Audit as the leader says; end at once when the leader is gone."""
+    """Run the analysis with the parent's settings. Exit at once if the parent is gone."""
     # Not sys.stdin: the reading thread would hold its lock during interpreter shutdown.
     told = open(os.dup(sys.stdin.fileno()), "rb")  # noqa: SIM115
     settings = msgspec.json.decode(told.readline(), type=AnalystSettings)
@@ -87,9 +87,9 @@ def main() -> None:
 
 
 def analyse(settings: AnalystSettings, orders: queue.SimpleQueue[bytes]) -> Findings:
-    """Audit live until every member has left, then read everything back and judge it.
+    """Audit live until every member has left, then read everything back and check it.
 
-    `orders` receives JSON from the leader: the cell's `Shift` if there is a cell, and a `Told`
+    `orders` receives JSON from the parent: the cell's `Shift` if there is a cell, and a `Told`
     after this process has reported `ingested`.
     """
     folder = Path(settings.folder)
@@ -225,7 +225,7 @@ def _stage(text: str) -> None:
 
 
 def _follow_leader(told: io.BufferedReader, orders: queue.SimpleQueue[bytes]) -> None:
-    """Take the leader's orders; end with it."""
+    """Queue the parent's commands, and exit when it closes standard input."""
     while line := told.readline():
         orders.put(line)
     os._exit(1)

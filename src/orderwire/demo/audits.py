@@ -1,4 +1,4 @@
-"""An audit, as the demo's JSON tells it and its report shows it."""
+"""Formats an audit for the demo's JSON and for its report."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -17,11 +17,11 @@ _COLUMNS = {
     "examined": "examined",
     "violations": "violations",
 }
-"""What is told of a check, where it has that, and what stands above it."""
+"""The fields of a check that are reported if present, with their column headings."""
 
 
 def audit_told(audit: RunReport | HistoryReport) -> dict[str, Any]:
-    """Return what the demo's JSON tells."""
+    """Return an audit's verdict and checks for the demo's JSON."""
     checks: list[dict[str, Any]] = msgspec.to_builtins(audit.checks)
     return {
         "verdict": audit.verdict.value,
@@ -30,7 +30,7 @@ def audit_told(audit: RunReport | HistoryReport) -> dict[str, Any]:
 
 
 def checks_table(told: Mapping[str, Any]) -> Table:
-    """The checks that `audit_told` tells."""
+    """Return the checks in a result of `audit_told` as a table."""
     checks = told["checks"]
     names = [name for name in _COLUMNS if name in checks[0]]
     rows: list[list[object]] = [[_shown(check[name]) for name in names] for check in checks]

@@ -1,4 +1,4 @@
-"""The demo's three brokers: one is killed in the middle and comes back; nothing is missed."""
+"""The demo's three brokers. One is killed and restarted during the run, without losing records."""
 
 import asyncio
 import contextlib
@@ -22,7 +22,7 @@ from orderwire.verify.replicated.history import write_history
 
 REPLICAS = 3
 KILL_AFTER_S = 3.0
-"""After the talk has begun."""
+"""The time from the start of the talk to the kill."""
 AWAY_S = 2.0
 IN_SYNC_SECONDS_MAX = 60.0
 READ_SECONDS_MAX = 30.0
@@ -32,7 +32,7 @@ _CONSUMED_MAX = 500
 
 
 class Brokers:
-    """Leads the brokers."""
+    """Starts, kills, queries and stops the brokers."""
 
     def __init__(self, cluster: ClusterProcess, folder: Path) -> None:
         self.cluster = cluster
@@ -44,7 +44,7 @@ class Brokers:
         self._in_sync_s: float | None = None
         self._gaps_s: dict[tuple[str, int], float] = {}
         self._before: dict[tuple[str, int], dict[int, tuple[int, int]]] = {}
-        """What the broker that was killed had taken and sent by then."""
+        """The killed broker's counters of bytes produced and consumed, just before the kill."""
         self._samples: dict[str, list[Sample]] = {}
         """High watermarks by topic."""
 
@@ -57,7 +57,7 @@ class Brokers:
         return cls(cluster, folder)
 
     async def lose_one(self, topic: str) -> None:
-        """Kill the original of this topic's first partition, and start it again."""
+        """Kill the leader of this topic's first partition, and restart it."""
         await asyncio.sleep(KILL_AFTER_S)
         places = await self._ask()
         said = places.get((topic, 0), {})
@@ -96,10 +96,11 @@ class Brokers:
         self._in_sync_s = time.monotonic() - began
 
     async def found(self, topic: str, sent: Sequence[Sent], prefix: str) -> FoundReplicas:
-        """Wait until all replicas have committed the same, and say how it went.
+        """Wait until all replicas have equal high watermarks, and return the outcome.
 
-        The history of this topic's one partition is written to a file: what its producer heard,
-        what a reader gets now, and what the brokers noted and stored.
+        The history of this topic's only partition is written to a file. It has the producer's
+        acknowledgements, the records that a consumer reads now, and the brokers' logged events and
+        stored batches.
         """
         began = time.monotonic()
         places = await self._ask()
@@ -123,7 +124,7 @@ class Brokers:
         )
 
     def close(self) -> None:
-        """End all brokers."""
+        """Stop all brokers."""
         with self._changing:
             self.cluster.stop()
 
@@ -167,7 +168,7 @@ class Brokers:
         write_history(path, {("demo", topic, 0): found[0]})
 
     async def _ask(self) -> Places:
-        """Ask every broker that lives."""
+        """Query the status of every running broker."""
         places: Places = {}
         for broker in self.cluster.brokers:
             if not broker.is_running:
@@ -190,7 +191,7 @@ class Brokers:
 
 
 def _read_back(bootstrap: str, topic: str, end: int) -> list[Moved]:
-    """Read the topic's one partition up to this offset, as any consumer does; keys are names."""
+    """Read the topic's only partition up to `end` with a Kafka consumer. Keys are message names."""
     consumer = Consumer(
         {
             "bootstrap.servers": bootstrap,
@@ -225,7 +226,7 @@ def _has_original(said: dict[int, dict[str, object]], gone: int) -> bool:
 
 
 def _in_sync(places: Places) -> bool:
-    """Whether every replica is in the in-sync set, as all of them say."""
+    """Whether every broker reports a full ISR for every partition."""
     return bool(places) and all(
         len(said) == REPLICAS and all(len(one["isr"]) == REPLICAS for one in said.values())
         for said in places.values()

@@ -1,8 +1,9 @@
-"""The demo's processes: started in their own process groups, led by JSON lines, never left behind.
+"""The demo's child processes. Each has its own process group and never outlives the demo.
 
-A child reads its settings from the first line of its standard input and then orders, one JSON
-object a line; it answers likewise on standard output.  It ends when its standard input closes.
-So does a command of `orderwire`, which is told by its options.
+A child reads its settings from the first line of its standard input, and then commands, one JSON
+object per line. It responds in the same format on standard output, and exits when its standard
+input closes. An `orderwire` command that runs as a child exits likewise, but takes its settings as
+options.
 """
 
 import asyncio
@@ -22,11 +23,11 @@ LINE_BYTES_MAX = 8 * 1024 * 1024
 
 
 class ChildError(Exception):
-    """A process of the demo ended early or did not answer in time."""
+    """A process of the demo exited early or did not respond in time."""
 
 
 class Child:
-    """One process, led by JSON lines."""
+    """The parent's handle on one process, which it controls with JSON lines."""
 
     def __init__(self, name: str, process: asyncio.subprocess.Process, log: Path) -> None:
         self.name = name
@@ -36,7 +37,7 @@ class Child:
 
     @classmethod
     async def start(cls, name: str, module: str, settings: Any, folder: Path) -> "Child":
-        """Start `python -m module`; what it writes to standard error goes to a log in `folder`."""
+        """Start `python -m module`. Its standard error goes to a log in `folder`."""
         child = await cls._run(name, (module,), folder)
         try:
             await child.tell(settings)
@@ -47,7 +48,7 @@ class Child:
 
     @classmethod
     async def command(cls, name: str, *words: str, folder: Path) -> "Child":
-        """Start `orderwire …` likewise, a command that tells by one line of JSON that it runs."""
+        """Start an `orderwire` command that prints one line of JSON once it is running."""
         return await cls._run(name, ("orderwire", *words, "--json", "--end-with-input"), folder)
 
     @classmethod
@@ -58,7 +59,7 @@ class Child:
         return cls(name, process, log)
 
     async def tell(self, order: Any) -> None:
-        """Send one line."""
+        """Send one JSON line."""
         stdin = self._process.stdin
         assert stdin is not None
         try:
@@ -68,7 +69,7 @@ class Child:
             raise await self._ended() from None
 
     async def hear(self) -> dict[str, Any]:
-        """Return the next line.  Raises ChildError when the process has ended instead."""
+        """Return the next JSON line. Raises ChildError if the process has exited instead."""
         stdout = self._process.stdout
         assert stdout is not None
         while line := await stdout.readline():
@@ -104,7 +105,7 @@ class Child:
             raise self._error(f"made no progress for {seconds:g} s (expected {what!r})") from None
 
     async def stop(self) -> None:
-        """Close its standard input, wait, then end its whole process group."""
+        """Close its standard input, wait, then kill its whole process group."""
         if self._process.stdin is not None:
             self._process.stdin.close()
         if not self._reaped:
@@ -112,7 +113,7 @@ class Child:
             self._reaped = True
 
     def kill(self) -> None:
-        """End the process group at once."""
+        """Kill the process group at once."""
         if not self._reaped:
             kill_group(self._process.pid)
 
@@ -125,7 +126,7 @@ class Child:
 
 
 class Leader:
-    """The child's side: settings, orders in, answers out."""
+    """A child's connection to the parent process: reads settings and commands, writes responses."""
 
     def __init__(self) -> None:
         self._reader: asyncio.StreamReader | None = None
@@ -139,7 +140,7 @@ class Leader:
         return await reader.readline()
 
     async def order(self) -> dict[str, Any] | None:
-        """Return the next order, or None when the leader is gone."""
+        """Return the next command, or None when the parent is gone."""
         assert self._reader is not None
         line = await self._reader.readline()
         if not line:
@@ -149,7 +150,7 @@ class Leader:
 
     @staticmethod
     def say(what: str, **fields: Any) -> None:
-        """Answer with one line."""
+        """Send one JSON line to the parent."""
         sys.stdout.buffer.write(msgspec.json.encode({"is": what, **fields}) + b"\n")
         sys.stdout.buffer.flush()
 

@@ -1,4 +1,4 @@
-"""Leading the members through the conference: everyone there, talk, quiet, leave."""
+"""Drives the members through the phases of the conference: join, talk, quiesce and leave."""
 
 import asyncio
 import time
@@ -29,10 +29,10 @@ READY_SECONDS_MAX = 40.0
 TALK_SECONDS_MAX = 150.0
 LEAVE_SECONDS_MAX = 30.0
 VISIT_S = 2.0
-"""How long the conference goes on before the guest is killed, and at least after its restart."""
+"""How long the conference runs before the guest is killed, and at least after its restart."""
 
 SETTLE_S = 1.0 + settle_s()
-"""… and after how long everybody's view of the guest that is back must be right."""
+"""The time after the guest's restart by which every member's discovery view must be correct."""
 
 Start: TypeAlias = Callable[[str, bool], Awaitable[Child]]
 
@@ -72,7 +72,7 @@ class Conference:
         started: list[Child],
         names: Sequence[str] = MEMBER_NAMES,
     ) -> "Conference":
-        """Start the members; each is added to `started` at once, so that it can be stopped."""
+        """Start the members and the guest. Each joins `started` at once, so it can be stopped."""
         names = list(names[:count])
         domain = await open_domain(DOMAIN)
         members = []
@@ -108,12 +108,12 @@ class Conference:
         return cls(members, domain, await start("127.0.0.1:0", False), start)
 
     async def close(self) -> None:
-        """End the domain's server."""
+        """Stop the discovery domain's bootstrap server."""
         await self._domain.close()
 
     @property
     def discovery(self) -> Found:
-        """What the members saw of each other, and when."""
+        """How long the members took to discover each other and the restarted guest."""
         return self._sightings.found()
 
     def early_replies(self, group: str) -> int:
@@ -128,7 +128,7 @@ class Conference:
             self._listens, self._guest_id = there["listens"], there["id"]
 
     async def talk(self, tell: Callable[[int, int], None]) -> None:
-        """Let everyone talk until all is said; tell how many utterances were said and read."""
+        """Run the whole script. `tell` receives the running totals of messages sent and read."""
         await self.ready()
         await self._order("talk")
 
@@ -148,7 +148,7 @@ class Conference:
         """Kill the guest in the middle of the talk, and start it again at the same address."""
         await asyncio.sleep(VISIT_S)
         self._guest.kill()
-        # It cannot say so itself, and whoever reads the trace must know.
+        # A killed process cannot trace its own end, but the audit needs that event.
         await self._members[0].tell({"do": "gone", "id": self._guest_id})
         self._guest = await self._start(self._listens, True)
         there = await self._guest.wait_for("there", READY_SECONDS_MAX)
@@ -157,7 +157,7 @@ class Conference:
         await asyncio.sleep(VISIT_S)
 
     def _saw(self, answer: dict[str, Any]) -> bool:
-        """Take what a member says of its view; False when it says something else."""
+        """Record a member's early replies and discovery view. Return whether it sent a view."""
         if "early_replies" in answer:
             self._early_replies[answer["member"]] = answer["early_replies"]
         if answer["is"] != VIEW:
@@ -174,9 +174,10 @@ class Conference:
             await asyncio.sleep(2 * LIFETIME_MS / 1_000)
 
     async def leave(self) -> None:
-        """Fall silent, wait until the last copy has come or died, and leave.
+        """Quiesce, then let the members and the guest leave.
 
-        Not before the guest has been back for long enough that everybody's view must be right.
+        They leave only once the guest has been back long enough that every discovery view must be
+        correct.
         """
         await self.quiesce()
         await asyncio.sleep(max(0.0, self._settled_at - time.monotonic()))

@@ -1,4 +1,4 @@
-"""Whose turn it is: one member's part in the rooms it is in, without sockets or clocks."""
+"""Decides when one member speaks in each of its rooms. It uses no sockets or clocks."""
 
 from collections.abc import Sequence
 
@@ -10,7 +10,7 @@ Turn = tuple[int, int]
 
 
 class Conversation:
-    """Speak when the utterance before one's own has been read, or has been waited for too long."""
+    """The member speaks once it has read the previous utterance, or has timed out waiting."""
 
     def __init__(self, rooms: Sequence[Room], me: int, *, patience_ns: int) -> None:
         self._rooms = rooms
@@ -21,32 +21,32 @@ class Conversation:
             if me in room.members
         }
         self._spoken = dict.fromkeys(self._mine, 0)
-        """Per room: how many of my utterances are said."""
+        """By room, the number of utterances that this member has sent."""
         self._moved: dict[int, Instant] = {}
-        """Per room: when it last made a step that I know of."""
+        """By room, when this member last read or sent an utterance."""
 
     @property
     def finished(self) -> bool:
-        """Whether all my utterances are said."""
+        """Whether this member has sent all its utterances."""
         return all(self._spoken[at] == len(mine) for at, mine in self._mine.items())
 
     @property
     def spoken(self) -> int:
-        """How many utterances I have said."""
+        """The number of utterances that this member has sent."""
         return sum(self._spoken.values())
 
     def start(self, now: Instant) -> list[Turn]:
-        """Return the opening utterances that are mine."""
+        """Return this member's utterances that open a room."""
         self._moved = dict.fromkeys(self._mine, now)
         return self._due(dict.fromkeys(self._mine, 0), now)
 
     def read(self, room: int, index: int, now: Instant) -> list[Turn]:
-        """Note that this utterance was read; return mine that follow it."""
+        """Record that an utterance was read, and return this member's that are now due."""
         self._moved[room] = now
         return self._due({room: index + 1}, now)
 
     def overdue(self, now: Instant) -> list[Turn]:
-        """Return mine in rooms that have been silent for too long: the one before must be lost."""
+        """Return the next utterance in each room that timed out, presuming the previous lost."""
         turns: list[Turn] = []
         for at, mine in self._mine.items():
             if self._spoken[at] < len(mine) and now - self._moved[at] > self._patience_ns:
@@ -54,7 +54,7 @@ class Conversation:
         return turns
 
     def _due(self, upto: dict[int, int], now: Instant) -> list[Turn]:
-        """Say everything of mine up to these utterances: what comes earlier was skipped."""
+        """Return the unsent utterances up to each room's index, including any skipped earlier."""
         turns: list[Turn] = []
         for at, limit in upto.items():
             mine = self._mine[at]

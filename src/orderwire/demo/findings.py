@@ -1,4 +1,4 @@
-"""What the demo found: the audit, the measures, the text, and the shape that programs rely on."""
+"""The demo's findings (audits, metrics and text counts), and the JSON that programs rely on."""
 
 from pathlib import Path
 from typing import Any
@@ -27,7 +27,7 @@ CONTINUATION_MASK, CONTINUATION_BITS = 0xC0, 0x80
 
 
 class Told(msgspec.Struct, frozen=True, kw_only=True):
-    """What the leader tells the analyst in the end."""
+    """The parent's final message to the analyst."""
 
     replicas: FoundReplicas
     floor: FoundFloor
@@ -45,23 +45,23 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     delays: dict[str, list[DelayBucket]]
     text: TextResult
     file: TextCounts
-    """What the text's own file holds, counted without Spark."""
+    """The counts of the text file, computed without Spark."""
     live_violations: dict[str, int]
-    """Violations that the streaming audit saw, by run: of order, or of discovery."""
+    """Order or discovery violations that the streaming audit found, by run."""
     known: Known | None
-    """Who knew whom, and when."""
+    """When each participant knew of each other one."""
     records: int
     """Records of the chat and text topics, in the lake."""
     inversion: Inversion | None
     """A violation in the control group, among three members if there is one."""
     around: list[Event]
-    """What happened around it."""
+    """The trace events around that violation."""
     replicas: dict[str, Any]
-    """What `replicas_told` tells."""
+    """The result of `replicas_told`."""
     floor: FoundFloor
-    """What the traders told."""
+    """The traders' reports."""
     book: dict[str, Any]
-    """What `floor_told` tells."""
+    """The result of `floor_told`."""
 
     received: list[dict[str, int]] = []
     """As in `Told`."""
@@ -85,7 +85,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def discovery_of(found: Findings) -> dict[str, Any]:
-    """Return what the audit says of the discovery."""
+    """Return the audit's summary of the discovery run."""
     run = found.run(DISCOVERY)
     seen = run.discovery
     assert seen is not None, "the run of discovery tells of none"
@@ -119,10 +119,11 @@ def order_violations(run: RunReport) -> int:
 
 
 def control_bytes(found: Findings) -> dict[str, float]:
-    """Return the mean control bytes of a copy: ours, measured, and what fixed tags would take.
+    """Return the mean control bytes per message and destination, and those of fixed-size clocks.
 
-    Ours is everything but the payload as it was on the wire, stamp and destination set included;
-    the others count their tag alone, 4 bytes an integer.
+    Orderwire's figures are measured. They count everything on the wire except the payload,
+    including the timestamp and the destination set. The baselines count only their clock, at 4
+    bytes per integer.
     """
     metrics = found.metrics[ORDERED]
     members = len(metrics.members)

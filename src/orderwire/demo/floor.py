@@ -1,4 +1,4 @@
-"""Leading the traders: one order book, whose relay is killed in the middle."""
+"""Drives the traders of one order book, and kills its relay while they trade."""
 
 import asyncio
 import time
@@ -24,43 +24,43 @@ from orderwire.verify.report import RunReport
 from orderwire.verify.verdict import Verdict
 
 READY_SECONDS_MAX = 120.0
-"""Spark starts meanwhile."""
+"""Long, because Spark starts at the same time."""
 TRADE_SECONDS_MAX = 60.0
 LEAVE_SECONDS_MAX = 30.0
 KILL_AFTER_S = 1.0
-"""After the trade has begun."""
+"""The time from the start of trading to the kill of the relay."""
 
 
 class FoundTrader(msgspec.Struct, frozen=True, kw_only=True):
-    """One trader, as it was in the end."""
+    """One trader's final state."""
 
     name: str
     reads: str
     written: int
     updates: int
-    """How many it was handed."""
+    """The number of updates delivered to it."""
     longest_pause_ms: float
-    """Between two updates that it was handed: while the relay was dead."""
+    """The longest time between two deliveries, which spans the relay's failover."""
     stands: dict[str, str]
-    """Whose price stands for each instrument that it reads."""
+    """The last update (writer and price) of each instrument that it reads."""
     digests: dict[str, str]
-    """Of the updates of each, in the order in which it was handed them."""
+    """By instrument, a digest of the updates in delivery order."""
 
 
 class FoundFloor(msgspec.Struct, frozen=True, kw_only=True):
-    """What the traders told."""
+    """The traders' reports."""
 
     traders: list[FoundTrader]
     trace: str
     """Folder of their traces."""
     logs: dict[str, list[Update]]
-    """By trader: what it was handed, in that order."""
+    """By trader, the updates in delivery order."""
     killed_ns: int
     """When the relay was killed, since the Unix epoch."""
 
     @property
     def equal(self) -> bool:
-        """Whether all who read an instrument have had its updates in one order."""
+        """Whether all readers of each instrument received its updates in the same order."""
         return all(
             len({each.digests.get(name) for each in self.traders if _reads(each.reads, name)}) == 1
             for name in INSTRUMENTS
@@ -68,7 +68,7 @@ class FoundFloor(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def complete(self) -> bool:
-        """Whether each was handed all that was written of what it reads."""
+        """Whether each trader received every update of the instruments that it reads."""
         each_writes = {each.name: each.written // len(INSTRUMENTS) for each in self.traders}
         written = sum(each_writes.values())
         return all(
@@ -135,7 +135,7 @@ async def trade(
 
 
 async def _start_relay(name: str, zookeeper: str, logs: Path) -> Child:
-    """Start a relay that stands in the row of the book's relays."""
+    """Start a relay for the book's group. It is a standby while another relay is active."""
     where = ("--listen=127.0.0.1:0", f"--zookeeper={zookeeper}", f"--group={BOOK}")
     session = f"--session-ms={RELAY_SESSION_MS}"
     return await Child.command(name, "channel", *where, session, folder=logs)
@@ -150,7 +150,7 @@ def _reads(pattern: str, topic: str) -> bool:
 
 
 def floor_told(found: FoundFloor, audit: RunReport) -> dict[str, Any]:
-    """Return what the demo's JSON tells of the book."""
+    """Return the `book` object of the demo's JSON."""
     return {
         "traders": msgspec.to_builtins(found.traders),
         "trace": found.trace,
@@ -161,13 +161,13 @@ def floor_told(found: FoundFloor, audit: RunReport) -> dict[str, Any]:
 
 
 def floor_holds(told: dict[str, Any]) -> bool:
-    """Whether the book kept what `SelectiveTotal` promises."""
+    """Whether the book met the guarantees of `SelectiveTotal`."""
     valid: bool = told["audit"]["verdict"] == Verdict.VALID.value
     return valid and told["equal"] and told["complete"]
 
 
 def floor_sections(told: dict[str, Any], found: FoundFloor, figures: Path) -> list[Section]:
-    """The report's part on the book, from what the JSON tells; its figure is written there."""
+    """Return the report's sections for a result of `floor_told`. Writes a figure to `figures`."""
     rows: list[list[object]] = []
     for each in told["traders"]:
         row: list[object] = [

@@ -1,4 +1,4 @@
-"""A guest of the demo's domain: is there, is killed, comes back and listens to everyone's voice."""
+"""The demo's guest: it joins, is killed, restarts, and then reads every member's voice topic."""
 
 import asyncio
 import time

@@ -41,7 +41,7 @@ from orderwire.participant.qos import Order
 MATCH_SECONDS_MAX = 30
 FLUSH_SECONDS_MAX = 5
 LOOK_S = 0.01
-"""How often a member looks whether its view has changed."""
+"""How often a member polls its discovery view for changes."""
 
 
 def turn_of(sample: Sample) -> tuple[int, bool]:
@@ -50,7 +50,7 @@ def turn_of(sample: Sample) -> tuple[int, bool]:
 
 
 class Delivery(msgspec.Struct, frozen=True, kw_only=True):
-    """A record of the deliveries' topic: what an application was handed, when, from whom."""
+    """A record of the deliveries topic: one sample that an application received."""
 
     group: str
     member: str
@@ -63,7 +63,7 @@ class Delivery(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Group:
-    """One member's part in one ordering group: its rooms, its voice, what it hears."""
+    """One member's chat and voice writers and readers in one ordering group."""
 
     def __init__(
         self,
@@ -99,7 +99,7 @@ class Group:
         self._is_reply: dict[Turn, bool] = {}
         """For each chat message read so far."""
         self.unpublished = 0
-        """Records of deliveries that the broker did not take."""
+        """Delivery records that could not be queued, or that the broker did not acknowledge."""
         for at in self._chat:
             participant.reader(Topic(rooms[at].name, order), callback=self._on_chat)
         for other in heard:
@@ -107,7 +107,7 @@ class Group:
             participant.reader(topic, callback=self._on_voice)
 
     async def matched(self) -> None:
-        """Wait until everyone who should listen does."""
+        """Wait until each writer has matched all its expected readers."""
         for at, writer in self._chat.items():
             await writer.wait_matched(len(self._rooms[at].members), MATCH_SECONDS_MAX)
         if self._listeners:
@@ -127,7 +127,7 @@ class Group:
         self._voice.write(frame)
 
     def _publish(self, deliveries: Producer, sample: Sample) -> None:
-        """Write a record of a delivery; what the broker did not take is counted."""
+        """Publish a delivery record. Failures are counted in `unpublished`."""
         record = Delivery(
             group=self.name,
             member=self._participant.name,
@@ -165,7 +165,7 @@ class Group:
 
 
 async def _look(participant: Participant, since: float, leader: Leader) -> None:
-    """Say who is there whenever that changes, until cancelled."""
+    """Report the discovered peers to the parent whenever they change, until cancelled."""
     told: dict[str, int] | None = None
     while True:
         there = {peer.name: peer.inc for peer in participant.peers()}
@@ -189,7 +189,7 @@ def _early_replies(groups: list[Group]) -> dict[str, int]:
 
 
 async def _talk(name: str, groups: list[Group], leader: Leader) -> None:
-    """Speak in turns and send voice until cancelled; say when all utterances are said."""
+    """Send chat and voice until cancelled. Report progress, and when all utterances are sent."""
     frame = bytes(FRAME_BYTES)
     interval_s = FRAME_INTERVAL_MS / 1_000
     clock = asyncio.get_running_loop()
@@ -227,7 +227,7 @@ async def _run(leader: Leader) -> None:
     text = read_text(None if settings.text_path is None else Path(settings.text_path))
     rooms = write_script(text, len(settings.members))
     trace = trace_of(settings.run, settings.brokers)
-    trace.load()  # All members load at once; discovery's time is asked for.
+    trace.load()  # Load before `since`, so that the discovery time excludes it.
     leader.say("loaded")
     since = time.time()
     member = Participant(

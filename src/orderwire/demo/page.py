@@ -1,4 +1,4 @@
-"""The demo's report: figures and tables one would rather look at than read."""
+"""The demo's HTML report, with its figures and tables."""
 
 from pathlib import Path
 from typing import Any
@@ -256,7 +256,7 @@ def _control_section(found: Findings, figures: Path) -> Section:
 
 
 def _discovery_sections(found: Findings, figures: Path) -> list[Section]:
-    """Show who found whom when, and what that took."""
+    """Return the sections on when participants discovered each other, and the traffic it cost."""
     seen = found.run(DISCOVERY).discovery
     if seen is None or found.known is None:
         return []

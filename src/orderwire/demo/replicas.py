@@ -1,4 +1,4 @@
-"""What the demo measured of its replicas, and how the report shows it."""
+"""The demo's replication measurements, and their sections of the report."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -11,13 +11,13 @@ from orderwire.verify.replicated.audit import HistoryReport
 from orderwire.verify.verdict import Verdict
 
 Places = dict[tuple[str, int], dict[int, dict[str, Any]]]
-"""What each broker says of each partition."""
+"""The status of each partition, by (topic, partition) and then by broker."""
 Carried = Mapping[tuple[str, int], Mapping[int, tuple[int, int]]]
-"""By partition and broker: bytes that producers handed in, and that consumers got."""
+"""By partition and broker, the bytes produced and the bytes consumed."""
 
 
 class FoundPartition(msgspec.Struct, frozen=True, kw_only=True):
-    """One partition, as it was in the end."""
+    """One partition's final state."""
 
     topic: str
     partition: int
@@ -25,28 +25,28 @@ class FoundPartition(msgspec.Struct, frozen=True, kw_only=True):
     epoch: int
     isr: list[int]
     took_over_s: float | None
-    """From the kill until a broker said that another one is original; None where the killed one was
-    not."""
+    """The time from the kill until a broker reported a new leader. None if the killed broker did
+    not lead this partition."""
     taken_bytes: list[int]
-    """What producers handed in at each broker, in all its lives."""
+    """The bytes produced to each broker, summed over its incarnations."""
     sent_bytes: list[int]
-    """What consumers got from each broker, in all its lives."""
+    """The bytes consumed from each broker, summed over its incarnations."""
 
 
 class FoundReplicas(msgspec.Struct, frozen=True, kw_only=True):
-    """What became of the replicas; goes into the demo's JSON."""
+    """The outcome of the broker failure, for the demo's JSON."""
 
     mode: str
     replicas: int
     killed: int | None
-    """The broker that was killed: the original of the text's partition."""
+    """The broker that was killed: the leader of the text's partition."""
     took_over_s: float | None
-    """From the kill until every partition had an original that lives."""
+    """The time from the kill until every partition had a live leader."""
     in_sync_s: float | None
-    """From its new start until it was in sync in every partition."""
+    """The time from the broker's restart until it was in the ISR of every partition."""
     partitions: int
     equal: bool
-    """Whether in the end every replica of every partition had committed as much."""
+    """Whether every partition ended with a full ISR whose replicas had equal high watermarks."""
     places: list[FoundPartition]
     history: str
     """File with the history of the text's partition."""
@@ -55,7 +55,7 @@ class FoundReplicas(msgspec.Struct, frozen=True, kw_only=True):
 def found_partitions(
     places: Places, before: Carried, took_over_s: Mapping[tuple[str, int], float], replicas: int
 ) -> list[FoundPartition]:
-    """Sum up: what the brokers say now, and what the killed one had said of its counts before."""
+    """Summarise the brokers' statuses, adding the killed broker's counters from `before`."""
     found = []
     for (topic, partition), said in sorted(places.items()):
         newest = max(said.values(), key=lambda one: int(one["epoch"]))
@@ -83,19 +83,19 @@ def found_partitions(
 
 
 def replicas_told(found: FoundReplicas, audit: HistoryReport) -> dict[str, Any]:
-    """What the demo's JSON tells of the replicas."""
+    """Return the `replicas` object of the demo's JSON."""
     told: dict[str, Any] = msgspec.to_builtins(found)
     told["audit"] = audit_told(audit)
     return told
 
 
 def replicas_hold(told: Mapping[str, Any]) -> bool:
-    """Whether the replicas kept what they promise."""
+    """Whether the replicas are equal and passed their audit."""
     return bool(told["equal"]) and told["audit"]["verdict"] == Verdict.VALID.value
 
 
 def replica_sections(told: Mapping[str, Any]) -> list[Section]:
-    """The report's part on replicas, from what the JSON tells."""
+    """Return the report's sections for a result of `replicas_told`."""
     brokers = range(told["replicas"])
     columns = ["topic", "partition", "leader", "epoch", "ISR", "failover s"]
     columns += [f"{what} at {broker}" for what in ("written", "read") for broker in brokers]
@@ -132,7 +132,7 @@ def replica_sections(told: Mapping[str, Any]) -> list[Section]:
 
 
 def shares(counts: Sequence[int]) -> list[str]:
-    """Each one's part of the whole."""
+    """Format each count as a percentage of the sum."""
     whole = sum(counts)
     return [f"{count / whole:.0%}" if whole else "–" for count in counts]
 

@@ -253,7 +253,7 @@ def _prepare_topics(brokers: str, members: int) -> None:
 def _write_text(brokers: str, text: bytes, prefix: str) -> list[Sent]:
     """Write the text to its durable topic in messages of 100 bytes; return each outcome.
 
-    Keys name the messages, for the audit of the replicas.  [S004:sec.4]
+    Keys identify the messages, for the audit of the replicas. [S004:sec.4]
     """
     sent: list[Sent] = []
     producer = Producer(

@@ -1,8 +1,8 @@
-"""Who says what in the demo's conference: a text dealt out to rooms, told in turns.
+"""The script of the demo's conference: a text divided among chat rooms, whose members take turns.
 
-Each room is a subset of the members and gets its share of the text.  Its lines are told in turns:
-line k is written by the next member of the room once it has read line k-1.  So every line but the
-first depends on the one before it, and a room's readers notice at once when order breaks.
+Each room is a subset of the members and gets a share of the text. The room's next member writes
+line k once it has read line k-1. Every line but the first therefore depends on the previous one,
+and a room's readers notice an order violation at once.
 """
 
 from collections.abc import Sequence
@@ -15,7 +15,7 @@ from orderwire.kernel.text import decode_text
 TEXT_BYTES_MAX = 32 * 1024 * 1024
 UTTERANCE_BYTES_MAX = 16 * 1024
 UTTERANCES_MAX = 2_400
-"""In all rooms together: more lines than this are told several at a time."""
+"""The limit for all rooms together. A longer text is sent with several lines per message."""
 ROOM_MEMBERS = 3
 MEMBER_NAMES = ("anna", "ben", "carl", "dora", "emil", "fay", "gus", "hana")
 STATION_NAMES = ("feeder", "press", "welder", "lathe", "gauge", "packer", "crane", "oven")
@@ -24,18 +24,18 @@ _PARTS = 400
 
 
 class ScriptError(Exception):
-    """The text cannot be told: empty, unreadable or too large."""
+    """The text is empty, unreadable or too large."""
 
 
 class Room(msgspec.Struct, frozen=True):
-    """A chat room: who is in it, and what is told there, in order."""
+    """A chat room: its members, and its messages (utterances) in order."""
 
     name: str
     members: tuple[int, ...]
     utterances: tuple[bytes, ...]
 
     def speaker(self, index: int) -> int:
-        """Return the member whose turn this utterance is."""
+        """Return the member that sends the utterance with this index."""
         return self.members[index % len(self.members)]
 
 
@@ -50,7 +50,7 @@ def default_text() -> bytes:
 
 
 def read_text(path: Path | None) -> bytes:
-    """Return the text to tell.  Raises ScriptError."""
+    """Return the file's text, or the default text without a path. Raises ScriptError."""
     if path is None:
         return default_text()
     try:
@@ -67,7 +67,7 @@ def read_text(path: Path | None) -> bytes:
 
 
 def utterances_of(text: bytes) -> list[bytes]:
-    """Cut a text into what is said at once: whole lines where they fit, in order, none lost."""
+    """Split a text into messages, in order and without loss. Lines stay whole where they fit."""
     share = -(-len(text) // UTTERANCES_MAX)
     parts: list[bytes] = []
     said = bytearray()
@@ -87,9 +87,9 @@ def utterances_of(text: bytes) -> list[bytes]:
 
 
 def write_script(text: bytes, members: int) -> list[Room]:
-    """Deal the text out to one room a member: the member and the two after it.
+    """Divide the text among rooms, one per member. Each has that member and the next two.
 
-    The rooms overlap, so that causality crosses them.  Their utterances joined are the text.
+    The rooms overlap, so that causality crosses them. Their utterances, concatenated, are the text.
     """
     parts = utterances_of(text)
     size = min(ROOM_MEMBERS, members)
@@ -102,6 +102,6 @@ def write_script(text: bytes, members: int) -> list[Room]:
 
 
 def listeners(rooms: Sequence[Room], member: int) -> tuple[int, ...]:
-    """Return who hears a member's voice: everyone it shares a room with, ascending."""
+    """Return the readers of a member's voice: the members that share a room with it, ascending."""
     heard = {other for room in rooms if member in room.members for other in room.members}
     return tuple(sorted(heard - {member}))

@@ -1,4 +1,4 @@
-"""What the demo's processes must agree on."""
+"""Constants and settings that the demo's processes share."""
 
 import msgspec
 
@@ -34,16 +34,16 @@ CHAT_TOPIC = "conference.chat"
 TEXT_TOPIC = "conference.text"
 ORDERED, CONTROL = "ordered", "control"
 DISCOVERY = DISCOVERY_RUN
-"""Runs of the trace: two ordering groups, and how their members found each other."""
+"""The trace's runs: two ordering groups, and their members' discovery."""
 DOMAIN = "conference"
-"""Of discovery."""
+"""The conference's discovery domain."""
 GUEST = "guest"
-"""Is there, is killed, comes back and listens."""
+"""The participant that is killed and restarted, and then reads the voice topics."""
 
 FLOOR = "floor"
-"""Domain of the traders' discovery."""
+"""The traders' discovery domain."""
 BOOK = "book"
-"""Their group with one order, and the run of its trace."""
+"""The traders' total-order group, and the name of its trace run."""
 INSTRUMENTS = ("book/eu/gold", "book/eu/oil", "book/us/gold", "book/us/oil")
 TRADERS = {
     "Mill": "book/**",
@@ -51,75 +51,76 @@ TRADERS = {
     "Sraffa": "book/eu/*",
     "Say": "book/*/gold",
 }
-"""Who keeps which part of the book; all write to all of it."""
+"""The pattern that each trader reads. Every trader writes all instruments."""
 BOOK_UPDATES = 150
-"""Of each instrument, by each trader."""
+"""Updates per instrument and trader."""
 BOOK_INTERVAL_MS = 20
 RELAY_SESSION_MS = 1_500
-"""How long ZooKeeper waits for a silent relay; one that was busy stands in the row again."""
+"""The relays' ZooKeeper session timeout. A busy relay whose session expires rejoins as a
+standby."""
 TRADER_SESSION_MS = 15_000
-"""None of them is killed, and Spark's start keeps the machine busy."""
+"""Long, because no trader is killed, and Spark's start keeps the machine busy."""
 
 IMPAIRMENT = Impairment(delay_ms=4, jitter_mean_ms=12, loss_ratio=0.02, duplicate_ratio=0.01)
-"""What happens to every datagram at the socket boundary: heavy reordering, some loss."""
+"""Applied to every datagram at the socket boundary: heavy reordering, some loss."""
 
 
 class MemberSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What one member's process is told at its start."""
+    """The settings that a member's process receives at its start."""
 
     run: str
     me: int
     members: list[str]
     """Names, in the order of member ids."""
     bootstrap: str
-    """Where the domain's server listens."""
+    """The address of the discovery domain's bootstrap server."""
     brokers: str
     text_path: str | None
     impairment: Impairment
 
 
 class GuestSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What the guest's process is told at its start."""
+    """The settings that the guest's process receives at its start."""
 
     name: str
     me: int
-    """Its id, behind the members'."""
+    """Its id, which follows those of the members."""
     bootstrap: str
     listen: str
-    """Any port in its first life, the same address in the next one."""
+    """Any port for the first incarnation, and the same address for the second."""
     listens: bool
-    """Whether it hears the others: in its second life."""
+    """Whether it reads the members' voice topics, as the second incarnation does."""
     run: str
     brokers: str
     impairment: Impairment
 
 
 class TraderSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What a trader's process is told at its start."""
+    """The settings that a trader's process receives at its start."""
 
     name: str
     reads: str
     traders: int
     readers: dict[str, int]
-    """How many read each instrument."""
+    """The number of readers of each instrument."""
     run: str
     trace: str
     zookeeper: str
 
 
 class Update(msgspec.Struct, frozen=True, array_like=True):
-    """A price that a trader was handed."""
+    """A price update delivered to a trader."""
 
     time_ns: int
-    """When, since the Unix epoch."""
+    """The delivery time, since the Unix epoch."""
     instrument: str
     source: str
     number: int
-    """The source's own number of its message."""
+    """The sequence number that the source gave the message."""
 
 
 class AnalystSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What the Spark process is told at its start."""
+    """The settings that the Spark process receives at its start."""
 
     run: str
     members: list[str]
@@ -131,13 +132,13 @@ class AnalystSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
 
 
 def settle_s() -> float:
-    """Return how long after the last change the audit of discovery may judge views, in seconds."""
+    """Return the seconds after the last change from which the audit checks discovery views."""
     promise = discovery_run(FEW_MESSAGES, timer_slack_ns=ms(TIMER_SLACK_MS))
     return promise.settle_ns / NS_PER_S
 
 
 def trace_of(run: str, brokers: str) -> Trace:
-    """Return where a member's events go."""
+    """Return a member's trace settings, which send its events to the trace topic."""
     return Trace(
         run=run,
         brokers=brokers,

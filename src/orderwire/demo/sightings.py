@@ -1,24 +1,24 @@
-"""Who saw whom when: what the demo tells of discovery."""
+"""Computes the demo's discovery times from the views that the members report."""
 
 import msgspec
 
 VIEW = "view"
-"""What a member says when its view has changed, and …"""
+"""The kind of message that a member sends when its discovery view has changed."""
 
 
 class Sighting(msgspec.Struct, frozen=True, kw_only=True):
-    """… the view: since when the member wants to be in the domain, and who is there now."""
+    """A member's discovery view at `time`. `since` is when the member began to join the domain."""
 
     member: str
     since: float
-    """Seconds of the machine's clock."""
+    """In seconds of the machine's wall clock."""
     time: float
     there: dict[str, int]
-    """Name → incarnation of every other participant."""
+    """The incarnation of every other participant, by name."""
 
 
 class Found(msgspec.Struct, frozen=True, kw_only=True):
-    """What came of it; seconds, None where it did not happen."""
+    """The discovery times in seconds. None if discovery did not complete."""
 
     participants: int
     known_s: float | None
@@ -28,7 +28,7 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Sightings:
-    """All that the members said of their views."""
+    """All discovery views that the members have reported."""
 
     def __init__(self, members: list[str], guest: str) -> None:
         self._members = members
@@ -37,22 +37,22 @@ class Sightings:
         self._restarted_at: float | None = None
 
     def add(self, answer: dict[str, object]) -> None:
-        """Take what a member said."""
+        """Record a reported view."""
         self._all.append(msgspec.convert(answer, Sighting))
 
     def restarted(self, at: float) -> None:
-        """Note when the guest was started again."""
+        """Record when the guest was restarted."""
         self._restarted_at = at
 
     @property
     def guests(self) -> dict[str, int]:
-        """Member → incarnation of the guest that it saw last."""
+        """The incarnation of the guest that each member saw last."""
         return {
             each.member: each.there[self._guest] for each in self._all if self._guest in each.there
         }
 
     def found(self) -> Found:
-        """Sum up."""
+        """Return the discovery times."""
         return Found(
             participants=len(self._members) + 1,
             known_s=self._known_s(),

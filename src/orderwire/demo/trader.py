@@ -23,9 +23,9 @@ from orderwire.participant import Participant, Sample, SelectiveTotal, Topic, Tr
 
 
 class _Book:
-    """Whose price stands for each instrument, and a digest of how it came to that.
+    """The current price of each instrument with its writer, and a digest of its updates.
 
-    The last update counts, so books are equal only if updates came in one order.
+    The last update wins, so books are equal only if the updates arrived in the same order.
     """
 
     def __init__(self) -> None:
@@ -45,7 +45,7 @@ class _Book:
         self._digests[sample.topic] = blake2b(before + said.encode(), digest_size=8).digest()
 
     def told(self) -> dict[str, Any]:
-        """Return it as the leader is told."""
+        """Return the book as it is reported to the parent process."""
         return {
             "updates": self.updates,
             "longest_pause_ms": round(self.longest_pause_ns / NS_PER_MS, 1),
@@ -55,7 +55,7 @@ class _Book:
 
 
 async def _trade(writers: list[Writer], chance: Random) -> int:
-    """Write updates of every instrument in turn; return how many."""
+    """Write updates to the instruments round-robin, and return their number."""
     written = 0
     for _ in range(BOOK_UPDATES):
         for writer in writers:

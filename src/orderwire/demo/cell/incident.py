@@ -94,7 +94,7 @@ def _list_gaps(lake: Lake, page: Path) -> list[dict[str, Any]]:
     command = [sys.executable, "-m", "orderwire", "lake", "gaps", f"--lake={lake.root}"]
     command += [f"--topic={ALL_TOPICS}", f"--html={page}", "--json"]
     done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True)
-    if not done.stdout:  # The status does not tell, because a loss makes it 1 too.
+    if not done.stdout:  # The exit status is ambiguous: a loss also makes it 1.
         raise ChildError(f"orderwire lake gaps failed: {done.stderr.strip()}")
     gaps: list[dict[str, Any]] = msgspec.json.decode(done.stdout)["gaps"]
     return gaps

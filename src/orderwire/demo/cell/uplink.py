@@ -1,4 +1,4 @@
-"""A TCP forwarder that stands for the cell's uplink, and can be cut."""
+"""A TCP forwarder that simulates the cell's uplink, and can be cut."""
 
 import asyncio
 from contextlib import suppress
