@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from orderwire.pipeline.named_source import Named
 
 MISSING_STEPS = 8
-"""Parts of a run of which is told how many pairs were missing."""
+"""The number of intervals into which a run is divided to report missing discovery pairs."""
 _LogCheck = Callable[[Any], LogReport | None]
 _STYLES = {Verdict.VALID: "green", Verdict.INVALID: "red", Verdict.UNKNOWN: "yellow"}
 
@@ -383,7 +383,7 @@ def _outcomes(counts: dict[str, int]) -> str:
 
 
 def _in_short(found: DiscoveryReport) -> str:
-    """Say what a discovery took and cost, in a few lines."""
+    """Summarise a discovery run's latency and traffic in a few lines."""
     last = found.series[-1]
     both = found.from_both
     lines = [
@@ -415,7 +415,7 @@ def _in_short(found: DiscoveryReport) -> str:
 
 
 def _missing_over_time(found: DiscoveryReport) -> str:
-    """Say when how many pairs were missing, of how many: the largest of each part of the run."""
+    """Format the peak of missing pairs in each interval of the run, as `time missing/total`."""
     series = found.series
     first_ns, last_ns = series[0].time_ns, series[-1].time_ns
     step_ns = max(1, -(-(last_ns - first_ns + 1) // MISSING_STEPS))

@@ -1,4 +1,4 @@
-"""`orderwire audit` of histories of replication."""
+"""`orderwire audit` for replication histories."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from orderwire.pipeline.named_source import Named
 
 MISSING_SHOWN = 4
-"""Of what a partition's history lacks."""
+"""The most items listed per partition that its history lacks."""
 _STYLES = {Verdict.VALID: "green", Verdict.INVALID: "red", Verdict.UNKNOWN: "yellow"}
 
 
@@ -29,7 +29,7 @@ def audit_history(
     violations_file: Path | None,
     clients: "Named | None" = None,
 ) -> HistoryReport:
-    """Judge a source that `is_history_source`, joined with what clients and files tell.
+    """Audit a source that satisfies `is_history_source`, joined with the history in `clients`.
 
     Raises TraceError, PipelineError.
     """
@@ -91,7 +91,7 @@ def _place(topic: str, partition: int) -> str:
 
 
 def print_history(report: HistoryReport) -> None:
-    """Print the verdict table for a person."""
+    """Print the verdict table and example violations."""
     console = plain_console()
     table = Table(title=f"replication, {len(report.partitions)} partition(s)", title_justify="left")
     for name in ("check", "verdict", "violations", "examined", "name"):

@@ -363,7 +363,7 @@ def command(
             return EXIT_FAILED
         return 0
 
-    # A request needs the interpreter several times, and each time waits for the worker threads.
+    # A request needs the GIL several times, and each time waits for the worker threads.
     sys.setswitchinterval(0.00025)
     gc.freeze()  # a full collection blocks the event loop; spare it the imported modules
     gc.set_threshold(2_000, 20, 25)  # and run one only per million new objects
@@ -375,7 +375,7 @@ def command(
 
 
 def loop_factory(name: str) -> Callable[[], asyncio.AbstractEventLoop] | None:
-    """Return what makes the event loop: uvloop when it is wanted, or installed and not unwanted."""
+    """Return uvloop's loop factory, or None if asyncio is chosen or uvloop is not installed."""
     if name == "asyncio":
         return None
     try:

@@ -1,4 +1,4 @@
-"""`orderwire channel`: the relay that puts the messages of a group in one order."""
+"""`orderwire channel`: the relay that puts a group's messages in total order."""
 
 import asyncio
 import contextlib
@@ -208,12 +208,12 @@ def _metrics(relay: ChannelRelay) -> list[Family]:
 
 
 def _group(text: str | None) -> Address | None:
-    """Read GROUP:PORT.  Raises LocalProtocolError."""
+    """Parse GROUP:PORT. Raises LocalProtocolError."""
     return None if text is None else split_address(text)
 
 
 def _refuse_idle(zookeeper: str | None, multicast: str | None) -> None:
-    """Refuse what would have no effect."""
+    """Reject options that would have no effect."""
     context = click.get_current_context()
     for name, needed, given in (
         ("group", "--zookeeper", zookeeper),

@@ -305,7 +305,7 @@ def _keyed(run_id: str, histories: Mapping[int, list[Event]]) -> dict[Key, list[
 
 
 def differing(topic: HistoryReport, files: HistoryReport) -> list[str]:
-    """Where what brokers wrote into their topic gives another verdict than their files."""
+    """Describe each check whose verdict differs between the history topic and the files."""
     return [
         f"{one.id} is {one.verdict.value} by the brokers' topic, {other.verdict.value} by their"
         " files"
@@ -315,7 +315,7 @@ def differing(topic: HistoryReport, files: HistoryReport) -> list[str]:
 
 
 def summary(result: ChaosResult, report: HistoryReport, lasted_s: float) -> dict[str, Any]:
-    """What the command prints as JSON."""
+    """Return the command's JSON result."""
     gaps = [gap for each in result.rounds for gap in each.gaps_s]
     waits = [wait for each in result.rounds for wait in each.waits_s]
     verdict = report.verdict
@@ -351,7 +351,7 @@ def _of(values: list[float]) -> dict[str, Any]:
 
 
 def lines(told: dict[str, Any]) -> list[str]:
-    """The rest of what a person is told."""
+    """Format a `summary` as the lines that follow the verdict table."""
     faults = ", ".join(f"{count} {name}" for name, count in sorted(told["faults"].items()))
     found = [
         f"{told['rounds']} rounds in {told['seconds']} s: {faults}",

@@ -1,4 +1,4 @@
-"""`orderwire cluster`: several brokers as one, and how they are."""
+"""`orderwire cluster`: run a replicated broker cluster and show its status."""
 
 import asyncio
 import contextlib
@@ -41,7 +41,7 @@ from orderwire.persistence.names import any_name
 
 _LOOK_S = 0.5
 _LONG_S = 10.0
-"""A start that takes longer is told of."""
+"""The interval between progress messages during a slow start."""
 _HEAD = (
     "TOPIC",
     "PART",
@@ -203,9 +203,10 @@ command.add_command(up)
 async def _started(
     stop: asyncio.Event, start: Callable[..., ClusterProcess], folder: Path
 ) -> ClusterProcess | None:
-    """Start a cluster; None if it is to stop before it runs.
+    """Start a cluster. Return None if `stop` interrupts the start.
 
-    Raises BrokerDidNotStart where options are wrong, click.ClickException, and what `start` does.
+    Raises BrokerDidNotStart for invalid options, click.ClickException if a broker fails to start
+    for another reason, and any other error of `start`.
     """
     given_up = threading.Event()
     starting = asyncio.ensure_future(asyncio.to_thread(start, given_up=given_up))
@@ -359,9 +360,9 @@ def _keep(told: list[dict[str, Any]], names: tuple[str, ...]) -> tuple[str, ...]
 
 
 def lines(told: list[dict[str, Any]]) -> list[str]:
-    """Lay out what the brokers said: one line for each partition, from its original's words.
+    """Format the brokers' statuses with one line per partition, preferring its leader's report.
 
-    Orphans are those of all brokers together; rounds and sealed offsets those of this epoch.
+    Orphans are summed over all brokers. Rounds and sealed offsets are those of the current epoch.
     """
     places: dict[tuple[str, int], dict[int, Mapping[str, Any]]] = {}
     for answer in told:
@@ -406,7 +407,7 @@ def lines(told: list[dict[str, Any]]) -> list[str]:
 
 
 def _lost(places: Mapping[tuple[str, int], Mapping[int, Mapping[str, Any]]]) -> list[str]:
-    """What was committed and is nowhere, by partition and epoch; and what is corrupt."""
+    """Describe the corrupt offsets, and the committed records lost, by partition and epoch."""
     found: list[str] = []
     for (topic, index), said in sorted(places.items()):
         found += [
@@ -429,7 +430,7 @@ def _lost(places: Mapping[tuple[str, int], Mapping[int, Mapping[str, Any]]]) -> 
 
 
 def _scrubbed(broker: int, scrub: Mapping[str, Any]) -> str:
-    """When a broker last read all of its logs again, and what it found."""
+    """Describe a broker's log scrubbing: when the last pass ended, and what was found."""
     ended = "not yet"
     if scrub["ended_ms"] >= 0:
         at = datetime.fromtimestamp(scrub["ended_ms"] / 1_000, UTC)

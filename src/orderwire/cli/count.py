@@ -1,4 +1,4 @@
-"""`orderwire count`: how long a text in a topic is, by the reckoning of `wc`."""
+"""`orderwire count`: count the bytes, characters and words of a text in a topic, as `wc` does."""
 
 import re
 import sys
@@ -116,7 +116,7 @@ def command(
 def _matches(
     result: "TextResult", windows: "list[TextWindow] | None", file_counts: "TextCounts | None"
 ) -> bool:
-    """Whether batch, stream and file agree, as far as they were asked for."""
+    """Whether the batch counts agree with those of the stream and the file, where requested."""
     mark = "\ufeff" if result.encoding == "utf-8-sig" else ""  # which only the stream counts
     streamed = windows is None or (
         sum(window.bytes for window in windows) == result.total.bytes + len(mark.encode())

@@ -1,4 +1,4 @@
-"""Where things are printed: results on stdout, progress on stderr."""
+"""Command output: results go to stdout, progress to stderr."""
 
 import json
 import logging
@@ -58,7 +58,7 @@ def emit(text: str) -> None:
 
 
 def progress(text: str) -> None:
-    """Tell a person how far the work is, on stderr."""
+    """Print a progress message on stderr."""
     click.echo(printable(text), err=True)
 
 

@@ -71,7 +71,7 @@ def _json_payload(line: _JsonLine) -> bytes | None:
 
 
 def sample_json(sample: Sample) -> dict[str, Any]:
-    """Return a sample as a JSON object; data that are no text are in base64."""
+    """Return a sample as a JSON object. A payload that is not text is encoded in base64."""
     fields: dict[str, Any] = {
         "topic": sample.topic,
         "source": sample.source,
@@ -150,10 +150,10 @@ class SamplePrinter:
 
 
 def stdin_lines(loop: asyncio.AbstractEventLoop) -> "asyncio.Queue[bytes | None]":
-    """Return a bounded queue of the lines of standard input, None at its end.
+    """Return a bounded queue of the lines of standard input, with None at its end.
 
-    A thread that nobody waits for reads it: a terminal that sends nothing must not delay the end.
-    It reads the descriptor: the interpreter aborts when it ends while a thread holds `sys.stdin`.
+    A daemon thread reads the input, so that an idle terminal cannot delay the exit. It reads the
+    file descriptor, because the interpreter aborts if it exits while a thread holds `sys.stdin`.
     """
     descriptor = sys.stdin.fileno()
     lines: asyncio.Queue[bytes | None] = asyncio.Queue(LINES_WAITING_MAX)
@@ -187,7 +187,7 @@ def stdin_lines(loop: asyncio.AbstractEventLoop) -> "asyncio.Queue[bytes | None]
 async def write_lines(
     writer: Writer, wait_readers: int, lifetime_ms: float | None, input_format: str = "lines"
 ) -> None:
-    """Write standard input, a message a line."""
+    """Write standard input, one message per line."""
     await wait_for_readers([writer], wait_readers)
     lines = stdin_lines(asyncio.get_running_loop())
     await publish_lines([writer], lines, lifetime_ms=lifetime_ms, input_format=input_format)

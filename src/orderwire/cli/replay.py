@@ -34,13 +34,13 @@ SOURCE_WRITERS_MAX = 1_024
 
 
 class Row(NamedTuple):
-    """What of a sample is written again."""
+    """The fields of a sample that are replayed."""
 
     topic: str
     stamp_ns: int
     data: bytes
     lifetime_ns: int | None
-    """Its own, where it had one."""
+    """The per-message lifetime, if the sample had one."""
     key: bytes | None = None
     headers: list[tuple[str, bytes]] | Mapping[str, bytes] | None = None
     order: str | None = None
@@ -48,7 +48,7 @@ class Row(NamedTuple):
 
 
 def rows_of(recording: Recording, sources: tuple[str, ...]) -> Iterator[Row]:
-    """Yield what is to be written, in the order it was read, of these sources or of all."""
+    """Yield the rows to replay in recorded order, from these sources or, if empty, from all."""
     for batch in recording.table.to_batches():
         for row in batch.to_pylist():
             if row["replayed"]:  # history is paced as it was received, however old it is
@@ -77,10 +77,10 @@ async def write_again(
     wait_readers: int,
     patterns: tuple[str, ...] = (),
 ) -> None:
-    """Write all rows with the gaps their stamps had, divided by `speed` (0: without).
+    """Write all rows, paced by their timestamps and sped up by `speed`. 0 disables pacing.
 
-    Lifetimes of their own that the order cannot give are left out, and told. Without `order`, each
-    row keeps its recorded one.
+    Per-message lifetimes that the order does not support are ignored, with a warning. Without
+    `order`, each row keeps its recorded one.
     """
     names = list(dict.fromkeys((row.topic, row.order) for row in rows_of(recording, sources)))
     if patterns:

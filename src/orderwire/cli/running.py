@@ -1,4 +1,4 @@
-"""Running until the work is done, Ctrl-C or SIGTERM."""
+"""Runs a command until its work is done, or until Ctrl-C or SIGTERM."""
 
 import asyncio
 import contextlib
@@ -18,9 +18,9 @@ END_WITH_INPUT = click.option(
 
 
 def run_until_stopped(work: Callable[[asyncio.Event], Coroutine[Any, Any, int]]) -> None:
-    """Run `work(stop)` and exit with its status; Ctrl-C or SIGTERM set `stop`, twice kills.
+    """Run `work(stop)` and exit with its status. Ctrl-C or SIGTERM sets `stop`; a second kills.
 
-    What was used wrongly is told as a usage error, what the system refuses as a failure.
+    An OrderwireError is reported as a usage error, and an OSError or a timeout as a failure.
     """
 
     async def run() -> int:
@@ -49,7 +49,7 @@ def run_until_stopped(work: Callable[[asyncio.Event], Coroutine[Any, Any, int]])
 
 
 def end_with_input(loop: asyncio.AbstractEventLoop, stop: asyncio.Event) -> None:
-    """Set `stop` once whoever keeps our standard input open has closed it, or has ended."""
+    """Set `stop` once the process that holds standard input open has closed it or exited."""
 
     def ended() -> None:
         loop.remove_reader(sys.stdin.fileno())
@@ -59,7 +59,7 @@ def end_with_input(loop: asyncio.AbstractEventLoop, stop: asyncio.Event) -> None
 
 
 async def first_of(*waits: Coroutine[Any, Any, Any]) -> None:
-    """Return when the first of these has ended, and end the others.  Raises what it raised."""
+    """Wait for the first coroutine to finish, and cancel the others. Propagates its exception."""
     tasks = [asyncio.ensure_future(wait) for wait in waits]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

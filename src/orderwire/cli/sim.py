@@ -169,7 +169,7 @@ def _check_out(
 
 
 class _Recorder:
-    """Collects what the cores are fed.  A restarted process's file goes on with its new core's."""
+    """Collects the inputs of each process's core. A restarted process appends to the same list."""
 
     def __init__(self) -> None:
         self.lines: dict[ProcessId, list[bytes]] = {}
@@ -200,7 +200,7 @@ def _simulate(
     *,
     announce: bool = False,
 ) -> Run:
-    """Run; first say what the seed has drawn, so that it is known even if the run breaks off."""
+    """Simulate. `announce` first prints the seeded settings, in case the run aborts."""
     if announce:
         emit(_settings_text(drawn(scenario, seed)))
     try:
@@ -227,7 +227,7 @@ def _report_one(run: Run, out: Path | None, as_json: bool, *, with_diagram: bool
 
 
 def _settings_text(scenario: Scenario) -> str:
-    """Everything the run was made of, the seed's draws included; empty parts left out."""
+    """Format a scenario's settings, including those chosen by the seed. Empty parts are omitted."""
     plain = msgspec.to_builtins(scenario)
     head = f"{scenario.name}: {scenario.about}" if scenario.about else scenario.name
     lines = [head, f"  algorithm {scenario.algorithm}"]

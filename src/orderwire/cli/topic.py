@@ -33,10 +33,10 @@ REQUEST_SECONDS = 15.0
 DELIVERY_SECONDS = 60.0
 """How long a written message may wait for its acknowledgement."""
 READ_SECONDS = 30.0
-"""How long `read` waits for the next message before it gives up."""
+"""How long `read` waits for the next message before it times out."""
 _REPAIR = "the broker's log names the lost offsets, and `orderwire log repair` skips them"
 _BROKERS_DEFAULT = -1
-"""As many copies as brokers give topics that do not say."""
+"""Selects the brokers' default replication factor."""
 
 C = TypeVar("C")
 _topic_argument = click.argument("topic", callback=lambda _context, _argument, name: any_name(name))
@@ -45,13 +45,13 @@ Wrapped = Callable[..., Any]
 
 
 class Servers(msgspec.Struct, frozen=True):
-    """Whom to ask, and how to pass their listeners' TLS and SASL."""
+    """The bootstrap servers, and the client settings for their listeners' TLS and SASL."""
 
     bootstrap: str
     more: dict[str, str]
 
     def client(self, kind: Callable[[dict[str, Any]], C], **settings: Any) -> C:
-        """Make a client of librdkafka's.  Raises click.UsageError."""
+        """Create a librdkafka client. Raises click.UsageError."""
         from confluent_kafka import KafkaException
 
         ours = {"bootstrap.servers": self.bootstrap, "log_level": 0}
@@ -84,7 +84,7 @@ def _admin(servers: Servers) -> Any:
 
 
 def _result(future: "Future[T]", what: str) -> T:
-    """Wait for an administrative answer; end with its error."""
+    """Wait for the result of an admin request. Raises click.ClickException if it fails."""
     from confluent_kafka import KafkaException
 
     try:
@@ -96,7 +96,7 @@ def _result(future: "Future[T]", what: str) -> T:
 
 
 def _topics(admin: Any, servers: Servers) -> Any:
-    """Ask for all topics: asking for one by name may make it."""
+    """List all topics, because a request for one by name may create it."""
     from confluent_kafka import KafkaException
 
     try:
@@ -562,7 +562,7 @@ def _messages(
                     )
                     if follow:
                         raise click.ClickException(lost + _REPAIR)
-                elif error.code() != KafkaError.GROUP_AUTHORIZATION_FAILED:  # we are in none
+                elif error.code() != KafkaError.GROUP_AUTHORIZATION_FAILED:  # no group is joined
                     raise click.ClickException(f"{topic}: {error.str()}")
             if follow and losses:
                 losses.report()

@@ -1,4 +1,4 @@
-"""`orderwire vectors`: replay worked scenarios through the algorithms of the catalog."""
+"""`orderwire vectors`: replay test vectors through the algorithms of the catalog."""
 
 import sys
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""`orderwire participant --watch`: who is in the domain, what they offer, and what matches."""
+"""`orderwire participant --watch`: a discovery domain's participants, endpoints and matches."""
 
 import asyncio
 import re
@@ -21,12 +21,12 @@ from orderwire.participant.samples import DiscoveryCounters
 from orderwire.participant.topics import Pattern
 
 LOOK_S = 0.2
-"""How often is looked; what has not changed is neither printed nor drawn again."""
+"""The polling interval. Output is printed or redrawn only after a change."""
 TOPICS_SHOWN = 6
 NAMES_SHOWN = 6
 ROWS_SHOWN = 40
 _REACHABLE = {None: "", True: "reachable", False: "not reachable"}
-"""What is said of the data address of another domain's participant."""
+"""Labels for the data address of a participant in another discovery domain."""
 
 
 def seen(participant: Participant) -> list[dict[str, Any]]:
@@ -60,9 +60,10 @@ def _topics(endpoints: Iterable[EndpointData], kind: EndpointKind) -> list[str]:
 
 
 def matched(participant: Participant) -> list[dict[str, Any]]:
-    """Return every topic that somebody in our domain writes: who reads it, and who would.
+    """Return every topic written in this discovery domain, with its writers and readers.
 
-    `other_order` names those whose pattern fits but who ask for another order than is written.
+    `other_order` lists the readers whose pattern matches, but whose order differs from the
+    writers'.
     """
     offers = [(participant.name, participant.endpoints)]
     for peer in participant.peers():
@@ -94,7 +95,7 @@ def matched(participant: Participant) -> list[dict[str, Any]]:
 
 
 async def watch(participant: Participant, stop: asyncio.Event, *, as_json: bool) -> None:
-    """Show who is there until `stop`: a live table, or a JSON line whenever it changes."""
+    """Show the participants until `stop`, as a live table or as one JSON line per change."""
     if as_json:
         async for told in _changes(participant, stop):
             emit_json({"time": time.time(), **told})
@@ -110,7 +111,7 @@ async def watch(participant: Participant, stop: asyncio.Event, *, as_json: bool)
 
 
 async def _changes(participant: Participant, stop: asyncio.Event) -> AsyncIterator[dict[str, Any]]:
-    """Yield what is known, whenever something of it has changed."""
+    """Yield the discovered participants and topics whenever they or the fault counters change."""
     told: Any = None
     while not stop.is_set():
         found: dict[str, Any] = {
@@ -170,7 +171,7 @@ def _matches(topics: list[dict[str, Any]]) -> Table:
 
 
 def _order(text: str) -> str:
-    """Shorten what an order is called by: its lifetime in milliseconds, and no defaults."""
+    """Shorten an order's name: show its lifetime in milliseconds, and omit defaults."""
     text = re.sub(r"lifetime_ns=(\d+)", lambda found: f"{int(found[1]) / NS_PER_MS:g} ms", text)
     return re.sub(r"\(\)", "", re.sub(r",?(lifetime_ns=None|epsilon_ns=\d+)", "", text))
 
@@ -186,7 +187,7 @@ def _and_more(table: Table, rows: int) -> Table:
 
 
 def _faults(counters: DiscoveryCounters) -> str:
-    """Say what peers and strangers did wrong so far."""
+    """Summarise the refused connections and malformed messages so far."""
     refused = ", ".join(f"{count} {fault}" for fault, count in sorted(counters.refused.items()))
     parts = [f"connections refused: {refused}" if refused else ""]
     parts += [f"malformed: {counters.malformed}" if counters.malformed else ""]

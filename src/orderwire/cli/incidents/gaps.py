@@ -114,7 +114,7 @@ def _selected(
     report = select(found, start_ns=start_ns, end_ns=end_ns)
     whole = cache(lambda: find_gaps(lake))
     added, warnings = [], list(report.warnings)
-    # Each name is judged separately, so that the account of one does not hide the lack of another.
+    # Each name is checked separately, so that the account of one does not hide the lack of another.
     for source in sources:
         part = select(found, sources=source)
         added += beyond_account(part, start_ns, end_ns)

@@ -1,4 +1,4 @@
-"""Options of a broker about who its clients are and what they may."""
+"""A broker's options for client encryption, authentication and authorisation."""
 
 import ssl
 import stat
@@ -33,7 +33,7 @@ def server_tls(
 
 
 class SecurityOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """What the options say."""
+    """The values of the security options."""
 
     tls_cert: Path | None
     tls_key: Path | None
@@ -44,21 +44,21 @@ class SecurityOptions(msgspec.Struct, frozen=True, kw_only=True):
     allow_without_acl: bool
 
     def tls(self) -> ssl.SSLContext | None:
-        """Return how connections are encrypted; None: not at all.
+        """Return the listener's TLS context, or None for plaintext.
 
-        Raises click.UsageError, and LocalProtocolError when files do not fit.
+        Raises click.UsageError, and LocalProtocolError if the files are invalid.
         """
         return server_tls(self.tls_cert, self.tls_key)
 
     @property
     def is_protected(self) -> bool:
-        """Whether strangers learn nothing: encrypted, and asked who they are."""
+        """Whether connections are both encrypted and authenticated."""
         return self.tls_cert is not None and bool(self.sasl)
 
     def settings(
         self, *, sasl_elsewhere: bool = False, insecure: bool = False
     ) -> SecuritySettings | None:
-        """Return what is demanded; None: nothing.  Raises click.UsageError."""
+        """Return the authentication and ACL settings, if any. Raises click.UsageError."""
         if self.allow_without_acl and not self.authorize:
             raise click.UsageError("--allow-without-acl requires --authorize")
         anonymous_acls = self.allow_without_acl and self.users is None
@@ -84,7 +84,7 @@ class SecurityOptions(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def accounts(self) -> dict[str, str]:
-        """Return the users of the file with their passwords.  Raises click.UsageError."""
+        """Return the passwords in the --users file by name. Raises click.UsageError."""
         return {} if self.users is None else read_users(self.users)
 
 
@@ -183,7 +183,7 @@ def security_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def security_of(options: dict[str, Any]) -> SecurityOptions:
-    """Take the options about security out of a command's."""
+    """Remove the security options from a command's options, and return them."""
     return SecurityOptions(
         **{name: options.pop(name) for name in SecurityOptions.__struct_fields__}
     )

@@ -1,4 +1,4 @@
-"""--client-config: how commands that read or write topics pass the brokers' TLS and SASL."""
+"""--client-config: the TLS and SASL settings of commands that read or write topics."""
 
 import re
 import stat
@@ -48,7 +48,7 @@ CLIENT_CONFIG = click.option(
 
 
 def named(source: str, client_config: dict[str, str]) -> "Named":
-    """Tell what a SOURCE names; a topic is read with these settings.  Raises TraceError."""
+    """Resolve a SOURCE. A topic is read with these client settings. Raises TraceError."""
     from orderwire.pipeline.named_source import named_source
 
     return named_source(source, client_config)

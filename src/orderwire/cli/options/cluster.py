@@ -28,11 +28,11 @@ _MEMBERS_ONLY = (
     "history_topic",
     "history_client",
 )
-"""What says nothing to a broker that is alone."""
+"""The options that do not apply to a standalone broker."""
 
 
 class MemberOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """What the options say."""
+    """The values of the cluster membership options."""
 
     zookeeper: str | None
     zookeeper_ca: Path | None
@@ -49,7 +49,7 @@ class MemberOptions(msgspec.Struct, frozen=True, kw_only=True):
     history_client: tuple[str, ...]
 
     def joined(self, *, insecure: bool) -> ClusterOptions | None:
-        """Return how to join; None when the broker stays alone.
+        """Return the settings for joining the cluster, or None for a standalone broker.
 
         Raises LocalProtocolError and click.UsageError.
         """
@@ -155,6 +155,6 @@ def member_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def taken(options: dict[str, Any]) -> MemberOptions:
-    """Take the options of a member out of a command's."""
+    """Remove the membership options from a command's options, and return them."""
     names = MemberOptions.__struct_fields__
     return MemberOptions(**{name: options.pop(name) for name in names})

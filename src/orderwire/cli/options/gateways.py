@@ -1,4 +1,4 @@
-"""Options of a participant that is ready to be a gateway between domains."""
+"""Options of a participant that can act as a gateway between discovery domains."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -14,7 +14,7 @@ NAMED = "BACKBONE=HOST:PORT"
 
 
 class GatewayOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """What the options say; most name the backbone that they are about."""
+    """The values of the gateway options. Most name the backbone to which they apply."""
 
     gateway: tuple[str, ...]
     gateway_seeds: tuple[str, ...]

@@ -1,4 +1,4 @@
-"""What `participant`, `record` and `replay` share: joining a group from the command line."""
+"""The options with which `participant`, `record` and `replay` join a group."""
 
 import functools
 import os
@@ -32,14 +32,14 @@ from orderwire.participant import (
 from orderwire.participant.qos import DEFAULT_GROUP
 
 ORDERS = ("delta-causal", "fifo", "unordered", "selective-total")
-"""And every other name of the catalog of ordering algorithms."""
+"""Any other name in the catalog of ordering algorithms is accepted too."""
 DELTA_CAUSAL_LIFETIME_MS = 250
 DEFAULT_DOMAIN = "default"
-"""Of discovery."""
+"""The default discovery domain."""
 
 
 class Joining(msgspec.Struct, frozen=True, kw_only=True):
-    """What the shared options say: who we are, who the others are, and the order."""
+    """The values of the shared options: the participant's identity, its peers, and the order."""
 
     me: str
     members: tuple[str, ...]
@@ -76,7 +76,7 @@ class Joining(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def finds_others(self) -> bool:
-        """Whether the group's members find each other."""
+        """Whether members are found by discovery, rather than from a fixed list."""
         methods = self.bootstrap, self.seeds, self.zookeeper, self.address, self.mdns
         return any(methods) or not self.members
 
@@ -89,7 +89,7 @@ class Joining(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(self, order_name="delta-causal").order()
 
     def order(self) -> Order:
-        """Return the order of the options, which name one.  Raises LocalProtocolError."""
+        """Return the order that `order_name` selects. Raises LocalProtocolError."""
         if self.order_name != "selective-total" and (self.group or self.relay):
             raise LocalProtocolError(
                 f"--group and --relay have no effect on {self.order_name}; they require --order "
@@ -119,9 +119,9 @@ class Joining(msgspec.Struct, frozen=True, kw_only=True):
                 )
 
     def participant(self, *, on_drop: Callable[[Dropped], None] | None = None) -> Participant:
-        """Return the participant of the options, not open yet.
+        """Return the participant that the options describe, not yet opened.
 
-        Raises click.UsageError when they contradict each other, LocalProtocolError.
+        Raises click.UsageError if the options conflict, and LocalProtocolError.
         """
         trace = Trace(run=self.run, path=self.trace_path) if self.trace_path is not None else None
         secured = credentials(self.tls_cert, self.tls_key, self.tls_ca)
@@ -193,7 +193,7 @@ class Joining(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def tell_drop(dropped: Dropped) -> None:
-    """Say on standard error what was not handed over."""
+    """Report dropped samples on standard error."""
     where = "" if dropped.pattern is None else f", reading {dropped.pattern}"
     progress(f"{dropped.reason}: {dropped.count} in {dropped.domain}{where}")
 

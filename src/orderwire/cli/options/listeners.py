@@ -21,7 +21,7 @@ Settings = list[tuple[str, str]]
 
 
 def parse_address(text: str, option: str) -> tuple[str, int]:
-    """Split HOST:PORT; an IPv6 address stands in brackets.  Raises click.UsageError."""
+    """Split HOST:PORT; an IPv6 address is in brackets. Raises click.UsageError."""
     host, _, port = text.rpartition(":")
     if host and port.isdecimal():
         bare = host.strip("[]")  # brackets are optional here, and "[]" means every interface

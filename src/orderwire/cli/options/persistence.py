@@ -73,7 +73,7 @@ def persistent_from_options(
     record_mib: int | None,
     default_mib: int = 1,
 ) -> Persistent:
-    """Return what `--durability persistent` stands for. Raises `click.UsageError`."""
+    """Return the settings for `--durability persistent`. Raises `click.UsageError`."""
     require_persistent(durability, partitions=partitions, log_mode=log_mode, record_mib=record_mib)
     size = (record_mib or default_mib) << 20
     return Persistent(partitions=partitions, mode=log_mode, record_bytes_max=size)

@@ -1,4 +1,4 @@
-"""Options of whatever listens: TLS files of the domain, or the word that none is wanted."""
+"""Options of every command that listens: the domain's TLS files, or --insecure."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -38,7 +38,7 @@ def protected(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def check_listen(listen: str, *, is_protected: bool) -> None:
-    """Refuse to listen beyond this machine without protection.  Raises click.UsageError."""
+    """Reject an unprotected listener that is not on loopback. Raises click.UsageError."""
     try:
         host, _ = split_address(listen)
     except LocalProtocolError as error:
@@ -54,9 +54,9 @@ def check_listen(listen: str, *, is_protected: bool) -> None:
 def credentials(
     cert: Path | None, key: Path | None, ca: Path | None, *, options: str = "--tls"
 ) -> Credentials | None:
-    """Return what the options name; None when they name nothing.
+    """Load the credentials, or return None if no file is given.
 
-    Raises click.UsageError when they name a part of it, LocalProtocolError when files do not fit.
+    Raises click.UsageError if only some are given, and LocalProtocolError if the files are invalid.
     """
     if cert is None and key is None and ca is None:
         return None

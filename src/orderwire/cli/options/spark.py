@@ -1,4 +1,4 @@
-"""What every command that runs on Spark shares: its session, and how it fails."""
+"""The session and error handling that all commands on Spark share."""
 
 import sys
 from collections.abc import Callable, Iterator, Mapping

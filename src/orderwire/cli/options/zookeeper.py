@@ -1,4 +1,4 @@
-"""Options for an ensemble that asks for TLS, a certificate, or a user."""
+"""Options for a ZooKeeper ensemble that requires TLS, a client certificate or a user."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -14,7 +14,7 @@ from orderwire.kernel.text import decode_text
 
 
 class ZookeeperOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """What the options say."""
+    """The values of the ZooKeeper access options."""
 
     zookeeper_ca: Path | None
     zookeeper_cert: Path | None
@@ -22,7 +22,7 @@ class ZookeeperOptions(msgspec.Struct, frozen=True, kw_only=True):
     zookeeper_user: Path | None
 
     def access(self) -> ZookeeperAccess | None:
-        """Return what they name; None when they name nothing.  Raises LocalProtocolError."""
+        """Return the access settings, or None if no option is given. Raises LocalProtocolError."""
         named = (self.zookeeper_ca, self.zookeeper_cert, self.zookeeper_key, self.zookeeper_user)
         if all(each is None for each in named):
             return None

@@ -22,7 +22,7 @@ from orderwire.trace.sinks import Closing
 
 DEPTH_MAX = 1_024
 SHARED_VALUES = 64
-"""Messages kept of a latched topic whose publishers cannot be told apart."""
+"""Messages kept of a latched topic whose publishers cannot be distinguished."""
 _LATCHED = re.compile(r"""durability['"]?: *['"]?(?:1|transient_local)\b""", re.IGNORECASE)
 _DEPTH = re.compile(r"""depth['"]?: *(\d{1,20})""")
 _TRANSFORMS = ("tf2_msgs/msg/TFMessage", "tf2_msgs/TFMessage", "tf/tfMessage")
