@@ -1,4 +1,4 @@
-"""What can go wrong between a topic, the lake and a job; each error names where."""
+"""Errors between a topic, the lake and a job. Each message names where the error occurred."""
 
 from orderwire.kernel import LocalProtocolError, OrderwireError
 
@@ -54,7 +54,7 @@ class BrokerUnavailableError(PipelineError):
 
 
 class ReadStuckError(PipelineError):
-    """No progress within the time limit.  Not a loss: the records may still be there."""
+    """A read made no progress within the time limit. The records are not necessarily lost."""
 
 
 class CorruptLogError(ReadStuckError):

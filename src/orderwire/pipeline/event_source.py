@@ -1,4 +1,4 @@
-"""The events of a trace as a DataFrame, wherever the trace is."""
+"""Reads a trace's events as a DataFrame, from files, a lake or a topic."""
 
 from pyspark.sql import DataFrame, SparkSession
 
@@ -16,10 +16,10 @@ from orderwire.trace.schema import IDENTITY_COLUMNS
 
 
 def open_events(spark: SparkSession, source: str | Named) -> DataFrame:
-    """Return the events of a source, each once, in any order, with the columns of `events`.
+    """Return a source's events, deduplicated and unordered, with the columns of `events`.
 
-    It is a trace file (.arrow, .parquet) or a folder of them, a lake or its table `events`, or
-    TOPIC@HOST:PORT.  Raises TraceError when it is none of these.
+    The source is a trace file (.arrow, .parquet) or a folder of them, a lake or its table `events`,
+    or TOPIC@HOST:PORT. Raises TraceError for anything else.
     """
     match named_source(source):
         case NamedTopic() as named:
@@ -33,16 +33,16 @@ def open_events(spark: SparkSession, source: str | Named) -> DataFrame:
 
 
 def file_events(spark: SparkSession, files: list[Location]) -> DataFrame:
-    """Return the events of trace files, as often as they were written."""
+    """Return the events of trace files, including duplicates."""
     prepare_executors(spark)
     paths = spark.createDataFrame([(str(file.absolute()),) for file in files], "path string")
     return paths.repartition(len(files)).mapInArrow(read_trace_files, spark_schema("events"))
 
 
 def stream_events(spark: SparkSession, source: str | Named) -> DataFrame:
-    """Return the events of TOPIC@HOST:PORT as a stream, as often as they were written.
+    """Return the events of TOPIC@HOST:PORT as a stream, including duplicates.
 
-    Raises TraceError when it is no topic.
+    Raises TraceError if the source is not a topic.
     """
     named = named_source(source)
     if not isinstance(named, NamedTopic):

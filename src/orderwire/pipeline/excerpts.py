@@ -1,4 +1,4 @@
-"""Small parts of a trace, for figures: a histogram of delays, the events around a moment."""
+"""Small extracts of a trace for figures: a latency histogram, and the events in a time range."""
 
 import msgspec
 import pyarrow as pa
@@ -10,18 +10,18 @@ from orderwire.trace.schema import arrow_schema, events_from_table
 
 BUCKET_US = 250
 EVENTS_MAX = 20_000
-"""Largest excerpt; a longer stretch of a trace is no excerpt."""
+"""Most events in an excerpt."""
 
 
 class DelayBucket(msgspec.Struct, frozen=True):
-    """How many deliveries of others' messages took up to so long."""
+    """The number of deliveries of other members' messages in one latency bucket."""
 
     upper_ms: float
     count: int
 
 
 def delay_histogram(events: DataFrame) -> dict[str, list[DelayBucket]]:
-    """Count deliveries by their delay from stamp to delivery, per run, ascending."""
+    """Count each run's deliveries by latency from timestamp to delivery, in ascending buckets."""
     delay_us = F.expr("(clock_ns - stamp_ns) div 1000")
     rows = (
         events.where((F.col("kind") == "deliver") & (F.col("source") != F.col("process")))
@@ -38,14 +38,14 @@ def delay_histogram(events: DataFrame) -> dict[str, list[DelayBucket]]:
 
 
 def news_of_discovery(events: DataFrame, run_id: str) -> pa.Table:
-    """Return what participants of this run told of themselves and learnt: all but messages."""
+    """Return the run's events except the discovery message traffic (`POST` and `HEAR`)."""
     kinds = [kind.value for kind in (EventKind.POST, EventKind.HEAR)]
     mine = events.where((F.col("run_id") == run_id) & ~F.col("kind").isin(*kinds))
     return mine.toArrow().select(arrow_schema().names).cast(arrow_schema())
 
 
 def excerpt(events: DataFrame, run_id: str, first_ns: int, last_ns: int) -> list[Event]:
-    """Return the run's events from one instant to another, both in, at most EVENTS_MAX."""
+    """Return the run's first `EVENTS_MAX` events from `first_ns` to `last_ns` inclusive."""
     wanted = events.where(
         (F.col("run_id") == run_id) & F.col("time_ns").between(first_ns, last_ns)
     ).orderBy("time_ns", "process", "position")

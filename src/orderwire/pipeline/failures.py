@@ -1,4 +1,4 @@
-"""What went wrong inside Spark, said in one sentence."""
+"""Reduces a Spark failure to its cause, in one sentence."""
 
 import re
 
@@ -16,7 +16,7 @@ _SLOW_WORKER = re.compile(
 )
 
 FAILURES = (OrderwireError, PySparkException, Py4JJavaError, DeltaError, OSError)
-"""What work on Spark may raise when the world, not the code, is at fault."""
+"""The exceptions that Spark work may raise because of its environment rather than a bug."""
 
 MISUSED = (
     "OptionError",
@@ -25,7 +25,7 @@ MISUSED = (
     "LakeLocationError",
     "UnsupportedLocationError",
 )
-"""Errors that the caller can mend by asking otherwise."""
+"""Usage errors, which the caller can fix by changing the arguments."""
 
 
 WORKER_TIMEOUT = "WorkerStartTimeout"
@@ -33,10 +33,10 @@ WORKER_TIMEOUT = "WorkerStartTimeout"
 
 
 def cause_of(error: BaseException) -> tuple[str, str]:
-    """Return the class and the sentence of the error of ours that made Spark fail.
+    """Return the class name and message of the Orderwire error that made Spark fail.
 
-    Spark wraps an error of a worker in several of its own, with their stack traces; when there is
-    none of ours inside, the innermost Python error or else Spark's first line is returned.
+    Spark wraps a worker's error in several of its own, with their stack traces. If they contain no
+    Orderwire error, return the innermost Python error, or else the first line of Spark's message.
     """
     if isinstance(error, OrderwireError):
         return type(error).__name__, str(error)

@@ -70,7 +70,7 @@ REPAIR_ATTEMPTS_MAX = 10
 _COMMIT_ATTEMPTS_MAX = 100
 _FOOTER_THREADS = 8
 _REFUSED_FEATURES = {"deletionVectors", "columnMapping"}
-"""With these a data file alone does not say which rows or columns are the table's."""
+"""With these features, a data file alone does not determine the table's rows or columns."""
 
 
 Describe = Callable[[Mapping[str, Mapping[str, Any]]], Mapping[str, Any]]
@@ -78,13 +78,13 @@ Describe = Callable[[Mapping[str, Mapping[str, Any]]], Mapping[str, Any]]
 
 
 class Appended(msgspec.Struct, frozen=True):
-    """What became of a batch."""
+    """The outcome of appending a batch."""
 
     skipped: bool
-    """Whether it had been recorded before, and nothing was written."""
+    """Whether the batch was already committed, so nothing was written."""
     rows: int
     files: tuple[str, ...]
-    """The batch's data files, absolute."""
+    """The absolute paths of the batch's data files."""
     version: int
     """The table's version that holds the batch."""
 
@@ -178,7 +178,7 @@ class Lake:
         return None if table is None else table.transaction_version(application)
 
     def files(self, name: str, version: int | None = None) -> list[str]:
-        """The data files of one version, absolute; of the newest when None."""
+        """The absolute paths of a version's data files, by default the newest version's."""
         return sorted(self.statistics(name, version))
 
     def statistics(self, name: str, version: int | None = None) -> dict[str, dict[str, Any]]:
@@ -220,7 +220,8 @@ class Lake:
     def files_where(self, name: str, keep: Callable[[dict[str, Any]], bool]) -> list[str]:
         """The files whose statistics `keep` accepts.
 
-        It is given `num_records` and `min.COLUMN`, `max.COLUMN` for the table's statistics.
+        `keep` receives `num_records`, and `min.COLUMN` and `max.COLUMN` for each column that has
+        statistics.
         """
         return sorted(path for path, file in self.statistics(name).items() if keep(file))
 
@@ -254,9 +255,9 @@ class Lake:
     ) -> Appended:
         """Write a DataFrame as one batch, unless the table holds it already.
 
-        For `foreachBatch`: called again with the same or an earlier batch it does nothing.
-        With `replace` the batch takes the place of all rows. Raises LakeError when the columns are
-        not the table's, or when the driver does not find the files that the tasks wrote.
+        It suits `foreachBatch`: a call with the same or an earlier batch does nothing. With
+        `replace`, the batch replaces all rows. Raises LakeError if the columns do not match the
+        table's, or if the driver does not find the files that the tasks wrote.
 
         A table that is not built in is created from the DataFrame's columns, and gains new ones.
         """
@@ -410,7 +411,7 @@ class Lake:
     def read_arrow(
         self, name: str, *, version: int | None = None, columns: list[str] | None = None
     ) -> pa.Table:
-        """The table as Arrow, without Spark; for results, not for big tables."""
+        """Read the table as Arrow, without Spark. Meant for results, not for large tables."""
         _, schema, stored = self._contents(name, version)
         partitions = {path: _partition(file) for path, file in stored.items()}
         return parts.dataset(sorted(partitions), schema, partitions).to_table(columns)
@@ -418,15 +419,15 @@ class Lake:
     def _contents(
         self, name: str, version: int | None
     ) -> tuple[Snapshot | None, pa.Schema, Mapping[str, dict[str, Any]]]:
-        """Return the columns and the files of one and the same version."""
+        """Return the snapshot, columns and files of a single version."""
         if (table := self.snapshot(name, version)) is None:
             return None, self.schema(name, version), {}
         return table, TABLES[name].schema if name in TABLES else table.columns, table.files
 
     def clean(self, name: str, application: str) -> list[str]:
-        """Remove what a crash left: folders of this application's batches that never committed.
+        """Remove the folders of this application's uncommitted batches after a crash; return them.
 
-        Only for the application's one writer, between batches.  Returns the folders.
+        Only the application's writer may call this, and only between batches.
         """
         home = self.path(name) / "data" / application
         if isinstance(home, S3Path):  # a writer whose lease has expired may still commit them
@@ -461,11 +462,11 @@ class Lake:
         removed: Sequence[str] | None = None,
         schema: pa.Schema | None = None,
     ) -> Appended:
-        """Make the files of a written batch part of the table.
+        """Commit the files of a written batch to the table.
 
-        `table` is as it was before the batch was written: a commit of the same application in
-        between, by a writer that should be dead, is noticed as a conflict. With `removed`, any
-        commit in between is one.
+        `table` is the snapshot from before the batch was written, so an intervening commit by a
+        stale writer of the same application is detected as a conflict. With `removed`, any
+        intervening commit is a conflict.
         """
         root, stored = self.path(name), table.files
         actions: list[commits.Action] = [
@@ -720,7 +721,7 @@ def removal(commit: Mapping[str, Any]) -> str | None:
 
 
 def spark_schema(name: str) -> "StructType":
-    """A table's columns as Spark says them."""
+    """Return a built-in table's schema in Spark's types."""
     from pyspark.sql.pandas.types import from_arrow_schema
 
     return from_arrow_schema(_settings(name).schema)

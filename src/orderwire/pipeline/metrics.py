@@ -1,6 +1,7 @@
-"""The metrics job: delay, waiting, control bytes and loss of runs, from their traces.
+"""The metrics job: computes each run's delay, waiting time, control bytes and loss from its trace.
 
-Percentiles of runs and members are exact; those of windows are read off mergeable KLL sketches.
+A copy is one message for one destination. Percentiles of runs and members are exact; those of
+windows are estimated from mergeable KLL sketches.
 """
 
 from collections import Counter
@@ -35,7 +36,7 @@ _US_PER_MS = 1_000
 _NS_PER_MS = 1_000_000
 
 DROPS = ("late", "expired", "overtaken")
-"""Reasons for which a copy that came is never delivered, however often it comes."""
+"""Discard reasons that are final: the copy is never delivered, even if it arrives again."""
 _SUMS = (
     "messages", "copies", "deliveries", "lost_reported", "duplicates", "future", "full",
     "control_bytes_sent", "payload_bytes_sent", "payload_bytes", "control_bytes_received",
@@ -46,9 +47,10 @@ _SUMS = (
 def run_metrics(
     events: DataFrame, *, window_ns: int | None = None, waiting: bool = False
 ) -> list[RunMetrics]:
-    """Measure every run of a trace; `window_ns` None chooses about 60 windows.
+    """Measure every run of a trace. Without `window_ns`, the longest run gets about 60 windows.
 
-    `waiting` also measures how much waiting causal order needed; that reads each run in one piece.
+    `waiting` also measures how much waiting causal order required, which reads each run in a single
+    task.
     """
     steps = event_steps(events).persist()
     try:
@@ -58,7 +60,7 @@ def run_metrics(
 
 
 def event_steps(events: DataFrame, *keep: str) -> DataFrame:
-    """The columns that metrics are made of, one row an event that counts, and those to keep."""
+    """Return a row per relevant event, with the metrics' input columns and those in `keep`."""
     kind, others = F.col("kind"), F.col("source") != F.col("process")
     delivery = (kind == "deliver") & others
     return events.where(kind.isin("send", "deliver", "discard", "lost")).select(
@@ -132,7 +134,7 @@ def totals(steps: DataFrame) -> DataFrame:
 
 
 def settled_copies(steps: DataFrame) -> DataFrame:
-    """How many different copies each member delivered, and only dropped, by the first reason."""
+    """Count each member's distinct delivered copies, and discarded-only ones by first reason."""
     delivery = F.col("kind") == "deliver"
     return (
         steps.where(delivery | ((F.col("kind") == "discard") & F.col("reason").isin(*DROPS)))
@@ -147,7 +149,7 @@ def settled_copies(steps: DataFrame) -> DataFrame:
 
 
 def written_copies(events: DataFrame) -> DataFrame:
-    """How many copies were meant for each member of each run."""
+    """Count the copies addressed to each member of each run."""
     sends = events.where((F.col("kind") == "send") & (F.length("destinations") > 0))
     parts = sends.select("run_id", "destinations").mapInArrow(
         count_destinations, "run_id string, process int, written bigint"
@@ -156,7 +158,7 @@ def written_copies(events: DataFrame) -> DataFrame:
 
 
 def count_destinations(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    """Count the members named in masks, a row for each run and member in a batch."""
+    """Count the members in destination masks, yielding a row per batch, run and member."""
     for batch in batches:
         runs = batch.column("run_id").dictionary_encode()
         row, member = set_bits(batch.column("destinations"))
@@ -185,7 +187,7 @@ def window_totals(steps: DataFrame, window_ns: int) -> DataFrame:
 
 
 def window_columns() -> list[Column]:
-    """What is summed over a window; sums and sketches of windows add up to those of longer ones."""
+    """Return a window's aggregates. Their sums and sketches can be merged into longer windows."""
     sent = F.col("kind") == "send"
     copies = F.col("copies").cast("bigint")
 
@@ -216,7 +218,7 @@ def with_quantiles(windows: DataFrame) -> DataFrame:
 
 
 def run_waiting(events: DataFrame) -> DataFrame:
-    """How much each run's deliveries waited, and how much of it they had to; one row a run."""
+    """Return a row per run with its deliveries' forced and avoidable waiting times."""
     columns = list(dict.fromkeys((*NEEDED, "detail")))
     return (
         events.select(*columns)
@@ -320,7 +322,7 @@ def _counts(row: Row, written: int, settled: Counter[str]) -> Counts:
 
 
 def _silent(written: int) -> Counts:
-    """A member to which copies were written and which has no trace."""
+    """Return the counts of a member that was sent copies but has no trace."""
     zero: dict[str, Any] = dict.fromkeys(Counts.__struct_fields__, 0)
     return Counts(**zero | {"written": written, "lost": written, "delay_ms": None, "hold_ms": None})
 

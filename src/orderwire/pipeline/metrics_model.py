@@ -1,4 +1,4 @@
-"""What the metrics job says about a run: values with their units in their names.  No Spark."""
+"""The results of the metrics job. Field names include their units. Needs no Spark."""
 
 from collections.abc import Iterator, Sequence
 
@@ -11,7 +11,7 @@ _NS_PER_MS = 1_000_000
 
 
 class Spread(msgspec.Struct, frozen=True, kw_only=True):
-    """How a time is distributed, in milliseconds, exact to a microsecond."""
+    """The distribution of a duration, in milliseconds with microsecond precision."""
 
     samples: int
     min: float
@@ -23,9 +23,10 @@ class Spread(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Counts(msgspec.Struct, frozen=True, kw_only=True):
-    """What was sent and what became of it.
+    """Counts of sent messages and their outcomes, for one member or a whole run.
 
-    As a sender: messages, copies, control_bytes_sent, payload_bytes_sent.  As a receiver: the rest.
+    `messages`, `copies`, `control_bytes_sent`, `payload_bytes_sent` and `payload_bytes` describe
+    the member as a sender. The other fields describe it as a receiver.
     """
 
     messages: int
@@ -33,49 +34,49 @@ class Counts(msgspec.Struct, frozen=True, kw_only=True):
     copies: int
     """Copies sent: one for each destination of each message."""
     written: int
-    """Copies that were meant for this member, or for any member of the run."""
+    """Copies addressed to this member or, in a run's total, to any member."""
     delivered: int
-    """Copies delivered, each once."""
+    """Distinct copies delivered."""
     delivered_again: int
-    """Deliveries beyond the first of a copy: none in a correct run."""
+    """Repeated deliveries of a copy; 0 in a correct run."""
     late: int
-    """Copies discarded, and never delivered, because they came after the run's lifetime."""
+    """Copies never delivered because they arrived after the run's message lifetime."""
     expired: int
-    """The same, for a lifetime of their own, which was shorter."""
+    """Copies never delivered because they exceeded their own, shorter lifetime."""
     overtaken: int
-    """The same, because a message that they should have preceded could not wait any longer."""
+    """Copies never delivered because a message that they should precede could wait no longer."""
     lost: int
-    """Written and none of these: never came, or dropped for another reason.
+    """The rest of `written`: copies that never arrived, or were discarded for another reason.
 
-    A delivery to somebody the message was not for hides one; the audit finds it.
+    A delivery to a member that is not a destination masks one loss. The audit detects that.
     """
     lost_reported: int
-    """What the link itself gave up and said so."""
+    """Messages that the transport declared lost."""
     duplicates: int
-    """Copies that came again and were discarded: no loss."""
+    """Copies discarded as duplicates. They are not losses."""
     future: int
-    """Copies discarded because their stamp was too far ahead of the clock."""
+    """Copies discarded because their timestamp was too far ahead of the receiver's clock."""
     full: int
-    """Copies discarded because too many waited."""
+    """Copies discarded because too many messages were already waiting."""
     control_bytes_sent: int
     """Encoded control information of all copies, in bytes."""
     payload_bytes_sent: int
     """Payload of all copies, in bytes."""
     payload_bytes: int
-    """Payload of all messages, each once, in bytes."""
+    """Payload of all messages, counted once per message, in bytes."""
     control_bytes_received: int
-    """Control information of the copies that came, in bytes."""
+    """Control information of the copies that were delivered or discarded, in bytes."""
     payload_bytes_received: int
     """Payload of the copies that were delivered, in bytes."""
     held: int
-    """Deliveries of others' messages that waited a microsecond or more."""
+    """Deliveries of other members' messages that waited at least a microsecond."""
     delay_ms: Spread | None
-    """From stamp to delivery by the receiver's clock, messages of others only.
+    """Time from timestamp to delivery by the receiver's clock, for other members' messages.
 
-    Where clocks differ, a single delay is wrong by at most ε.
+    With clock skew, each delay has an error of at most ε.
     """
     hold_ms: Spread | None
-    """From arrival to delivery, likewise."""
+    """Time from arrival to delivery, for other members' messages."""
 
     @property
     def held_share(self) -> float | None:
@@ -99,7 +100,7 @@ class Counts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Waiting(msgspec.Struct, frozen=True, kw_only=True):
-    """How much of the waiting causal order needed, in milliseconds."""
+    """Waiting time in milliseconds, split into what causal order forced and what was avoidable."""
 
     deliveries: int
     forced_mean_ms: float
@@ -107,32 +108,32 @@ class Waiting(msgspec.Struct, frozen=True, kw_only=True):
     avoidable_mean_ms: float
     avoidable_max_ms: float
     premature: int
-    """Deliveries before a message of their past was delivered or had expired."""
+    """Deliveries made before a causal predecessor had been delivered or had expired."""
 
 
 class Window(msgspec.Struct, frozen=True, kw_only=True):
-    """A run during one window of time."""
+    """A run's metrics for one time window."""
 
     start_ns: int
     messages: int
     copies: int
     control_bytes: int
     payload_bytes: int
-    """Of all copies sent, as are control_bytes."""
+    """Summed over all copies sent, like `control_bytes`."""
     delivered: int
     late: int
-    """Discards, as are expired and overtaken: a copy that comes again counts again."""
+    """Like `expired` and `overtaken`, this counts discards, so a repeated copy counts again."""
     expired: int
     overtaken: int
     delay_p50_ms: float | None
     delay_p99_ms: float | None
-    """Estimated by a sketch, within about 1.3 % of the rank."""
+    """Estimated from a sketch, with a rank error of about 1.3 %."""
     sketch: bytes | None
-    """KLL sketch of the delays in microseconds: sketches of windows merge."""
+    """KLL sketch of the delays in microseconds. The sketches of several windows can be merged."""
 
 
 class RunMetrics(msgspec.Struct, frozen=True, kw_only=True):
-    """One run."""
+    """The metrics of one run."""
 
     run_id: str
     algorithm: str
@@ -145,7 +146,7 @@ class RunMetrics(msgspec.Struct, frozen=True, kw_only=True):
     window_ns: int
     windows: list[Window]
     waiting: Waiting | None = None
-    """Only when asked for."""
+    """None unless it was requested."""
 
 
 def as_json(runs: Sequence[RunMetrics]) -> dict[str, object]:
@@ -154,7 +155,7 @@ def as_json(runs: Sequence[RunMetrics]) -> dict[str, object]:
 
 
 def metric_rows(runs: Sequence[RunMetrics]) -> pa.Table:
-    """The result as rows of the lake's table `metrics`, one value a row."""
+    """The result as rows of the lake's table `metrics`, one value per row."""
     rows: list[dict[str, object]] = []
     for run in runs:
         whole = {"run_id": run.run_id, "member": None, "window_start_ns": None, "window_ns": None}
@@ -184,7 +185,7 @@ def metric_rows(runs: Sequence[RunMetrics]) -> pa.Table:
 
 
 def nice_window_ns(duration_ns: int, windows: int = 60) -> int:
-    """A window of 1, 2 or 5 times a power of ten, so that about so many cover the duration."""
+    """Return a window of 1, 2 or 5 × 10^k ms, so that about `windows` cover the duration."""
     least = max(1, duration_ns // windows)
     step = _NS_PER_MS
     while True:

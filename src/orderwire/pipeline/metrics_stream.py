@@ -1,7 +1,7 @@
-"""Metrics over windows while a run goes on: one row a metric and closed window, into the lake.
+"""Streams a running trace's metrics into the lake, one row per metric and closed window.
 
-Of each window the lake keeps sums and a KLL sketch, so that any union of windows can be merged:
-means from sums, spreads from sums of squares, quantiles from sketches.
+The lake keeps sums and a KLL sketch per window, so that any set of windows can be merged: means
+come from sums, variances from sums of squares, and quantiles from sketches.
 """
 
 from pyspark.sql import DataFrame
@@ -46,10 +46,11 @@ _SKETCHED = "delay_p50"
 
 
 def closed_windows(events: DataFrame, *, window: str, lateness: str) -> DataFrame:
-    """Sums of each run over windows of a stream of events, every event once.
+    """Aggregate a stream of events per run and window, counting every event once.
 
-    A window closes when events `lateness` younger than its end have come; an event that comes
-    later still is dropped.  The state is what is open, and keys as old as that.
+    A window closes when the stream's event time is `lateness` past its end. Events that arrive
+    later are dropped. The state consists of the open windows and the deduplication keys of the same
+    period.
     """
     once = (
         events.withColumn("at", F.timestamp_micros(F.expr("time_ns div 1000")))
@@ -114,10 +115,11 @@ def start_window_metrics(
     every: str | None = None,
     probe: TopicProbe | None = None,
 ) -> StreamingQuery:
-    """Start the query that puts closed windows into the lake, each once.
+    """Start the query that writes each closed window to the lake exactly once.
 
-    `every` is the interval between micro-batches; None ends it when it has read what was there.
-    With the `probe` of the events' topic, the query fails if that topic is recreated.
+    `every` is the interval between micro-batches. With None, the query ends when it has read the
+    existing events. With the `probe` of the events' topic, the query fails if that topic is
+    recreated.
     """
     folder = locate(checkpoint)
 

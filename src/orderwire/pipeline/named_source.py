@@ -1,4 +1,4 @@
-"""What a SOURCE on the command line names: files, a lake, or a topic.  No Spark."""
+"""Resolves a command line's SOURCE to files, a lake or a topic. Needs no Spark."""
 
 import re
 from collections.abc import Mapping
@@ -28,11 +28,11 @@ class NamedTopic(msgspec.Struct, frozen=True):
     topic: str
     servers: str
     more: Mapping[str, str] = {}
-    """Further settings of the client, librdkafka's: how to pass the brokers' TLS and SASL."""
+    """Additional librdkafka properties, such as TLS and SASL settings."""
 
     @property
     def client(self) -> list[tuple[str, str]]:
-        """All settings of a client that reads it."""
+        """All properties of a client that reads the topic."""
         return [("bootstrap.servers", self.servers), *self.more.items()]
 
     def __str__(self) -> str:
@@ -43,10 +43,11 @@ Named: TypeAlias = Location | Lake | NamedTopic
 
 
 def named_source(source: str | Named, more: Mapping[str, str] | None = None) -> Named:
-    """Tell a file or folder, a lake (or its table `events`) and TOPIC@HOST:PORT apart.
+    """Resolve a source to a file or folder, a lake (or its table `events`), or TOPIC@HOST:PORT.
 
-    `more` are settings of a topic's client.  What was told apart is returned as it is.  Raises
-    TraceError when it is none of these, another table of a lake, or a lake without events.
+    `more` has the properties of a topic's client. An already resolved source is returned unchanged.
+    Raises TraceError for anything else, including another table of a lake and a lake without
+    events.
     """
     if not isinstance(source, str):
         return source

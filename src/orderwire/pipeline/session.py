@@ -1,7 +1,7 @@
-"""One builder of every Spark session: local by default, a cluster by its master's address.
+"""Builds every Spark session: local by default, or on a cluster given its master's address.
 
-Local sessions bind to 127.0.0.1, keep everything they write in one scratch folder, run their
-workers on this very interpreter and log errors only.
+Local sessions bind to 127.0.0.1, keep their files in one scratch folder, run their workers with the
+current interpreter, and log only errors.
 """
 
 import os
@@ -34,20 +34,20 @@ _EXIT_SECONDS = 30
 
 
 class SessionSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What differs from one Spark session to the next."""
+    """The settings of a Spark session."""
 
     name: str = "orderwire"
     master: str = "local[2]"
     """`local[N]`, `local[N,RETRIES]`, or `spark://HOST:PORT`."""
     quick: bool = True
-    """Compile with C1 and collect serially: half the start-up CPU; not for jobs of minutes."""
+    """Use C1 and the serial collector: half the startup CPU, but unsuited to minutes-long jobs."""
     memory_mib: int = 768
-    """Heap of the driver's JVM; of each executor's too on a cluster."""
+    """Heap size of the driver's JVM and, on a cluster, of each executor's."""
     shuffle_partitions: int = 2
     adaptive: bool = False
-    """Adaptive execution: worth its planning only for data of gigabytes."""
+    """Adaptive query execution. Its planning cost pays off only for gigabytes of data."""
     scratch: str | None = None
-    """Folder for shuffle files, warehouse and temporary data; None makes one for the session."""
+    """Folder for shuffle files, the warehouse and temporary data; None uses a temporary one."""
     more: Mapping[str, str] = {}
     """Spark settings that override ours."""
 
@@ -58,7 +58,7 @@ def check_java() -> int:
 
 
 def spark_settings(settings: SessionSettings, scratch: Path) -> dict[str, str]:
-    """Return Spark's own settings for a session, ours first and the caller's last."""
+    """Return a session's Spark configuration: our defaults, overridden by `settings.more`."""
     flags = [f"-Dlog4j2.configurationFile={_log_settings().as_uri()}"]
     flags += [f"-Djava.io.tmpdir={scratch / 'tmp'}", f"-Dderby.system.home={scratch / 'derby'}"]
     if settings.quick:
@@ -94,12 +94,13 @@ def spark_settings(settings: SessionSettings, scratch: Path) -> dict[str, str]:
 
 @contextmanager
 def spark_session(settings: SessionSettings | None = None) -> Iterator[SparkSession]:
-    """Start a session, hand it over, stop it and remove what it left in its scratch folder.
+    """Start a session and yield it; then stop it and remove its temporary scratch folder.
 
-    Raises JavaMissingError before anything is started.  One session a process: Spark itself
-    shares its JVM among all of them, so a second one keeps the first one's memory and flags.
-    Under spark-submit, its master and settings replace the defaults. Raises SparkMemoryError
-    if the work fails because the JVM has run out of memory.
+    Use one session per process: Spark's sessions share a JVM, so a second one keeps the first one's
+    memory and flags. Under spark-submit, its master and settings replace the defaults.
+
+    Raises JavaMissingError before anything is started, and SparkMemoryError if the work fails
+    because the JVM has run out of memory.
     """
     settings = settings or SessionSettings()
     check_java()
@@ -181,7 +182,7 @@ def _log_settings() -> Path:
 
 
 def _set_environment(*, local: bool) -> None:
-    """Tell the launcher what it reads from the environment only."""
+    """Set the options that Spark's launcher reads only from the environment."""
     if local:
         use_installed_pyspark()
         os.environ["PYSPARK_PYTHON"] = sys.executable

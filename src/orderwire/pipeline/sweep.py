@@ -1,10 +1,11 @@
-"""Many independent pieces of work on Spark: each a row in, each a row out, whatever happens to it.
+"""Runs independent rows of work on Spark, with one result row for each, even if it fails.
 
-Every row is a task of its own, and in it a process of its own, forked from Spark's worker: an
-exception, a time-out and a crash of the interpreter all become rows, on any master, and none needs
-a task to be tried again.  Heavy rows go first, each a job; light ones share a job; there is one
-job more at once than Spark has cores, and the next begins when one is done.  What a job found is
-kept in Parquet at once; the next call leaves it out by an anti-join on the keys.
+Each row has its own task, and runs in a process forked from Spark's worker. An exception, a timeout
+or an interpreter crash thus becomes a result row, on any master and without a task retry.
+
+Expensive rows run first, one per job; cheap rows share a job. The number of concurrent jobs is one
+more than Spark's cores, and a new job starts whenever one finishes. Each job's results are saved to
+Parquet immediately, and the next sweep skips the successful rows by an anti-join on their keys.
 """
 
 import os
@@ -25,13 +26,13 @@ from orderwire.kernel.pipes import wait_readable
 from orderwire.pipeline import executors
 
 JOB_SECONDS = 5.0
-"""Light rows share a job of about so long: a job costs Spark some tenths of a second."""
+"""Target duration of a job of cheap rows. Spark's overhead per job is a few tenths of a second."""
 ROWS_PER_JOB_MAX = 64
 SHIPPED = executors.SHIPPED
 ORPHAN_SECONDS = 1.0
-"""How soon a row's process ends after the worker that it belongs to."""
+"""How often a row's process checks whether its worker has exited."""
 PROGRESS_SECONDS = 2.0
-"""Least time between two tellings."""
+"""Minimum time between two progress reports."""
 RESULT_BYTES_MAX = 1 << 24
 ERROR_CHARACTERS_MAX = 2_000
 
@@ -55,15 +56,15 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     key: str
     """Fingerprint of everything the result depends on."""
     spec: str
-    """What is to be done, as the function that does it understands it."""
+    """The argument for the sweep's `run` function."""
     cost: float = 1.0
-    """Estimated, in any unit."""
+    """The estimated cost, in arbitrary units."""
     replay: str = ""
-    """The command that does this row again."""
+    """The command that reruns this row."""
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):
-    """What came of one row of work."""
+    """The outcome of one row of work."""
 
     key: str
     spec: str
@@ -85,11 +86,11 @@ def sweep(
     limit_s: float,
     tell: Callable[[str], None] = lambda text: None,
 ) -> list[Result]:
-    """Do all work that `folder` has no good result of; return all results, in `work`'s order.
+    """Run the rows without a successful result in `folder`; return all results in `work`'s order.
 
-    `run` gets a row's `spec`; it must be importable, or picklable, in Spark's workers: this package
-    and its libraries are shipped to other machines.  `folder` is the driver's alone.  A
-    row that takes longer than `limit_s` seconds is ended.  `tell` is told how far it is.
+    `run` receives a row's `spec`. It must be picklable, or importable in Spark's workers; this
+    package and its libraries are shipped to other machines. Only the driver accesses `folder`. A
+    row is killed after `limit_s` seconds. `tell` receives progress messages.
     """
     folder.mkdir(parents=True, exist_ok=True)
     executors.prepare_executors(spark, "scipy")
@@ -106,7 +107,7 @@ def sweep(
         return _job(spark, job, run, limit_s)
 
     running: dict[Future[list[Result]], list[Work]] = {}
-    with ThreadPoolExecutor(cores + 1) as pool:  # One waits, so that no core does.
+    with ThreadPoolExecutor(cores + 1) as pool:  # A queued job keeps the cores busy.
         try:
             while left or running:
                 while left and len(running) <= cores:
@@ -125,7 +126,7 @@ def sweep(
 
 
 def results(folder: Path) -> list[Result]:
-    """Return the newest result of every key in this folder; a good one is never replaced."""
+    """Return each key's first successful result in this folder, or else its newest result."""
     found: dict[str, Result] = {}
     for path in sorted(folder.glob("part-*.parquet")):
         for row in pq.read_table(path).to_pylist():
@@ -136,7 +137,7 @@ def results(folder: Path) -> list[Result]:
 
 
 class _Progress:
-    """Learns from the rows that are done how long the others take, if they cost as estimated."""
+    """Estimates the remaining rows' duration from the finished rows' time per unit of cost."""
 
     def __init__(self, left: Sequence[Work], total: int, tell: Callable[[str], None]) -> None:
         self._tell = tell
@@ -147,7 +148,10 @@ class _Progress:
         self._began = self._told = time.monotonic()
 
     def next_job(self, left: list[Work]) -> list[Work]:
-        """Take rows of about `JOB_SECONDS`, at least one; nothing is known before the first."""
+        """Take about `JOB_SECONDS` of rows from `left`, and at least one row.
+
+        Until a job has finished, one unit of cost is assumed to take `JOB_SECONDS`.
+        """
         seconds = 0.0
         count = 0
         while count < min(len(left), ROWS_PER_JOB_MAX) and (not count or seconds < JOB_SECONDS):
@@ -159,7 +163,7 @@ class _Progress:
         return job
 
     def done(self, job: Sequence[Work], found: Sequence[Result]) -> None:
-        """Count what is done, and tell it now and then."""
+        """Record a finished job, and report progress periodically and at the end."""
         self._finished += len(job)
         self._spent += sum(each.cost for each in job)
         self._seconds += sum(each.seconds for each in found)
@@ -183,7 +187,7 @@ def _with_replay(each: Result, replays: dict[str, str]) -> Result:
 
 
 def _left(spark: SparkSession, work: Sequence[Work], folder: Path) -> list[Work]:
-    """Return what has no good result yet, heavy rows first."""
+    """Return the rows without a successful result, the most expensive first."""
     keys = {each.key for each in work}
     done = [each.key for each in results(folder) if each.status == "ok"]
     if done:
@@ -197,7 +201,7 @@ def _left(spark: SparkSession, work: Sequence[Work], folder: Path) -> list[Work]
 def _job(
     spark: SparkSession, job: Sequence[Work], run: Callable[[str], str], limit_s: float
 ) -> list[Result]:
-    """Run these rows, a task each."""
+    """Run these rows as one job, with one task per row."""
     table = pa.table(
         [
             [each.key for each in job],
@@ -227,7 +231,7 @@ def _columns() -> tuple[list[str], list[pa.DataType]]:
 
 
 def _append(folder: Path, found: Sequence[Result]) -> None:
-    """Add a file that appears whole or not at all, and that no other sweep writes."""
+    """Write a result file atomically, under a name that no other sweep uses."""
     number = len(list(folder.glob("part-*.parquet")))
     path = folder / f"part-{number:06}-{os.getpid()}.parquet"
     table = pa.Table.from_pylist([msgspec.to_builtins(each) for each in found], RESULTS)
@@ -236,7 +240,7 @@ def _append(folder: Path, found: Sequence[Result]) -> None:
 
 
 def run_apart(run: Callable[[str], str], key: str, spec: str, limit_s: float) -> Result:
-    """Run one row in a forked process and say what came of it."""
+    """Run one row in a forked process and return its outcome."""
     began = time.monotonic()
     reads, writes = os.pipe()
     parent = os.getpid()
@@ -270,7 +274,7 @@ def run_apart(run: Callable[[str], str], key: str, spec: str, limit_s: float) ->
 
 
 def _child(run: Callable[[str], str], spec: str, parent: int, reads: int, writes: int) -> None:
-    """Do the work, write the result into the pipe, and end without touching anything else."""
+    """Run the row, write the result to the pipe, and exit without running cleanup handlers."""
     os.close(reads)
     threading.Thread(target=_end_with, args=(parent,), daemon=True).start()
     try:
@@ -284,14 +288,14 @@ def _child(run: Callable[[str], str], spec: str, parent: int, reads: int, writes
 
 
 def _end_with(parent: int) -> None:
-    """End this process when its parent has ended: Spark kills workers, not what they forked."""
+    """Exit when the parent has exited. Spark kills its workers, but not their children."""
     while os.getppid() == parent:
         time.sleep(ORPHAN_SECONDS)
     os._exit(1)
 
 
 def _read(pipe: int, until: float) -> bytes | None:
-    """Read to the end of the pipe; None when the time is up."""
+    """Read the pipe to its end. Return None on timeout."""
     parts: list[bytes] = []
     size = 0
     while True:

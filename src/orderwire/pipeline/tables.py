@@ -1,6 +1,6 @@
-"""The lake's tables: their columns, named once and checked at both ends.
+"""The schemas of the lake's built-in tables, shared by writers and readers.
 
-Times are whole nanoseconds; Spark's own timestamps stop at microseconds.
+Times are integer nanoseconds, because Spark's timestamps have only microsecond precision.
 """
 
 from collections.abc import Mapping
@@ -21,13 +21,13 @@ class TableSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     schema: pa.Schema
     sorted_by: tuple[str, ...]
-    """Order of rows inside a file: what readers skip row groups by."""
+    """The sort order within a file, which lets readers skip row groups."""
     statistics: tuple[str, ...]
-    """Columns whose least and greatest value of every file the table's log keeps."""
+    """The columns whose minimum and maximum per file are kept in the table's log."""
 
 
 def _plain(schema: pa.Schema) -> pa.Schema:
-    """Every column nullable and no metadata, as a Delta table says it."""
+    """Make every column nullable and drop its metadata, as a Delta table reports its schema."""
     return pa.schema([pa.field(field.name, field.type) for field in schema])
 
 

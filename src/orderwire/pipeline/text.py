@@ -1,7 +1,7 @@
-"""The count job: how long a text in a topic is, S004's own example.
+"""The count job: measures the length of a text in a topic, as in S004's example.
 
-A message may carry its number in the text as its key, in decimal: then a text may be spread over
-partitions and messages may come twice.  Without keys the text is in one partition, in its order.
+A message's key may be its sequence number in the text, in decimal. The text may then span
+partitions and contain duplicate messages. Without keys, the text must be in order in one partition.
 """
 
 from collections.abc import Iterable, Iterator
@@ -32,18 +32,18 @@ _CHAPTER_SCHEMA = pa.schema(
 
 
 class TextOrderError(PipelineError):
-    """The order of a text's messages cannot be told."""
+    """The order of a text's messages cannot be determined."""
 
 
 class TextResult(msgspec.Struct, frozen=True, kw_only=True):
-    """What was counted in a topic."""
+    """The counts of a topic's text."""
 
     messages: int
-    """Messages that count: each number once."""
+    """Messages counted, excluding duplicates."""
     duplicates: int
-    """Messages whose number had come before."""
+    """Messages with the same number as an earlier one."""
     missing: int
-    """Numbers below the highest that never came; 0 when messages have no numbers."""
+    """How many numbers below the highest are missing; 0 if the messages are not numbered."""
     total: TextCounts
     chapters: list[Chapter]
     encoding: str = "utf-8"
@@ -51,17 +51,17 @@ class TextResult(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TextWindow(msgspec.Struct, frozen=True, kw_only=True):
-    """What came during one window of time."""
+    """The counts of one time window."""
 
     start_ms: int
-    """Since 1970, by the messages' timestamps."""
+    """Milliseconds since 1970, by the messages' timestamps."""
     messages: int
     bytes: int
     characters: int
 
 
 def characters(value: Column) -> Column:
-    """How many bytes of a binary column begin a character."""
+    """Count the UTF-8 characters in a binary column: the bytes that are not continuation bytes."""
     return F.length(F.translate(F.decode(value, "ISO-8859-1"), _LATIN, ""))
 
 
@@ -74,10 +74,10 @@ def number_of(key: Column) -> Column:
 
 
 def count_topic(messages: DataFrame) -> TextResult:
-    """Count the text of a topic, with words and chapters: exact, wherever the cuts fall.
+    """Count a topic's text, with words and chapters. Message boundaries do not affect the result.
 
-    `messages` has the source's columns partition, offset, key and value.  Raises TextOrderError
-    when there are no numbers and more than one partition.
+    `messages` has the source's columns partition, offset, key and value. Raises TextOrderError if
+    the messages span several partitions and are not all numbered.
     """
     numbered = messages.where(F.col("value").isNotNull()).select(
         "partition", "offset", number_of(F.col("key")).alias("number"), "value"
@@ -126,7 +126,7 @@ def count_topic(messages: DataFrame) -> TextResult:
 
 
 def count_pieces(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    """Count a text whose pieces come in order; a row for each chapter."""
+    """Count a text from its pieces in order, and yield one row per chapter."""
     counter = TextCounter()
     for batch in batches:
         for piece in batch.column(0).to_pylist():
@@ -143,10 +143,11 @@ def count_pieces(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
 
 
 def text_windows(messages: DataFrame, *, window: str, lateness: str) -> DataFrame:
-    """Messages, bytes and characters of a stream over windows, every message once.
+    """Count a stream's messages, bytes and characters per window, without duplicates.
 
-    A message that comes again within `lateness` is dropped, by its number where it has one; state
-    is freed as the watermark passes.  Words need state across messages: see `count_topic`.
+    A duplicate within `lateness` is dropped. It is recognised by its number, or else by its
+    partition and offset. State is freed as the watermark advances. Counting words needs state
+    across messages: see `count_topic`.
     """
     once = (
         messages.where(F.col("value").isNotNull())
@@ -171,10 +172,9 @@ def text_windows(messages: DataFrame, *, window: str, lateness: str) -> DataFram
 def count_stream(
     messages: DataFrame, checkpoint: str, *, window: str = "1 second", lateness: str = "1 minute"
 ) -> list[TextWindow]:
-    """Count what a stream holds now, window by window; all windows of this query, ascending.
+    """Count a stream's current messages, and return this query's windows in time order.
 
-    Started again with the same checkpoint it goes on where it was and returns the windows that
-    changed since.
+    With an existing checkpoint, it resumes and returns only the windows that have changed since.
     """
     latest: dict[int, TextWindow] = {}
     if checkpoint.startswith("s3://"):

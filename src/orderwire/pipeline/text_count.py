@@ -1,13 +1,14 @@
-"""Bytes, characters and words of a text that comes in pieces, in total and by chapter.  No Spark.
+"""Counts the bytes, characters and words of a text in pieces, in total and per chapter.
 
-The counts are those of `wc` in the C locale, and a cut may fall anywhere, inside a character too:
+It needs no Spark. The counts match `wc` in the C locale, and a piece may end anywhere, even inside
+a character:
 
-* a character is a byte that does not continue one: not of the form 10xxxxxx (UTF-8);
+* a character is any byte that is not a UTF-8 continuation byte (10xxxxxx);
 * a UTF-8 byte order mark at the start is not part of the text;
-* a word is a longest run of bytes other than space, TAB, LF, VT, FF and CR;
-* a line ends with LF; CR is white space like any other;
-* a chapter begins with the line that holds its heading, `CHAPTER` and a number, Roman or Arabic,
-  and lasts to the next; what stands before the first is a chapter with an empty heading.
+* a word is a maximal run of bytes other than space, TAB, LF, VT, FF and CR;
+* a line ends with LF; CR is ordinary white space;
+* a chapter runs from its heading line, `CHAPTER` and a Roman or Arabic number, to the next one; any
+  text before the first heading is a chapter with an empty heading.
 
 Source: the consumer of [S004], which counts the characters of a text cut into 100-byte messages.
 """
@@ -19,14 +20,14 @@ import msgspec
 
 HEADING = re.compile(rb"\s*(CHAPTER\s+(?:[IVXLCDM]+|\d+)\b[^\n]{0,120}?)\s*")
 LINE_BYTES_MAX = 4_096
-"""A longer line is no heading; it is counted piece by piece, so memory stays bounded."""
+"""A longer line cannot be a heading. It is counted incrementally, so memory stays bounded."""
 
 CONTINUATION = bytes(range(0x80, 0xC0))
 _SPACE = b" \t\n\v\f\r"
 
 
 class TextCounts(msgspec.Struct, frozen=True, kw_only=True):
-    """How long a text is."""
+    """The length of a text."""
 
     bytes: int = 0
     characters: int = 0

@@ -1,4 +1,4 @@
-"""Trace records to rows: plain Arrow, no Spark; Spark's workers call these a batch at a time."""
+"""Converts batches of trace records to rows in Spark's workers, using only Arrow."""
 
 from collections.abc import Iterable, Iterator
 
@@ -58,7 +58,7 @@ def read_trace_files(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBat
 
 
 def destination_rows(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    """Turn sends (run_id, source, number, destinations) into one row for each intended copy."""
+    """Expand sends (run_id, source, number, destinations) into one row per destination."""
     for batch in batches:
         row, member = set_bits(batch.column("destinations"))
         index = pa.array(row)

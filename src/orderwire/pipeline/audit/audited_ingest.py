@@ -1,4 +1,4 @@
-"""A trace topic into the lake and through the live audit, in one query over one reading."""
+"""Ingests a trace topic into the lake and audits it live, in one query that reads it once."""
 
 from pyspark.sql import DataFrame
 
@@ -16,9 +16,9 @@ def start_audited_ingest(
 ) -> RunningAudit:
     """Start a query over a stream of trace records; `every` is the time between micro-batches.
 
-    Audit and lake each know the batches that they have taken, so a replayed batch counts once in
-    both, whichever of them a crash left behind. With the `probe` of the records' topic, the query
-    fails if that topic is recreated.
+    The audit and the lake each record the batches that they have processed, so a replayed batch
+    counts once in both, even if a crash left one of them behind. With the `probe` of the records'
+    topic, the query fails if that topic is recreated.
     """
     prepare_executors(records.sparkSession, "scipy")
     checkpoint = lake.root / CHECKPOINTS / "audited"
@@ -27,7 +27,7 @@ def start_audited_ingest(
         kept = batch_records.persist()
         try:
             if probe is not None:
-                kept.count()  # the id must hold after the records were read
+                kept.count()  # read the records before the topic's id is checked
                 check_topic(checkpoint, probe)
             land_trace(lake, application_of(checkpoint))(kept, batch)
             audit.take(kept, batch)

@@ -33,7 +33,7 @@ from orderwire.verify.split.tasks import VIOLATIONS_TABLE, UnsplittableError
 PIECE_ROWS = 250_000
 """Rows per piece of a Parquet file, per shuffled block, and per block that the driver holds."""
 PIECE_BYTES = 8 * 2**20
-"""Of a text file, per task."""
+"""Bytes of a text file per task."""
 SPLIT_BYTES_MIN = 2 * 2**20
 _PIECES_MIN = 3
 """A log with fewer bytes, or fewer pieces' worth of rows, is audited sooner in one task."""

@@ -1,11 +1,13 @@
-"""The audit on Spark: slices go out, findings come back; the kernels are those of `verify`.
+"""The audit on Spark: tasks run the kernels of `verify` on time slices and return findings.
 
-Default shape: a list of slices, and tasks that read their own time range from Parquet files, so
-that no event passes through the JVM.  Such jobs need no query plan, so they are no queries but
-plain tasks: Spark's share of an audit is then some 25 ms of CPU a task.  For DataFrames without
-files: events are copied to the slices that must see them and shuffled by slice.  A large run that
-neither shape divides well gets the split audit (see `splitting`).  All find exactly what one
-process finds.
+There are three strategies, all of which find exactly what a single process finds:
+
+* By default, each task reads its slices' time range from Parquet files, so no event passes through
+  the JVM. These jobs are plain RDD tasks without a query plan, which limits Spark's overhead to
+  about 25 ms of CPU per task.
+* For a DataFrame without files, events are copied to the slices that need them, and shuffled by
+  slice.
+* A large run that neither strategy divides well gets the split audit (see `splitting`).
 """
 
 import itertools
@@ -77,15 +79,17 @@ from orderwire.verify.kernels.survey import Survey, join_surveys
 __all__ = ["SparkAudit", "audit_files", "audit_frame", "audit_source"]
 
 TASKS_PER_CORE = 4
-"""No longer a limit; kept for programs that import it."""
+"""Not a limit; kept for programs that import it."""
 EVENTS_PER_TASK = EVENTS_TARGET
-"""A task audits at least so many events, else starting it would cost too much."""
+"""Minimum events per task, to amortise the cost of starting it."""
 EVENTS_PER_SURVEY = 500_000
 ONE_TASK_BYTES = 8 * 2**20
-"""Arrow files of less than this size together are audited in one task."""
+"""Arrow files whose total size is below this are audited in one task."""
 VIOLATIONS_KEPT_BYTES = 16 * 2**20
-"""Violations that an audit brings to the driver with its findings, packed, of all slices; larger
-amounts stay where they are found."""
+"""Most bytes of packed violations, over all slices, that reach the driver with the findings.
+
+Larger amounts stay on the executors.
+"""
 _audits = itertools.count()
 
 
@@ -93,7 +97,7 @@ _audits = itertools.count()
 def audit_source(
     spark: SparkSession, source: str | Named, options: AuditOptions | None = None
 ) -> Iterator[SparkAudit]:
-    """Audit what `orderwire audit` names: a file, a folder, a lake, or TOPIC@HOST:PORT.
+    """Audit a source of `orderwire audit`: a file, a folder, a lake, or TOPIC@HOST:PORT.
 
     Only the executors read events, so they must be able to reach the source.
     """
@@ -155,14 +159,15 @@ def audit_files(
     *,
     versioned: bool = True,
 ) -> Iterator[SparkAudit]:
-    """Audit a trace in Parquet files that driver and workers can read: the default shape.
+    """Audit a trace in Parquet files that the driver and the workers can read.
 
-    A trace too short to be cut is one task.  Raises TraceError.
+    This is the default strategy. A trace that is too short to slice is audited in one task. Raises
+    TraceError.
     """
     options = options or AuditOptions()
     prepare_executors(spark, "scipy")
     groups = ParquetSource(files, versioned=versioned).groups()
-    # Workers are where the session began, whatever folder the driver is in by now.
+    # Workers keep the session's initial working directory, even if the driver's has changed.
     names = tuple(str(locate(file).absolute()) for file in files)
     trace = Files(names, versioned, next(_audits))
     events = sum(group.events for group in groups)
@@ -229,7 +234,7 @@ class _FileRounds:
         return round_of(found, others)
 
     def close(self) -> None:
-        """Let go of the findings."""
+        """Unpersist the cached findings."""
         for frame in self._cached:
             frame.unpersist()
 
@@ -243,7 +248,7 @@ class _FileRounds:
         return frame
 
     def pairs(self, tasks: Sequence[Task]) -> DataFrame:
-        """Return when participants first listed each other, from these tasks of shares."""
+        """Return when participants first listed each other, for these discovery tasks."""
         payloads = self._spark.sparkContext.parallelize(
             tasks, self._partitions(tasks)
         ).mapPartitions(partial(pairs_from_files, files=self._trace))
@@ -277,7 +282,7 @@ def _whole(
 def _plan(
     spark: SparkSession, trace: Files, groups: Sequence[RowGroup], options: AuditOptions
 ) -> dict[str, Plan]:
-    """Survey the trace in parts, and cut its runs."""
+    """Survey the trace in parallel, and divide its runs into slices."""
     parts = _surveys(spark, groups)
     found: list[tuple[list[Survey], bytes, bytes]] = (
         spark.sparkContext.parallelize(parts, len(parts))
@@ -318,5 +323,5 @@ def _surveys(spark: SparkSession, groups: Sequence[RowGroup]) -> list[list[RowGr
 
 
 def _tasks(spark: SparkSession, events: int, events_per_task: int) -> int:
-    """Return how many tasks suit that many events: at least one for each core."""
+    """Return the number of tasks for `events` events: at least one per core."""
     return max(spark.sparkContext.defaultParallelism, events // events_per_task)

@@ -1,10 +1,10 @@
-"""The streaming audit: each micro-batch is audited as far as every process has come.
+"""The streaming audit: each micro-batch is audited up to the time that all processes have reached.
 
-Memory and disk are bounded by Δ.
+Memory and disk use are bounded by the message lifetime Δ.
 
-No streaming state: a batch turns the state files of the batch before into its own, in the tasks,
-and one small file on the driver says which batch was the last.  A replayed batch finds either the
-files it started from or its number in that file, and changes nothing twice.
+It uses no Spark streaming state. A batch's tasks read the previous batch's state files and write
+new ones, and the driver records the last batch in one small file. Replays are idempotent: a
+replayed batch finds either its original input files, or its own number in that file.
 """
 
 import hashlib
@@ -45,7 +45,7 @@ from orderwire.verify.streaming.audit import LiveRun
 
 _POLL_SECONDS = 0.2
 _WAITS = "Waiting for "
-"""How Spark's word for a query begins that has nothing to do."""
+"""The prefix of Spark's status message for an idle query."""
 _STEP_DDL = (
     "run_id string, state string, finished boolean, left_behind boolean, silent array<int>,"
     " late bigint, held bigint, violations binary"
@@ -65,23 +65,23 @@ _STEP = pa.schema(
 
 
 class RunProgress(msgspec.Struct, frozen=True, kw_only=True):
-    """How far the audit of one run is."""
+    """The progress of one run's audit."""
 
     state: str
-    """File of its state, relative to the audit's folder."""
+    """The path of the run's state file, relative to the audit's folder."""
     finished: bool
     left_behind: bool
-    """Only silent members have not ended."""
+    """Whether only unresponsive members have not ended."""
     silent: list[int]
-    """Members without END of which nothing comes while the others go on."""
+    """Unresponsive members: they have no END, and send no events while the others continue."""
     late: int
-    """Events that came when what they tell of was closed: the run is never VALID."""
+    """Events that arrived after their time range was checked. With any, the run is never VALID."""
     held: int
     """Events kept until the next batch."""
 
 
 class Progress(msgspec.Struct, frozen=True, kw_only=True):
-    """What the last batch left."""
+    """The audit's progress after the last batch."""
 
     batch: int = -1
     runs: dict[str, RunProgress] = {}
@@ -90,9 +90,10 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LiveAudit:
-    """The state of a streaming audit in a folder that driver and workers share.
+    """The state of a streaming audit, in a folder that the driver and the workers share.
 
-    `take` is for `foreachBatch`, alone or beside what else is done with a batch of trace records.
+    Pass `take` to `foreachBatch`, or call it along with other processing of a batch of trace
+    records.
     """
 
     def __init__(
@@ -109,16 +110,16 @@ class LiveAudit:
 
     @property
     def ended(self) -> bool:
-        """All runs that were expected have ended and are judged."""
+        """Whether all expected runs have ended and been checked."""
         return self._all_ended(self.progress())
 
     @property
     def silence_ns(self) -> int:
-        """How long a member may be silent."""
+        """How long the audit waits for an unresponsive member."""
         return self._options.silence_ns
 
     def left_behind(self, progress: Progress) -> bool:
-        """Tell whether all expected runs are finished, but for members that are silent."""
+        """Return whether only unresponsive members keep the expected runs from finishing."""
         runs = progress.runs.values()
         all_there = len(runs) >= self._runs_expected
         return (
@@ -128,7 +129,7 @@ class LiveAudit:
         )
 
     def progress(self) -> Progress:
-        """Read how far the audit is."""
+        """Read the audit's stored progress."""
         try:
             return msgspec.json.decode((self.folder / "progress.json").read_bytes(), type=Progress)
         except FileNotFoundError:
@@ -137,7 +138,7 @@ class LiveAudit:
             raise _corrupt(self.folder / "progress.json", error) from None
 
     def take(self, messages: DataFrame, batch: int) -> None:
-        """Audit a micro-batch of a trace topic: its columns `key` and `value`."""
+        """Audit a micro-batch of a trace topic, which must have the columns `key` and `value`."""
         before = self.progress()
         if before.cursor is not None:
             raise PipelineError(
@@ -154,7 +155,7 @@ class LiveAudit:
             states=states,
             options=self._options,
         )
-        # The key is RUN/PROCESS: records of one run go to one task, in whatever order.
+        # The key is RUN/PROCESS. All records of a run go to one task, in any order.
         run = F.expr("substring_index(cast(key as string), '/', 1)")
         steps = messages.select("key", "value").repartition(run).mapInArrow(work, _STEP_DDL)
         done = steps.toArrow()
@@ -172,13 +173,13 @@ class LiveAudit:
         return _load(self.folder, run_id, about.state if about else None, self._options)
 
     def report(self) -> Report:
-        """Conclude from what has come so far; runs that have not ended are never VALID."""
+        """Return the report on the events so far. A run that has not ended is never VALID."""
         return combine([self.load(*run).report() for run in sorted(self.progress().runs.items())])
 
     def conclude(self) -> None:
-        """Finish the runs of which only silent members are left; no query may be running.
+        """Finish the runs in which only unresponsive members remain. No query may be running.
 
-        What they say afterwards is late.
+        Any further events from those members count as late.
         """
         before = self.progress()
         runs, found = dict(before.runs), []
@@ -231,7 +232,7 @@ class LiveAudit:
 
 
 class Patience:
-    """Tells when runs that have only silent members left have been waited for long enough."""
+    """The timeout for runs in which only unresponsive members remain."""
 
     def __init__(self, audit: LiveAudit) -> None:
         self._audit = audit
@@ -239,7 +240,7 @@ class Patience:
         self._since_s = 0.0
 
     def over(self, now_s: float) -> bool:
-        """Look again: has nothing come for the time that a member may be silent?"""
+        """Return whether only unresponsive members remain and progress stopped for `silence_ns`."""
         progress = self._audit.progress()
         if self._seen is None or progress.runs != self._seen.runs:
             self._seen, self._since_s = progress, now_s
@@ -255,25 +256,25 @@ class RunningAudit:
         self.query = query
 
     def wait_until_reading(self, seconds: float) -> None:
-        """Return when the source's worker runs, and what was there is read.
+        """Wait until the source's worker has started and the existing records have been read.
 
-        Spark grants a worker ten seconds to start, too little where much else starts at that time.
-        Raises PipelineError when the time is over, and what the query failed with.
+        Spark gives a worker ten seconds to start, which is too short if many other processes start
+        at the same time. Raises PipelineError on timeout, or the query's error if it fails.
         """
         deadline = time.monotonic() + seconds
         while not self.query.status["message"].startswith(_WAITS):
             if not self.query.isActive:
-                self.query.awaitTermination()  # raises what it failed with
+                self.query.awaitTermination()  # raises the query's error
             if time.monotonic() > deadline:
                 raise PipelineError(f"the audit did not start reading within {seconds} s")
             time.sleep(_POLL_SECONDS)
 
     def finish(self, seconds: float) -> Report:
-        """Wait for the end of all expected runs, or of the query, then stop it and conclude.
+        """Wait until all expected runs or the query have ended; then stop the query and report.
 
-        A member that has been silent behind the others (`AuditOptions.silence_ns`) when they ended
-        is waited for as long again, by this machine's clock, after the last batch.  Raises
-        PipelineError when the time is over, and what the query failed with.
+        If a member lagged by `AuditOptions.silence_ns` when the others ended, wait that long again
+        after the last batch, by this machine's clock. Raises PipelineError on timeout, or the
+        query's error if it fails.
         """
         deadline = time.monotonic() + seconds
         patience = Patience(self.audit)
@@ -283,7 +284,7 @@ class RunningAudit:
                 if patience.over(time.monotonic()):
                     break
                 if not self.query.isActive:
-                    self.query.awaitTermination()  # raises what it failed with
+                    self.query.awaitTermination()  # raises the query's error
                     break
                 if time.monotonic() > deadline:
                     progress = self.audit.progress()
@@ -304,8 +305,9 @@ def start_live_audit(
 ) -> RunningAudit:
     """Start the audit of a stream of trace records.
 
-    `every` is the interval between micro-batches (`"1 second"`); None ends the query when it has
-    read what was there at its start.  Started again on the same folder it goes on.
+    `every` is the interval between micro-batches (`"1 second"`). With None, the query ends when it
+    has read the records that existed at its start. A restart with the same folder resumes the
+    audit.
     """
     prepare_executors(messages.sparkSession, "scipy")
     checkpoint = audit.folder / "checkpoint"
@@ -325,7 +327,7 @@ def audit_records(
     states: Mapping[str, str],
     options: AuditOptions,
 ) -> Iterator[pa.RecordBatch]:
-    """Feed the records of a task to their runs; write each run's new state, say what was found."""
+    """Feed a task's records to their runs, write each run's new state, and yield its findings."""
     values = (value for part in batches for value in part.column("value"))
     tables = [read_record(value.as_buffer()) for value in values if value.is_valid]
     if not tables:

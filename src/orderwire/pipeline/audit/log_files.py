@@ -22,7 +22,7 @@ _NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"
 
 
 class LogFiles(NamedTuple):
-    """What a source holds."""
+    """The files found in a source."""
 
     files: list[LogFile]
     """Empty if Orderwire wrote the source."""
@@ -90,7 +90,7 @@ class _Table(Lake):
 
 
 def _is_native_table(table: Location) -> bool:
-    """Whether this is one of a lake's own tables, or a damaged one that has such a name."""
+    """Whether this is one of a lake's own tables, or a corrupt one that has such a name."""
     if (own := TABLES.get(table.absolute().name)) is None:
         return False
     if (lake := _Table(table)).version("") is None:

@@ -1,6 +1,6 @@
-"""The audit of replication histories on Spark: grouped by partition, judged there.
+"""The audit of replication histories on Spark. Each partition is checked in one task.
 
-Only counts and a few sentences come back; the kernel is that of `verify`.
+Tasks run the kernel of `verify`. The driver receives only counts and a few example violations.
 """
 
 from collections.abc import Iterator
@@ -51,11 +51,11 @@ _FINDINGS_DDL = (
 _DDL = history_ddl().replace(" NOT NULL", "")
 _NULLABLE = pa.schema([field.with_nullable(True) for field in history_schema()])
 _ROWS_MAX = 512
-"""Rows in an Arrow batch on their way to the judge: each may hold thousands of messages."""
+"""Most rows per Arrow batch sent to the checker, since a row may hold thousands of messages."""
 
 
 def findings_of(frame: DataFrame) -> DataFrame:
-    """Judge each partition of a frame of history rows; one row for each invariant."""
+    """Check each partition in a frame of history rows; return a row per partition and invariant."""
 
     def judge(table: pa.Table) -> pa.Table:
         found = judge_rows(table)
@@ -65,7 +65,7 @@ def findings_of(frame: DataFrame) -> DataFrame:
 
 
 def report_of(findings: DataFrame) -> HistoryReport:
-    """Count, and put the verdicts together."""
+    """Count the violations, and combine the partitions' verdicts into a report."""
     rows = findings.select(
         *PARTITION_COLUMNS,
         "invariant",
@@ -84,7 +84,7 @@ def report_of(findings: DataFrame) -> HistoryReport:
 
 
 def violations_of(findings: DataFrame) -> DataFrame:
-    """One row for each breach."""
+    """Return one row per violation."""
     return findings.select(
         *PARTITION_COLUMNS, "invariant", F.explode("sentences").alias("sentence")
     )
@@ -94,8 +94,10 @@ def violations_of(findings: DataFrame) -> DataFrame:
 def history_frame(
     spark: SparkSession, source: str | Named, clients: str | Named | None = None
 ) -> Iterator[DataFrame]:
-    """The rows of a source, while the context lasts, with those of `clients` as `read_histories`
-    joins them.  Raises TraceError."""
+    """Yield a source's rows, valid within the context. Raises TraceError.
+
+    The rows of `clients` are added as in `read_histories`.
+    """
     with ExitStack() as stack:
         frame = stack.enter_context(_frame(spark, source))
         if clients is None:

@@ -1,4 +1,4 @@
-"""Where histories of replication are: files, a folder, a topic.  No Spark."""
+"""Reads replication histories from files, a folder or a topic. Needs no Spark."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -19,7 +19,7 @@ from orderwire.verify.replicated.history import history_files, read_history_file
 
 
 def is_history_source(source: str | Named) -> bool:
-    """Whether a source holds histories of replication.  Raises TraceError, PipelineError."""
+    """Whether a source holds replication histories. Raises TraceError or PipelineError."""
     match named_source(source):
         case Path() | S3Path() as path:
             return bool(history_files(path))
@@ -30,7 +30,7 @@ def is_history_source(source: str | Named) -> bool:
 
 
 def _first_is_history(named: NamedTopic) -> bool:
-    """Look at one record of a topic."""
+    """Return whether the first record found in a topic is a replication history."""
     client = KafkaClient(named.client)
     try:
         bounds = client.bounds(client.partitions([named.topic]))
@@ -72,8 +72,11 @@ def _read_topic(named: NamedTopic) -> pa.Table:
 
 
 def read_histories(source: str | Named, clients: str | Named | None = None) -> pa.Table:
-    """All rows of a source, in memory, with those of `clients`: then only of topics that these tell
-    of, and as parts of their run.  Raises TraceError, PipelineError."""
+    """Read all rows of a source into memory. Raises TraceError or PipelineError.
+
+    With `clients`, add the clients' history. The source's rows are then limited to the topics in
+    that history, and take its run id.
+    """
     table = _read(source)
     if clients is None:
         return table
@@ -87,7 +90,7 @@ def read_histories(source: str | Named, clients: str | Named | None = None) -> p
 
 
 def one_run(runs: Sequence[str], source: str | Named) -> str:
-    """The run that brokers' rows belong to.  Raises TraceError."""
+    """Return the run id for the brokers' rows. Raises TraceError unless there is exactly one."""
     if len(runs) != 1:
         raise TraceError(
             f"{source} holds histories of {len(runs)} runs; expected only the run of the"

@@ -1,6 +1,6 @@
-"""The driver's side of an audit on Spark: what the slices hand on is settled and reported here.
+"""The driver's side of an audit on Spark: reconciles the slices' results and builds the report.
 
-How tasks run is the caller's: a round takes tasks and brings what they found.
+The caller decides how tasks run. A round runs a list of tasks and returns their findings.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -59,7 +59,7 @@ VIOLATIONS_DDL = (
 
 
 class SparkAudit:
-    """What an audit found."""
+    """The result of an audit."""
 
     def __init__(
         self,
@@ -73,17 +73,18 @@ class SparkAudit:
 
     @cached_property
     def violations(self) -> DataFrame:
-        """One row a violation, columns as in the lake's table of that name; made when asked for.
+        """One row per violation, with the columns of the lake's table `violations`.
 
-        Valid as long as the audit's context.
+        It is computed on first use, and is valid only within the audit's context.
         """
         return self._violations()
 
     @cached_property
     def pairs(self) -> DataFrame:
-        """When each participant of a discovery first listed each other one; made when asked for.
+        """When each participant first listed each peer in discovery.
 
-        Columns as `verify.kernels.discovery_measures.PAIRS`.  Valid as long as `violations`.
+        The columns are those of `verify.kernels.discovery_measures.PAIRS`. It is computed on first
+        use, and is valid as long as `violations`.
         """
         return self._pairs()
 
@@ -99,15 +100,15 @@ class Plan:
     """START events that contradict the settings."""
     slices: list[Slice]
     domain: Domain | None = None
-    """Its discovery, if it has any."""
+    """The run's discovery domain, if it has one."""
     lives: Lives = NO_LIVES
-    """Of its processes."""
+    """The incarnations of the run's processes."""
     total: bool = False
-    """Its group has a total order, or should."""
+    """Whether the run's group has a total order, or is expected to."""
 
     @property
     def alone(self) -> bool:
-        """The run is about discovery only: there is no order to audit."""
+        """Whether the run traces only discovery, so there is no order to audit."""
         return self.domain is not None and self.domain.alone
 
     def tasks(self) -> list[Task]:
@@ -117,7 +118,7 @@ class Plan:
         return [Task(piece=piece, settings=self.assumed, lives=self.lives) for piece in self.slices]
 
     def share_tasks(self) -> list[Task]:
-        """Return a task for each share of its discovery."""
+        """Return a discovery task for each share of the run's participants."""
         if self.domain is None:
             return []
         return [
@@ -132,7 +133,7 @@ class Plan:
         ]
 
     def group_tasks(self) -> list[Task]:
-        """Return a task for each part of its total order."""
+        """Return a task for each part of the total-order audit."""
         if self.alone or not self.total:
             return []
         return [
@@ -146,27 +147,27 @@ class Plan:
         ]
 
     def whole(self, extra: AuditOptions | None = None) -> Task:
-        """Return the task that takes the run in one piece."""
+        """Return the task that audits the whole run at once."""
         piece = Slice(run_id=self.extent.run_id)
         return Task(piece=piece, settings=self.assumed, extra=extra, lives=self.lives)
 
 
 @dataclass(frozen=True, slots=True)
 class Round:
-    """What some tasks found: `parts` of each run, its slices in the order of time."""
+    """The findings of one round of tasks."""
 
     parts: dict[str, list[dict[str, pa.Table]]]
-    """Without the violations."""
+    """Per run, each slice's tables in time order, without the violations."""
     kept: dict[str, list[pa.Table]]
-    """Violations of each run that came along."""
+    """Per run, the violations that were returned to the driver."""
     others: Callable[[Collection[str]], DataFrame | None]
-    """Makes a frame of those of some runs that did not; None when there are none."""
+    """Builds a frame of the given runs' remaining violations; returns None if there are none."""
 
 
 def round_of(
     found: Iterable[Found], others: Callable[[Collection[str]], DataFrame | None]
 ) -> Round:
-    """Bring what the tasks found into the order of runs and of time."""
+    """Group the tasks' findings by run, in time order."""
     parts: dict[str, list[dict[str, pa.Table]]] = {}
     kept: dict[str, list[pa.Table]] = {}
     for slice_ in sorted(found, key=lambda found: (found.run_id, found.low)):
@@ -179,20 +180,20 @@ def round_of(
 
 
 class Rounds(Protocol):
-    """Whatever runs tasks."""
+    """An executor of audit tasks."""
 
     def __call__(self, tasks: Sequence[Task]) -> Round:
-        """Run these tasks, of slices or of shares."""
+        """Run these tasks, which cover time slices or shares of the participants."""
         ...
 
     def pairs(self, tasks: Sequence[Task]) -> DataFrame:
-        """Return a frame of `PAIRS_DDL` from these tasks of shares."""
+        """Return a frame of `PAIRS_DDL` for these discovery tasks."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Split:
-    """What the split audit of a run found."""
+    """The findings of a run's split audit."""
 
     found: SplitFindings
     violations: Callable[[], DataFrame]

@@ -64,18 +64,18 @@ class ShuffledRounds:
         return round_of((Found(*key, parts) for key, parts in slices.items()), violations)
 
     def pairs(self, tasks: Sequence[Task]) -> DataFrame:
-        """Return when participants first listed each other, from these tasks of shares."""
+        """Return when participants first listed each other, for these discovery tasks."""
         return self._gathered(tasks).mapInArrow(
             partial(pairs_from_rows, tasks=dict(enumerate(tasks))), PAIRS_DDL
         )
 
     def close(self) -> None:
-        """Let go of the findings."""
+        """Unpersist the cached findings."""
         for frame in self._cached:
             frame.unpersist()
 
     def _gathered(self, tasks: Sequence[Task]) -> DataFrame:
-        """Bring the events of each task together; column `slice` is its number."""
+        """Shuffle the events by task. The column `slice` has the task's index."""
         first = tasks[0]
         copied = _sliced(self._events, tasks)
         if first.share is not None:
@@ -86,7 +86,7 @@ class ShuffledRounds:
 
 
 def plan_frame(events: DataFrame, options: AuditOptions) -> dict[str, Plan]:
-    """Scan the events once for what the plans of all runs need, and once for their settings."""
+    """Plan all runs from one scan of the events for statistics and one for the runs' settings."""
     age = F.col("time_ns") - F.col("stamp_ns")
     kind = F.col("kind")
     judged = (kind == EventKind.DELIVER.value) | F.col("reason").isin(*JUSTIFIED)
@@ -105,7 +105,7 @@ def plan_frame(events: DataFrame, options: AuditOptions) -> dict[str, Plan]:
             F.count_if(kind == EventKind.INSTALL.value).alias("views"),
         )
         .toArrow()
-        .sort_by("run_id")  # here, and not by a shuffle
+        .sort_by("run_id")  # on the driver, to avoid a shuffle
         .to_pylist()
     )
     starts = events.where(kind == EventKind.START.value).select(*STARTS).toArrow()
@@ -154,7 +154,7 @@ _WINDOW = ("age", "ahead")
 
 
 def _regular(extent: Extent, settings: RunSettings | None, options: AuditOptions) -> list[Slice]:
-    """Cut the run into slices of equal length, so that SQL can tell an event's slices."""
+    """Cut the run into slices of equal length, so that SQL can compute an event's slices."""
     whole = Slice(run_id=extent.run_id)
     if settings is None or settings.clock != "shared":
         return [whole]
@@ -179,7 +179,7 @@ def _regular(extent: Extent, settings: RunSettings | None, options: AuditOptions
 
 
 def _shared_out(events: DataFrame, tasks: Sequence[Task]) -> DataFrame:
-    """Give every event of discovery to the share that its process belongs to."""
+    """Assign each discovery event to the share that contains its process."""
     rows = []
     for number, task in enumerate(tasks):
         assert task.share is not None
@@ -192,7 +192,7 @@ def _shared_out(events: DataFrame, tasks: Sequence[Task]) -> DataFrame:
 
 
 def _parted(events: DataFrame, tasks: Sequence[Task]) -> DataFrame:
-    """Give every event to the parts of the total order that need its kind."""
+    """Copy each event to the parts of the total-order audit that need its kind."""
     rows = []
     for number, task in enumerate(tasks):
         assert task.group is not None
@@ -204,7 +204,7 @@ def _parted(events: DataFrame, tasks: Sequence[Task]) -> DataFrame:
 
 
 def _sliced(events: DataFrame, tasks: Sequence[Task]) -> DataFrame:
-    """Copy every event to the slices that must see it."""
+    """Copy each event to the slices that need it."""
     spark = events.sparkSession
     runs: dict[str, dict[str, int | str]] = {}
     for number, task in enumerate(tasks):
@@ -215,7 +215,7 @@ def _sliced(events: DataFrame, tasks: Sequence[Task]) -> DataFrame:
         )
         row["count"] = number - int(row["base"]) + 1
         row["back"], row["ahead"] = piece.epsilon_ns, piece.window_ns + piece.epsilon_ns
-        if row["count"] == 2:  # the second slice is the first with two real ends, or the last
+        if row["count"] == 2:  # the second slice has two finite bounds, unless it is the last
             row["origin"] = piece.low
             row["step"] = piece.high - piece.low if piece.high != TIME_MAX else TIME_MAX
     plan = F.broadcast(spark.createDataFrame(pa.Table.from_pylist(list(runs.values()))))

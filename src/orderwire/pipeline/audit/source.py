@@ -1,4 +1,4 @@
-"""Where `orderwire audit` finds a trace: a file, a folder, a lake, or a topic.  No Spark."""
+"""Opens the trace for `orderwire audit`: a file, a folder, a lake or a topic. Needs no Spark."""
 
 from orderwire.pipeline.audit.topic_trace import read_topic
 from orderwire.pipeline.lake import Lake
@@ -9,7 +9,7 @@ from orderwire.verify.batch.source import ParquetSource, TraceSource, open_sourc
 def find_source(source: str | Named) -> TraceSource:
     """Open a trace: a file or folder, a lake or its table `events`, or TOPIC@HOST:PORT.
 
-    Raises TraceError or PipelineError, with what was wrong.
+    Raises TraceError or PipelineError.
     """
     match named_source(source):
         case NamedTopic() as named:

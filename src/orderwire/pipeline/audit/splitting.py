@@ -100,7 +100,7 @@ class LargeRuns:
 
 
 def shares_of(groups: Sequence[RowGroup], count: int) -> list[list[RowGroup]]:
-    """Share out row groups, neighbours together, so that each share holds as many events."""
+    """Divide the row groups into contiguous shares with about equal numbers of events."""
     target = sum(group.events for group in groups) / count
     shares: dict[int, list[RowGroup]] = {}
     before = 0

@@ -1,9 +1,9 @@
-"""What Spark's workers run for an audit: plain functions over Arrow tables.
+"""The functions that Spark's workers run for an audit, on Arrow tables.
 
-A task is a slice of a run's time, or a share of the participants of its discovery.
+A task covers a time slice of a run or, for discovery, a share of its participants.
 
-Everything that they return has a bounded size: the kernels' small tables, packed, and violations
-as far as their slice may keep them.
+All results have a bounded size: the kernels' small tables, packed, and the violations up to a limit
+per slice.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -48,14 +48,14 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
     piece: Slice
     settings: RunSettings
     extra: AuditOptions | None = None
-    """Do the checks that need the run in one piece instead."""
+    """If set, run the checks that need the whole run instead."""
     group: str | None = None
-    """Judge this part of its total order instead, which needs the run in one piece."""
+    """If set, run this part of the total-order audit instead. It needs the whole run."""
     share: Share | None = None
-    """Judge these participants of its discovery instead, against `facts`."""
+    """If set, check these participants' discovery against `facts` instead."""
     facts: Facts | None = None
     lives: Lives = NO_LIVES
-    """Of the run's processes: what is read is lined up by them."""
+    """The processes' incarnations, by which positions and message numbers are offset."""
     splittable: bool = False
     """The run is large, and is split by shuffles if its slices of time do not suffice."""
 
@@ -67,12 +67,12 @@ class Files:
     names: tuple[str, ...]
     versioned: bool
     audit: int
-    """Which of the session's audits: workers outlive an audit, and files may be written anew."""
+    """The audit's number, as a cache key: workers outlive an audit, and files may be rewritten."""
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """What a worker says of one slice: the kernels' tables by name, packed."""
+    """A worker's findings for one slice: the kernels' packed tables, by name."""
 
     run_id: str
     low: int
@@ -82,7 +82,7 @@ class Found:
 def audit_whole(
     parts: Iterable[object], files: Files, options: AuditOptions
 ) -> Iterator[tuple[Report, bytes]]:
-    """Audit a small trace in one piece: its report, and its violations, packed."""
+    """Audit a small trace in one piece, and yield its report and its packed violations."""
     for _ in parts:
         report, violations = audit(opened(files), options)
         yield report, pack(violations)
@@ -99,9 +99,9 @@ def audit_opened(
 def survey_groups(
     parts: Iterable[list[RowGroup]], files: Files
 ) -> Iterator[tuple[list[Survey], bytes, bytes]]:
-    """Survey the runs of these row groups: all that a plan needs.
+    """Survey the runs in these row groups for everything that a plan needs.
 
-    With it come START events, and what participants of discovery tell of themselves, packed.
+    Also yield the START events and the discovery participants' own state events, both packed.
     """
     for groups in parts:
         source = opened(files).part(groups)
@@ -114,8 +114,9 @@ def survey_groups(
 def audit_from_files(tasks: Iterable[Task], files: Files, keep_bytes: int) -> Iterator[Found]:
     """Audit these slices, reading each one's time range from Parquet files.
 
-    Violations of more than `keep_bytes` stay behind; whoever wants them has the slice done again.
-    So do that many copies without an outcome in a `splittable` task; its run is then split.
+    Violations that exceed `keep_bytes` are omitted; a caller that needs them audits the slice
+    again. If the unmatched sends and outcomes of a `splittable` task exceed `keep_bytes`, it
+    returns no tables, and its run gets the split audit.
     """
     for task in tasks:
         parts = {name: pack(table) for name, table in _audited(task, files).items()}
@@ -135,7 +136,7 @@ def violations_from_files(tasks: Iterable[Task], files: Files) -> Iterator[tuple
 def audit_from_rows(
     batches: Iterable[pa.RecordBatch], tasks: Mapping[int, Task]
 ) -> Iterator[pa.RecordBatch]:
-    """Audit the slices whose events these batches hold; column `slice` tells which is whose."""
+    """Audit the slices in these batches. The column `slice` has each event's task."""
     held = [batch for batch in batches if batch.num_rows]
     if not held:
         return
@@ -148,7 +149,7 @@ def audit_from_rows(
 
 
 def pairs_from_files(tasks: Iterable[Task], files: Files) -> Iterator[tuple[bytes]]:
-    """Return when the participants of these shares first listed each other one, packed."""
+    """Yield packed tables of when the participants of these shares first listed each peer."""
     for task in tasks:
         assert task.share is not None
         assert task.facts is not None
@@ -159,7 +160,7 @@ def pairs_from_files(tasks: Iterable[Task], files: Files) -> Iterator[tuple[byte
 def pairs_from_rows(
     batches: Iterable[pa.RecordBatch], tasks: Mapping[int, Task]
 ) -> Iterator[pa.RecordBatch]:
-    """Do the same from the events of shares; column `slice` tells which is whose."""
+    """Like `pairs_from_files`, from shuffled events. The column `slice` has each event's task."""
     held = [batch for batch in batches if batch.num_rows]
     if not held:
         return
@@ -251,7 +252,7 @@ def _extra_parts(rows: pa.Table, counts: Mapping[str, int]) -> dict[str, pa.Tabl
 
 
 def counts_table(counts: Mapping[str, int]) -> pa.Table:
-    """Return how much each check had to check, as the part `EXTRA_COUNTS_PART`."""
+    """Return the number of items that each check examined, as the part `EXTRA_COUNTS_PART`."""
     return pa.table(
         {
             "check": pa.array(list(counts), pa.string()),
@@ -262,5 +263,5 @@ def counts_table(counts: Mapping[str, int]) -> pa.Table:
 
 @lru_cache(maxsize=4)
 def opened(files: Files) -> ParquetSource:
-    """Keep footers from one slice to the next: a worker gets many slices of the same files."""
+    """Open the files, caching their footers: a worker audits many slices of the same files."""
     return ParquetSource(files.names, versioned=files.versioned)

@@ -1,7 +1,7 @@
-"""Records to Arrow record batches of the source's columns.
+"""Converts records to Arrow record batches with the source's columns.
 
-A binary column is one joined buffer with an array of offsets beside it: about five times cheaper
-than handing the values to Arrow one by one.
+A binary column is built from one joined buffer and an array of offsets, which is about five times
+cheaper than passing the values to Arrow one by one.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -42,15 +42,15 @@ UNREADABLE_HEADERS = "orderwire.unreadable-headers"
 """Replaces the headers of a record that violates the protocol with a name that is not UTF-8."""
 
 BINARY_BYTES_MAX = (1 << 31) - 1
-"""Arrow's 32-bit offsets end here; a longer batch is cut in two."""
+"""The limit of Arrow's 32-bit offsets. A larger batch is split in two."""
 BATCH_BYTES = 16 << 20
 """Most bytes in a batch that is decoded, passed to the JVM or stored as one row group."""
 
 
 def check_columns(schema: pa.Schema, *, headers: bool) -> None:
-    """Refuse a schema that the source cannot fill.  Raises OptionError.
+    """Raise OptionError if the source cannot provide this schema.
 
-    Any subset of the columns, in any order, will do: only those are built.
+    Any subset of the columns is allowed, in any order. Only those columns are built.
     """
     known = [name for name in _SELECTABLE if headers or name != "headers"]
     if not schema.names:
@@ -69,9 +69,9 @@ def check_columns(schema: pa.Schema, *, headers: bool) -> None:
 def record_batches(
     topic: str, partition: int, messages: Sequence[Message], schema: pa.Schema
 ) -> list[pa.RecordBatch]:
-    """Build the columns of `schema` from these records of one partition, ascending by offset.
+    """Build the columns of `schema` from one partition's records, which are in offset order.
 
-    In one batch, if Arrow's 32-bit offsets allow it.
+    The result is a single batch if Arrow's 32-bit offsets allow it.
     """
     assert messages, f"no message of {topic}/{partition}"
     return _batches(_Chunk(topic, partition, messages), schema)
@@ -132,7 +132,7 @@ _STAMP = np.dtype([("kind", np.int32), ("ms", np.int64)])
 
 
 class _Chunk:
-    """Records, and what several columns share. Without a topic, they are of any partitions."""
+    """Records, with intermediate results that columns share. No topic means mixed partitions."""
 
     def __init__(
         self, topic: str | None, partition: int | None, messages: Sequence[Message]
@@ -145,12 +145,12 @@ class _Chunk:
         return len(self.messages)
 
     def all(self, accessor: str) -> list[Any]:
-        """Call one accessor of every message, without a step of Python for each."""
+        """Call one accessor on every message, without a Python-level loop."""
         return list(map(getattr(type(self.messages[0]), accessor), self.messages))
 
     @cached_property
     def stamps(self) -> tuple[np.ndarray, np.ndarray]:
-        """Kinds and milliseconds of the timestamps."""
+        """The timestamps' types and their values in milliseconds."""
         told = np.fromiter(self.all("timestamp"), _STAMP, len(self))
         return told["kind"], told["ms"]
 
@@ -187,7 +187,7 @@ def _partition(chunk: _Chunk) -> pa.Array:
 
 def _offset(chunk: _Chunk) -> pa.Array:
     first, last = chunk.messages[0].offset(), chunk.messages[-1].offset()
-    if chunk.topic and last - first + 1 == len(chunk):  # ascending, so nothing is missing between
+    if chunk.topic and last - first + 1 == len(chunk):  # ascending, so there are no gaps
         return pa.array(np.arange(first, last + 1, dtype=np.int64))
     return pa.array(np.fromiter(chunk.all("offset"), np.int64, len(chunk)))
 

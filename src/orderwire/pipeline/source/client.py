@@ -1,4 +1,4 @@
-"""What the source asks of a topic's keeper, and a keeper in memory.
+"""The interface through which the source reads topics, and an in-memory implementation.
 
 The confluent-kafka implementation is in `kafka_client.py`.
 """
@@ -25,11 +25,11 @@ Header = tuple[str, bytes | None]
 TIMESTAMP_NONE = 0
 TIMESTAMP_CREATED = 1
 TIMESTAMP_APPENDED = 2
-"""Kinds of timestamp as confluent-kafka numbers them; Kafka's own numbers are one less."""
+"""Timestamp types as confluent-kafka numbers them. Kafka's own numbers are one lower."""
 
 
 class Message(Protocol):
-    """One record as confluent-kafka gives it; only these accessors are used."""
+    """A record as confluent-kafka returns it. Only these accessors are used."""
 
     def key(self) -> bytes | None:
         """The record's key."""
@@ -44,7 +44,7 @@ class Message(Protocol):
         ...
 
     def timestamp(self) -> tuple[int, int]:
-        """Kind of timestamp and milliseconds since 1970."""
+        """The timestamp's type, and its value in milliseconds since 1970."""
         ...
 
     def headers(self) -> list[Header] | None:
@@ -52,17 +52,17 @@ class Message(Protocol):
         ...
 
     def __len__(self) -> int:
-        """Bytes of the value."""
+        """The size of the value in bytes."""
         ...
 
 
 class ReadLimits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How a range is read."""
+    """The limits for reading a range."""
 
     chunk_messages: int = 10_000
     """Most messages in one list."""
     chunk_bytes: int = 64 << 20
-    """A list is handed over once its values reach this size."""
+    """A list is yielded once its values reach this size."""
     stuck_ms: int = 120_000
     """Longest time without progress, in milliseconds."""
     fail_on_data_loss: bool = True
@@ -72,7 +72,7 @@ class ReadLimits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
 
 class TopicClient(Protocol):
-    """A keeper of topics: the broker, or memory."""
+    """Read access to topics, on brokers or in memory."""
 
     def topics(self) -> list[str]:
         """Return the names of all topics except the broker's internal ones."""
@@ -83,11 +83,11 @@ class TopicClient(Protocol):
         ...
 
     def partitions(self, topics: Sequence[str]) -> list[TopicPartition]:
-        """The partitions of these topics that metadata names now; a missing topic gives none."""
+        """Return these topics' partitions from current metadata. A missing topic has none."""
         ...
 
     def bounds(self, partitions: Iterable[TopicPartition]) -> Bounds:
-        """The watermarks of these partitions; one whose leader does not answer is left out."""
+        """Return these partitions' watermarks, omitting those whose leader does not respond."""
         ...
 
     def read(self, wanted: OffsetRange, limits: ReadLimits) -> Iterator[Sequence[Message]]:
@@ -132,7 +132,7 @@ def lost_below(wanted: OffsetRange, position: int, low: int) -> DataLossError:
 
 
 def ends_below(wanted: OffsetRange, position: int, high: int) -> OffsetsWentBackError:
-    """The error for a range whose end was there when it was planned and is not any more."""
+    """The error for a range whose planned end no longer exists."""
     return OffsetsWentBackError(
         f"{wanted}: the partition ends at {high} now, below the planned end; position {position}. "
         "The topic was recreated or its log was truncated"
@@ -179,7 +179,7 @@ class MemoryMessage(msgspec.Struct, frozen=True):
         return self.at
 
     def timestamp(self) -> tuple[int, int]:
-        """Kind and milliseconds."""
+        """The timestamp's type, and its value in milliseconds."""
         return self.time_kind, self.time_ms
 
     def headers(self) -> list[Header] | None:
@@ -191,21 +191,21 @@ class MemoryMessage(msgspec.Struct, frozen=True):
 
 
 class MemoryClient:
-    """Topics in memory: gaps, trimming, vanishing metadata and stuck leaders on demand."""
+    """In-memory topics that can simulate gaps, retention, missing metadata and stuck leaders."""
 
     def __init__(self) -> None:
         self.logs: dict[TopicPartition, list[MemoryMessage]] = {}
         self.marks: dict[TopicPartition, Watermarks] = {}
         self.hidden: set[TopicPartition] = set()
-        """Partitions that metadata does not name."""
+        """Partitions that are missing from metadata."""
         self.stuck: set[TopicPartition] = set()
         """Partitions whose leader sends no records."""
         self.silent: set[TopicPartition] = set()
-        """Partitions whose leader tells no watermarks."""
+        """Partitions whose leader reports no watermarks."""
         self.closed = False
 
     def create(self, topic: str, partitions: int) -> None:
-        """Make a topic, or add partitions to it."""
+        """Create a topic, or add partitions to it."""
         for number in range(partitions):
             partition = TopicPartition(topic, number)
             self.logs.setdefault(partition, [])
@@ -247,7 +247,7 @@ class MemoryClient:
         return sorted(p for p in self.logs if p.topic in topics and p not in self.hidden)
 
     def bounds(self, partitions: Iterable[TopicPartition]) -> Bounds:
-        """Their watermarks."""
+        """Return the watermarks of the partitions that exist and are not in `silent`."""
         return {p: self.marks[p] for p in partitions if p in self.marks and p not in self.silent}
 
     def read(self, wanted: OffsetRange, limits: ReadLimits) -> Iterator[Sequence[Message]]:
@@ -276,5 +276,5 @@ class MemoryClient:
         return {}
 
     def close(self) -> None:
-        """Remember that it was closed."""
+        """Record that the client was closed."""
         self.closed = True

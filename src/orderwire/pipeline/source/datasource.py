@@ -1,10 +1,10 @@
 """The Spark data source `orderwire`: topics over the Kafka protocol, without a jar.
 
-Columns and options are those of Spark's own Kafka connector, so a job runs on either by its format
-name.  Needs no `register` call: Spark finds `pyspark_orderwire`.
+Its columns and options are those of Spark's Kafka connector, so a job switches between the two by
+changing the format name. It needs no `register` call, because Spark finds `pyspark_orderwire`.
 
-Spark starts two processes only to find and to make the class here, so what it needs is imported
-late: neither numpy nor Arrow nor the client library.
+Spark starts two processes only to find and instantiate this class, so numpy, Arrow and the Kafka
+client are imported lazily.
 """
 
 from typing import TYPE_CHECKING
@@ -42,7 +42,7 @@ class OrderwireDataSource(DataSource):
 
     @classmethod
     def name(cls) -> str:
-        """What `format(…)` calls it."""
+        """Return the name to pass to `format(…)`."""
         return "orderwire"
 
     def schema(self) -> str:

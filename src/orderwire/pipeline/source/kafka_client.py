@@ -1,8 +1,7 @@
-"""Topics over the Kafka protocol, through confluent-kafka.
+"""Reads topics over the Kafka protocol, through confluent-kafka.
 
-A client is kept for the life of its worker process and closed when it has been idle: a new client
-for every task made small tasks 2.6 times slower, and one whose broker has gone keeps trying for
-ever.
+Each worker process caches its clients, because a new client per task makes small tasks 2.6 times
+slower. Idle clients are closed, because a client whose broker is gone reconnects indefinitely.
 """
 
 import contextlib
@@ -46,7 +45,7 @@ from orderwire.pipeline.source.offsets import (
 REQUEST_SECONDS_MAX = 30.0
 """Longest wait for metadata or watermarks."""
 MOVED_PAUSE_SECONDS = 0.2
-"""Between two questions while another broker takes over."""
+"""The pause between retries during a leader change."""
 _MOVED = frozenset(
     {
         KafkaError.LEADER_NOT_AVAILABLE,
@@ -56,14 +55,14 @@ _MOVED = frozenset(
     }
 )
 LOOK_SECONDS = 1.0
-"""Silence after which a read looks at the watermarks: is what it waits for still there?"""
+"""Time without progress after which a read checks that its range still exists."""
 POLL_SECONDS_MAX = 0.2
 _TOGETHER_SECONDS = 5.0
 """Time without a record after which `read_many` reads its ranges one by one."""
 _SINGLE_REQUESTS_MAX = 4
 """For more topics than this, one request gets the metadata of all."""
 CLIENTS_MAX = 8
-"""Most cached clients of one process; the one unused for longest is closed."""
+"""Most idle clients cached per process. The least recently used are closed first."""
 
 _EARLIEST, _LATEST = -2, -1  # ListOffsets' own timestamps for the two watermarks
 
@@ -79,7 +78,7 @@ _DEFAULTS = {
     "client.id": "orderwire-source",
     "isolation.level": "read_uncommitted",  # what the JVM's client does by default
     "enable.auto.commit": "false",
-    "fetch.wait.max.ms": "5",  # only waited for at a log's end, where a range ends too
+    "fetch.wait.max.ms": "5",  # applies only at the end of a log, where a range ends too
     "queued.max.messages.kbytes": "65536",
     "fetch.queue.backoff.ms": "10",  # by default, a full queue pauses fetching for a second
     "log_level": "0",  # errors come through error_cb; librdkafka would print them on stderr
@@ -87,7 +86,7 @@ _DEFAULTS = {
 _ADMIN: dict[str, Any] = {"log_level": 0, "allow.auto.create.topics": False}
 """Otherwise a reconnection would recreate a deleted topic that the client has described."""
 FIXED_SETTINGS = {
-    "auto.offset.reset": "error",  # a trimmed range must be noticed, not jumped over
+    "auto.offset.reset": "error",  # a deleted range must be detected, not skipped
     "enable.partition.eof": "true",  # an idle partition ends its range at once
     "enable.auto.offset.store": "false",
 }
@@ -116,7 +115,7 @@ class Polled(Message, Protocol):
     """A record, or an event in its place."""
 
     def error(self) -> KafkaError | None:
-        """What the event says; None for a record."""
+        """The event's error; None for a record."""
         ...
 
     def topic(self) -> str:
@@ -139,7 +138,7 @@ def anchor_of(record: Polled) -> Anchor:
 
 
 class KafkaClient:
-    """One consumer without a group's duties: metadata, watermarks and ranges."""
+    """A consumer that joins no group, and reads metadata, watermarks and offset ranges."""
 
     def __init__(self, configuration: Iterable[tuple[str, str]]) -> None:
         given = dict(configuration)
@@ -267,7 +266,7 @@ class KafkaClient:
             time.sleep(MOVED_PAUSE_SECONDS)
 
     def bounds(self, partitions: Iterable[TopicPartition]) -> Bounds:
-        """The watermarks of these partitions, all asked for at once."""
+        """Return the watermarks of these partitions, which are requested together."""
         names = list(partitions)
         if not names:
             return {}
@@ -294,7 +293,7 @@ class KafkaClient:
                 if got and any(map(type(got[0]).error, got)):
                     events = [(m, error) for m in got if (error := m.error()) is not None]
                     records = [m for m in got if m.error() is None]
-                if records and records[0].offset() < position:  # of an earlier assignment
+                if records and records[0].offset() < position:  # from an earlier assignment
                     records = [m for m in records if m.offset() >= position]
                 if records:
                     position = records[-1].offset() + 1
@@ -409,12 +408,12 @@ class KafkaClient:
         self._admin = None
 
     def _look(self, wanted: OffsetRange, position: int, limits: ReadLimits) -> int:
-        """Compare a silent range with the watermarks; return where to go on."""
+        """Check a stalled range against the watermarks, and return the position to resume from."""
         where = TopicPartition(wanted.topic, wanted.partition)
         try:
             marks = self.bounds([where]).get(where)
         except PipelineError:
-            return position  # a time-out is not a loss
+            return position  # a timeout is not a loss
         if marks is None:
             return position
         if position < marks.low:
@@ -431,7 +430,7 @@ class KafkaClient:
     def offsets_for_times(self, times_ms: Offsets) -> Offsets:
         """Return each partition's first offset at or after its time, or -1 if there is none.
 
-        Retries after a leader change, and omits partitions whose leader does not answer.
+        Retries after a leader change, and omits partitions whose leader does not respond.
         """
         until = time.monotonic() + REQUEST_SECONDS_MAX
         while True:
@@ -450,7 +449,7 @@ class KafkaClient:
         return {TopicPartition(p.topic, p.partition): p.offset for p in told if p.error is None}
 
     def _unreachable(self, what: str, error: KafkaException) -> PipelineError:
-        self._consumer.poll(0.0)  # lets error_cb tell what happened meanwhile
+        self._consumer.poll(0.0)  # lets error_cb report any pending errors
         return BrokerUnavailableError(
             f"{self._servers} returned no {what}: {error.args[0]}; last error: {self._last_error}"
         )
@@ -478,7 +477,7 @@ class ClientCache:
         self._sweeper: threading.Timer | None = None
 
     def borrow(self, configuration: tuple[tuple[str, str], ...]) -> KafkaClient:
-        """Take an idle client of this configuration, or make one."""
+        """Borrow an idle client with this configuration, or create one."""
         key = (os.getpid(), configuration)
         with self._lock:
             for cached in self._kept:
@@ -491,7 +490,7 @@ class ClientCache:
         return client
 
     def give_back(self, client: KafkaClient, idle_ms: int) -> None:
-        """Keep the client for `idle_ms` milliseconds more; 0 closes it now."""
+        """Return a client to the cache for up to `idle_ms` milliseconds; 0 closes it now."""
         now = time.monotonic()
         with self._lock:
             for cached in self._kept:
@@ -501,11 +500,11 @@ class ClientCache:
         self.sweep(idle_ms)
 
     def sweep(self, idle_ms: int) -> None:
-        """Close what was idle for too long or is too much, and come back when more may be."""
+        """Close expired and surplus idle clients, and schedule another sweep if any remain."""
         now = time.monotonic()
         mine = os.getpid()
         with self._lock:
-            # A forked child inherits the list, not the threads behind it: forget, never close.
+            # A forked child inherits clients without their threads. Drop them without closing.
             self._kept = [c for c in self._kept if c.key[0] == mine]
             idle = sorted((c for c in self._kept if not c.busy), key=lambda c: c.used)
             old = [c for c in idle if (now - c.used) * 1000 >= idle_ms]

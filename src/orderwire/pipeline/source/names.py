@@ -27,7 +27,7 @@ def has_wildcard(name: str) -> bool:
 def resolve(name: str, existing: Container[str]) -> str:
     """Return the Kafka topic of a name in Kafka, Orderwire, MQTT or ROS 2. Raises OptionError.
 
-    If several exist, the name as it stands wins, with a warning.
+    If several exist, the literal name wins, with a warning.
     """
     is_ros = name.startswith("/") and len(name) > 1
     meanings = [name] if KAFKA_NAME.fullmatch(name) else []
@@ -129,7 +129,7 @@ class Catalog:
                 _warn_of_part(pattern, topic)
 
 
-@lru_cache(1_024)  # a following ingest asks again
+@lru_cache(1_024)  # a continuous ingest repeats the call
 def _warn_of_part(pattern: str, topic: str) -> None:
     _LOG.warning(
         "not reading the Kafka topic %s, which holds %r together with other topics; name that "

@@ -16,9 +16,9 @@ from orderwire.pipeline.errors import BrokerUnavailableError, OptionError
 
 EARLIEST = -2
 LATEST = -1
-"""Offsets that stand for a bound in the JSON of `startingOffsets` and `endingOffsets`."""
+"""Special values for the two watermarks in the JSON of `startingOffsets` and `endingOffsets`."""
 LOGS_KEY = "#logs"
-"""A key beside the topics in a checkpoint's offsets (see `positions`). No topic has this name."""
+"""An extra key in a checkpoint's offsets (see `positions`). It is not a valid topic name."""
 
 
 class TopicPartition(NamedTuple):
@@ -32,7 +32,7 @@ class TopicPartition(NamedTuple):
 
 
 class Watermarks(NamedTuple):
-    """First offset that is still there, and the offset the next record will get."""
+    """The first retained offset, and the offset that the next record will get."""
 
     low: int
     high: int
@@ -51,7 +51,7 @@ class OffsetRange(NamedTuple):
 
 
 class Loss(NamedTuple):
-    """Records `start` … `end`-1 were asked for and are gone."""
+    """Requested records `start` … `end`-1 that no longer exist."""
 
     topic: str
     partition: int
@@ -68,13 +68,13 @@ class Loss(NamedTuple):
 Offsets: TypeAlias = Mapping[TopicPartition, int]
 Bounds: TypeAlias = Mapping[TopicPartition, Watermarks]
 Wanted: TypeAlias = Literal["earliest", "latest"] | Offsets
-"""What an option asks for: a bound for all partitions, or an offset for each."""
+"""An option's value: one watermark for all partitions, or an offset for each."""
 
 _Nested: TypeAlias = dict[str, dict[str, int]]
 
 
 def encode(offsets: Offsets) -> _Nested:
-    """Offsets as the checkpoint holds them, topics and partitions ascending."""
+    """Convert offsets to the checkpoint's format, sorted by topic and partition."""
     nested: _Nested = {}
     for topic, partition in sorted(offsets):
         nested.setdefault(topic, {})[str(partition)] = offsets[TopicPartition(topic, partition)]
@@ -82,7 +82,7 @@ def encode(offsets: Offsets) -> _Nested:
 
 
 def decode(nested: Mapping[str, Mapping[str, int]]) -> dict[TopicPartition, int]:
-    """Offsets from the form of the checkpoint."""
+    """Convert offsets from the checkpoint's format."""
     return {
         TopicPartition(any_name(topic), int(partition)): offset
         for topic, partitions in nested.items()
@@ -117,9 +117,9 @@ def parse_wanted(option: str, text: str) -> Wanted:
 
 
 def resolve(option: str, wanted: Wanted, bounds: Bounds) -> dict[TopicPartition, int]:
-    """Turn what an option asks for into one offset for each known partition.
+    """Resolve an option's value to one offset per known partition.
 
-    JSON must name exactly the partitions that exist.  Raises OptionError.
+    JSON must name exactly the partitions that exist. Raises OptionError.
     """
     if wanted == "earliest":
         return {partition: marks.low for partition, marks in bounds.items()}
@@ -146,10 +146,9 @@ def require_all(option: str, wanted: Offsets, bounds: Bounds) -> None:
 
 
 def merge(start: Offsets, latest: Offsets) -> dict[TopicPartition, int]:
-    """The end that `latest` allows, never below `start` and never without a known partition.
+    """Return the end offsets from `latest`, never below `start` and with all its partitions.
 
-    One metadata answer with fewer partitions, or with none, leaves the others where they are.
-    [SPARK-41375]
+    Partitions that are missing from a metadata response keep their offsets. [SPARK-41375]
     """
     end = {
         partition: max(offset, latest.get(partition, offset)) for partition, offset in start.items()
@@ -160,7 +159,7 @@ def merge(start: Offsets, latest: Offsets) -> dict[TopicPartition, int]:
 
 
 def cap(offsets: Offsets, target: Offsets) -> dict[TopicPartition, int]:
-    """Offsets no further than the target of availableNow; partitions without one are left out."""
+    """Cap offsets at the availableNow target, omitting partitions that have no target."""
     return {p: min(offset, target[p]) for p, offset in offsets.items() if p in target}
 
 
@@ -203,9 +202,9 @@ def ranges(start: Offsets, end: Offsets) -> list[OffsetRange]:
 
 
 def split(wanted: Iterable[OffsetRange], partitions_min: int | None) -> list[OffsetRange]:
-    """Cut ranges so that there are about `partitions_min` of about equal size.
+    """Split ranges into about `partitions_min` pieces of similar size.
 
-    A range is never cut finer than one record; None leaves one range a partition.
+    A piece has at least one record. With None, each partition keeps a single range.
     """
     whole = list(wanted)
     total = sum(r.end - r.start for r in whole)
@@ -228,7 +227,7 @@ def limit_size(wanted: Iterable[OffsetRange], rows_max: int | None) -> list[Offs
 
 
 def losses(wanted: Iterable[OffsetRange], bounds: Bounds) -> list[Loss]:
-    """What of these ranges lies below the low watermark, or above the high one."""
+    """Return the parts of these ranges below the low watermark or above the high watermark."""
     found = []
     for topic, partition, start, end in wanted:
         marks = bounds.get(TopicPartition(topic, partition))
@@ -242,7 +241,7 @@ def losses(wanted: Iterable[OffsetRange], bounds: Bounds) -> list[Loss]:
 
 
 def clip(wanted: Iterable[OffsetRange], bounds: Bounds) -> list[OffsetRange]:
-    """The part of these ranges that is there."""
+    """Return the parts of these ranges that lie between the watermarks."""
     kept = []
     for topic, partition, start, end in wanted:
         marks = bounds.get(TopicPartition(topic, partition), Watermarks(start, end))

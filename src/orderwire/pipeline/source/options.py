@@ -22,7 +22,7 @@ _Natural = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
 
 class SourceOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What a reader was asked for, checked."""
+    """A reader's validated options."""
 
     client: tuple[tuple[str, str], ...]
     """`kafka.*` options without the prefix, sorted: configuration of the client library."""
@@ -50,7 +50,7 @@ class SourceOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     batch_rows: int = 10_000
     """`arrowBatchRows`: most records in one Arrow batch."""
     idle_ms: int = 60_000
-    """`consumerIdleMs`: a cached consumer is closed when unused for so long; 0 caches none."""
+    """`consumerIdleMs`: idle time after which a cached consumer is closed; 0 disables the cache."""
     pattern: re.Pattern[str] | None = None
     """`subscribePattern`, in place of `topics`."""
     assigned: frozenset[TopicPartition] | None = None

@@ -1,4 +1,4 @@
-"""The readers behind the data source `orderwire`: thin, between Spark and `offsets`, `client`."""
+"""The readers of the data source `orderwire`: adapters from Spark to `offsets` and `client`."""
 
 import logging
 import math
@@ -38,14 +38,14 @@ from orderwire.pipeline.source.positions import StreamPosition
 _LOG = logging.getLogger(__name__)
 
 MISSING_ANSWERS_MAX = 5
-"""Micro-batches in a row that may find a known partition missing before that counts as loss."""
+"""Consecutive micro-batches in which a known partition may be missing before it counts as lost."""
 
 Connect: TypeAlias = Callable[[SourceOptions], TopicClient]
 _Nested: TypeAlias = dict[str, Any]
 
 
 class RangePartition(InputPartition):
-    """One range of offsets: what one task reads."""
+    """The range of offsets that one task reads."""
 
     def __init__(self, wanted: OffsetRange, epoch_max: int | None = None) -> None:
         super().__init__(str(wanted))
@@ -75,14 +75,14 @@ def _limits(wanted: Sequence[OffsetRange]) -> tuple[Offsets, Offsets]:
 
 
 class _Reading:
-    """What batch and stream share: settings in, Arrow batches out."""
+    """The logic that the batch and stream readers share, from options to Arrow batches."""
 
     def __init__(
         self, options: SourceOptions, schema: StructType, connect: Connect = connect
     ) -> None:
         self.options = options
         self.skipped = 0
-        """Records found gone by the driver and left out (`failOnDataLoss=false`)."""
+        """Missing records that the driver has skipped (`failOnDataLoss=false`)."""
         self._connect = connect
         self._schema: pa.Schema = to_arrow_schema(schema, timezone="UTC")
         check_columns(self._schema, headers=options.headers)
@@ -118,7 +118,7 @@ class _Reading:
             self.release(client)
 
     def _report_corruption(self, client: TopicClient, read: OffsetRange) -> None:
-        """A consumer passes the losses that `log repair` has accepted, as it passes markers."""
+        """Report losses that `log repair` has accepted. A consumer skips them like markers."""
         where = TopicPartition(read.topic, read.partition)
         if not self.options.fail_on_data_loss and where not in client.partitions([read.topic]):
             return  # it was deleted
@@ -135,7 +135,7 @@ class _Reading:
         _LOG.warning("skipped (failOnDataLoss=false): %s", losses)
 
     def release(self, client: TopicClient) -> None:
-        """Give a client of the process's cache back."""
+        """Return a client to the process's cache."""
         if isinstance(client, KafkaClient):
             CLIENTS.give_back(client, self.options.idle_ms)
 
@@ -184,7 +184,7 @@ class _Reading:
         return bounds
 
     def there(self, wanted: Sequence[OffsetRange], bounds: Bounds) -> list[OffsetRange]:
-        """The ranges without what is gone; raises DataLossError when that is an error."""
+        """Remove missing records from the ranges. Raises DataLossError with `failOnDataLoss`."""
         gone = plan.losses(wanted, bounds)
         if not gone:
             return list(wanted)
@@ -206,7 +206,7 @@ class _Reading:
 
 
 class OrderwireReader(DataSourceReader):
-    """A batch: the range between two offsets of each partition."""
+    """Reads a batch: the range between two offsets of each partition."""
 
     def __init__(
         self, options: SourceOptions, schema: StructType, connect: Connect = connect
@@ -236,9 +236,9 @@ class OrderwireReader(DataSourceReader):
 
 
 class OrderwireStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
-    """A stream: offsets in the checkpoint, admission by `maxOffsetsPerTrigger`, availableNow.
+    """Reads a stream, with checkpointed offsets, `maxOffsetsPerTrigger` and availableNow.
 
-    Lives in one process on the driver for the whole query, where its state is; `read` runs in
+    One process on the driver holds the reader and its state for the whole query. `read` runs in the
     workers.
     """
 
@@ -257,7 +257,7 @@ class OrderwireStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow)
 
     @property
     def skipped(self) -> int:
-        """Records found gone and left out (`failOnDataLoss=false`)."""
+        """Missing records that were skipped (`failOnDataLoss=false`)."""
         return self.reading.skipped
 
     def initialOffset(self) -> _Nested:
@@ -272,13 +272,13 @@ class OrderwireStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow)
         return ReadAllAvailable() if rows_max is None else ReadMaxRows(rows_max)
 
     def prepareForTriggerAvailableNow(self) -> None:
-        """Record once how far this query goes."""
+        """Fix the query's target offsets on the first call."""
         if self._target is None:
             bounds = self.reading.known_bounds(self._open())
             self._target = {partition: marks.high for partition, marks in bounds.items()}
 
     def latestOffset(self, start: _Nested, limit: ReadLimit) -> _Nested:
-        """The end of the next micro-batch: never below `start`, never without its partitions."""
+        """Return the next micro-batch's end: never below `start`, and with all its partitions."""
         position = StreamPosition.decode(start)
         begin = dict(position.offsets)
         bounds = self._bounds(begin)
@@ -290,7 +290,7 @@ class OrderwireStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow)
             latest = plan.cap(latest, self._target)
         end = plan.merge(begin, latest)
         self._latest = end
-        begin |= {p: bounds[p].low for p in end if p not in begin}  # new ones from their first
+        begin |= {p: bounds[p].low for p in end if p not in begin}  # new ones start at `low`
         if self._delays(sum(end[p] - begin[p] for p in end)):
             return start
         match limit:
@@ -309,7 +309,7 @@ class OrderwireStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow)
         return self._planned.encode()
 
     def reportLatestOffset(self) -> _Nested | None:
-        """How far the topics reach, for the query's progress."""
+        """Return the topics' latest offsets, for the query's progress report."""
         return plan.encode(self._latest) if self._latest else None
 
     def partitions(self, start: Mapping[str, Any], end: Mapping[str, Any]) -> list[InputPartition]:
@@ -345,7 +345,7 @@ class OrderwireStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow)
         return self.reading.read_range(partition)
 
     def stop(self) -> None:
-        """Give the driver's client back."""
+        """Return the driver's client to the cache."""
         if self._client is not None:
             self.reading.release(self._client)
             self._client = None
@@ -394,7 +394,7 @@ class OrderwireStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow)
         return self._client
 
     def _bounds(self, begin: Offsets) -> Bounds:
-        """Watermarks that make sense beside `begin`: asked again when they do not."""
+        """Return the watermarks, retrying while they are incomplete or contradict `begin`."""
         client, options = self._open(), self.reading.options
         for attempt in range(options.offset_retries + 1):
             if attempt:
@@ -429,7 +429,7 @@ class OrderwireStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow)
         return bounds
 
     def _check_target(self, begin: Offsets, latest: Offsets) -> None:
-        """A topic that ends below the target of availableNow would never get there."""
+        """Fail if a topic ends below the availableNow target, which it would never reach."""
         assert self._target is not None
         if self.reading.options.fail_on_data_loss:
             for where, target in sorted(self._target.items()):

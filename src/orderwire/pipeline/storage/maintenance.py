@@ -1,4 +1,4 @@
-"""Status, compaction, repair and vacuum of tables. All are safe beside a running ingest."""
+"""Status, compaction, repair and vacuum of tables. All are safe during an ingest."""
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext

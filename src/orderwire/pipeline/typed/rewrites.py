@@ -237,7 +237,7 @@ def _narrowed(
 
 
 def plain(value: Any, kind: Kind) -> Any:
-    """Turn a stored value back into JSON's. A null field cannot be told from a missing one."""
+    """Convert a stored value back to JSON. Null and missing fields are indistinguishable."""
     if value is None:
         return None
     if kind.element:
