@@ -1,4 +1,4 @@
-"""What a discovery took and cost, as figures: pairs that know each other, hops, bytes."""
+"""Figures of discovery's progress and cost: discovered pairs, hops and bytes."""
 
 from collections import Counter
 
@@ -12,11 +12,11 @@ from orderwire.report.style import ALARM, GREY, INK, ORDERED, SERIES, styled
 from orderwire.verify.report import DiscoveryReport
 
 MESSAGES_MAX = 12
-"""Types of messages that are drawn, those with the most bytes."""
+"""Most message types to draw. Those with the most bytes are chosen."""
 
 
 def hops_of(found: DiscoveryReport) -> dict[int, int]:
-    """Return how many broadcasts were heard after so many hops, of all types together."""
+    """Return the number of received broadcasts by hop count, over all message types."""
     hops: Counter[int] = Counter()
     for message in found.messages:
         hops.update(message.hops)
@@ -24,7 +24,7 @@ def hops_of(found: DiscoveryReport) -> dict[int, int]:
 
 
 def pairs_figure(found: DiscoveryReport) -> Figure:
-    """Draw over the run's time how many pairs knew each other, of those that were there."""
+    """Draw the number of live participant pairs, and of discovered ones, over time."""
     first_ns = found.series[0].time_ns
     seconds = np.array([(each.time_ns - first_ns) / NS_PER_S for each in found.series])
     pairs = np.array([each.pairs for each in found.series])
@@ -46,7 +46,7 @@ def pairs_figure(found: DiscoveryReport) -> Figure:
 
 
 def traffic_figure(found: DiscoveryReport) -> Figure:
-    """Draw the bytes of each type of message, and how many hops broadcasts took."""
+    """Draw the bytes sent per message type, and the hop counts of broadcasts."""
     shown = sorted(found.messages, key=lambda message: -message.posted_bytes)[:MESSAGES_MAX]
     shown = [message for message in shown if message.posted_bytes]
     with styled():

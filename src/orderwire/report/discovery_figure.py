@@ -1,4 +1,4 @@
-"""The discovery of a domain as a picture: who learnt whom when, and how long it took."""
+"""A figure of when each participant discovered each peer, and how long that took."""
 
 from collections.abc import Mapping
 from typing import NamedTuple
@@ -23,29 +23,34 @@ from orderwire.verify.kernels.survey import SURVEYED, survey
 
 TITLE = "Share of peers discovered by each participant"
 STEPS = 240
-"""Columns of the picture of who knows how many."""
+"""Time steps in the heat map of discovered peers."""
 NAMES_MAX = 40
-"""More participants than this are numbered by the axis."""
+"""With more participants than this, the axis shows numbers instead of names."""
 _SHADES = "Blues"
 
 
 class Known(NamedTuple):
-    """What each participant knew, and when; times in ms since the first of the run."""
+    """The peers that each participant knew over time. Times are in ms since the run began."""
 
     names: list[str]
-    """One a participant, by its process number."""
+    """One per participant, ordered by process number."""
     times_ms: NDArray[np.float64]
     """Shape (steps,)."""
     share: NDArray[np.float64]
-    """Shape (participants, steps): the share of the others then there that it listed; NaN where
-    it was not there itself."""
+    """Shape (participants, steps): the fraction of its live peers that a participant listed.
+
+    NaN while the participant itself was not running.
+    """
     latencies_ms: NDArray[np.float64]
-    """Shape (participants, participants): from when both were there until the row's first learnt
-    the column's MAP; NaN where it never did."""
+    """Shape (participants, participants): the time for the row to discover the column.
+
+    It runs from when both were up until the row first received the column's announcement (MAP), and
+    is NaN if it never did.
+    """
     boots_ms: list[list[float]]
-    """When each began, all its lives."""
+    """Per participant, the start time of each incarnation."""
     ends_ms: list[list[float]]
-    """When each of those lives ended, NaN where the run's end came first."""
+    """The end time of each of those incarnations; NaN if it lasted until the end of the run."""
 
 
 def known_of(
@@ -54,10 +59,10 @@ def known_of(
     names: Mapping[int, str] | None = None,
     last_ms: float | None = None,
 ) -> Known | None:
-    """Read who knew whom out of a trace; None when the run has no discovery.
+    """Extract each participant's known peers from a trace; None if the run has no discovery.
 
-    `names` are those of processes; others go by their number.  The picture ends at `last_ms`, by
-    default soon after somebody last learnt, began or ended.
+    `names` labels processes; the rest are shown by number. The time axis ends at `last_ms`, by
+    default shortly after the last discovery, start or exit.
     """
     source = TableSource(trace.filter(pa.compute.equal(trace.column("run_id"), run_id)))
     surveys = list(survey(source.batches(SURVEYED, None)).values())
@@ -83,7 +88,7 @@ def known_of(
     share[(there > 0) & (others == 0)] = 1.0
     latencies = np.full((len(processes), len(processes)), np.nan)
     together = np.maximum(lives.boot_ns[right.life], lives.boot_ns[listed[right.what]])
-    # From the last to the first, so that the first is what stays.
+    # Assign the latest first, so that the earliest discovery overwrites the others.
     order = np.argsort(right.from_ns, kind="stable")[::-1]
     latencies[row[right.life[order]], row[listed[right.what[order]]]] = (
         right.from_ns[order] - together[order]
@@ -106,7 +111,7 @@ def _levels(
     to_ns: NDArray[np.int64],
     times_ns: NDArray[np.int64],
 ) -> NDArray[np.int64]:
-    """Return for each row and instant how many of the row's half-open spans hold it."""
+    """Return, per row and instant, how many of the row's half-open spans contain the instant."""
     steps = np.zeros((count, len(times_ns) + 1), np.int64)
     np.add.at(steps, (row, np.searchsorted(times_ns, from_ns)), 1)
     np.add.at(steps, (row, np.searchsorted(times_ns, to_ns)), -1)
@@ -114,9 +119,10 @@ def _levels(
 
 
 def discovery_figure(known: Known, title: str = TITLE) -> Figure:
-    """Draw participants × time, coloured by the share of the others that each listed.
+    """Draw participants × time, coloured by the fraction of its peers that each listed.
 
-    Beside it the time from when both were there until one learnt the other, a cell a pair.
+    A second panel has a cell per pair: the time from when both were up until one discovered the
+    other.
     """
     count = len(known.names)
     with styled():
@@ -144,7 +150,7 @@ def _draw_shares(figure: Figure, axes: Axes, known: Known) -> None:
     )
     for row, (boots, ends) in enumerate(zip(known.boots_ms, known.ends_ms, strict=True)):
         axes.plot(boots, [row] * len(boots), "|", color=ORDERED, ms=5)
-        gone = [end for end in ends if not np.isnan(end)]  # The others stayed.
+        gone = [end for end in ends if not np.isnan(end)]  # NaN: still running at the end.
         axes.plot(gone, [row] * len(gone), "x", color=ALARM, ms=4)
     axes.set_xlim(extent[:2])
     axes.set_xlabel("ms into the run  (| start, × exit)")

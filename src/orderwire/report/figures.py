@@ -11,7 +11,7 @@ from orderwire.report.style import ALARM, CONTROL, GREY, INK, ORDERED, SERIES, s
 
 
 class Histogram(NamedTuple):
-    """How many deliveries took up to so long; both arrays have shape (buckets,), ascending."""
+    """Deliveries per latency bucket. Both arrays have shape (buckets,), in ascending latency."""
 
     upper_ms: NDArray[np.float64]
     counts: NDArray[np.int64]
@@ -79,9 +79,10 @@ def control_bytes_figure(
     ours: NDArray[np.float64],
     rivals: Mapping[str, float],
 ) -> Figure:
-    """Draw the mean control bytes of a copy over time beside what fixed layouts would cost.
+    """Draw the mean control bytes per message and destination over time, against fixed layouts.
 
-    `seconds`, `ours`: shape (windows,).  `rivals`: name → bytes a copy, a horizontal line each.
+    `seconds` and `ours` have shape (windows,). `rivals` maps each baseline's name to its bytes per
+    message and destination, which are drawn as a horizontal line.
     """
     with styled():
         figure = Figure(figsize=(9.5, 3.0))

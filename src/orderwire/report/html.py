@@ -9,19 +9,19 @@ import msgspec
 
 
 class Table(msgspec.Struct, frozen=True):
-    """A plain table; numbers are set to the right."""
+    """A plain table. Numeric columns are right-aligned."""
 
     columns: Sequence[str]
     rows: Sequence[Sequence[object]]
 
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
-    """A figure one would rather read from afar."""
+    """A headline value, shown as a card in large type."""
 
     label: str
     value: str
     good: bool | None = None
-    """Green, red, or neither."""
+    """True shows the value in green, False in red, and None in the normal colour."""
 
 
 class Section(msgspec.Struct, frozen=True, kw_only=True):
@@ -97,7 +97,7 @@ def _table(table: Table) -> str:
 
 
 def _svg(path: Path, number: int) -> str:
-    """Inline a figure; its ids get a prefix, since ids are one namespace in a page."""
+    """Inline a figure. Its ids get a prefix, because they must be unique within the page."""
     text = path.read_text(encoding="utf-8")
     text = text[text.index("<svg") :]
     prefix = f"f{number}-"

@@ -1,4 +1,4 @@
-"""One order at several readers, as a picture: what each was handed when, and in which order."""
+"""A figure that compares the delivery times and delivery order of several readers."""
 
 from collections.abc import Hashable, Mapping, Sequence
 from itertools import pairwise
@@ -11,11 +11,11 @@ from matplotlib.figure import Figure
 from orderwire.report.style import ALARM, GREY, INK, SERIES, styled
 
 SHOWN_MAX = 56
-"""Messages whose order is drawn: those around the longest pause."""
+"""Most messages whose order is drawn. They are chosen around the longest pause."""
 
 
 class Handed(NamedTuple):
-    """A message that a reader was handed."""
+    """A message that was delivered to a reader."""
 
     seconds: float
     message: Hashable
@@ -23,11 +23,12 @@ class Handed(NamedTuple):
 
 
 def columns_of(logs: Sequence[Sequence[Hashable]]) -> list[list[int]]:
-    """Return for each message of each log the column where it is drawn.
+    """Return the column in which each message of each log is drawn.
 
-    A log's messages fill, in its order, the columns that they have in the longest log; what that
-    lacks stands behind it.  So a message has one column in all logs if they agree, and the lines of
-    two messages cross between two logs that disagree on them.
+    Columns follow the order of the longest log; messages that it lacks come after it. Each log
+    fills its messages' columns in its own order. If the logs agree, a message therefore has the
+    same column in all of them. If two logs order two messages differently, the messages' lines
+    cross.
     """
     column: dict[Hashable, int] = {}
     for log in sorted(logs, key=len, reverse=True):
@@ -39,10 +40,10 @@ def columns_of(logs: Sequence[Sequence[Hashable]]) -> list[list[int]]:
 def order_figure(
     logs: Mapping[str, Sequence[Handed]], marked_s: float | None = None, mark: str = ""
 ) -> Figure:
-    """Draw what each reader was handed over time, and below in which order, around a pause.
+    """Draw each reader's deliveries over time and, below that, their order around a pause.
 
-    `logs`: by reader, each in the order in which it was handed it.  What happened at `marked_s` is
-    marked by a line with the word `mark`.
+    `logs` has each reader's messages in delivery order. A vertical line labelled `mark` is drawn at
+    `marked_s`.
     """
     topics = sorted({each.topic for log in logs.values() for each in log})
     colours = {topic: SERIES[at % len(SERIES)] for at, topic in enumerate(topics)}
@@ -72,12 +73,12 @@ def _draw_times(
     for row, log in enumerate(reversed(list(logs.values()))):
         for at, (topic, colour) in enumerate(colours.items()):
             seconds = [each.seconds for each in log if each.topic == topic]
-            # A topic has its own height in the row, so that it shows which of them a reader reads.
+            # Each topic has its own height within the row, to show which topics a reader reads.
             top = row + 0.35 - at * lane
             heights = [top, top - 0.85 * lane, np.nan] * len(seconds)
             axes.plot(
                 np.repeat(seconds, 3), heights, color=colour, lw=0.5
-            )  # one path, for its size
+            )  # a single path keeps the file small
     if marked_s is not None:
         axes.axvline(marked_s, color=ALARM, lw=1.3, ls=(0, (4, 3)))
         axes.annotate(
@@ -120,8 +121,9 @@ def _draw_order(
 
 
 def _around_the_pause(logs: Mapping[str, Sequence[Handed]]) -> tuple[list[list[Handed]], int]:
-    """Return of each log what lies around the longest pause of the longest one, and how many
-    messages of that lie before.
+    """Return each log's messages around the longest pause in the longest log.
+
+    Also return how many of the longest log's returned messages precede the pause.
     """
     longest = max(logs.values(), key=len)
     pauses = [later.seconds - earlier.seconds for earlier, later in pairwise(longest)]

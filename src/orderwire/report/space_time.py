@@ -1,4 +1,4 @@
-"""A violation as a space–time diagram: who sent what, how it was known, who was told too early."""
+"""Space–time diagrams of violations: the sends, their causal chain, and the faulty delivery."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
@@ -11,13 +11,13 @@ from orderwire.report.style import ALARM, GREY, INK, ORDERED, styled
 from orderwire.trace.events import Event, EventKind
 
 MESSAGES_MAX = 12
-"""A diagram with more arrows than this cannot be read; the chain's middle is left out."""
+"""Most messages in a diagram, for legibility. The middle of a longer chain is omitted."""
 PROCESSES_MAX = 8
 """Timelines in the diagram of one message."""
 
 
 class MessageKey(NamedTuple):
-    """A message: its sender and the sender's own send number."""
+    """A message's identity: its sender and the sender's sequence number."""
 
     source: int
     number: int
@@ -27,7 +27,7 @@ class MessageKey(NamedTuple):
 
 
 class Inversion(NamedTuple):
-    """At `process`, `second` was delivered although `first`, in its causal past, came later."""
+    """`process` delivered `second` before `first`, although `first` is in its causal past."""
 
     process: int
     first: MessageKey
@@ -41,10 +41,10 @@ def _key(event: Event) -> MessageKey:
 def causal_chain(
     events: Sequence[Event], first: MessageKey, second: MessageKey
 ) -> list[MessageKey]:
-    """Return the messages that carried knowledge of `first` to the sender of `second`.
+    """Return the causal chain of messages from `first` to `second`, including both.
 
-    Both ends are in.  `events`: send and deliver events, ascending in time.  Empty when `first`
-    does not happen before `second` in them.
+    `events` are send and deliver events in time order. The chain is empty if they do not show that
+    `first` happened before `second`.
     """
     known: dict[int, list[MessageKey]] = {}
     carried: dict[MessageKey, list[MessageKey]] = {}

@@ -1,4 +1,4 @@
-"""How every figure looks, and how it is written: the same bytes in every run."""
+"""The common style of all figures, and their output as byte-for-byte reproducible files."""
 
 from contextlib import AbstractContextManager
 from pathlib import Path
