@@ -1,4 +1,4 @@
-"""Judges what a paper says, or we say, from the results alone."""
+"""Checks a paper's claims, and our own, using only the measured results."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from math import inf, isnan, log
@@ -11,22 +11,22 @@ from orderwire.research.lab.experiment import Claim, Experiment
 from orderwire.research.lab.table import Mean, Sample, mean_of
 
 POINTS_SHOWN_MAX = 6
-"""Of more points a claim shows the least and the most."""
+"""A claim with more points than this shows only the minimum and the maximum."""
 
 
 class Judged(msgspec.Struct, frozen=True, kw_only=True):
-    """A claim beside what came out."""
+    """A claim, its measured result, and whether it holds."""
 
     claim: str
     paper: str
     ours: str
     holds: bool | None
-    """None: there is nothing to judge from."""
+    """None if there are no results to check the claim against."""
     why: str
 
 
 def judge_claims(experiment: Experiment, samples: Sequence[Sample]) -> list[Judged]:
-    """Judge every claim of the experiment."""
+    """Check every claim of the experiment."""
     return [_judge(claim, experiment.picture.x, samples) for claim in experiment.claims]
 
 
@@ -97,7 +97,7 @@ def _by_point(claim: Claim, label: str, samples: Sequence[Sample]) -> dict[str, 
 
 
 def _ratios(left: Mapping[str, Seeds], right: Mapping[str, Seeds]) -> dict[str, Mean]:
-    """Return the mean ratio at each point, paired by seed: both had the same messages."""
+    """Return the mean ratio at each point. Runs are paired by seed, which fixes the messages."""
     return {
         point: mean_of(
             [
@@ -112,7 +112,7 @@ def _ratios(left: Mapping[str, Seeds], right: Mapping[str, Seeds]) -> dict[str, 
 
 
 def _growth(left: Mapping[str, Seeds], x: str) -> dict[str, Mean]:
-    """Return the slope of log measure over log x, a slope a seed."""
+    """Return the slope of log(measure) against log(x), fitted per seed and then averaged."""
     lines: dict[int, list[tuple[float, float]]] = {}
     for point, seeds in left.items():
         at = float(msgspec.json.decode(point)[x])
@@ -146,14 +146,14 @@ def _number(mean: Mean) -> str:
 
 
 def said(value: Any) -> str:
-    """Return a parameter's value as figures show it."""
+    """Format a parameter's value for a figure."""
     return f"{value:g}" if isinstance(value, int | float) else str(value)
 
 
 def _usual(points: Iterable[str]) -> dict[str, Any]:
-    """Return of every parameter that varies between these points the commonest value.
+    """Return the most common value of each parameter that varies between these points.
 
-    A single one that varies has none: it is always shown.
+    If only one parameter varies, it maps to None, so that its value is always shown.
     """
     values: dict[str, list[Any]] = {}
     for point in points:

@@ -1,7 +1,7 @@
-"""The parameters of one run of an ordering algorithm, flat, and the run itself; rows of any kind.
+"""Configures and executes one run of an ordering algorithm, and defines rows for all families.
 
-`DiscoveryConfig`, `ReplicationConfig` and `TotalOrderConfig` are the other kinds.  All have
-`algorithm`, `cost`, `check()` and `measure(seed)`.
+The other families use `DiscoveryConfig`, `ReplicationConfig` and `TotalOrderConfig`. Each is a flat
+set of parameters with `algorithm`, `cost`, `check()` and `measure(seed)`.
 """
 
 import time
@@ -28,14 +28,14 @@ from orderwire.research.sim.engine.host import Computation
 from orderwire.research.sim.engine.network import LinkDelay, NetworkSettings
 
 HALF = -1
-"""`fan_out`: half of the others."""
+"""The `fan_out` value that means half of the other members."""
 CALIBRATION_MESSAGES = 300
 CALIBRATION_WARM_UP_MAX = 1_000
 CALIBRATION_SEEDS = 3
 FUNNEL_ROUND_NS = ms(50)
 
 HEAVY: Mapping[str, float] = {"prakash-raynal-singhal": 6.0, "kshemkalyani-singhal-flat": 3.0}
-"""How much dearer than the others these are without a lifetime, roughly."""
+"""The approximate cost of these algorithms relative to the others, when messages never expire."""
 
 
 def _ns(milliseconds: float) -> int:
@@ -43,49 +43,52 @@ def _ns(milliseconds: float) -> int:
 
 
 class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag="ordering"):
-    """One run, without its seed."""
+    """The parameters of one run, except its seed."""
 
     algorithm: str
     members: int = 20
     messages: int = 1_000
-    """Measured, of all processes together."""
+    """The number of measured messages, over all processes."""
     warm_up: int = 0
     fan_out: int = 3
-    """Destinations a message; 0 = all others, -1 = half of them."""
+    """Destinations per message; 0 = all other members, -1 = half of them."""
     lifetime_ms: float = 250.0
-    """Δ; 0 = for ever."""
+    """The message lifetime Δ; 0 = messages never expire."""
     gap_ms: float = 100.0
-    """Mean time between two messages of one process, exponential."""
+    """Mean of the exponentially distributed time between two messages of one process."""
     delay_least_ms: float = 5.0
     delay_mean_ms: float = 45.0
-    """Exponential, added to the least."""
+    """Mean of the exponentially distributed delay that is added to `delay_least_ms`."""
     loss: float = 0.0
     skew_ms: float = 0.0
-    """ε, and how far the clocks really differ."""
+    """Both the configured clock skew ε and the actual spread of the simulated clocks."""
     tick_us: int = 100
     payload_bytes: int = 1024
     max_cb: int = 4
     floor_cap: int | None = None
     tag_bytes_max: int | None = None
     send_empty_entries: bool = False
-    """As S000 prints it; they never change a delivery."""
+    """Also send entries without destinations, as S000 does. They never change a delivery."""
     cpu_factor: float = 0.0
-    """Processor time is charged this many times; 0 = computation is free."""
+    """Multiplier for the simulated CPU time; 0 = computation is free."""
     cpu_send_us: float = 0.0
-    """What a multicast takes, all its copies encoded; with `cpu_receive_us` 0: to be measured."""
+    """CPU time per multicast, including its encoding for every destination.
+
+    If this and `cpu_receive_us` are both 0, a calibration measures them.
+    """
     cpu_receive_us: float = 0.0
-    """What a copy takes that arrives, decoding and delivery included."""
+    """CPU time per received message, including decoding and delivery."""
     uplink_mbit: float = 0.0
-    """Rate at which a process's copies leave one after another; 0 = at once."""
+    """Rate at which a process transmits, one destination after another; 0 = unlimited."""
     printed_uplink: bool = False
-    """Whether the uplink carries the papers' layout."""
+    """Whether the uplink carries the papers' published layout instead of our encoding."""
     timed: bool = False
-    """Measure processor time."""
+    """Whether to measure CPU time."""
     traffic: Literal["random", "funnel"] = "random"
-    """funnel: all tell process 0 of slow messages between every two of the others."""
+    """`funnel`: the other members exchange slow messages pairwise, and then send to process 0."""
 
     def plan(self) -> Plan:
-        """Return what the simulator is to do.  Raises ValueError for what makes no sense."""
+        """Return the simulator's plan. Raises ValueError for invalid parameters."""
         funnel = self.traffic == "funnel"
         fan_out = (self.members - 1) // 2 if self.fan_out == HALF else self.fan_out
         if fan_out >= self.members - 1:
@@ -129,9 +132,11 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         )
 
     def _funnel(self) -> tuple[ScriptedSend, ...]:
-        """Everyone sends to everyone apart and tells process 0; that tells process 1.
+        """Return the scripted sends of the `funnel` traffic.
 
-        Process 0 then knows of messages on every slow link that are still alive.
+        In each round, every process except 0 sends a separate message to each of the others, and
+        last to process 0. Process 0 then knows of unexpired messages on every slow link, and sends
+        to process 1.
         """
         others = range(1, self.members)
         step_ns = 2 * self.tick_us * 1_000
@@ -149,11 +154,11 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
     @property
     def uncalibrated(self) -> bool:
-        """Whether processor time is to be charged that has yet to be measured."""
+        """Whether the run simulates CPU time whose cost has not been measured yet."""
         return bool(self.cpu_factor) and not (self.cpu_send_us or self.cpu_receive_us)
 
     def rehearsal(self) -> "Config":
-        """Return the run that measures what this one's computation costs."""
+        """Return the calibration run that measures this run's CPU cost."""
         return replace(
             self,
             messages=min(self.messages, CALIBRATION_MESSAGES),
@@ -166,7 +171,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
     @property
     def cost(self) -> float:
-        """Roughly how long a run takes, in any unit."""
+        """The estimated duration of a run, in arbitrary units."""
         fan_out = self.members if self.fan_out == 0 else self.members / 2
         fan_out = float(self.fan_out) if self.fan_out > 0 else fan_out
         size = self.members if self.lifetime_ms else 4 * self.members
@@ -174,16 +179,16 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         return (self.messages + self.warm_up) * (1 + fan_out) * (10 + size * heavy)
 
     def check(self) -> None:
-        """Raise ValueError for what makes no sense."""
+        """Raise ValueError if the algorithm is unknown."""
         if self.algorithm not in ALGORITHMS:
             raise ValueError(
                 f"unknown algorithm {self.algorithm!r}; expected one of {', '.join(ALGORITHMS)}"
             )
 
     def measure(self, seed: int) -> dict[str, float]:
-        """Run it; return its measures by name.
+        """Run the simulation and return its measures by name.
 
-        Raises ValueError when computation is to be charged and nobody says what it costs.
+        Raises ValueError if the run simulates CPU time whose cost is unknown.
         """
         plan = self.plan()
         charged: dict[str, float] = {}
@@ -214,9 +219,9 @@ FAMILIES: Mapping[
     "replication": ReplicationConfig,
     "total-order": TotalOrderConfig,
 }
-"""Kinds of runs."""
+"""The configuration class of each family of experiments."""
 _FOLDERS = {"replication": "broker", "total-order": "ordering"}
-"""Where what a family runs lies, unless in the folder of its name."""
+"""The package that a family exercises, if its name differs from the family's."""
 
 
 class Row(msgspec.Struct, frozen=True, kw_only=True):
@@ -232,7 +237,7 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def code_version(family: str) -> str:
-    """Return the fingerprint of everything that a run executes: a change runs all rows again."""
+    """Return a fingerprint of the source files that a run executes. A change reruns all rows."""
     root = Path(orderwire.__file__).parent
     folders = ("kernel", _FOLDERS.get(family, family), "research/sim", "research/baselines")
     paths = [path for folder in folders for path in sorted((root / folder).rglob("*.py"))]
@@ -250,15 +255,15 @@ def _fingerprint(*parts: bytes) -> str:
 
 
 def run_spec(spec: str) -> str:
-    """Run the row in this JSON and return its measures as JSON: what a task does."""
+    """Run a row given as JSON, and return its measures as JSON. Spark tasks call this."""
     row = msgspec.json.decode(spec, type=Row)
     return msgspec.json.encode(run_row(row)).decode()
 
 
 def run_row(row: Row) -> dict[str, float]:
-    """Run one row; return its measures by name.
+    """Run one row and return its measures by name.
 
-    Raises ValueError when computation is to be charged and nobody says what it costs.
+    Raises ValueError if the run simulates CPU time whose cost is unknown.
     """
     return row.config.measure(row.seed)
 

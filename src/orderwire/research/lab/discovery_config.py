@@ -1,4 +1,4 @@
-"""The parameters of one run of a discovery protocol, flat, and the run itself."""
+"""Configures and executes one run of a discovery protocol."""
 
 from collections.abc import Mapping
 from typing import Any, get_args
@@ -36,75 +36,78 @@ SDP: Mapping[str, SdpSettings] = {"sdp-paper": PAPER, "sdp-modern": MODERN} | {
 BLOOM = "sdp-bloom"
 MODERN_SERVICE_NS = 20_000
 MODERN_BUFFER = 277
-"""What a datagram costs a receiver, and how many wait: 212,992 bytes on Linux hold so many."""
+"""A receiver's service time per datagram, and the datagrams that fit in Linux's 212,992 bytes."""
 PROTOCOLS = (*SDP, BLOOM, *(each.value for each in Variant))
 CASES = (*TABLE_3_PARTICIPANTS, *TABLE_4_SPLITS)
 SEGMENTS_MBIT_MAX = 10.0
-"""Up to here connections are simulated segment by segment."""
+"""The highest link rate at which connections are simulated segment by segment by default."""
 HOPS_SHOWN_MAX = 12
 BLOOM_SHARE = 0.1
 FDP_EVENT = 10.0
-"""An event of FDP takes about so many times as long as one of SDP."""
+"""The approximate time to simulate an FDP event, relative to an SDP event."""
 
 
 class DiscoveryConfig(
     msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag="discovery"
 ):
-    """One run, without its seed."""
+    """The parameters of one run, except its seed."""
 
     algorithm: str
     """The protocol."""
     case: str = ""
-    """Of the paper's Tables 3 and 4; empty: `participants` in the mix of Table 3."""
+    """A case from the paper's Tables 3 and 4; empty: `participants` in the mix of Table 3."""
     participants: int = 64
     mbit: float = 100.0
     """Rate of every link."""
     window_s: float = 0.55
-    """Starts are spread over this; SDP's too when `sdp_window`."""
+    """The interval over which participants start. It applies to SDP only with `sdp_window`."""
     sdp_window: bool = False
-    """Whether SDP's participants start apart: in the paper's results all start at once."""
+    """Whether SDP's participants start at different times. In the paper's results they do not."""
     endpoint_bytes: int = 80
-    """L_E, in merged messages."""
+    """L_E: the size of an endpoint in merged messages."""
     queue_kb: float = 150.0
-    """Output queue of a host that sends datagrams; 0 = no limit."""
+    """Size of a host's output queue for datagrams; 0 = no limit."""
     port_kb: float = 150.0
-    """Queue of a port of the switch, for datagrams; 0 = no limit."""
+    """Size of a switch port's queue for datagrams; 0 = no limit."""
     repair_s: float = 0.0
-    """SDP's P; 0 = the protocol's own."""
+    """SDP's HEARTBEAT period P; 0 = the protocol's default."""
     payload_bytes: int = 0
-    """Of one datum of SDP; 0 = the protocol's own."""
+    """Payload of an SDP DATA message with one endpoint; 0 = the protocol's default."""
     per_datagram: int = 1
-    """Endpoints in one datum of SDP."""
+    """Endpoints per SDP DATA message."""
     acknowledge_each: bool | None = None
-    """Whether SDP acknowledges every datum; None = as the protocol does."""
+    """Whether SDP acknowledges every DATA message; None = the protocol's default."""
     nack_numbers: int = 0
-    """Most numbers of one ACKNACK, and a HEARTBEAT behind the data; 0 = the protocol's own."""
+    """Most sequence numbers per ACKNACK; 0 = the protocol's default.
+
+    Setting it also makes a HEARTBEAT follow the data.
+    """
     service_us: float = 0.0
-    """What a datagram costs a receiver of SDP; 0 = the protocol's own."""
+    """An SDP receiver's service time per datagram; 0 = the protocol's default."""
     receive_buffer: int = 0
-    """Datagrams that wait at such a receiver; 0 = the protocol's own."""
+    """Most datagrams queued at an SDP receiver; 0 = the protocol's default."""
     topics: int = 2_000
-    """For SDPBloom."""
+    """The number of topics, for SDPBloom."""
     zipf: float = 0.0
     ids: Ids = Ids.RANDOM
     streams: str = ""
     """`fluid` or `segments`; empty: segments up to 10 Mbit/s."""
     near_first: bool = False
     upkeep: bool = False
-    """Measure updates, silence, a join, a goodbye and a crash instead of the boot alone."""
+    """Also measure updates, idle traffic, a join, a graceful leave and a crash after startup."""
     updates: int = 0
-    """Measure so many updates instead of the boot alone."""
+    """The number of updates to measure after startup."""
     update_bytes: int = 368
     gossip: bool = False
-    """Heartbeats travel with anti-entropy alone: the settings of live participants."""
+    """Whether heartbeats spread only by anti-entropy, as they do between real participants."""
     until_s: float = 300.0
 
     def population(self) -> Population:
-        """Return who takes part."""
+        """Return the run's participants."""
         return case(self.case) if self.case else mixed(self.participants)
 
     def check(self) -> None:
-        """Raise ValueError for what makes no sense."""
+        """Raise ValueError for invalid parameters."""
         if self.algorithm not in PROTOCOLS:
             raise ValueError(
                 f"unknown protocol {self.algorithm!r}; expected one of {', '.join(PROTOCOLS)}"
@@ -120,12 +123,12 @@ class DiscoveryConfig(
 
     @property
     def is_sdp(self) -> bool:
-        """Whether it is one of the baselines that send endpoints one by one."""
+        """Whether the protocol is one of the baselines that announce endpoints individually."""
         return self.algorithm in SDP or self.algorithm == BLOOM
 
     @property
     def cost(self) -> float:
-        """Roughly how long a run takes, in events of SDP."""
+        """The estimated duration of a run, in SDP events."""
         population = self.population()
         n, total = population.participants, population.endpoints_total
         if self.is_sdp:
@@ -145,7 +148,7 @@ class DiscoveryConfig(
         return self.mbit <= SEGMENTS_MBIT_MAX
 
     def measure(self, seed: int) -> dict[str, float]:
-        """Run it; return its measures by name."""
+        """Run the simulation and return its measures by name."""
         if self.is_sdp:
             return _of_result(run_sdp(self._sdp(), seed))
         scenario = self._scenario()
@@ -182,7 +185,7 @@ class DiscoveryConfig(
         )
 
     def _changed(self, settings: SdpSettings) -> SdpSettings:
-        """Return the protocol's settings with what differs here."""
+        """Return the protocol's settings with this configuration's overrides."""
         changes: dict[str, Any] = {"endpoints_per_datagram": self.per_datagram}
         if self.repair_s:
             changes["repair_ns"] = round(self.repair_s * 1e9)
@@ -217,7 +220,7 @@ class DiscoveryConfig(
 
 
 def _of_result(result: SdpResult) -> dict[str, float]:
-    """Return what is measured of every protocol."""
+    """Return the measures that all protocols have."""
     n = len(result.rows)
     return {
         "max_s": result.max_s,

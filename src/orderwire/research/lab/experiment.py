@@ -1,4 +1,4 @@
-"""An experiment: one figure, as a TOML file says it."""
+"""The definition of an experiment: a TOML file that describes one figure."""
 
 from collections.abc import Iterable, Iterator, Mapping
 from importlib.resources import files
@@ -23,7 +23,7 @@ NAMED: Mapping[str, tuple[str, Iterable[str]]] = {
     "replication": ("mode", MODES),
     "total-order": ("protocol", TOTAL_ORDERS),
 }
-"""What a series of each family names."""
+"""Per family, the term for a series' `algorithm` in error messages, and its valid values."""
 
 
 class Series(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -31,30 +31,30 @@ class Series(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
     label: str
     algorithm: str
-    """Or a protocol of discovery or of total order, or a mode of replication."""
+    """An ordering algorithm, a discovery or total-order protocol, or a replication mode."""
     curve: str = ""
-    """What the legend calls it; series of the same curve have the same colour.  Empty: label."""
+    """The name in the legend, by default `label`. Series with the same name share a colour."""
     set: dict[str, Any] = {}
     """Parameters that differ from the figure's."""
     follow: dict[str, str] = {}
     """Parameters that take the value of a parameter of the grid."""
     where: dict[str, list[Any]] = {}
-    """Points of the grid at which it runs; empty: all."""
+    """The parameter values at which the series runs; empty: the whole grid."""
 
 
 class Size(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How long a run is, and how often it is repeated."""
+    """The length of a run, and the number of repetitions."""
 
     messages: int = 0
-    """Measured, of all processes together; of ordering only, like `warm_up`."""
+    """Measured messages, over all processes. Like `warm_up`, only for the ordering family."""
     warm_up: int = 0
     seeds: int
     limit_s: float = 900.0
-    """A run that takes longer is ended, in seconds."""
+    """The timeout of one run, in seconds."""
     grid: dict[str, list[Any]] = {}
-    """In place of the figure's."""
+    """Overrides the values of these parameters in the experiment's `grid`."""
     also: list[dict[str, list[Any]]] | None = None
-    """In place of the figure's."""
+    """Replaces the experiment's `also`."""
 
 
 class Panel(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -62,39 +62,39 @@ class Panel(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
     measure: str = ""
     measures: list[str] = []
-    """In place of one: several of the same points, side by side along the axis."""
+    """An alternative to `measure`: several measures of the same points, along the x-axis."""
     title: str = ""
-    """Empty: the measure's."""
+    """Empty: the measure's description."""
     log_y: bool | None = None
-    """None: as the picture."""
+    """None: use the picture's setting."""
     x: str = ""
-    """The parameter along the axis; empty: the picture's."""
+    """The parameter on the x-axis; empty: the picture's."""
     x_label: str = ""
     at: dict[str, Any] = {}
     """Parameters that select the points; empty: all."""
     curves: list[str] = []
-    """Series, by label; empty: all."""
+    """The labels of the series to draw; empty: all."""
 
 
 class Picture(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What is drawn."""
+    """The layout of the figure."""
 
     x: str
-    """The parameter along the axes."""
+    """The parameter on the x-axes."""
     panels: list[str | Panel]
-    """Measures, or panels."""
+    """Each entry is a panel, or only the name of its measure."""
     x_label: str
     columns: int = 0
-    """Panels in a row; 0: all."""
+    """Panels per row; 0: all in one row."""
     even: bool = False
-    """Whether the values along the axis stand at even distances."""
+    """Whether the values on the x-axis are evenly spaced."""
     names: dict[str, str] = {}
-    """What stands below an even axis in place of a value."""
+    """Tick labels that replace values on an `even` axis."""
     log_x: bool = False
     log_y: bool = False
 
     def each(self) -> list[Panel]:
-        """Return the panels, in full."""
+        """Return the panels, with the picture's x-axis settings as defaults."""
         panels = [Panel(measure=each) if isinstance(each, str) else each for each in self.panels]
         return [
             replace(panel, x=panel.x or self.x, x_label=panel.x_label or self.x_label)
@@ -103,16 +103,16 @@ class Picture(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 class Claim(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Something that a paper, or we, say; judged from the results alone.
+    """A claim by a paper or by us, which is checked using only the measured results.
 
-    ratio: `measure` of `left` over that of `right` lies within `least` … `most` at every point.
-    growth: `measure` of `left` grows with x to a power within `least` … `most`.
-    value: `measure` of `left` lies within `least` … `most` at every point.
+    * ratio: `measure` of `left` divided by that of `right` is in `least` … `most` at every point.
+    * growth: `measure` of `left` grows as a power of x, with an exponent in `least` … `most`.
+    * value: `measure` of `left` is in `least` … `most` at every point.
     """
 
     claim: str
     paper: str
-    """What the paper says; for our own claims, where the number comes from."""
+    """The paper's statement or, for our own claims, the source of the number."""
     kind: Literal["ratio", "growth", "value"]
     measure: str
     left: str
@@ -131,15 +131,14 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     title: str
     paper: str
     family: Literal["ordering", "discovery", "replication", "total-order"] = "ordering"
-    """What the series are: algorithms for ordering, protocols of discovery or of total order, or
-    modes of replication."""
+    """What the series compare: ordering algorithms, protocols, or replication modes."""
     notes: list[str] = []
-    """Parameters and departures, printed below the figure."""
+    """Notes on parameters and deviations from the paper, printed below the figure."""
     base: dict[str, Any] = {}
     grid: dict[str, list[Any]]
-    """Values of each parameter: a run for each of their combinations."""
+    """The values of each parameter. Every combination is run."""
     also: list[dict[str, list[Any]]] = []
-    """More grids, each with the first value of every parameter that it leaves out."""
+    """Additional grids. A parameter that one omits takes its first value in `grid`."""
     full: Size
     quick: Size
     series: list[Series]
@@ -147,11 +146,11 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     claims: list[Claim] = []
 
     def size(self, *, quick: bool) -> Size:
-        """How long the runs are."""
+        """Return the size of the quick or the full version."""
         return self.quick if quick else self.full
 
     def points(self, *, quick: bool) -> Iterator[tuple[Series, dict[str, Any], AnyConfig]]:
-        """Yield every series at every point of the grids, with that point."""
+        """Yield the series, point and configuration for each series at each of its grid points."""
         size = self.size(quick=quick)
         grid = self.grid | size.grid
         first = {name: values[:1] for name, values in grid.items()}
@@ -175,7 +174,7 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
 
 def read_experiment(data: bytes, called: str) -> Experiment:
-    """Read one.  Raises ValueError that says what is wrong."""
+    """Parse and validate an experiment. Raises ValueError with the reason."""
     text = decode_text(data, called, ValueError)
     try:
         experiment = msgspec.toml.decode(text, type=Experiment)
@@ -221,7 +220,7 @@ def read_experiment(data: bytes, called: str) -> Experiment:
 
 
 def folder_of_experiments() -> Path:
-    """Return where the experiments are: in the package, or beside it in a working copy."""
+    """Return the experiments' folder: in the package, or else at the root of the checkout."""
     packed = Path(str(files("orderwire.research.lab") / "experiments"))
     return packed if packed.is_dir() else Path(__file__).parents[4] / "experiments"
 
@@ -232,7 +231,7 @@ def experiments() -> dict[str, Path]:
 
 
 def find_experiment(name: str) -> Experiment:
-    """Return the experiment of this name, or in this file.  Raises ValueError."""
+    """Load an experiment by name or from a file path. Raises ValueError."""
     known = experiments()
     path = known.get(name) or Path(name)
     if path.suffix != ".toml" or not path.is_file():

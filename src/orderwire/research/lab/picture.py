@@ -1,4 +1,4 @@
-"""One figure of an experiment: its panels, the claims beside what came out, and its parameters."""
+"""Draws an experiment's figure: its panels, its claims with their results, and its parameters."""
 
 from collections.abc import Mapping, Sequence
 from math import inf
@@ -60,11 +60,11 @@ NAMES = {
     "crash_last_s": "crash detection time, maximum, s",
 }
 SIDE_BY_SIDE = "side by side"
-"""What stands for the measure where a panel has several."""
+"""The placeholder measure of a panel that shows several measures."""
 MARKERS = "osD^vPX*<>ph"
 PANEL_INCHES = (4.6, 3.5)
 MANY_COLUMNS = 4
-"""From so many on, panels are narrower."""
+"""Panels are narrower in a figure with at least this many columns."""
 NARROW_INCHES = 3.5
 LEGEND_INCHES = 1.5
 _CHARACTERS_AN_INCH = 14
@@ -79,7 +79,7 @@ def draw(
     *,
     quick: bool,
 ) -> Figure:
-    """Draw the panels that have results, one curve a series, error bars of 95 % over the seeds."""
+    """Draw the panels that have results: a curve per series, with 95 % intervals over the seeds."""
     picture = experiment.picture
     panels = [panel for panel in picture.each() if _lines(experiment, panel, rows)]
     columns = max(1, min(picture.columns or len(panels), len(panels)))
@@ -115,7 +115,7 @@ def _draw_panel(
     rows: Sequence[dict[str, Any]],
     curves: Sequence[str],
 ) -> dict[str, Any]:
-    """Draw the curves of one panel; return a handle of each."""
+    """Draw one panel, and return a legend handle for each curve."""
     picture = experiment.picture
     lines = _lines(experiment, panel, rows)
     measure = panel.measure or SIDE_BY_SIDE
@@ -155,12 +155,12 @@ def _draw_panel(
     elif any(row[measure] for line in lines.values() for row in line):
         axis.set_ylim(bottom=0)
     else:
-        axis.set_ylim(0, 1)  # Nothing at all: an axis to 0.05 would look like something.
+        axis.set_ylim(0, 1)  # All values are 0, and an axis up to 0.05 would suggest otherwise.
     return drawn
 
 
 def _place(parameter: str, value: Any) -> Any:
-    """Return where a value stands among others: "for ever", "half" and "all" at the end."""
+    """Return a value's sort key. The special values for unlimited, half and all sort last."""
     last: dict[tuple[str, float], float] = {
         ("lifetime_ms", 0): inf,
         ("fan_out", HALF): 1e6,
@@ -186,7 +186,7 @@ def _lines(
 
 
 def _spread(panel: Panel, row: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Return a row for each of the panel's measures that this one has: 1, 2, … along the axis."""
+    """Return a row for each of the panel's measures in `row`, at x = 1, 2, … in panel order."""
     return [
         {panel.x: at, SIDE_BY_SIDE: row[name], f"{SIDE_BY_SIDE}_ci": row.get(f"{name}_ci")}
         for at, name in enumerate(panel.measures, 1)
@@ -202,7 +202,7 @@ def _text(
     seeds: int,
     characters: int,
 ) -> str:
-    """Return what stands below the panels."""
+    """Return the caption below the panels."""
     runs = f"{seeds} seeds, 95 % confidence intervals" if seeds > 1 else "one seed"
     if size.messages:
         runs = f"{size.messages:,} messages after a warm-up of {size.warm_up:,}, {runs}"
@@ -219,7 +219,7 @@ def _text(
 
 
 def _charges(experiment: Experiment, rows: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Return a sentence a series with what was charged for computation, where it was measured."""
+    """Return a line with the simulated CPU cost of each series whose cost was calibrated."""
     given = {each.label for each in experiment.series if "cpu_send_us" in each.set}
     told: dict[str, list[str]] = {}
     for row in rows:

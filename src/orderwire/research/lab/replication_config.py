@@ -1,4 +1,4 @@
-"""The parameters of one run of a replicated partition, flat, and the run itself.  [S004:sec.4]"""
+"""Configures and executes one run of a replicated partition. [S004:sec.4]"""
 
 from collections.abc import Mapping
 from math import ceil
@@ -39,7 +39,7 @@ TEXT_MESSAGES = -(-TEXT_BYTES // MESSAGE_BYTES)
 REPLICAS_MAX = 16
 PHASES = ("produce", "consume", "both", "equations", "gain")
 NEVER_NS = 100_000 * NS_PER_S
-"""Nobody is too late: every broker works as long as it takes."""
+"""A timeout that never expires, so that no broker is declared failed for being slow."""
 
 
 def _ns(microseconds: float) -> int:
@@ -49,27 +49,34 @@ def _ns(microseconds: float) -> int:
 class ReplicationConfig(
     msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag="replication"
 ):
-    """One run, without its seed."""
+    """The parameters of one run, except its seed."""
 
     algorithm: str
-    """The mode."""
+    """The replication mode."""
     replicas: int = 2
     """Brokers, each with a replica of every partition."""
     partitions: int = 1
     users: int = 5
-    """Producers, and where the phase has them as many consumers, each in a closed loop."""
+    """The number of producers, and of consumers if the phase has any. Each runs a closed loop."""
     phase: str = "produce"
-    """`produce`, `consume` (what is there already) or `both` at once; `equations`: what one replica
-    spends on replicating, beside what the paper's equations say; `gain`: `produce`, beside
-    active-standby that stores every message by itself."""
+    """What the run measures.
+
+    * `produce`, `consume` (of existing messages), or `both` at once.
+    * `equations`: one replica's replication time, compared with the paper's equations.
+    * `gain`: `produce`, compared with active-standby that flushes each message separately.
+    """
     messages: int = TEXT_MESSAGES
-    """Of each producer."""
+    """Messages per producer."""
     scale: float = 1.0
-    """A part of the messages, and of the period: the same run, shorter."""
+    """A factor that shortens the run by scaling both `messages` and `sync_s`."""
     acks: int = 1
     flush: str = "message"
-    """`message`: each by itself, before its answer, as the paper stores; `group`: what has come
-    together; `none`: page caches only."""
+    """When messages are flushed to disk.
+
+    * `message`: each separately, before its acknowledgement, as in the paper.
+    * `group`: messages that arrive together share a flush.
+    * `none`: never; they are only written to the page cache.
+    """
     distribution: str = "request"
     coordination: str = "zookeeper"
     sync_s: float = 5.0
@@ -77,9 +84,9 @@ class ReplicationConfig(
     sync_on_fetch: bool = False
     eager: bool = False
     spread_reads: bool = True
-    """Whether consumers read at any replica."""
+    """Whether consumers may read from any replica."""
     fetch_bytes: int = READ_BYTES
-    """Most bytes of one answer; at least one message is in it."""
+    """Most bytes per fetch response. A response has at least one message."""
     r_us: float = 8.0
     s_us: float = 2_000.0
     sigma: float = 0.25
@@ -89,7 +96,7 @@ class ReplicationConfig(
     zookeeper_us: float = 1_000.0
 
     def check(self) -> None:
-        """Raise ValueError for what makes no sense."""
+        """Raise ValueError for invalid parameters."""
         known: list[tuple[str, str, tuple[str, ...]]] = [
             ("mode", self.algorithm, tuple(MODES)),
             ("phase", self.phase, PHASES),
@@ -114,12 +121,12 @@ class ReplicationConfig(
 
     @property
     def sent_each(self) -> int:
-        """Messages of each producer."""
+        """Messages per producer, after scaling."""
         return max(1, round(self.messages * self.scale))
 
     @property
     def cost(self) -> float:
-        """Roughly how long a run takes, in messages stored or read."""
+        """The estimated duration of a run, in messages stored or read."""
         sent = float(self.sent_each * (1 if self.phase == "consume" else self.users))
         cost = sent * (1 + self.replicas) * (2 if self.phase in ("equations", "gain") else 1)
         if self.phase == "both":
@@ -129,7 +136,7 @@ class ReplicationConfig(
         return cost
 
     def plan(self) -> TimedPlan:
-        """Return what the simulator is to do."""
+        """Return the simulator's plan."""
         reading = self.phase == "consume"
         replication = ReplicationSettings(
             flush=Flush(self.flush),
@@ -168,7 +175,7 @@ class ReplicationConfig(
         )
 
     def measure(self, seed: int) -> dict[str, float]:
-        """Run it; return its measures by name."""
+        """Run the simulation and return its measures by name."""
         if self.phase == "equations":
             return self._equations(seed)
         if self.phase == "gain":
@@ -176,7 +183,7 @@ class ReplicationConfig(
         return self.measures(run_timed(self.plan(), seed))
 
     def measures(self, result: TimedResult) -> dict[str, float]:
-        """What figures show of a run."""
+        """Return the measures of a run that the figures use."""
         sent = self.users * self.sent_each
         busy = result.busy_ns
         processor = [sum(each.values()) - each["alone"] - each["together"] for each in busy]
@@ -198,9 +205,10 @@ class ReplicationConfig(
         return found
 
     def _gain(self, seed: int) -> dict[str, float]:
-        """Run this and active-standby with the same acks, costs and clients, one partition.
+        """Compare this run with single-partition active-standby, at equal acks, costs and clients.
 
-        `sigma_seen` is the σ that explains the gain by S(n, σ); there is none for a loss beyond it.
+        `sigma_seen` is the σ for which the speed-up S(n, σ) equals the measured gain. A gain above
+        n is treated as n.
         """
         standby = replace(self, algorithm=Mode.ACTIVE_STANDBY.value, partitions=1, flush="message")
         before = self.measures(run_timed(standby.plan(), seed))
@@ -225,14 +233,20 @@ class ReplicationConfig(
         }
 
     def _equations(self, seed: int) -> dict[str, float]:
-        """Run both modes; return what a replica spends on replicating, in ms.
+        """Run both modes, and return the time that a replica spends on replication, in ms.
 
-        The mean over those that are not the original, without clients' requests and without what
-        active-active hands over, which (1) and (2) leave out; that is `relay_ms`, at the original.
-        In active-active a replica's share that it stored when it came is left out too: (2) counts
-        the k messages that it lacks.  `_equation` is (1), (2), or what follows from them, with
-        a = b = 1; `_printed` what the paper prints.  `_worst`: with a = n − 1, all standbys taken
-        together, and b = 2, each message sent and received.
+        It is the mean over the replicas other than the leader (the paper's "original"). Like
+        equations (1) and (2), it excludes client requests and the messages that active-active
+        relays; `relay_ms` is the leader's time for those. In active-active it also excludes storing
+        a replica's own share on arrival, because (2) counts only the k messages that the replica
+        lacks.
+
+        The names of the measures contain:
+
+        * `_equation`: (1), (2) or a value derived from them, with a = b = 1.
+        * `_printed`: the paper's formula as published.
+        * `_worst`: with a = n − 1 (all standbys together) and b = 2 (each message is both sent and
+          received).
         """
         n, m = self.replicas, self.users * self.sent_each
         r, s = self.r_us / 1e3, self.s_us / 1e3

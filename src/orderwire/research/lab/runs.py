@@ -1,4 +1,4 @@
-"""From an experiment to its results: plan, sweep, table, claims, figure."""
+"""Runs an experiment: plans and sweeps its rows, checks its claims, and writes table and figure."""
 
 import shlex
 from collections.abc import Callable, Mapping, Sequence
@@ -20,14 +20,14 @@ from orderwire.research.lab.table import Sample, tidy
 
 ROWS = "rows"
 CALIBRATION = "calibration"
-"""Where the runs are kept that measure what computation costs: the same in every later run."""
+"""The folder of the runs that measure CPU costs. Later runs reuse them, so the costs stay fixed."""
 
 Costs: TypeAlias = Mapping[str, tuple[float, float]]
-"""By the name of a rehearsal: µs a send, µs a copy received."""
+"""CPU µs per send and per received message, by the name of the calibration row."""
 
 
 class Planned(msgspec.Struct, frozen=True, kw_only=True):
-    """One row of work, and where it belongs in the figure."""
+    """One row of work, with its series and point in the figure."""
 
     row: Row
     key: str
@@ -37,7 +37,7 @@ class Planned(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Figure(msgspec.Struct, frozen=True, kw_only=True):
-    """What `orderwire lab run` prints of one figure."""
+    """The output of `orderwire lab run` for one figure."""
 
     figure: str
     quick: bool
@@ -45,7 +45,7 @@ class Figure(msgspec.Struct, frozen=True, kw_only=True):
     rows: list[dict[str, Any]]
     claims: list[Judged]
     failed: list[dict[str, Any]]
-    """Runs without a result: what happened, and the line that does it again."""
+    """The runs without a result: their status, and any error and replay command."""
     files: list[str]
 
 
@@ -57,10 +57,10 @@ def plan(
     seeds: int | None,
     called: str | None = None,
 ) -> list[Planned]:
-    """Return every run of the experiment.  The same seed meets every algorithm with the same work.
+    """Return every run of the experiment. A seed gives all algorithms the same workload.
 
-    What computation costs is taken from the calibration in `folder`.  `called` is what the command
-    line calls the experiment: its name, or its file.
+    CPU costs come from the calibration in `folder`. `called` is the experiment's name or file as
+    given on the command line.
     """
     version = code_version(experiment.family)
     costs = _costs(experiment, folder, version)
@@ -100,7 +100,7 @@ def _rehearsals(experiment: Experiment, *, quick: bool) -> list[Row]:
 
 
 def _costs(experiment: Experiment, folder: Path, version: str) -> Costs:
-    """Return what the calibration of this code found, the median of its seeds."""
+    """Return the calibrated CPU costs of this code version, as medians over the seeds."""
     from orderwire.pipeline.sweep import results
 
     found: dict[str, list[dict[str, float]]] = {}
@@ -128,7 +128,7 @@ def run(
     called: str | None = None,
     tell: Callable[[str], None] = lambda text: None,
 ) -> Figure:
-    """Run what has no result yet, on this Spark session; then write table and figure."""
+    """Run the rows that have no result yet on Spark, and then write the table and the figure."""
     from orderwire.pipeline.sweep import sweep
 
     place, limit_s = folder / experiment.name, experiment.size(quick=quick).limit_s
@@ -165,7 +165,7 @@ def plot(
     seeds: int | None = None,
     called: str | None = None,
 ) -> Figure:
-    """Write table and figure from the results that are there."""
+    """Write the table and the figure from the existing results."""
     from orderwire.pipeline.sweep import results
 
     place = folder / experiment.name

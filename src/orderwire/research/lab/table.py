@@ -1,4 +1,4 @@
-"""Rows of many seeds become one tidy table of means with confidence intervals."""
+"""Aggregates runs over their seeds into a tidy table of means with confidence intervals."""
 
 from collections.abc import Sequence
 from math import isnan, nan, sqrt
@@ -20,7 +20,7 @@ class Mean(msgspec.Struct, frozen=True):
 
 
 def mean_of(values: Sequence[float]) -> Mean:
-    """Return the mean with its interval by Student's t."""
+    """Return the mean and its confidence interval, using Student's t-distribution."""
     count = len(values)
     if not count:
         return Mean(nan, nan, 0)
@@ -32,7 +32,7 @@ def mean_of(values: Sequence[float]) -> Mean:
 
 
 class Sample(msgspec.Struct, frozen=True, kw_only=True):
-    """What one run of one series at one point of the grid gave."""
+    """The measures of one run of one series at one grid point."""
 
     series: str
     algorithm: str
@@ -42,10 +42,10 @@ class Sample(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def tidy(samples: Sequence[Sample]) -> list[dict[str, Any]]:
-    """Return one row a series and point: its parameters, and `NAME`, `NAME_ci` of each measure.
+    """Return a row per series and point: its parameters, and `NAME` and `NAME_ci` per measure.
 
-    `NAME_ci` is half the width of the interval of 95 %; None for a single seed.  What not every run
-    has, as the cost of a recovery where none was needed, is of those that have it.
+    `NAME_ci` is the half-width of the 95 % confidence interval, or None for a single seed. A
+    measure that only some runs have, such as the cost of a recovery, is averaged over those runs.
     """
     groups: dict[tuple[str, str], list[Sample]] = {}
     for sample in samples:

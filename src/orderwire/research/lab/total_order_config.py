@@ -1,12 +1,15 @@
-"""The parameters of one point of S003's evaluation, flat, and the point itself.  [S003:sec.4.3]
+"""Configures and computes one point of S003's evaluation. [S003:sec.4.3]
 
-A point comes from the formulas, from windows that are drawn and looked at once, or from a run of
-the protocol over the simulated channel.  PDUs are told as shares of the messages, times in slots:
-what one PDU takes on the channel.
+A point comes from the formulas, from a Monte Carlo estimate over random windows, or from a run of
+the protocol over the simulated channel. PDU counts are given as fractions of the messages. Times
+are in slots; a slot is the transmission time of one PDU.
 
-What is sent again is told in three units: `broadcast`, PDUs that the group puts on the channel;
-`entity`, those that one member is sent and that are for it; `resent`, as the paper compares them,
-selective repetition by the first and go-back by the second.
+Retransmissions are reported in three units:
+
+* `broadcast`: the PDUs that the group puts on the channel.
+* `entity`: those that are addressed to one member.
+* `resent`: the paper's comparison, which uses `broadcast` for selective retransmission and `entity`
+  for go-back.
 """
 
 import msgspec
@@ -20,53 +23,62 @@ from orderwire.research.sim.total.window import measure_windows
 PHASES = ("formulas", "windows", "run")
 MEMBERS_MAX = 100
 GO_BACK = "st-go-back"
-"""Who sends again all that is behind the failure line; the others send what somebody misses."""
+"""The protocol that retransmits all PDUs after the failure line. The others resend only losses."""
 
 
 class TotalOrderConfig(
     msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag="total-order"
 ):
-    """One point, without its seed."""
+    """The parameters of one point, except its seed."""
 
     algorithm: str
-    """A protocol of the catalog; formulas and windows tell ST from go-back only."""
+    """A protocol from the catalog. Formulas and windows distinguish only ST from go-back."""
     phase: str = "run"
-    """`formulas`; `windows`: losses in drawn windows, and where the line then lies; `run`: the
-    protocol itself, every promise judged."""
+    """How the point is computed.
+
+    * `formulas`: from the paper's formulas.
+    * `windows`: from the failure lines of random windows with random losses.
+    * `run`: by simulating the protocol, with all its guarantees checked.
+    """
     members: int = 10
-    """n."""
+    """n: the group size."""
     share: float = 0.5
-    """d/n: a message's destinations, of all members; at least one."""
+    """d/n: the fraction of members that are a message's destinations. d is at least 1."""
     loss: float = 0.01
-    """f: with what probability a destination misses a message (and in runs a NULL)."""
+    """f: the probability that a destination misses a message or, in runs, a NULL."""
     spares_control: bool = True
-    """Of a run: whether ST's control PDUs are never lost, as in the reference cost model;
-    else every PDU of every protocol may be."""
+    """For runs: whether ST's control PDUs are never lost, as in the reference cost model.
+
+    Otherwise any PDU of any protocol may be lost.
+    """
     control_slots: int = 200
-    """Of a run: after how long a control PDU is repeated, and asked again for what is missing."""
+    """For runs: the retransmission interval of control PDUs and NAKs."""
     corrected: bool = True
-    """Of formulas: whether P_l has its factor d/n once too few, as it must, or as printed."""
+    """For formulas: whether to omit the spurious factor d/n that P_l has as published."""
     line: str = "source"
-    """Of windows: `source`: a line for each source, as ST has it; `cut`: the greatest consistent
-    cut, as Figure 6 draws it and formulas count it.  Go-back has the cut."""
+    """For windows: the kind of failure line. Go-back always uses `cut`.
+
+    * `source`: one line per source, as in ST.
+    * `cut`: the greatest consistent cut, as in Figure 6 and the formulas.
+    """
     windows: int = 2_000
-    """Of n PDUs each, a seed."""
+    """The number of windows per seed, of n PDUs each."""
     messages: int = 400
-    """Of a run."""
+    """For runs: the number of messages."""
     gap_slots: float = 0.0
-    """Of a run: mean time between two messages; 0: all are asked for at once."""
+    """For runs: the mean time between two messages; 0 submits them all at once."""
     ack_slots: int = 10
-    """T_ack."""
+    """T_ack: the acknowledgement delay."""
     delivery: str = Delivery.PREACK.value
     window: int = 8
 
     @property
     def destinations(self) -> int:
-        """d."""
+        """d: the number of destinations per message."""
         return max(1, round(self.share * self.members))
 
     def check(self) -> None:
-        """Raise ValueError for what makes no sense."""
+        """Raise ValueError for invalid parameters."""
         deliveries = tuple(each.value for each in Delivery)
         known: list[tuple[str, str, tuple[str, ...]]] = [
             ("protocol", self.algorithm, tuple(ALGORITHMS)),
@@ -93,7 +105,7 @@ class TotalOrderConfig(
 
     @property
     def cost(self) -> float:
-        """Roughly how long it takes, in microseconds."""
+        """The estimated time to compute the point, in microseconds."""
         if self.phase == "formulas":
             return 1_000.0
         if self.phase == "windows":
@@ -109,21 +121,21 @@ class TotalOrderConfig(
         return self._run(seed)
 
     def _formulas(self) -> dict[str, float]:
-        """[S003:eq.1] [S003:eq.2] [S003:eq.3] [S003:eq.4] [S003:eq.5]"""
+        """Evaluate the formulas. [S003:eq.1] [S003:eq.2] [S003:eq.3] [S003:eq.4] [S003:eq.5]"""
         n, d = self.members, self.destinations
         behind = sorted_share(n, d, self.loss, window=n, corrected=self.corrected)
         again = repeated_share(n, d, self.loss, window=n, corrected=self.corrected)
-        # U counts at one entity what is for it, R what the group broadcasts.
+        # U counts the PDUs addressed to one entity; R counts those that the group broadcasts.
         broadcast = behind / self._part if self.algorithm == GO_BACK else again
         return {"sorted": behind, **self._sent_again(broadcast)}
 
     @property
     def _part(self) -> float:
-        """What of all messages goes to a member: d/n, with whole destinations."""
+        """The fraction of all messages that a member receives: d/n, with d rounded."""
         return self.destinations / self.members
 
     def _sent_again(self, broadcast: float) -> dict[str, float]:
-        """Tell it in every unit: each PDU is for d of n members."""
+        """Return the retransmissions in all three units. Each PDU goes to d of n members."""
         entity = broadcast * self._part
         resent = entity if self.algorithm == GO_BACK else broadcast
         return {"broadcast": broadcast, "entity": entity, "resent": resent}

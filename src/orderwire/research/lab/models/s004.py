@@ -1,8 +1,12 @@
-"""The overhead equations of active-active replication, and what may be gained at all.  [S004]
+"""The overhead equations of active-active replication, and the limit of its speed-up. [S004]
 
-Symbols: n replicas, m messages of a period, r the cost of sending one, s that of storing one; a how
-many replicas a message is sent to and stored by in active-standby, b how often a message travels in
-a synchronisation.  All costs are times, in whatever unit r and s have.
+Symbols:
+
+* n: the number of replicas.
+* m: messages per synchronisation period.
+* r, s: the time to send and to store one message. All costs are times in the same unit.
+* a: the number of replicas that receive and store a message in active-standby.
+* b: the number of times that a message is transferred in a synchronisation.
 """
 
 from math import ceil
@@ -34,40 +38,40 @@ def active_active_cost(n: int, m: int, r: float, s: float, *, b: int = 1) -> flo
 
 
 def relay_cost(n: int, m: int, r: float) -> float:
-    """What (2) leaves out: (n − 1) / n of all messages, and of their answers, pass the original."""
+    """The cost that (2) omits: the leader relays (n − 1) / n of all messages and responses."""
     _check(n, m)
     return 2 * r * m * (n - 1) / n
 
 
 def printed_loss_at_best(n: int, m: int, r: float, s: float) -> float:
-    """T_AA − T_AS for a = b = 1 as it is printed; it does not follow from (1) and (2)."""
+    """T_AA − T_AS for a = b = 1, as published. It does not follow from (1) and (2)."""
     _check(n, m)
     return ((n - 1) / n + n) * r - ceil(m / n) * s
 
 
 def loss_at_best(n: int, m: int, r: float, s: float) -> float:
-    """T_AA − T_AS for a = b = 1, ⌈⌉ left out."""
+    """T_AA − T_AS for a = b = 1, without rounding up."""
     _check(n, m)
     return (n + 1) * (1 - m / n) * r - m / n * s
 
 
 def printed_gain_at_worst(n: int, m: int, r: float, s: float) -> float:
-    """T_AS − T_AA for a = n − 1, b = 2 as it is printed: without m, and a factor n − 1 short."""
+    """T_AS − T_AA for a = n − 1, b = 2, as published. It lacks m and a factor of n − 1."""
     _check(n, m)
     return (n - 2 / n - 3) * r + (n - 1) / n * s
 
 
 def gain_at_worst(n: int, m: int, r: float, s: float) -> float:
-    """T_AS − T_AA for a = n − 1, b = 2, ⌈⌉ left out."""
+    """T_AS − T_AA for a = n − 1, b = 2, without rounding up."""
     _check(n, m)
     squared = (n - 1) ** 2 / n
     return (2 * m * squared - (n + 1)) * r + m * squared * s
 
 
 def speed_up(n: int, sigma: float) -> float:
-    """The most that n replicas with a disk each can gain: every one of them stores every message.
+    """The maximum speed-up of n replicas, each of which stores every message on its own disk.
 
-    `sigma` is what a message costs in a synchronised batch, as a share of what it costs by itself.
+    `sigma` is the cost of a message in a synchronised batch, relative to its cost on its own.
     """
     _check(n, 1)
     if not sigma >= 0:
@@ -76,18 +80,20 @@ def speed_up(n: int, sigma: float) -> float:
 
 
 def speed_up_with_own_share(n: int, sigma: float) -> float:
-    """`speed_up` where a replica's own share is stored a second time, in the round's batch.
+    """`speed_up` when a replica stores its own share a second time, in the round's batch.
 
-    Ours do so: a journal has the share as it came, the log has all messages in order.
+    Orderwire does this: a journal holds the share as it arrived, and the log holds all messages in
+    order.
     """
     return 1 / (1 / speed_up(n, sigma) + sigma / n)
 
 
 def messages_through(n: int, *, spread: bool, relayed: bool) -> float:
-    """How often the busiest broker's network carries a message of a producer, in or out.
+    """How often a produced message crosses the busiest broker's network link, in or out.
 
-    `spread`: each replica takes its share of them; `relayed`: from the original, not from clients.
-    Neither: one broker takes all and sends each to the others.
+    With `spread`, each replica receives a share of the messages; with `relayed`, it receives them
+    from the leader instead of from clients. Without `spread`, one broker receives all messages and
+    sends each to the others.
     """
     _check(n, 1)
     if not spread:
@@ -96,7 +102,7 @@ def messages_through(n: int, *, spread: bool, relayed: bool) -> float:
 
 
 def sigma_of(n: int, gain: float) -> float:
-    """The `sigma` that explains this gain of n replicas: `speed_up` turned round."""
+    """The inverse of `speed_up`: the `sigma` at which n replicas achieve this gain."""
     _check(n, 1)
     if not 0 < gain <= n:
         raise LocalProtocolError(
@@ -106,10 +112,12 @@ def sigma_of(n: int, gain: float) -> float:
 
 
 TABLE_5 = {5: (1.098, 1.133), 10: (1.191, 1.206), 20: (1.320, 1.346)}
-"""Printed times of active-standby over active-active: producers and consumers, by their number.
-[S004:tab.5]"""
+"""Published time ratios of active-standby to active-active, by number of clients. [S004:tab.5]
+
+Each pair has the ratio for producers and the ratio for consumers.
+"""
 
 
 def claimed_end_to_end() -> dict[int, float]:
-    """What the text claims of Table 5 (1.11 to 1.33): the means of its two ratios."""
+    """The gains that the paper derives from Table 5 (1.11 to 1.33): the mean of each pair."""
     return {users: sum(ratios) / 2 for users, ratios in TABLE_5.items()}
