@@ -1312,6 +1312,22 @@ def test_an_unclean_election_waits_for_the_log_of_the_broker_that_holds_it() -> 
     assert held(world.late[token]) == [(0, ErrorCode.ELIGIBLE_LEADERS_NOT_AVAILABLE)]
 
 
+@pytest.mark.xfail(
+    strict=True, raises=AssertionError, reason="candidates are not asked for their high watermarks"
+)
+def test_an_unclean_election_prefers_the_higher_watermark_of_equal_logs() -> None:
+    """The winner truncates its log to its own high watermark."""
+    holder, peer = bereft(2), bereft(2)
+    for world, high_watermark in ((holder, 2), (peer, 5)):
+        world.replica.fill(5)
+        world.replica.high_watermark = high_watermark
+    holder.cluster.alive = [BrokerId(0), BrokerId(1)]
+    elect(holder, 0, kind=1)
+    for _, question, index, value, done in holder.cluster.asks:
+        peer.broker.replicas.questions.answer(question, ID, index, value, done, peer.now)
+    assert holder.cluster.replaced == [Replace(BrokerId(1), 5, 3)]
+
+
 def test_nobody_takes_the_place_of_who_may_have_everything() -> None:
     world = World(original=1)
     assert held(elect(world, 0, 5, kind=1)[1]) == [
