@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from tiers import RULES, TESTS, prefixes
 
-PARTS = 3
+PARTS = 4
 EVERY_RUN = prefixes(RULES["every_run"])
 EVERY_RUN_FILES = prefixes([each.partition("::")[0] for each in RULES["every_run"]])
 CASES_PER_TEST = 2
