@@ -94,6 +94,7 @@ def wheels(tmp_path_factory):
     return find
 
 
+@pytest.mark.ci_cases
 @pytest.mark.serial
 @pytest.mark.parametrize("tag", ["manylinux", "none-any"])
 def test_both_wheels_hold_the_same_package_and_the_notice(wheels, tag):
@@ -107,6 +108,7 @@ def test_both_wheels_hold_the_same_package_and_the_notice(wheels, tag):
     assert any(file.endswith(".so") for file in packages[0]) == (tag == "manylinux")
 
 
+@pytest.mark.ci_cases
 @pytest.mark.serial
 @pytest.mark.parametrize("source", ["manylinux", "none-any", "git"])
 def test_core_publishes_and_subscribes(tmp_path, wheels, source):
@@ -161,6 +163,7 @@ def test_a_missing_extra_is_named_and_suffices(tmp_path, wheels):
         venv.python(*use)
 
 
+@pytest.mark.ci_cases
 @pytest.mark.serial
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("source", ["manylinux", "git"])

@@ -7,12 +7,17 @@ import sys
 from pathlib import Path
 
 import pytest
-from rotation import CASES_PER_TEST, PARTS
-from tiers import RULES, TESTS, prefixes
+from tiers import TESTS
+
+pytestmark = pytest.mark.extended
 
 SAMPLE = """
 import pytest
 
+@pytest.fixture(params=["a", "b"])
+def mode(request): pass
+
+@pytest.mark.default_cases()
 @pytest.mark.parametrize("case", [1, 2])
 def test_case(case): pass
 
@@ -23,17 +28,19 @@ def test_marked(): pass
 @pytest.mark.extended
 def test_sweep(): pass
 
-@pytest.mark.release
-@pytest.mark.extended
-def test_matrix(): pass
+@pytest.mark.default_cases("b-1")
+@pytest.mark.ci_cases("b-*")
+@pytest.mark.parametrize("seed", [0, 1])
+def test_matrix(mode, seed): pass
 """
-SWEEP = """
+ONLY_RELEASE = """
 import pytest
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(100))
+@pytest.mark.release
+@pytest.mark.parametrize("seed", [0, 1])
 def test_seeds(seed): pass
 """
+UNKNOWN_CASE = ONLY_RELEASE.replace("release", 'ci_cases("2")')
 LEAKS = """
 import os, socket, subprocess, isolation, pytest
 from confluent_kafka import Producer
@@ -69,39 +76,28 @@ def run_pytest(folder: Path, tests: str, *arguments: str) -> str:
     """Run these tests with the project's settings and plugins, and return the output."""
     for each in ("support", "properties"):
         (folder / "tests" / each).mkdir(parents=True)
-    plugins = [f"tests/support/{name}.py" for name in ("tiers", "rotation", "isolation")]
-    for name in ("pyproject.toml", "tests/tiers.toml", *plugins):
+    plugins = [f"tests/support/{name}.py" for name in ("tiers", "isolation")]
+    for name in ("pyproject.toml", *plugins):
         shutil.copy(TESTS.parent / name, folder / name)
     (folder / "tests/properties/test_a.py").write_text(tests)
     command = [sys.executable, "-m", "pytest", "-rpfE", f"--basetemp={folder / 'tmp'}", *arguments]
     return subprocess.run(command, cwd=folder, text=True, stdout=subprocess.PIPE).stdout
 
 
-def test_every_rule_matches_a_test() -> None:
-    tests = [
-        f"{path.relative_to(TESTS)}::{name}"
-        for path in TESTS.rglob("test_*.py")
-        for name in re.findall(r"def (test_\w+)", path.read_text())
-    ]
-    patterns = [each.partition("[")[0] for rule in RULES.values() for each in rule]
-    assert [each for each in patterns if not any(map(prefixes([each]).match, tests))] == []
-
-
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("arguments", "expected", "parallel"),
     [
-        ([], {"case[1]"}, True),
-        (["-n0", "-m", "extended"], {"case[2]", "marked"}, False),
+        ([], {"case[1]", "matrix[b-1]"}, True),
+        (["-n0", "-m", "extended and not serial"], {"case[2]", "marked", "matrix[b-0]"}, False),
         (["-n0", "-m", "slow"], {"sweep"}, False),
-        (["-n0", "-m", "release"], {"matrix"}, False),
-        (["tests/properties"], {"case[1]"}, False),
+        (["-n0", "-m", "release"], {"matrix[a-0]", "matrix[a-1]"}, False),
+        (["tests/properties"], {"case[1]", "matrix[b-1]"}, False),
         (
-            ["tests/properties/test_a.py"],
-            {"case[1]", "case[2]", "marked", "sweep", "matrix"},
+            ["tests/properties/test_a.py", "-k", "not b-"],
+            {"case[1]", "case[2]", "marked", "sweep", "matrix[a-0]", "matrix[a-1]"},
             False,
         ),
-        (["tests/properties/test_a.py::test_sweep"], {"sweep"}, False),
+        (["tests/properties/test_a.py::test_matrix[a-1]"], {"matrix[a-1]"}, False),
     ],
 )
 def test_selection(
@@ -112,36 +108,17 @@ def test_selection(
     assert ("workers" in output) == parallel
 
 
-@pytest.mark.extended
-def test_a_file_is_in_exactly_one_part(tmp_path):
-    outputs = [run_pytest(tmp_path / f"{n}", SAMPLE, "-n0", f"--part={n}") for n in range(PARTS)]
-    assert "".join(outputs).count("PASSED") == 1
+@pytest.mark.parametrize(
+    ("tests", "error"),
+    [(ONLY_RELEASE, "CI would run no case"), (UNKNOWN_CASE, "selects none of the cases")],
+    ids=["only release cases", "unknown case"],
+)
+def test_a_function_that_ci_would_not_run_is_a_collection_error(tmp_path, tests, error):
+    output = run_pytest(tmp_path, tests, "-n0")
+    assert error in output
+    assert "1 error during collection" in output
 
 
-@pytest.mark.extended
-def test_the_seed_selects_a_slice_of_both_tiers(tmp_path):
-    def passed(folder, seed):
-        options = ("-n0", "-m", "release or slow", f"--slice={seed}")
-        output = run_pytest(tmp_path / folder, SAMPLE + SWEEP, *options)
-        return re.findall(r"PASSED \S+::test_(\S+)", output)
-
-    first = passed("a", 1)
-    assert first == passed("b", 1) != passed("c", 2)
-    tests = sorted(name.partition("[")[0] for name in first)
-    assert tests == ["matrix", *["seeds"] * CASES_PER_TEST, "sweep"]
-
-
-@pytest.mark.extended
-def test_a_slice_reports_a_failure_and_names_the_test_that_it_interrupts(tmp_path):
-    options = ("-n0", "--slice=1")
-    assert "1 failed" in run_pytest(tmp_path / "a", "def test_it(): assert False", *options)
-    endless = "import threading\ndef test_it(): threading.Event().wait()"
-    output = run_pytest(tmp_path / "b", endless, *options, "--slice-seconds=1")
-    assert re.search("UNFINISHED .*::test_it", output)
-    assert "passed" not in output
-
-
-@pytest.mark.extended
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 def test_tests_have_their_own_ports_and_fail_if_they_leak(tmp_path: Path) -> None:
     output = run_pytest(tmp_path, LEAKS, "tests/properties")

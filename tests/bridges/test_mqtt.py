@@ -590,7 +590,7 @@ def test_a_shared_subscription_forwards_its_share(stack, server, bridge, ana, pr
     assert running.stop() == 0
 
 
-@pytest.mark.release
+@pytest.mark.ci_cases
 @BOTH
 def test_a_shared_subscription_does_not_loop(server, bridge, ana, protocol):
     writer = ana.writer(Topic("a", Fifo()))
@@ -660,7 +660,6 @@ def test_the_commands_of_an_outage_expire_and_state_does_not(stack, server, brid
     assert "1 forwarded out, 1 dropped out (stale)" in running.log
 
 
-@pytest.mark.release
 def test_the_server_gets_the_rest_of_a_commands_lifetime(stack, server, bridge, ana):
     writer, take = ana.writer(Topic("a", Fifo())), subscribe(stack, server, "a")
     bridge(server.url, "--out=a", "--max-age-ms=600000").wait_for("connected to")
@@ -679,6 +678,5 @@ def test_the_sync_interval_does_not_limit_the_throughput(stack, tmp_path, bridge
     until(lambda: running.count("in") == count, seconds=WAIT_S)
 
 
-@pytest.mark.release
 def test_a_bridge_that_receives_nothing_warns(server, bridge):
     bridge(server.url, "--in=typo/#").wait_for("no message has matched --in")

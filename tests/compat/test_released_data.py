@@ -48,6 +48,7 @@ def assert_same(table, wanted):
     assert digest(table, wanted["columns"]) == wanted
 
 
+@pytest.mark.ci_cases("standalone", "active-active-lanes")
 @pytest.mark.parametrize(
     "deployment",
     [
@@ -69,6 +70,7 @@ def test_records_offsets_users_and_acls(deployment, tmp_path):
     assert [record for record in wanted["records"] if record not in records] == []
 
 
+@pytest.mark.ci_cases("standalone-0.4.0", "active-standby-0.2.0")
 @pytest.mark.parametrize(
     ("deployment", "release"),
     [
@@ -99,6 +101,7 @@ def test_compacted_logs_transactions_and_both_group_protocols(deployment, releas
                 assert [row[2].split("'")[1] for row in rows] == 2 * values
 
 
+@pytest.mark.ci_cases("0.4.0")
 @pytest.mark.extended
 @pytest.mark.parametrize("release", LATER_RELEASES)
 def test_up_resumes_persistent_topics_at_their_positions(release, tmp_path):
@@ -122,6 +125,7 @@ def test_up_resumes_persistent_topics_at_their_positions(release, tmp_path):
                 assert (sample.key, sample.data) == (b"k%d" % number, b"%d" % number)
 
 
+@pytest.mark.ci_cases("0.4.0")
 @from_0_3_0
 def test_partitioned_topics_resume_at_their_positions_with_their_schemas(release, tmp_path):
     with (
@@ -328,6 +332,7 @@ def test_typed_ingest_continues_from_its_commit_record(run_on_spark, tmp_path):
     assert dead == [b"not JSON\n", b'{"id": "x"}\n', b"[\n"]
 
 
+@pytest.mark.ci_cases("0.4.0")
 @pytest.mark.extended
 @pytest.mark.spark
 @from_0_3_0
@@ -357,6 +362,7 @@ def test_widened_partitioned_and_upserted_tables_continue(release, run_on_spark,
         assert lake.read_arrow(f"{name}_dead_letters")["key"].to_pylist() == [b"x"]
 
 
+@pytest.mark.ci_cases("0.4.0")
 @pytest.mark.extended
 @pytest.mark.spark
 @from_0_3_0

@@ -23,7 +23,6 @@ def test_the_directories_of_three_hosts(tmp_path):
         hosts.stop(servers)
 
 
-@pytest.mark.release
 @pytest.mark.timeout(600)
 def test_hosts_are_upgraded_one_at_a_time(tmp_path):
     old = released.check_out(RELEASE, tmp_path)

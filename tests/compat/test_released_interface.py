@@ -48,6 +48,15 @@ def test_commands_flags_and_choices(release):
     assert {flag for flag in required if not old.get(flag)} == set()
 
 
+@pytest.mark.ci_cases(
+    "offline_outputs",
+    "broker_outputs",
+    "pubsub_outputs",
+    "lake_outputs",
+    "cluster_outputs",
+    "up_outputs",
+    "scaling_outputs",
+)
 @pytest.mark.parametrize(
     "outputs",
     [o if o in QUICK else pytest.param(o, marks=pytest.mark.extended) for o in released.OUTPUTS],

@@ -13,7 +13,7 @@ from loopback import free_members
 
 from orderwire import DeltaCausal, Fifo, Order, Unordered
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.network, pytest.mark.timeout(120), pytest.mark.extended]
 
 ORDERS: dict[str, Order] = {
     "Δ-causal": DeltaCausal(lifetime_ms=5_000),

@@ -27,7 +27,7 @@ from orderwire.kernel import ProcessId
 from orderwire.ordering.catalog import ALGORITHMS
 from orderwire.participant import DATA_BYTES_MAX
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.network, pytest.mark.timeout(120), pytest.mark.extended]
 
 LIFETIME_MS = 600
 DOCS = Path(__file__).parents[2] / "docs"

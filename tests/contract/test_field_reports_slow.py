@@ -28,7 +28,7 @@ from orderwire import (
 from orderwire.kernel import ProcessId
 from orderwire.participant.drops import COPIES_DROPPED, SAMPLES_DROPPED
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.network, pytest.mark.timeout(120), pytest.mark.extended]
 
 MS = 1_000_000
 

@@ -105,6 +105,7 @@ async def hold_conversation(
     return heard
 
 
+@pytest.mark.serial
 def test_a_conversation_over_a_bad_network_keeps_its_order_and_the_control_group_does_not() -> None:
     async def test() -> None:
         sink = MemorySink()

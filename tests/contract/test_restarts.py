@@ -25,7 +25,7 @@ from orderwire import (
 )
 from orderwire.aio.pubsub.endpoint import EndpointSettings
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.network, pytest.mark.timeout(120), pytest.mark.extended]
 
 SCRIPT = Path(__file__).parents[1] / "support" / "live_member.py"
 BAD_NETWORK = Impairment(

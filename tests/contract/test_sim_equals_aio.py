@@ -390,6 +390,7 @@ async def converse(
     return counters
 
 
+@pytest.mark.serial
 @pytest.mark.parametrize(("loop", "lifetime_ms"), [("asyncio", PATIENT_MS), ("uvloop", None)])
 def test_verdicts_are_the_simulators_although_a_fifth_of_all_datagrams_is_lost(
     loop: str, lifetime_ms: int | None

@@ -97,6 +97,7 @@ def test_seals_are_stepped_over(sealed: BrokerProcess) -> None:
     run(work())
 
 
+@pytest.mark.default_cases("alone-None", "alone-gzip", "alone-snappy", "alone-lz4", "alone-zstd")
 @pytest.mark.parametrize("codec", [None, "gzip", "snappy", "lz4", "zstd"])
 def test_every_codec_is_read_to_the_end(broker: BrokerProcess, codec: str | None) -> None:
     async def work() -> None:
@@ -107,6 +108,7 @@ def test_every_codec_is_read_to_the_end(broker: BrokerProcess, codec: str | None
     run(work())
 
 
+@pytest.mark.default_cases
 def test_idempotent_producer(broker: BrokerProcess) -> None:
     async def work() -> None:
         values = await write(broker, "aio-idem", 200, enable_idempotence=True)
@@ -115,6 +117,7 @@ def test_idempotent_producer(broker: BrokerProcess) -> None:
     run(work())
 
 
+@pytest.mark.default_cases
 def test_group_shares_partitions_and_takes_over(broker: BrokerProcess) -> None:
     async def work() -> None:
         async with administrator(broker) as admin:
@@ -134,6 +137,7 @@ def test_group_shares_partitions_and_takes_over(broker: BrokerProcess) -> None:
     run(work())
 
 
+@pytest.mark.default_cases
 def test_group_commits_and_resumes(broker: BrokerProcess) -> None:
     async def work() -> None:
         await write(broker, "aio-commit", 50)
@@ -148,6 +152,7 @@ def test_group_commits_and_resumes(broker: BrokerProcess) -> None:
     run(work())
 
 
+@pytest.mark.default_cases
 def test_administration(broker: BrokerProcess) -> None:
     async def work() -> None:
         async with administrator(broker) as admin:

@@ -16,7 +16,7 @@ from orderwire.broker.wire.apis import ApiKey
 from orderwire.broker.wire.generated.api_versions import ApiVersionsRequest
 from orderwire.broker.wire.generated.fetch import FetchPartition, FetchRequest, FetchTopic
 
-pytestmark = pytest.mark.interop
+pytestmark = [pytest.mark.interop, pytest.mark.extended]
 
 SECONDS_MAX = 60.0
 MESSAGE_BYTES = 500_000

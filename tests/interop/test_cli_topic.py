@@ -23,6 +23,7 @@ def answer(broker: BrokerProcess, *order: str) -> Any:
     return json.loads(done.stdout)
 
 
+@pytest.mark.default_cases("alone-options0-61", "alone-options1-400")
 @pytest.mark.parametrize(
     ("options", "messages"), [(["--message-bytes", "100"], 61), (["--compression", "zstd"], 400)]
 )
@@ -41,6 +42,7 @@ def test_file_goes_in_and_comes_out(
     assert call(broker, "read", topic).stdout_bytes == source.read_bytes()
 
 
+@pytest.mark.default_cases
 def test_topics_are_made_described_and_deleted(broker: BrokerProcess) -> None:
     made = answer(broker, "create", "cli-t", "--partitions", "2", "--config", "retention.ms=99")
     assert made == {"topic": "cli-t", "partitions": 2}
@@ -56,6 +58,7 @@ def test_topics_are_made_described_and_deleted(broker: BrokerProcess) -> None:
         assert call(broker, *order).exit_code == 1
 
 
+@pytest.mark.default_cases
 def test_a_topic_has_as_many_copies_as_brokers_were_told_unless_it_says(
     broker: BrokerProcess,
 ) -> None:
@@ -69,6 +72,7 @@ def test_a_topic_has_as_many_copies_as_brokers_were_told_unless_it_says(
     assert refused.exit_code == 1
 
 
+@pytest.mark.default_cases
 def test_reading_ends_after_as_many_as_were_asked_for(
     broker: BrokerProcess, tmp_path: Path
 ) -> None:

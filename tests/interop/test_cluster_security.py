@@ -33,7 +33,7 @@ from orderwire.broker.replication.settings import Mode
 from orderwire.cli.main import main
 from orderwire.kernel import OrderwireError
 
-pytestmark = pytest.mark.interop
+pytestmark = [pytest.mark.interop, pytest.mark.extended]
 
 SECONDS_MAX = 60.0
 MECHANISM = "SCRAM-SHA-256"

@@ -124,6 +124,7 @@ def test_seals_are_stepped_over(sealed: BrokerProcess) -> None:
     assert read_to_end(sealed, TOPIC) == VALUES
 
 
+@pytest.mark.default_cases("alone-none", "alone-gzip", "alone-snappy", "alone-lz4", "alone-zstd")
 @pytest.mark.parametrize("codec", list(CODECS))
 def test_every_codec_is_kept_as_written_and_read_to_the_end(
     broker: BrokerProcess, codec: str
@@ -153,6 +154,7 @@ def stored_codecs(broker: BrokerProcess, topic: str) -> set[int]:
     return codecs
 
 
+@pytest.mark.default_cases
 def test_idempotent_producer_keys_headers_and_time(broker: BrokerProcess) -> None:
     producer = Producer({"bootstrap.servers": broker.address, "enable.idempotence": True})
     failures: list[str] = []
@@ -180,6 +182,7 @@ def test_idempotent_producer_keys_headers_and_time(broker: BrokerProcess) -> Non
         assert reader.get_watermark_offsets(place, timeout=SECONDS_MAX) == (0, 100)
 
 
+@pytest.mark.default_cases
 def test_group_shares_partitions_and_takes_over(broker: BrokerProcess) -> None:
     admin = AdminClient({"bootstrap.servers": broker.address})
     admin.create_topics([NewTopic("confluent-group", 4)])["confluent-group"].result(SECONDS_MAX)
@@ -200,6 +203,7 @@ def test_group_shares_partitions_and_takes_over(broker: BrokerProcess) -> None:
         wait_until(lambda: len(first.assignment()) == 4, first)
 
 
+@pytest.mark.default_cases
 def test_group_commits_and_resumes(broker: BrokerProcess) -> None:
     produce(broker, "confluent-commit", [b"%d" % n for n in range(100)])
     with consumer(broker, "confluent-c") as first:
@@ -213,6 +217,7 @@ def test_group_commits_and_resumes(broker: BrokerProcess) -> None:
         assert next_of(second).value() == b"40"
 
 
+@pytest.mark.default_cases
 def test_static_member_returns_without_a_rebalance(broker: BrokerProcess) -> None:
     produce(broker, "confluent-static", [b"x"])
     for _ in range(2):
@@ -225,6 +230,7 @@ wait_for = Poller(seconds=SECONDS_MAX, interval_s=0.05).blocking
 """Waits for a change to reach the other brokers of a cluster."""
 
 
+@pytest.mark.default_cases
 def test_administration(broker: BrokerProcess) -> None:
     admin = AdminClient({"bootstrap.servers": broker.address})
     topic = "confluent-admin"
@@ -267,6 +273,7 @@ def test_administration(broker: BrokerProcess) -> None:
     wait_for(lambda: topic not in admin.list_topics(timeout=SECONDS_MAX).topics)
 
 
+@pytest.mark.default_cases
 def test_groups_are_listed_and_deleted(broker: BrokerProcess) -> None:
     admin = AdminClient({"bootstrap.servers": broker.address})
     produce(broker, "confluent-gone", [b"x"])

@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import os
 import re
+import sys
 import time
 from pathlib import Path
 
@@ -21,7 +22,7 @@ from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.wire.batch import walk
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.network, pytest.mark.timeout(240), pytest.mark.extended]
 
 FIELDS = {
     "base offset": 7,
@@ -174,6 +175,7 @@ def latest_offset(consumer: Consumer, place: TopicPartition) -> int:
                 raise
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 @quick_in(Mode.ACTIVE_STANDBY)
 def test_17_no_group_is_ahead_of_what_is_left_after_a_power_cut(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: Mode

@@ -68,7 +68,7 @@ from orderwire.verify.replicated.audit import HistoryReport, audit_table
 from orderwire.verify.replicated.history import table_of
 from orderwire.verify.verdict import Verdict
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.network, pytest.mark.timeout(600), pytest.mark.extended]
 EVERY_MODE = pytest.mark.parametrize("mode", list(Mode), ids=lambda mode: mode.value)
 
 
@@ -90,6 +90,7 @@ def expect_valid(result: ChaosResult, report: HistoryReport) -> None:
 QUICK = ("pause", "part-pair", "expire", "kill-original")
 
 
+@pytest.mark.ci_cases
 @EVERY_MODE
 def test_a_sample_of_faults_leaves_a_valid_history(tmp_path: Path, mode: Mode) -> None:
     expect_valid(*audited(tmp_path, ChaosSettings(mode=mode, seed=5, rounds=3, faults=QUICK)))
@@ -148,6 +149,7 @@ def five_in_flight(address: str, sent_ms: int) -> list[PartitionProduceResponse]
         ]
 
 
+@pytest.mark.ci_cases("active-active")
 @EVERY_MODE
 def test_5_a_batch_that_comes_again_has_the_offset_it_had(tmp_path: Path, mode: Mode) -> None:
     """redpanda #3039, #3038: five requests in flight, every answer lost, all of them sent again.

@@ -68,6 +68,7 @@ def test_offsets_without_records_are_skipped(program, client, sealed):
     assert [value.encode() for value in found["read"]] == VALUES
 
 
+@pytest.mark.ci_cases
 def test_apache_kafka_gives_the_same_results(program, client, kafka):
     assert run(program, client, "records", kafka) == RECORDS
     assert run(program, client, "transactions", kafka) == TRANSACTIONS

@@ -11,7 +11,7 @@ from maven import KAFKA_CLIENTS, resolve_jars
 
 from orderwire.aio.launch.broker import BrokerProcess
 
-pytestmark = pytest.mark.interop
+pytestmark = [pytest.mark.interop, pytest.mark.extended]
 
 SOURCE = Path(__file__).parent / "clients" / "JavaClient.java"
 SECONDS_MAX = 120.0
@@ -44,12 +44,14 @@ def called(class_path: str, folder: Path, *options: str) -> list[str]:
     return done.stdout.decode().splitlines()
 
 
+@pytest.mark.ci_cases
 def test_seals_are_stepped_over(class_path: str, sealed: BrokerProcess, tmp_path: Path) -> None:
     """[S004:8.3] In the middle, and behind the last record: the position comes to the end."""
     lines = called(class_path, tmp_path, sealed.address, TOPIC)
     assert [line.encode() for line in lines] == VALUES
 
 
+@pytest.mark.ci_cases("active-standby")
 def test_java_client(class_path: str, broker: BrokerProcess, tmp_path: Path) -> None:
     """Codecs, a group that shares and takes over, commit and resume, administration."""
     lines = called(class_path, tmp_path, broker.address)

@@ -88,6 +88,7 @@ def test_seals_are_stepped_over(sealed: BrokerProcess) -> None:
     assert read_to_end(sealed, TOPIC) == VALUES
 
 
+@pytest.mark.default_cases("alone-None", "alone-gzip", "alone-snappy", "alone-lz4", "alone-zstd")
 @pytest.mark.parametrize("codec", [None, "gzip", "snappy", "lz4", "zstd"])
 def test_every_codec_is_read_to_the_end(broker: BrokerProcess, codec: str | None) -> None:
     topic = f"python-{codec}"
@@ -95,6 +96,7 @@ def test_every_codec_is_read_to_the_end(broker: BrokerProcess, codec: str | None
     assert read_to_end(broker, topic) == values
 
 
+@pytest.mark.default_cases
 def test_group_shares_partitions_and_takes_over(broker: BrokerProcess) -> None:
     with administrator(broker) as admin, consumer(broker, "python-g") as first:
         admin.create_topics({"python-group": {"num_partitions": 4, "replication_factor": 1}})
@@ -110,6 +112,7 @@ def test_group_shares_partitions_and_takes_over(broker: BrokerProcess) -> None:
         poll_until(lambda: len(first.assignment()) == 4, first)
 
 
+@pytest.mark.default_cases
 def test_group_commits_and_resumes(broker: BrokerProcess) -> None:
     write(broker, "python-commit", 50)
     with consumer(broker, "python-c", max_poll_records=1) as first:
@@ -133,6 +136,7 @@ def extend(got: list[Any], reader: KafkaConsumer) -> list[Any]:
     return got
 
 
+@pytest.mark.default_cases
 def test_administration(broker: BrokerProcess) -> None:
     with administrator(broker) as admin:
         topic = "python-admin"
@@ -164,6 +168,7 @@ def test_administration(broker: BrokerProcess) -> None:
             time.sleep(0.05)
 
 
+@pytest.mark.default_cases
 def test_time_lookup(broker: BrokerProcess) -> None:
     start_ms = time.time_ns() // 1_000_000  # of today: retention removes what is old
     place = TopicPartition("python-time", 0)

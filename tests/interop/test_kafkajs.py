@@ -12,7 +12,7 @@ from isolation import exclusive, host_network
 
 from orderwire.aio.launch.broker import BrokerProcess
 
-pytestmark = pytest.mark.interop
+pytestmark = [pytest.mark.interop, pytest.mark.extended]
 
 PACKAGES = ["kafkajs@2.2.4", "kafkajs-snappy@1.1.0", "lz4js@0.2.0"]
 SCRIPT = Path(__file__).parent / "clients" / "kafkajs_client.js"
@@ -67,6 +67,7 @@ def test_seals_are_stepped_over(modules: Path, sealed: BrokerProcess) -> None:
     assert told["answers"] < 10
 
 
+@pytest.mark.ci_cases("active-active-lanes")
 def test_kafkajs(modules: Path, broker: BrokerProcess) -> None:
     """Codecs, a group that shares and takes over, commit and resume, administration."""
     assert called(modules, broker) == {

@@ -12,7 +12,7 @@ from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.broker.wire.apis import ApiKey
 from orderwire.broker.wire.generated.fetch import FetchPartition, FetchRequest, FetchTopic
 
-pytestmark = pytest.mark.interop
+pytestmark = [pytest.mark.interop, pytest.mark.extended]
 
 SECONDS_MAX = 30.0
 

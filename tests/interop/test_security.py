@@ -143,6 +143,7 @@ def test_librdkafka_writes_and_reads_as_somebody(guarded: Guarded, mechanism: st
         found += read(settings, f"ann-{mechanism}", TOPIC, 1)
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("mechanism", MECHANISMS)
 @pytest.mark.parametrize(("user", "password"), [("ann", "bobs=secret"), ("eve", "anns secret")])
 def test_wrong_credentials_get_the_protocols_error_and_nothing_else(

@@ -18,7 +18,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.broker.replication.settings import Mode
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.network, pytest.mark.timeout(180), pytest.mark.extended]
 EVERY_MODE = pytest.mark.parametrize("mode", list(Mode), ids=lambda mode: mode.value)
 MAIN = "from orderwire.cli.main import main; main()"
 PLACE = TopicPartition("t", 0)
@@ -67,6 +67,7 @@ def ruined(cluster: ClusterProcess, folder: Path, **config: str) -> dict[int, by
     return every.at
 
 
+@pytest.mark.ci_cases("active-active-lanes")
 @EVERY_MODE
 def test_an_operator_goes_on_with_what_is_left(tmp_path: Path, mode: Mode) -> None:
     with ClusterProcess.start(tmp_path, mode=mode, session_ms=2_000) as cluster:

@@ -36,6 +36,7 @@ def windows(share: float, loss: float, count: int = 8_000) -> WindowShares:
     )
 
 
+@pytest.mark.default_cases
 @pytest.mark.paper("S003:fig.8")
 @pytest.mark.paper("S003:eq.3")
 @pytest.mark.parametrize(("share", "loss"), FIGURE_8)

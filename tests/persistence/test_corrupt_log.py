@@ -186,7 +186,6 @@ async def test_a_reader_waits_at_unrepaired_records_and_names_them(log, caplog):
                 await wait(0.01)
 
 
-@pytest.mark.release
 @asynchronous
 async def test_a_position_whose_commit_is_corrupt_fails(tmp_path):
     position = Position("billing-position")
@@ -204,7 +203,6 @@ async def test_a_position_whose_commit_is_corrupt_fails(tmp_path):
                 await ben.reader(persistent("t"), start=position).read(WAIT_S)
 
 
-@pytest.mark.release
 @asynchronous
 async def test_compacted_records_around_a_loss_are_not_counted(tmp_path):
     settings = {"cleanup.policy": "compact", "segment.bytes": "1024"}

@@ -55,7 +55,7 @@ async def test_a_deleted_topic_returns_with_its_settings(
     assert setting(brokers, name, "retention.ms") == "-1"
 
 
-@pytest.mark.release
+@pytest.mark.extended
 @asynchronous
 async def test_a_topic_that_another_client_recreates_regains_its_size_limit(
     orderwire_broker, name, tmp_path

@@ -74,6 +74,7 @@ def test_invalid_options_are_refused(options):
         Persistent(**options)
 
 
+@pytest.mark.ci_cases
 @asynchronous
 async def test_keys_go_where_the_java_client_puts_them(brokers, name):
     expected = {bytes.fromhex(key): each % 7 for key, each in STORED["java_hashes"].items()}
@@ -89,6 +90,7 @@ async def test_keys_go_where_the_java_client_puts_them(brokers, name):
     assert len({each.partition() for each in records if each.key() is None}) == 7
 
 
+@pytest.mark.ci_cases
 @asynchronous
 async def test_readers_keep_the_order_while_partitions_are_added(brokers, name, monkeypatch):
     monkeypatch.setattr(appender, "PARTITIONS_S", 0.02)

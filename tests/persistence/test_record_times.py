@@ -256,7 +256,8 @@ async def test_a_backlog_that_will_expire_is_reported(
     assert caplog.text.count("will expire on arrival") == 1
 
 
-@pytest.mark.release
+@pytest.mark.extended
+@pytest.mark.ci_cases
 @asynchronous
 async def test_narrow_timestamp_limits_block_nothing(brokers, name, host):
     config = {f"message.timestamp.{side}.max.ms": "20000" for side in ("before", "after")}

@@ -197,7 +197,7 @@ def test_an_open_or_future_end(brokers, name, record, file):
     assert time.time_ns() >= time_ns(None, None, end)
 
 
-@pytest.mark.release
+@pytest.mark.extended
 def test_the_status_of_a_running_writer_is_awaited(brokers, name, record):
     with Participant(name, brokers=brokers, members=free_members(name)) as robot:
         writer = robot.writer(Topic(name, Fifo(), durability=Persistent()))
@@ -281,7 +281,7 @@ def test_random_logs_with_holes_in_several_partitions(
     assert summary["dropped"] == 3
 
 
-@pytest.mark.release
+@pytest.mark.extended
 def test_compacted_records_are_reported(tmp_path, file):
     config = {"cleanup.policy": "compact", "segment.ms": "1", "min.cleanable.dirty.ratio": "0"}
     with BrokerProcess.start(tmp_path / "log", tied=True) as broker:

@@ -167,6 +167,7 @@ async def test_the_next_process_continues_after_a_kill_and_a_torn_tail(
     assert [each.name for each in spool.iterdir()] == ["cluster"]
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 @pytest.mark.parametrize("partitions", [None, pytest.param(3, marks=pytest.mark.extended)])
 @asynchronous
 async def test_records_that_were_appended_but_not_acknowledged_are_not_repeated(

@@ -64,6 +64,7 @@ def expected(runs: pa.Table) -> tuple[Report, list[dict[str, object]]]:
     return report, violations.to_pylist()
 
 
+@pytest.mark.extended
 def test_tasks_that_read_files_find_what_one_process_finds(
     spark: SparkSession,
     tmp_path: Path,
@@ -81,6 +82,7 @@ def test_tasks_that_read_files_find_what_one_process_finds(
         assert rows(found) == expected[1]
 
 
+@pytest.mark.extended
 def test_a_short_trace_is_one_task_and_is_read_anew_each_time(
     spark: SparkSession, tmp_path: Path
 ) -> None:
@@ -94,6 +96,7 @@ def test_a_short_trace_is_one_task_and_is_read_anew_each_time(
             assert rows(found) == violations.to_pylist()
 
 
+@pytest.mark.extended
 def test_violations_too_many_to_keep_are_found_again(
     spark: SparkSession,
     tmp_path: Path,
@@ -109,6 +112,7 @@ def test_violations_too_many_to_keep_are_found_again(
         assert rows(found) == expected[1]
 
 
+@pytest.mark.extended
 def test_shuffled_rows_find_what_one_process_finds(
     spark: SparkSession, runs: pa.Table, expected: tuple[Report, list[dict[str, object]]]
 ) -> None:
@@ -118,6 +122,7 @@ def test_shuffled_rows_find_what_one_process_finds(
         assert rows(found) == expected[1]
 
 
+@pytest.mark.extended
 def test_a_long_run_is_cut_and_pruned(spark: SparkSession, tmp_path: Path) -> None:
     faults = Faults(delayed=0.002, lost=0.002, vanished=0.0002, late=0.002, doubled=0.0002)
     made = SyntheticSettings(events=60_000, interval_ns=1_000_000, faults=faults)
@@ -135,6 +140,7 @@ def test_a_long_run_is_cut_and_pruned(spark: SparkSession, tmp_path: Path) -> No
         assert rows(found) == violations.to_pylist()
 
 
+@pytest.mark.extended
 def test_waiting_and_clocks_are_checked_in_one_piece(spark: SparkSession, tmp_path: Path) -> None:
     table = damaged_runs(4)
     path = tmp_path / "trace.arrow"
@@ -159,6 +165,7 @@ def test_a_lake_is_audited_by_either_engine(spark: SparkSession, tmp_path: Path)
         assert json.loads(told.stdout)["verdict"] == expected.verdict.value
 
 
+@pytest.mark.extended
 def test_no_event_is_no_verdict(spark: SparkSession, tmp_path: Path) -> None:
     path = tmp_path / "empty.parquet"
     write_trace(path, arrow_schema().empty_table())

@@ -30,7 +30,7 @@ from orderwire.research.generators.synthetic import SyntheticSettings, synthetic
 from orderwire.trace.publish import TopicSink
 from orderwire.trace.reader import write_trace
 
-pytestmark = pytest.mark.spark
+pytestmark = [pytest.mark.spark, pytest.mark.extended]
 
 TEXT = (
     "  CHAPTER I\r\nAlice was — 한국어 — beginning\r\n  CHAPTER II [/i]\r\nto get very tired\r\n"
@@ -236,6 +236,7 @@ def test_wrong_use_is_told_in_a_sentence(
     assert result.stdout == ""
 
 
+@pytest.mark.ci_cases("--skip-gaps-13")
 @pytest.mark.parametrize(("remedy", "rows"), [("--accept-changed-topic", 15), ("--skip-gaps", 13)])
 def test_ingest_names_a_remedy_that_works(orderwire, servers, new_topic, tmp_path, remedy, rows):
     topic, source = new_topic("orders", 1), ("--bootstrap", servers)

@@ -17,7 +17,7 @@ from orderwire.trace.reader import record_bytes, write_trace
 from orderwire.verify.batch.audit import audit
 from orderwire.verify.batch.source import TableSource
 
-pytestmark = pytest.mark.spark
+pytestmark = [pytest.mark.spark, pytest.mark.extended]
 
 CLIENT = Path(__file__).with_name("connect_client.py")
 RECORD_EVENTS = 500

@@ -19,7 +19,7 @@ from web_harness.report_tables import assert_replicas_as_told, tables_of
 
 from orderwire.demo.script import default_text
 
-pytestmark = [pytest.mark.spark, pytest.mark.network, pytest.mark.timeout(420)]
+pytestmark = [pytest.mark.spark, pytest.mark.network, pytest.mark.timeout(420), pytest.mark.serial]
 
 MARK = "ORDERWIRE_TEST_RUN"
 DEMO = [sys.executable, "-m", "orderwire", "demo"]
@@ -78,6 +78,7 @@ def assert_the_incident_opens_the_report(cell, page):
     assert re.search('<iframe [^>]*srcdoc="[^"]*lost samples: 12', page)
 
 
+@pytest.mark.ci_cases
 @pytest.mark.parametrize("content", ["plant", "text"])
 def test_demo_keeps_every_promise_and_leaves_nothing_running(tmp_path: Path, content) -> None:
     options, source = ["--members", "4"], default_text().decode()
@@ -180,6 +181,7 @@ def test_demo_keeps_every_promise_and_leaves_nothing_running(tmp_path: Path, con
         assert (tmp_path / "my run" / "figures" / f"{figure}.png").read_bytes()[:4] == b"\x89PNG"
 
 
+@pytest.mark.ci_cases
 @pytest.mark.extended
 @pytest.mark.parametrize("moment", [b"starting ZooKeeper", b"... starting Spark"])
 def test_interrupted_demo_ends_at_once_and_leaves_nothing(tmp_path: Path, moment: bytes) -> None:

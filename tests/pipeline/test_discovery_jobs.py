@@ -30,7 +30,7 @@ from orderwire.verify.kernels.survey import SURVEYED, survey
 from orderwire.verify.kernels.violations import VIOLATIONS, merge
 from orderwire.verify.report import Report
 
-pytestmark = pytest.mark.spark
+pytestmark = [pytest.mark.spark, pytest.mark.extended]
 
 SHARED_OUT = AuditOptions(slice_events=60)
 PAIR_KEY = [(name, "ascending") for name in ("run_id", "process", "boot_ns", "of", "of_boot_ns")]

@@ -20,7 +20,7 @@ from orderwire.verify.batch.source import TableSource
 from orderwire.verify.kernels.violations import VIOLATIONS, merge
 from orderwire.verify.report import Report
 
-pytestmark = pytest.mark.spark
+pytestmark = [pytest.mark.spark, pytest.mark.extended]
 
 SLICED = AuditOptions(slice_events=60)
 Expected = tuple[Report, list[dict[str, object]]]

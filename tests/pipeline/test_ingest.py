@@ -151,6 +151,7 @@ def test_a_topic_that_is_compacted_between_runs(spark, lake, tmp_path):
     assert sorted(lake.read_arrow("raw_messages")["offset"].to_pylist()) == [1, 2, 3, 7]
 
 
+@pytest.mark.extended
 def test_events_sent_twice_land_once(spark: SparkSession, lake: Lake, traces: Traces) -> None:
     traces.write("r", 0, range(5))
     traces.write("r", 0, range(3, 8))  # half of it again, within a micro-batch
@@ -164,6 +165,7 @@ def test_events_sent_twice_land_once(spark: SparkSession, lake: Lake, traces: Tr
     check(lake, traces)
 
 
+@pytest.mark.extended
 def test_unknown_trace_is_refused_by_name(spark: SparkSession, lake: Lake, traces: Traces) -> None:
     traces.write("r", 0, range(2))
     traces.junk(b"not a trace")
@@ -180,6 +182,7 @@ def test_unknown_trace_is_refused_by_name(spark: SparkSession, lake: Lake, trace
     assert ingest(spark, traces.source, lake, trace_topics=[traces.name]) == Ingested(0, 0, 0)
 
 
+@pytest.mark.extended
 def test_files_that_the_driver_cannot_see_are_not_committed(
     spark: SparkSession, lake: Lake, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -249,6 +252,7 @@ def test_events_and_dests_are_repaired(spark: SparkSession, lake: Lake, traces: 
         check(lake, traces)
 
 
+@pytest.mark.extended
 def test_a_replay_after_a_compaction_fills_dests(
     spark: SparkSession, lake: Lake, traces: Traces
 ) -> None:
@@ -320,6 +324,7 @@ def kill_and_restart(
         assert lake.clean(table, APPLICATION) == []
 
 
+@pytest.mark.extended
 def test_killed_between_write_and_commit(
     spark: SparkSession, lake: Lake, traces: Traces, kill: list[int]
 ) -> None:
@@ -373,6 +378,7 @@ def test_a_process_killed_before_its_commit(
     check(lake, traces)
 
 
+@pytest.mark.extended
 def test_a_new_checkpoint_is_not_taken_for_an_old_one(tmp_path: Path) -> None:
     """Its batches count from 0 again: under the old name they would pass for replays."""
     checkpoint = tmp_path / "trace.conference"

@@ -33,6 +33,9 @@ from orderwire.pipeline.source.kafka_client import KafkaClient
 from orderwire.pipeline.source.offsets import OffsetRange
 from orderwire.pipeline.tables import TABLES
 
+pytestmark = pytest.mark.extended
+
+
 RAW = "raw_messages"
 
 
@@ -195,7 +198,6 @@ def test_a_recreated_topic_is_refused_until_accepted(
     assert topic.landed == list(range(11 + count))
 
 
-@pytest.mark.extended
 def test_a_broker_restored_from_a_backup_is_noticed(tmp_path: Path) -> None:
     """The topic keeps its id and grows past the table's position, with other records."""
     with BrokerProcess.start(tmp_path / "data") as broker:

@@ -27,7 +27,7 @@ from orderwire.research.lab.config import Config, Row, run_spec
 from orderwire.research.lab.experiment import read_experiment
 from orderwire.research.lab.runs import CALIBRATION, ROWS, run
 
-pytestmark = pytest.mark.spark
+pytestmark = [pytest.mark.spark, pytest.mark.extended]
 
 TINY = """
 name = "tiny"
@@ -202,6 +202,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 @pytest.mark.slow  # test_spark_cluster.py also runs the lab on other JVMs
 @pytest.mark.timeout(900)
 def test_executors_in_other_jvms_without_our_package_find_the_same(tmp_path: Path) -> None:

@@ -42,7 +42,7 @@ from orderwire.trace.log_progress import LogProgress, record_checksum
 from orderwire.verify.logs.survey import TracedEvent
 from orderwire.verify.verdict import Verdict
 
-pytestmark = pytest.mark.network
+pytestmark = [pytest.mark.network, pytest.mark.extended]
 WAIT_S = 60
 CAUSAL = DeltaCausal(lifetime_ms=60_000)
 FAST = {"fetch.wait.max.ms": "10"}
@@ -158,7 +158,6 @@ def test_tampering_fails_the_right_checks(broker, conversation, case):
     assert report.verdict is (Verdict.INVALID if expected else Verdict.VALID)
 
 
-@pytest.mark.extended
 @pytest.mark.spark
 def test_spark_finds_the_same(broker, conversation, spark, monkeypatch):
     def tamper(log):
@@ -235,7 +234,6 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.extended
 def test_the_unflushed_tail_of_a_killed_writer_is_reported(broker, tmp_path):
     for incarnation in ("first", "second"):
         program = [sys.executable, "-c", KILLED, broker, tmp_path / f"{incarnation}.arrow"]
@@ -244,7 +242,6 @@ def test_the_unflushed_tail_of_a_killed_writer_is_reported(broker, tmp_path):
     assert (report.verdict, report.records, report.unflushed) == (Verdict.VALID, 6, 4)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("name", ["unordered", "fifo", "total"])
 def test_other_orders(broker, tmp_path, name):
     async def run():
@@ -285,7 +282,7 @@ def test_the_demo_names_its_kafka_client(client, tmp_path, monkeypatch):
     assert chat.early_replies == 1
 
 
-@pytest.mark.extended
+@pytest.mark.ci_cases
 @pytest.mark.parametrize("order", [Fifo(), DeltaCausal(lifetime_ms=250)], ids=["fifo", "causal"])
 def test_concurrent_writers_that_restart_and_replay_are_valid(broker, tmp_path, order):
     prefix, random = f"busy-{order.algorithm}", Random(0)

@@ -27,6 +27,9 @@ from orderwire.pipeline.source.options import parse_options
 from orderwire.pipeline.source.readers import OrderwireReader, OrderwireStreamReader
 from orderwire.pipeline.tables import TABLES
 
+pytestmark = pytest.mark.extended
+
+
 SCHEMA = StructType().add("value", "binary")
 NOW_MS = time.time_ns() // 1_000_000
 

@@ -34,7 +34,7 @@ from orderwire.verify.replicated.invariants import Committed, Elected, Event, ju
 from orderwire.verify.replicated.visibility import ALL_PARTITIONS
 from orderwire.verify.verdict import Verdict
 
-pytestmark = [pytest.mark.spark, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.spark, pytest.mark.timeout(180), pytest.mark.extended]
 
 
 def drawn(count: int) -> dict[Key, list[Event]]:

@@ -13,6 +13,8 @@ from pyspark.sql import SparkSession
 from orderwire.kernel.java import JavaMissingError, java_major
 from orderwire.pipeline.session import SessionSettings, check_java, spark_settings
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize(
     ("told", "major"),
@@ -60,7 +62,6 @@ def test_cluster_session_is_not_bound_to_loopback(tmp_path: Path) -> None:
 
 
 @pytest.mark.spark
-@pytest.mark.extended
 def test_a_jvm_that_runs_out_of_memory_says_so() -> None:
     program = """
 from orderwire.pipeline import spark_session

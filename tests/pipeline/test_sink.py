@@ -10,7 +10,7 @@ from orderwire.pipeline.source.datasource import OrderwireDataSource
 from orderwire.pipeline.source.kafka_client import KafkaClient
 from orderwire.pipeline.source.offsets import OffsetRange
 
-pytestmark = pytest.mark.network
+pytestmark = [pytest.mark.network, pytest.mark.extended]
 
 
 def write(servers, columns, options):
@@ -55,7 +55,6 @@ def test_a_row_that_cannot_be_written_fails_the_task(servers, new_topic, columns
 
 
 @pytest.mark.spark
-@pytest.mark.extended
 def test_a_stream_copies_a_topic_and_resumes(spark, servers, new_topic, checkpoint):
     source, copy = new_topic("source", 1), new_topic("copy", 1)
     brokers = {"kafka.bootstrap.servers": servers}

@@ -23,6 +23,7 @@ pytestmark = [
     pytest.mark.network,
     pytest.mark.timeout(300),
     pytest.mark.usefixtures("connector"),
+    pytest.mark.extended,
 ]
 FORMATS = ("orderwire", "kafka")
 PARTITIONS = 3
@@ -83,6 +84,7 @@ def write(servers: str, topic: str, first: int, end: int, **settings: Any) -> No
     assert not failed, failed[0]
 
 
+@pytest.mark.ci_cases("active-active")
 def test_both_read_the_same_rows(spark: SparkSession, cluster: ClusterProcess) -> None:
     topic = "read"
     make_topic(cluster.bootstrap, topic, PARTITIONS)
@@ -125,6 +127,7 @@ def test_both_step_over_seals(
     assert ours == theirs
 
 
+@pytest.mark.ci_cases("active-active-idempotent", "active-active-plain")
 @pytest.mark.parametrize("idempotent", [True, False], ids=["idempotent", "plain"])
 def test_what_the_connector_writes_is_there_once(
     spark: SparkSession, cluster: ClusterProcess, idempotent: bool

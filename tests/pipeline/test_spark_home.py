@@ -12,7 +12,7 @@ from pyspark.sql import SparkSession
 
 from orderwire.pipeline.session import _set_environment
 
-pytestmark = pytest.mark.spark
+pytestmark = [pytest.mark.spark, pytest.mark.extended]
 
 
 @pytest.mark.skipif("SPARK_HOME" in os.environ, reason="a Spark distribution was chosen")

@@ -26,7 +26,12 @@ from orderwire.verify.report import Report
 from orderwire.verify.streaming.audit import LiveRun
 from orderwire.verify.verdict import Verdict
 
-pytestmark = [pytest.mark.spark, pytest.mark.network, pytest.mark.timeout(300)]
+pytestmark = [
+    pytest.mark.spark,
+    pytest.mark.network,
+    pytest.mark.timeout(300),
+    pytest.mark.extended,
+]
 
 DOMAIN = "traced"
 QUIET_S = 16.0
@@ -117,6 +122,7 @@ def traces(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
     return folder
 
 
+@pytest.mark.ci_cases
 def test_a_kill_and_a_restart_leave_a_valid_trace(spark: SparkSession, traces: Path) -> None:
     assert len(list(traces.glob("ben*.arrow"))) == 2, "each life keeps its trace"
     with audit_source(spark, str(traces)) as found:
@@ -138,6 +144,7 @@ def test_a_kill_and_a_restart_leave_a_valid_trace(spark: SparkSession, traces: P
     assert report == audit(open_source(traces))[0]
 
 
+@pytest.mark.ci_cases
 def test_the_streaming_audit_says_the_same(traces: Path) -> None:
     table = read_trace(traces)
     expected, _ = audit(TableSource(table))
@@ -161,6 +168,7 @@ def _of_discovery(event: Event) -> bool:
     return event.run_id.endswith("/discovery")
 
 
+@pytest.mark.ci_cases
 def test_an_expiry_without_a_cause_is_caught(
     spark: SparkSession, traces: Path, tmp_path: Path
 ) -> None:
@@ -198,6 +206,7 @@ def test_an_expiry_without_a_cause_is_caught(
     assert checks["D1"].examples[0]["kind"] == "missing"
 
 
+@pytest.mark.ci_cases
 def test_a_stale_view_at_quiet_is_caught(spark: SparkSession, traces: Path, tmp_path: Path) -> None:
     """What was learnt last of a peer is taken out: its older MAP stays listed."""
 

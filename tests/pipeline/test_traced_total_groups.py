@@ -18,7 +18,12 @@ from orderwire.verify.kernels.violations import VIOLATIONS, merge
 from orderwire.verify.report import TOTAL_ORDER_CHECKS, Report
 from orderwire.verify.verdict import Verdict
 
-pytestmark = [pytest.mark.spark, pytest.mark.network, pytest.mark.timeout(300)]
+pytestmark = [
+    pytest.mark.spark,
+    pytest.mark.network,
+    pytest.mark.timeout(300),
+    pytest.mark.extended,
+]
 
 
 @pytest.fixture(scope="module")

@@ -13,6 +13,8 @@ from orderwire.pipeline.ingestion.log import IngestLog
 from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.typed.ingest import ingest_table
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.spark
 def test_only_committed_records_reach_the_lake(spark, servers, new_topic, tmp_path):

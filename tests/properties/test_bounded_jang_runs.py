@@ -46,6 +46,9 @@ from orderwire.research.sim.causal.schedule import (
 from orderwire.verify.oracles.delta import needless_waits
 from orderwire.verify.oracles.history import rebuild
 
+pytestmark = pytest.mark.default_cases()
+
+
 BOUNDED = ALGORITHMS["bounded-jang"]
 EXACT = ALGORITHMS["jang-delta"]
 OVERTAKEN = "causal: overtaken by a later message of its sender"

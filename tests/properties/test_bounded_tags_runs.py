@@ -31,6 +31,9 @@ from orderwire.verify.batch.source import TableSource
 from orderwire.verify.oracles.delta import NO_NEEDLESS_WAITING, needless_waits
 from orderwire.verify.oracles.history import rebuild
 
+pytestmark = pytest.mark.extended
+
+
 OVERTAKEN = "causal: overtaken by a later message of its sender"
 EXACT = "yavatkar-mcp"
 OWN = "rodrigues-deadline"

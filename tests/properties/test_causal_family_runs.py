@@ -29,6 +29,9 @@ from orderwire.research.sim.causal.schedule import Replayed, Schedule, replay
 from orderwire.research.sim.engine.delays import Exponential
 from orderwire.research.sim.engine.network import NetworkSettings
 
+pytestmark = pytest.mark.default_cases()
+
+
 JANG = ALGORITHMS["jang-delta"]
 NEEDLESS = "no-needless-waiting"
 BROADCAST = ("broadcast",)

@@ -72,6 +72,7 @@ def run(case: str, seed: int) -> None:
     assert found == {}, (case, seed, drifts, schedule)
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("case", ALGORITHM_OPTIONS)
 def test_promises_hold_when_clocks_drift(case: str) -> None:
     for seed in range(CI_RUNS):

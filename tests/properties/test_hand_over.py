@@ -38,6 +38,7 @@ class Watched(ReplicationRun):
         world._do = do  # type: ignore[method-assign]
 
 
+@pytest.mark.default_cases
 @MODES
 def test_where_nothing_fails_every_request_is_answered_before_an_original_goes(mode: Mode) -> None:
     resigned = 0

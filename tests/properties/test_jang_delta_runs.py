@@ -39,6 +39,9 @@ from orderwire.verify.oracles.causal import (
 from orderwire.verify.oracles.delta import needless_waits
 from orderwire.verify.oracles.history import History
 
+pytestmark = pytest.mark.default_cases()
+
+
 FAST = ALGORITHMS["jang-delta"]
 LITERAL = ALGORITHMS["jang-delta-reference"]
 OVERTAKEN = "causal: overtaken by a later message of its sender"

@@ -90,6 +90,7 @@ class Faulty:
         world.run(60 * S)
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("model", ["fluid", "segments"])
 @pytest.mark.parametrize("seed", range(25))
 def test_streams_are_in_order_and_lose_only_with_a_broken(model: str, seed: int) -> None:

@@ -8,6 +8,8 @@ import pytest
 from order_harness.predicted_group import ORDERS, PATHS, compare_participants
 from order_harness.prediction import ALGORITHMS, compare_cores
 
+pytestmark = pytest.mark.default_cases()
+
 
 @pytest.mark.parametrize("seeds", [25, pytest.param(1_000, marks=pytest.mark.release)])
 @pytest.mark.parametrize("name", ALGORITHMS)

@@ -24,6 +24,9 @@ from orderwire.verify.split.run import SPLIT_NEEDED, audit_split
 from orderwire.verify.split.tasks import VIOLATIONS_TABLE, UnsplittableError
 from orderwire.verify.split.timelines import EVENTS
 
+pytestmark = pytest.mark.extended
+
+
 SEEDS = [*range(2), *(pytest.param(seed, marks=pytest.mark.release) for seed in range(2, 100))]
 HOUR_NS = 3_600 * 10**9
 

@@ -18,6 +18,9 @@ from orderwire.verify.split.log import audit_split_log, sorted_violations
 from orderwire.verify.split.log_rows import Piece, position_rows
 from orderwire.verify.split.tasks import VIOLATIONS_TABLE, UnsplittableError
 
+pytestmark = pytest.mark.extended
+
+
 SEEDS = [*range(4), *(pytest.param(seed, marks=pytest.mark.release) for seed in range(4, 100))]
 LAYOUT = LogFormat(events={"ack": "ignore"})
 START = datetime(2024, 3, 20)

@@ -11,6 +11,9 @@ from orderwire.verify.batch.source import TableSource
 from orderwire.verify.report import Report
 from orderwire.verify.verdict import Verdict
 
+pytestmark = pytest.mark.default_cases()
+
+
 SCENARIOS = ["s000-small", "lossy", "skewed", "partition", "churn", "swarm"]
 
 

@@ -8,6 +8,9 @@ from msgspec.structs import replace
 from orderwire.persistence.merge import Merge
 from orderwire.research.sim.durability import DurabilityRun, Faults
 
+pytestmark = pytest.mark.default_cases()
+
+
 EVERYTHING = Faults(writer_crashes=True, reader_crashes=True, outage=True, retention=True)
 CASES = {
     "effect before cause": Faults(),

@@ -8,6 +8,8 @@ from cluster_simulator.scenario import Scenario, simulate
 from orderwire.broker.replica_manager.disk_health import DiskState
 from orderwire.broker.replication.settings import Mode
 
+pytestmark = pytest.mark.extended
+
 
 class HungDisks(Scenario):
     """A broker reports a hung disk. Half of the time that also blocks its event loop."""
@@ -46,13 +48,10 @@ class HungDisks(Scenario):
             await asyncio.sleep(0.25)
 
 
+@pytest.mark.ci_cases
 @pytest.mark.parametrize("mode", Mode, ids=lambda mode: mode.value)
 @pytest.mark.parametrize(
-    "seed",
-    [
-        pytest.param(0, marks=pytest.mark.release),
-        *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 100)),
-    ],
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 100))]
 )
 def test_hung_disks_among_other_faults(mode, seed):
     outcome = simulate(mode, seed, seconds=12, kind=HungDisks)

@@ -23,6 +23,9 @@ from orderwire import (
 from orderwire.aio.pubsub import channel
 from orderwire.participant.writer import write_with_backpressure
 
+pytestmark = pytest.mark.default_cases()
+
+
 CAUSAL = DeltaCausal(lifetime_ms=250)
 
 

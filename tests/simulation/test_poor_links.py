@@ -9,6 +9,9 @@ from simulated_network import Link, simulate
 
 from orderwire import DeltaCausal, Topic, Unordered
 
+pytestmark = pytest.mark.default_cases()
+
+
 CAUSAL = DeltaCausal(lifetime_ms=250)
 
 

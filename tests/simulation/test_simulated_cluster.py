@@ -25,6 +25,8 @@ def check(mode, seed):
     return outcome.counts
 
 
+@pytest.mark.default_cases
+@pytest.mark.ci_cases("active-active-lanes", "standalone")
 @MODES
 def test_features_keep_their_guarantees_under_faults(mode):
     counts = check(mode, 1)
@@ -83,6 +85,7 @@ def drop_old_replicas_before_the_switch(patch):
     patch.setattr("orderwire.broker.replica_manager.maintenance.may_finish", lambda *_: True)
 
 
+@pytest.mark.ci_cases
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("mutate", "mode", "features", "invariant"),

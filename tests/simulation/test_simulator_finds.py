@@ -18,6 +18,9 @@ from orderwire.research.sim.engine.delays import Bimodal
 from orderwire.research.sim.engine.network import NetworkSettings
 from orderwire.verify.verdict import Verdict
 
+pytestmark = pytest.mark.default_cases()
+
+
 SEEDS = range(1, 61)
 EXACT = {"expectation": "exact"}
 FOUND_BY_SWARM = (

@@ -17,6 +17,9 @@ from orderwire.research.sim.causal.scenario import Scenario
 from orderwire.research.sim.causal.scenarios import SCENARIOS
 from orderwire.verify.verdict import Verdict
 
+pytestmark = pytest.mark.default_cases()
+
+
 SMALL_SEEDS = range(1, 81)
 SMALLER_SEEDS = range(1, 31)
 """For the algorithms that no application uses."""
@@ -99,6 +102,22 @@ def sweep(scenario: Scenario, seeds: range) -> Counter[str]:
     return probes
 
 
+@pytest.mark.ci_cases(
+    "swarm-unordered",
+    "swarm-fifo",
+    "swarm-jang-delta",
+    "swarm-bounded-jang",
+    "swarm-yoshimoto-maxcb",
+    "swarm-yoshimoto-maxcb-oldest",
+    "swarm-yavatkar-mcp",
+    "swarm-adelstein-singhal",
+    "swarm-fixed-delay",
+    "swarm-rodrigues-deadline",
+    "swarm-raynal-schiper-toueg",
+    "swarm-prakash-raynal-singhal",
+    "swarm-kshemkalyani-singhal",
+    "swarm-baldoni-broadcast",
+)
 @pytest.mark.parametrize(("name", "algorithm"), SWEEPS)
 def test_promises_hold_under_drawn_faults(name: str, algorithm: str) -> None:
     seeds = SMALL_SEEDS if algorithm in USED else SMALLER_SEEDS

@@ -6,6 +6,9 @@ from cluster_simulator.scenario import simulate
 
 from orderwire.broker.replication.settings import Mode
 
+pytestmark = pytest.mark.extended
+
+
 every_mode = pytest.mark.parametrize("mode", Mode, ids=lambda mode: mode.value)
 LEASES = "orderwire.broker.replica_manager.leases.Leases"
 
@@ -29,13 +32,10 @@ def test_every_kind_of_request_is_served_throughout_an_outage(mode):
     assert not [line for line in outcome.timeline if "Deposed" in line]
 
 
+@pytest.mark.ci_cases
 @every_mode
 @pytest.mark.parametrize(
-    "seed",
-    [
-        pytest.param(0, marks=pytest.mark.release),
-        *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 100)),
-    ],
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 100))]
 )
 def test_no_stale_leader_serves_when_zookeeper_returns_for_some_brokers(mode, seed):
     assert problems(mode, seed, seconds=8) == []
@@ -49,7 +49,7 @@ def contend_despite_a_promise(patch):
     patch.setattr(f"{LEASES}.postpones", lambda *_: False)
 
 
-@pytest.mark.release
+@pytest.mark.ci_cases
 @pytest.mark.parametrize("mutate", [lead_without_confirmation, contend_despite_a_promise])
 def test_a_mutant_is_caught(monkeypatch, mutate):
     mutate(monkeypatch)

@@ -1,12 +1,20 @@
 """Pytest plugin: assign tests to tiers, select a tier and distribute it over workers.
 
 `pytest` runs the default tier; `-m extended`, `-m release` and `-m slow` run the others. A test
-file or id on the command line runs whatever its tier. A marker or `tests/tiers.toml` sets the tier.
+file or id on the command line runs whatever its tier.
+
+The markers `extended`, `release` and `slow` set the tier of a module, a function or a case. Two
+more divide the cases of a parametrized function, also if a fixture supplies the parameters:
+
+    @pytest.mark.default_cases("0-*")  # the other cases are extended
+    @pytest.mark.ci_cases("0-*", "1-*")  # the other cases are in the release tier
+
+Their arguments are shell patterns of case ids. Without arguments they select the first case.
+CI does not run the release tier, so a function that has only release cases is a collection error.
 """
 
 import re
-import sys
-import tomllib
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 import pytest
@@ -14,18 +22,14 @@ from xdist.remote import Producer
 from xdist.scheduler import LoadFileScheduling
 
 TESTS = Path(__file__).parents[1]
-RULES: dict[str, list[str]] = tomllib.loads((TESTS / "tiers.toml").read_text())
+TIERS = ("slow", "release", "extended")
+"""The tiers after the default one. A test with several of these markers is in the first."""
 WORKERS = 4
 """More than a small machine has cores, because many tests wait for timers."""
 SHARING_SERVERS = ("pipeline", "interop")
 """Each of these folders, and each subfolder, runs on one worker, so that its servers start once."""
 ON_THEIR_OWN = ("test_lab_sweep.py", "test_field_reports_broker.py")
 """Files of those folders that take long enough to be worth another worker."""
-
-
-def prefixes(patterns: list[str]) -> re.Pattern[str]:
-    """Compile prefixes of test ids in which `*` is a wildcard."""
-    return re.compile("|".join(re.escape(each).replace(r"\*", ".*") for each in patterns))
 
 
 def _paths(config: pytest.Config) -> set[Path]:
@@ -55,33 +59,56 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     return WORKERS if _paths(config) & {TESTS.resolve(), TESTS.resolve().parent} else 0
 
 
-def _mark(items: list[pytest.Item]) -> None:
-    rules = {name: prefixes(patterns) for name, patterns in RULES.items()}
-    names = [item.nodeid.removeprefix("tests/") for item in items]
-    sampled = {name.partition("[")[0] for name in names if rules["one_case"].match(name)}
-    seen: set[str] = set()
-    for item, name in zip(items, names, strict=True):
-        function = name.partition("[")[0]
-        found = {rule for rule, pattern in rules.items() if pattern.match(name)}
-        if "linux" in found and sys.platform != "linux":
-            item.add_marker(pytest.mark.skip(reason="needs Linux"))
-        if item.get_closest_marker("slow"):
-            continue
-        if "serial" in found:
-            item.add_marker("serial")
-        further = function in sampled and "one_case" not in found
-        if further or "release" in found or item.get_closest_marker("release"):
-            item.add_marker("release")
-            continue
-        extended = "extended" in found or ("first_case" in found and function in seen)
-        seen.add(function)
-        if (extended and "default" not in found) or item.get_closest_marker("serial"):
-            item.add_marker("extended")
+def tier_of(item: pytest.Item) -> str:
+    markers = {marker.name for marker in item.iter_markers()}
+    return next((tier for tier in TIERS if tier in markers), "default")
+
+
+def _in_ci(cases: list[pytest.Function]) -> list[pytest.Function]:
+    return [case for case in cases if tier_of(case) in ("default", "extended")]
+
+
+def _move_other_cases(cases: list[pytest.Function], marker_name: str, tier: str) -> None:
+    """Move the cases that the function's marker does not select to `tier`."""
+    marker = cases[0].get_closest_marker(marker_name)
+    if marker is None:
+        return
+    candidates = _in_ci(cases)
+    selected = set() if marker.args else set(candidates[:1])
+    for pattern in marker.args:
+        matching = [case for case in candidates if fnmatchcase(case.callspec.id, pattern)]
+        if not matching:
+            raise pytest.Collector.CollectError(
+                f"{cases[0].originalname}: {marker_name}({pattern!r}) selects none of the cases "
+                f"{[case.callspec.id for case in candidates]}"
+            )
+        selected.update(matching)
+    for case in candidates:
+        if case not in selected:
+            case.add_marker(tier)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem():
+    """Assign the cases of one function, before a test id on the command line selects among them."""
+    cases = yield
+    if not isinstance(cases, list) or not cases:
+        return cases
+    if cases[0].get_closest_marker("serial"):
+        for case in cases:
+            case.add_marker("extended")
+    _move_other_cases(cases, "ci_cases", "release")
+    _move_other_cases(cases, "default_cases", "extended")
+    if not _in_ci(cases) and any(tier_of(case) == "release" for case in cases):
+        raise pytest.Collector.CollectError(
+            f"{cases[0].originalname}: CI would run no case, because the release tier has them "
+            "all; mark the function `extended`, and select its cases with `ci_cases`"
+        )
+    return cases
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]):
-    _mark(items)
     yield  # pytest applies -m and -k, and orders the tests by their fixtures' parameters
     expression, named = config.option.markexpr, _paths(config)
     hidden = {"slow", "release"} - set(re.findall(r"\w+", expression))
@@ -89,7 +116,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         hidden.add("extended")
     selected, deselected = [], []
     for item in items:
-        runs = not any(map(item.get_closest_marker, hidden)) or item.path.resolve() in named
+        runs = tier_of(item) not in hidden or item.path in named
         (selected if runs else deselected).append(item)
     config.hook.pytest_deselected(items=deselected)
     # The longest units of work start first.

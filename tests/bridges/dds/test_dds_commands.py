@@ -53,7 +53,6 @@ def test_a_dead_subscriber_stops_neither_its_topic_nor_another(host, dds, bridge
     assert "'rt/cmd_vel'" not in running.log
 
 
-@pytest.mark.release
 def test_a_stalled_subscriber_of_the_log_stops_no_other_topic_and_misses_nothing(
     stack, tmp_path, host, dds, bridge, fast_dds
 ):
@@ -130,7 +129,6 @@ def test_commands_are_not_retransmitted_after_an_outage_of_dds(host, dds, bridge
     assert next(lines) == cdr("new")
 
 
-@pytest.mark.release
 def test_a_starting_bridge_does_not_repeat_the_last_logged_command(stack, tmp_path, dds, bridge):
     broker = stack.enter_context(BrokerProcess.start(tmp_path / "log", tied=True))
     ana = stack.enter_context(Participant("ana", brokers=broker.address))

@@ -51,7 +51,6 @@ def test_a_restart_is_counted_exactly_and_the_name_stays(dds, bridge, log):
     assert numbers == [f"{talker.guid.hex}:1", f"{talker.guid.hex}:5"]
 
 
-@pytest.mark.release
 def test_samples_that_the_network_loses_are_reported(stack, host, bridge, log):
     running = bridge(*OPTIONS, f"--brokers={log}")
     writer, numbers = RtpsWriter(stack, host.address, "rt/pose", STRING), itertools.count(1)

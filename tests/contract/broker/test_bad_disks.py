@@ -198,7 +198,7 @@ def test_writes_continue_without_a_bad_disk(running, tmp_path, calls, record_pro
     assert check(cluster)[0] == 0
 
 
-@pytest.mark.release
+@pytest.mark.ci_cases
 @pytest.mark.parametrize("calls", ["pwrite64", None], ids=["hung-writes", "full"])
 def test_the_only_producer_leaves_the_lane_of_a_bad_follower(running, tmp_path, calls):
     cluster, traffic = running
@@ -220,7 +220,7 @@ def test_the_only_producer_leaves_the_lane_of_a_bad_follower(running, tmp_path, 
     assert results == [None]
 
 
-@pytest.mark.release
+@pytest.mark.ci_cases
 @pytest.mark.parametrize(("slow", "delay"), [(slice(BAD, None), "300ms"), (slice(None), "5s")])
 def test_slow_disks_cause_no_election(running, slow, delay):
     cluster, traffic = running
@@ -233,7 +233,6 @@ def test_slow_disks_cause_no_election(running, slow, delay):
     assert elections(cluster) == before
 
 
-@pytest.mark.release
 def test_clients_continue_through_a_long_zookeeper_outage(running, record_property):
     cluster, traffic = running
     config = {"bootstrap.servers": cluster.bootstrap, "log_level": 0}

@@ -45,6 +45,7 @@ def asked(*order: str) -> str:
     return done.stdout
 
 
+@pytest.mark.ci_cases("active-active")
 @pytest.mark.parametrize("mode", MODES, ids=lambda mode: mode.value)
 def test_acked_messages_survive_the_original_and_it_comes_back(tmp_path: Path, mode: Mode) -> None:
     hour_ms = 3_600_000  # a failover that waited for the dead broker's session would time out
@@ -100,6 +101,7 @@ def test_acked_messages_survive_the_original_and_it_comes_back(tmp_path: Path, m
             assert "Traceback" not in broker.log.read_text()
 
 
+@pytest.mark.extended
 def test_a_cluster_from_the_shell_leaves_nothing_behind(tmp_path: Path) -> None:
     order = [sys.executable, "-c", MAIN, "cluster", "up", "--mode", "active-standby", "--json"]
     with subprocess.Popen(order, stdout=subprocess.PIPE, text=True) as process:
@@ -120,6 +122,7 @@ def test_a_cluster_from_the_shell_leaves_nothing_behind(tmp_path: Path) -> None:
         assert not is_running(broker["pid"])
 
 
+@pytest.mark.extended
 def test_brokers_end_with_the_shell_that_is_killed(tmp_path: Path) -> None:
     order = [sys.executable, "-c", MAIN, "cluster", "up", "--replicas", "1", "--json"]
     order.append(f"--data={tmp_path}")  # who is killed removes nothing
@@ -145,6 +148,7 @@ def upped(*options: str) -> "Iterator[subprocess.Popen[str]]":
             process.kill()
 
 
+@pytest.mark.extended
 def test_a_start_that_fails_says_why(tmp_path: Path) -> None:
     """A busy port is a failure, a wrong option a wrong use; what an earlier start wrote is old."""
     data = f"--data={tmp_path}"
@@ -160,6 +164,7 @@ def test_a_start_that_fails_says_why(tmp_path: Path) -> None:
     assert "address already in use" not in told[1]
 
 
+@pytest.mark.extended
 def test_who_waits_for_a_zookeeper_is_told_and_may_stop(tmp_path: Path) -> None:
     with upped(f"--data={tmp_path}", "--zookeeper=127.0.0.1:1") as process:
         assert process.stderr is not None
@@ -171,6 +176,7 @@ def test_who_waits_for_a_zookeeper_is_told_and_may_stop(tmp_path: Path) -> None:
         assert process.wait(30) == 0
 
 
+@pytest.mark.extended
 def test_status_says_when_there_is_nothing_to_show(tmp_path: Path) -> None:
     def refused(*options: str) -> str:
         order = [sys.executable, "-c", MAIN, "cluster", "status", *options]
@@ -188,6 +194,7 @@ def test_status_says_when_there_is_nothing_to_show(tmp_path: Path) -> None:
         cluster.thaw(0)
 
 
+@pytest.mark.extended
 def test_a_broker_that_was_killed_is_back_at_once_whatever_its_session(tmp_path: Path) -> None:
     """It ends its own old session by the key in its locked directory."""
     hour_ms = 3_600_000  # the old session cannot expire during the test
@@ -210,6 +217,8 @@ def test_a_broker_that_was_killed_is_back_at_once_whatever_its_session(tmp_path:
         assert not key.exists()
 
 
+@pytest.mark.extended
+@pytest.mark.ci_cases
 @pytest.mark.parametrize("mode", MODES, ids=lambda mode: mode.value)
 def test_a_broker_that_lost_its_disk_is_not_elected_alone(tmp_path: Path, mode: Mode) -> None:
     """All end at once, one comes back first with nothing: what was acknowledged is not gone."""
@@ -291,6 +300,7 @@ def committed(bootstrap: str) -> dict[int, int]:
     return {place.partition: place.offset for place in places}
 
 
+@pytest.mark.extended
 def test_a_group_goes_on_when_its_coordinator_is_killed(tmp_path: Path) -> None:
     """No committed offset is lost or goes back."""
     with ClusterProcess.start(tmp_path, session_ms=8_000) as cluster:

@@ -104,6 +104,7 @@ def test_brokers_find_each_other_and_topics(place: str) -> None:
     asyncio.run(work())
 
 
+@pytest.mark.extended
 def test_features_of_this_release_wait_for_a_stopped_broker_of_the_last(place: str) -> None:
     async def work() -> None:
         (old, member), address = joined(place, 2), ("127.0.0.1", 1)
@@ -125,6 +126,7 @@ def test_features_of_this_release_wait_for_a_stopped_broker_of_the_last(place: s
     asyncio.run(work())
 
 
+@pytest.mark.extended
 def test_a_stopped_broker_stays_outdated_until_it_returns_upgraded(place: str) -> None:
     def driver(me: BrokerId) -> ZookeeperDriver:
         return ZookeeperDriver(place, me, f"new {me}")
@@ -149,6 +151,7 @@ def test_a_stopped_broker_stays_outdated_until_it_returns_upgraded(place: str) -
     asyncio.run(work())
 
 
+@pytest.mark.extended
 def test_one_of_two_that_contend_is_original_and_rules_the_in_sync_set(place: str) -> None:
     async def work() -> None:
         (one, told), (two, told_2) = joined(place, 1), joined(place, 2)
@@ -221,6 +224,7 @@ def test_one_of_two_that_contend_is_original_and_rules_the_in_sync_set(place: st
     asyncio.run(work())
 
 
+@pytest.mark.extended
 def test_lazy_marks_are_written_once_with_what_came_last(place: str) -> None:
     async def work() -> None:
         one, told = joined(place, 1, times=ClusterTimes(lazy_ns=100 * NS_PER_MS))
@@ -244,6 +248,7 @@ def test_lazy_marks_are_written_once_with_what_came_last(place: str) -> None:
     asyncio.run(work())
 
 
+@pytest.mark.extended
 def test_the_marks_of_many_partitions_go_together_and_only_of_whose_epoch_lasts(place: str) -> None:
     async def work() -> None:
         one, told = joined(place, 1, times=ClusterTimes(lazy_ns=100_000 * NS_PER_MS))
@@ -293,6 +298,7 @@ def test_the_marks_of_many_partitions_go_together_and_only_of_whose_epoch_lasts(
     asyncio.run(work())
 
 
+@pytest.mark.extended
 def test_a_round_by_znodes_as_the_paper_does(place: str) -> None:
     """lock/<id> → the original sees it and sets syncEnd → members see that → it unlocks."""
 
@@ -332,6 +338,7 @@ def test_a_round_by_znodes_as_the_paper_does(place: str) -> None:
     asyncio.run(work())
 
 
+@pytest.mark.extended
 def test_a_session_that_ends_makes_way_and_its_broker_returns_as_plain_member(place: str) -> None:
     async def work() -> None:
         (one, told), (two, told_2) = joined(place, 1), joined(place, 2)
@@ -360,6 +367,7 @@ def test_a_session_that_ends_makes_way_and_its_broker_returns_as_plain_member(pl
     asyncio.run(work())
 
 
+@pytest.mark.extended
 def test_by_our_own_clock_a_silent_zookeeper_leaves_us_in_doubt_and_nothing_is_given_up() -> None:
     """The server is stopped: nothing breaks, nothing answers; then it goes on."""
 
@@ -394,6 +402,7 @@ def test_by_our_own_clock_a_silent_zookeeper_leaves_us_in_doubt_and_nothing_is_g
     asyncio.run(work())
 
 
+@pytest.mark.extended
 def test_what_we_are_survives_a_restart_of_the_server_within_the_session() -> None:
     async def work() -> None:
         async with managed_zookeeper(settings=QUICK) as server:
@@ -423,6 +432,7 @@ def test_what_we_are_survives_a_restart_of_the_server_within_the_session() -> No
     asyncio.run(work())
 
 
+@pytest.mark.extended
 def test_hundreds_of_partitions_are_read_and_elected_together(place: str) -> None:
     async def work() -> None:
         (one, told), (two, told_2) = joined(place, 1), joined(place, 2)
@@ -454,6 +464,7 @@ def test_hundreds_of_partitions_are_read_and_elected_together(place: str) -> Non
     asyncio.run(work())
 
 
+@pytest.mark.extended
 def test_a_broker_whose_id_lives_is_refused_and_one_after_a_crash_waits(place: str) -> None:
     async def work() -> None:
         one, _ = joined(place, 1, session_ms=2_000)
@@ -478,6 +489,7 @@ def test_a_broker_whose_id_lives_is_refused_and_one_after_a_crash_waits(place: s
     asyncio.run(work())
 
 
+@pytest.mark.extended
 def test_a_broker_that_was_killed_is_back_at_once_by_its_last_session_key(place: str) -> None:
     async def work() -> None:
         (two, told), topic = joined(place, 2), topic_of("t", 1, (1, 2))
@@ -503,6 +515,7 @@ def test_a_broker_that_was_killed_is_back_at_once_by_its_last_session_key(place:
     asyncio.run(work())
 
 
+@pytest.mark.extended
 def test_malformed_znodes_are_counted_and_told_and_stop_nobody(place: str) -> None:
     async def work() -> None:
         one, told = joined(place, 1)
@@ -535,6 +548,7 @@ def test_malformed_znodes_are_counted_and_told_and_stop_nobody(place: str) -> No
     asyncio.run(work())
 
 
+@pytest.mark.extended
 def test_producer_ids_are_handed_out_once_and_small_things_are_kept(place: str) -> None:
     async def work() -> None:
         (one, _), (two, _) = joined(place, 1), joined(place, 2)
@@ -567,6 +581,7 @@ def test_producer_ids_are_handed_out_once_and_small_things_are_kept(place: str) 
     asyncio.run(work())
 
 
+@pytest.mark.extended
 def test_security_setup_survives_a_lost_response(place, monkeypatch):
     async def work():
         broker, _ = joined(place, 1)
@@ -586,6 +601,7 @@ def test_security_setup_survives_a_lost_response(place, monkeypatch):
     asyncio.run(work())
 
 
+@pytest.mark.extended
 def test_moves_that_brokers_could_not_finish_are_refused(place):
     async def work():
         broker, _ = joined(place, 1)

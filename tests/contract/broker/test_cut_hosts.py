@@ -7,10 +7,11 @@ import pytest
 from broker_harness import transactional
 from namespaces import network
 
-pytestmark = [pytest.mark.network, pytest.mark.release, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.network, pytest.mark.timeout(600), pytest.mark.extended]
 PRODUCERS = 6
 
 
+@pytest.mark.ci_cases
 @pytest.mark.parametrize("pair", [(0, 1), (0, 2), (1, 2)], ids=str)
 def test_every_producer_commits_during_the_cut(tmp_path, pair):
     with network(4) as (*hosts, client), client.entered(), ThreadPoolExecutor(PRODUCERS) as pool:

@@ -22,7 +22,7 @@ from orderwire.broker.wire.generated.produce import (
     TopicProduceData,
 )
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.network, pytest.mark.timeout(120), pytest.mark.extended]
 
 PARTITIONS = 100
 FRAMES_MAX = {"active-standby": 6, "active-active": 10, "active-active-lanes": 10}
@@ -74,6 +74,7 @@ async def quiet(counts: Counter[str]) -> None:
             return
 
 
+@pytest.mark.ci_cases("active-active")
 @pytest.mark.parametrize("mode", FRAMES_MAX)
 def test_idle_partitions_do_nothing_and_a_message_costs_its_own_partition(
     tmp_path: Path, counts: Counter[str], mode: str

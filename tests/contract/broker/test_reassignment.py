@@ -69,6 +69,7 @@ def traffic(cluster, topic, **settings) -> Iterator[Acked]:
     writer.assert_all_in(found)
 
 
+@pytest.mark.ci_cases("active-active-lanes")
 @every_mode
 def test_replicas_move_and_change_in_number_under_traffic(cluster, mode):
     topic = create(cluster, f"move-{mode}", [0, 1], mode)
@@ -79,6 +80,7 @@ def test_replicas_move_and_change_in_number_under_traffic(cluster, mode):
                 until(lambda t=target: cluster.partition(topic).leader_id == t[0], "no new leader")
 
 
+@pytest.mark.ci_cases("active-active")
 @every_mode
 def test_a_move_keeps_what_only_the_old_replicas_had_acknowledged(cluster, mode):
     topic = create(cluster, f"acks-{mode}", [0, 1], mode)
@@ -87,6 +89,7 @@ def test_a_move_keeps_what_only_the_old_replicas_had_acknowledged(cluster, mode)
             cluster.move(topic, target)
 
 
+@pytest.mark.ci_cases
 @every_mode
 def test_a_dead_broker_is_replaced_and_deletes_its_log_when_it_returns(cluster, mode):
     topic = create(cluster, f"dead-{mode}", [0, 1, 2], mode)
@@ -101,6 +104,7 @@ def test_a_dead_broker_is_replaced_and_deletes_its_log_when_it_returns(cluster, 
         until(lambda: cluster.holders(topic) == {1, 2, 3}, "the old log is still there")
 
 
+@pytest.mark.ci_cases("active-active")
 @every_mode
 def test_a_move_in_progress_is_replaced_and_cancelled(cluster, mode):
     topic = create(cluster, f"cancel-{mode}", [0, 1], mode)

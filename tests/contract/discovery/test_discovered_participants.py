@@ -223,6 +223,7 @@ async def test_a_member_whose_id_is_taken_falls_silent_and_says_so() -> None:
         await host.close()
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 @in_a_loop
 async def test_members_that_listen_everywhere_are_called_where_they_say() -> None:
     """As behind several interfaces: each at an address of its own, discovery and data."""
@@ -311,6 +312,7 @@ def shell(*order: str) -> "subprocess.Popen[str]":
     )
 
 
+@pytest.mark.extended
 @in_a_loop
 async def test_a_killed_member_is_not_written_to_and_a_new_one_in_its_place_is() -> None:
     async with server() as at, member("ana", at) as ana:

@@ -185,6 +185,7 @@ def test_bootstrap_used_wrongly(start: Start, tmp_path: Path) -> None:
         assert why in done.stderr
 
 
+@pytest.mark.extended
 def test_a_server_that_is_killed_and_started_again_gives_no_id_that_is_held(
     start: Start, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

@@ -10,7 +10,7 @@ import pytest
 from orderwire.kernel import NS_PER_S
 from orderwire.participant.discovery.domain_settings import LIVE_SETTINGS
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.network, pytest.mark.timeout(400), pytest.mark.extended]
 
 SCRIPT = Path(__file__).parents[3] / "benchmarks" / "discovery_restart.py"
 PATIENCE_S = LIVE_SETTINGS.fail_ns / NS_PER_S

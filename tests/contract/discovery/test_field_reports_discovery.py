@@ -28,7 +28,7 @@ from orderwire.discovery import entrance, messages
 from orderwire.discovery.messages import Full, IdReply, RequestId, Sync, SyncReply, Update
 from orderwire.kernel import NS_PER_S, Instant
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.network, pytest.mark.timeout(300), pytest.mark.extended]
 
 MAIN = "from orderwire.cli.main import main; main()"
 ORDER = Unordered()

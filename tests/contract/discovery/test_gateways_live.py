@@ -199,6 +199,7 @@ async def test_gateways_in_a_cycle_fall_silent() -> None:
         assert complete()
 
 
+@pytest.mark.extended
 def test_traces_of_such_domains_are_valid(tmp_path: Path) -> None:
     """Foreign entries are versions of a gateway's MAP, and summaries are those of a member's."""
 
@@ -281,6 +282,7 @@ async def line(process: "subprocess.Popen[str]", holds: Callable[[Any], bool]) -
             return told
 
 
+@pytest.mark.extended
 def test_gateways_are_killed_and_others_go_on(start: Start) -> None:
     async def work() -> None:
         async with AsyncExitStack() as stack:

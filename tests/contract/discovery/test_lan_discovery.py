@@ -53,6 +53,7 @@ def test_local_discovery_stays_in_its_network_namespace():
         assert (members(one, 2), members(apart, 1)) == (["a1", "a2"], ["b"])
 
 
+@pytest.mark.ci_cases("True")
 @pytest.mark.parametrize("tls", [False, True])
 def test_up_serves_another_host(tls, tmp_path):
     def run(host, *arguments):

@@ -154,6 +154,7 @@ def test_eight_that_start_at_once_know_each_other_with_all_repair_off(ensemble: 
     run(work)
 
 
+@pytest.mark.extended
 def test_the_domain_goes_on_when_zookeeper_is_killed_and_newcomers_wait(tmp_path: Path) -> None:
     async def work() -> None:
         async with managed_zookeeper(tmp_path / "data", QUICK) as server:

@@ -12,7 +12,7 @@ from namespaces import network
 from process_harness.local_hosts import ADDRESS, WAIT_S, LocalHosts
 from snippets import ROOT, snippets
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.network, pytest.mark.timeout(900), pytest.mark.extended]
 
 BACK_UP, RESTORE = snippets((ROOT / "docs/operating/backup.md").read_text(encoding="utf-8"))
 ONE_HOST = "up", "--data=0/orderwire-data", "--no-web"
@@ -80,7 +80,7 @@ def test_a_restore_brings_back_a_deleted_topic(tmp_path, kind):
         site.check_restored()
 
 
-@pytest.mark.release
+@pytest.mark.ci_cases
 @pytest.mark.parametrize("kind", ["replicas", "hosts"])
 def test_restoring_only_the_brokers_is_refused_and_the_remedy_works(tmp_path, kind):
     with network(1) as [machine]:
@@ -107,7 +107,6 @@ def test_restoring_only_the_brokers_is_refused_and_the_remedy_works(tmp_path, ki
             site.check_restored()
 
 
-@pytest.mark.release
 def test_a_host_that_was_not_restored_cannot_join_those_that_were(tmp_path):
     with network(1) as [machine]:
         site = Site(machine, tmp_path, "hosts")
@@ -129,7 +128,6 @@ def printed_until(server, text):
     return printed
 
 
-@pytest.mark.release
 def test_a_host_is_ready_only_once_every_partition_has_a_leader(tmp_path):
     with network(1) as [machine]:
         hosts = LocalHosts(machine, tmp_path)
@@ -151,7 +149,6 @@ def test_a_host_is_ready_only_once_every_partition_has_a_leader(tmp_path):
         hosts.stop(servers)
 
 
-@pytest.mark.extended
 def test_a_standalone_broker_with_an_unreadable_partition_is_not_ready(tmp_path):
     data = released.unpack("up", tmp_path, "0.4.0") / "data"
     for segment in data.glob("broker-0/topics/*/0/*.log"):

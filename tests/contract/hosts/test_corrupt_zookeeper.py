@@ -48,7 +48,6 @@ def failure(data, **settings):
     return str(raised.value)
 
 
-@pytest.mark.release
 @pytest.mark.timeout(600)
 def test_a_host_follows_the_advice_and_then_stands_in_for_another(folder):
     flip_a_transaction(folder / "0/ensemble/version-2")
@@ -67,6 +66,7 @@ def test_a_host_follows_the_advice_and_then_stands_in_for_another(folder):
         hosts.stop([first, second])
 
 
+@pytest.mark.ci_cases("length")
 @pytest.mark.parametrize("kind", DAMAGE)
 def test_every_unreadable_file_gets_the_advice(kind, folder):
     data, (damage, reason) = folder / "0/ensemble", DAMAGE[kind]

@@ -121,7 +121,6 @@ def test_one_host_becomes_three_and_is_then_not_needed(tmp_path):
         plant.check_traffic()
 
 
-@pytest.mark.release
 def test_one_host_becomes_three_then_five_and_moves(tmp_path):
     with network(7) as hosts, closing(Plant(hosts, tmp_path)) as plant:
         plant.start_one_host("--replicas 2")

@@ -19,7 +19,7 @@ from orderwire.aio.zookeeper.errors import ZookeeperUnavailable
 from orderwire.aio.zookeeper.server import managed_zookeeper
 from orderwire.pipeline.lake import Lake
 
-pytestmark = [pytest.mark.network, pytest.mark.release, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.network, pytest.mark.timeout(900), pytest.mark.extended]
 
 LOGIN = "--sasl=SCRAM-SHA-256", "--authorize", "--super-user=User:root"
 
@@ -31,6 +31,7 @@ def unpack(kind, release, data):
     source.rename(data / "broker-0" if kind == "standalone" else data)
 
 
+@pytest.mark.ci_cases
 @pytest.mark.parametrize(
     ("kind", "release"),
     [
@@ -72,6 +73,7 @@ def test_the_power_fails_at_each_step(tmp_path):
         hosts.stop(servers[1:])
 
 
+@pytest.mark.ci_cases
 @pytest.mark.parametrize(("kind", "count"), [("standalone", 1), ("active-standby", 3)])
 def test_the_import_is_repeated_after_any_write(tmp_path, kind, count):
     first, *empty = (HostRecord(version=2, hosts=(*HOSTS,), host=each, disk=each) for each in HOSTS)

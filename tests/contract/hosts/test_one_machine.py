@@ -10,7 +10,7 @@ import released
 from namespaces import network
 from process_harness.local_hosts import ADDRESS, LocalHosts
 
-pytestmark = [pytest.mark.network, pytest.mark.release, pytest.mark.serial]
+pytestmark = [pytest.mark.network, pytest.mark.serial]
 
 READY = "import urllib.request as u; u.urlopen('http://127.0.0.1:800{}/readyz')"
 

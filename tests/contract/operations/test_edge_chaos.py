@@ -36,7 +36,6 @@ def test_a_round_with_a_full_spool_a_kill_and_poison_is_valid(tmp_path):
         assert report["exercised"][name] > 0
 
 
-@pytest.mark.release
 def test_the_lake_reports_the_losses_that_no_component_notices(tmp_path):
     counts = valid_round(tmp_path, "--seed=10", *SILENT)["exercised"]
     for name in "lost_with_spools", "removed_by_proxy", "deleted_rows":
@@ -44,13 +43,11 @@ def test_the_lake_reports_the_losses_that_no_component_notices(tmp_path):
     assert counts["lost_in_gaps"] >= counts["removed_by_proxy"]
 
 
-@pytest.mark.release
 def test_an_outage_without_loss_leaves_no_gap(tmp_path):
     counts = valid_round(tmp_path, "--fault=cut-uplink")["exercised"]
     assert (counts["missing"], counts["lost_in_gaps"], counts["unknown_gaps"]) == (0, 0, 0)
 
 
-@pytest.mark.release
 def test_a_round_with_a_clock_of_1970_corruption_a_slow_uplink_and_a_busy_fleet_is_valid(tmp_path):
     report = valid_round(tmp_path, "--seed=6709", "--first-round=8", *REPORTED)
     assert report["faults"].keys() == {"wrong-clock", "corrupt-spool", "slow-uplink", "busy-fleet"}

@@ -213,7 +213,7 @@ def test_a_revoked_user_loses_the_console(operator, tmp_path):
         assert admin.request("api/audit/sources")[0] == 200
 
 
-@pytest.mark.release  # the broker checks retention every 30 s
+@pytest.mark.extended
 def test_retention_bounds_what_a_robot_can_write(operator, monkeypatch):
     monkeypatch.setattr("orderwire.cli.fleet.access._INTERNAL_BYTES_MAX", 1 << 20)
     operator.enrol("g/r1")

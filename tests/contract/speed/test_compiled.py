@@ -76,6 +76,7 @@ def test_a_wheel_runs_compiled_when_installed_and_interpreted_as_a_zip(checkout)
     assert python("-c", without_cython + STATUS, path=wheel).startswith("no extensions")
 
 
+@pytest.mark.ci_cases
 @pytest.mark.extended
 @pytest.mark.parametrize("broken", [{"CC": "no-such-compiler"}, {"CFLAGS": "-nostdinc"}], ids=str)
 def test_an_sdist_builds_without_a_compiler_or_headers(checkout, broken):

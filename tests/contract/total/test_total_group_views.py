@@ -9,7 +9,7 @@ from view_cluster import QUICK, busy, rest, until, view_cluster
 
 from orderwire.aio.zookeeper.server import managed_zookeeper
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.network, pytest.mark.timeout(180), pytest.mark.extended]
 
 
 @pytest.fixture(scope="module")

@@ -20,6 +20,9 @@ from web_harness.fleet import Uplink
 from orderwire.cli.main import main
 from orderwire.persistence.ingest_groups import GROUP_PREFIX, Heartbeat
 
+pytestmark = pytest.mark.extended
+
+
 ROOT = Path(__file__).parents[3]
 GUIDE = (ROOT / "docs/operating/monitoring.md").read_text()
 INGEST = """
@@ -70,7 +73,6 @@ def stack(tmp_path, monkeypatch):
         yield entered
 
 
-@pytest.mark.extended
 def test_the_server_exports_each_documented_metric_until_its_subject_is_retired(stack, tmp_path):
     site = Site(stack, tmp_path, "--no-web")
     robot, began = site.robot("r1"), time.time()
@@ -106,7 +108,6 @@ def test_the_server_exports_each_documented_metric_until_its_subject_is_retired(
     until(lambda: {name: site.metric(name) for name in wanted} == wanted)
 
 
-@pytest.mark.release
 def test_an_outage_a_restart_and_a_killed_ingest_in_the_browser(stack, tmp_path):
     def cell(heading, name, column):
         card = page.locator("section", has=page.get_by_role("heading", name=heading, exact=True))

@@ -10,8 +10,9 @@ from orderwire.aio.zookeeper.client import ClientSettings, Session, ZookeeperCli
 from orderwire.aio.zookeeper.server import managed_zookeeper
 from orderwire.kernel import NS_PER_MS
 
+pytestmark = pytest.mark.extended
 
-@pytest.mark.release
+
 @pytest.mark.network
 def test_a_session_is_given_up_only_when_the_server_refuses_it(tmp_path):
     settings = ClientSettings(give_up_ns=1, retry_max_ns=200 * NS_PER_MS, outlasts_outage=True)
@@ -49,7 +50,6 @@ def ignore_a_reconnection(port):
             connection.close()
 
 
-@pytest.mark.release
 @pytest.mark.network
 def test_a_session_survives_a_connection_that_a_starting_server_ignores(tmp_path):
     settings = ClientSettings(

@@ -132,6 +132,7 @@ def test_aiokafka(address):
     asyncio.run(asyncio.wait_for(run(), SECONDS))
 
 
+@pytest.mark.ci_cases("cluster")
 @pytest.mark.extended
 def test_java(address):
     source = Path(__file__).parents[1] / "clients" / "JavaTransactions.java"

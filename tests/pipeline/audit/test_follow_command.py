@@ -17,6 +17,9 @@ from orderwire.pipeline.source import kafka_client
 from orderwire.research.generators.synthetic import SyntheticSettings, synthetic_table
 from orderwire.trace.reader import record_bytes
 
+pytestmark = pytest.mark.extended
+
+
 STOPPED = Event()
 STOPPED.set()
 

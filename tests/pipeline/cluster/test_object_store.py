@@ -26,6 +26,9 @@ from orderwire.trace.locations import files_under, put
 from orderwire.trace.reader import read_trace
 from orderwire.trace.schema import sort_trace
 
+pytestmark = pytest.mark.extended
+
+
 RAW = "raw_messages"
 
 
@@ -122,8 +125,8 @@ def test_a_query_downloads_only_its_files_and_columns(spark, bucket, seaweedfs, 
         assert size / 20 < sum(sent) < size / 8
 
 
+@pytest.mark.ci_cases
 @pytest.mark.spark
-@pytest.mark.release
 @pytest.mark.parametrize("check", queries.CHECKS)
 def test_queries(spark, bucket, check):
     check(spark, Lake(bucket / check.__name__))

@@ -27,7 +27,7 @@ from orderwire.trace.reader import write_trace
 from orderwire.verify.batch.audit import audit
 from orderwire.verify.batch.source import TableSource
 
-pytestmark = [pytest.mark.spark, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.spark, pytest.mark.timeout(900), pytest.mark.extended]
 DRIVERS = Path(__file__).with_name("drivers.py")
 RECORDS = 300
 BAD = range(7, RECORDS, 25)
@@ -153,6 +153,7 @@ def document(result, status=0):
     return json.loads(result[1])
 
 
+@pytest.mark.ci_cases
 @pytest.mark.parametrize("source", ["lake", "file", "topic"])
 def test_an_audit_finds_what_one_process_finds(results, trace, source):
     (local,) = json.loads(msgspec.json.encode(audit(TableSource(trace))[0]))["runs"]
@@ -180,6 +181,7 @@ def test_a_stateful_query_keeps_its_checkpoint_on_s3(results, lake):
     assert {"commits", "state", "topic_id"} <= {entry.name for entry in checkpoint.glob("*")}
 
 
+@pytest.mark.ci_cases
 @pytest.mark.parametrize(("name", "status"), [("private lake", 1), ("private trace", 2)])
 def test_files_that_executors_cannot_see_are_named(results, name, status):
     assert results[name][0] == status

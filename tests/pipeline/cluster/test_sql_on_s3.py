@@ -8,9 +8,10 @@ from click.testing import CliRunner
 from orderwire.cli.main import main
 from orderwire.pipeline import Lake, session
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.spark
-@pytest.mark.release
 def test_a_table_on_s3_is_found_by_name(spark, bucket, monkeypatch):
     monkeypatch.setattr(session, "spark_session", lambda _: nullcontext(spark))
     lake = Lake(bucket / "sql")

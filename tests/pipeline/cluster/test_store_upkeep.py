@@ -16,8 +16,9 @@ from orderwire.pipeline.erasure.search import files_with
 from orderwire.pipeline.storage.upkeep import Upkeep
 from orderwire.trace.locations import files_under
 
+pytestmark = pytest.mark.extended
 
-@pytest.mark.release
+
 def test_a_table_is_maintained_and_a_device_erased(bucket, monkeypatch, caplog):
     monkeypatch.setattr("orderwire.pipeline.lake.CHECKPOINT_COMMITS", 5)
     monkeypatch.setattr("orderwire.pipeline.storage.upkeep.CHECKPOINT_COMMITS", 5)
@@ -34,7 +35,6 @@ def test_a_table_is_maintained_and_a_device_erased(bucket, monkeypatch, caplog):
     assert len(Lake(lake.root).read_arrow("t")) == 21
 
 
-@pytest.mark.release
 def test_an_account_is_kept_and_vacuumed(bucket, servers):
     with closing(Plant(servers, f"{bucket}/{uuid.uuid4().hex}", "typed")) as plant:
         robot, lake = Recorder(plant), Lake(plant.root)

@@ -6,6 +6,9 @@ from datetime import UTC, datetime
 import pytest
 from pyspark.sql import types
 
+pytestmark = pytest.mark.extended
+
+
 DOUBLE = types.DoubleType()
 
 

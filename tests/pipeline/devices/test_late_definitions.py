@@ -10,6 +10,9 @@ from orderwire import Fifo, Persistent, Schema, Topic
 from orderwire.pipeline import OptionError
 from orderwire.sync import Participant
 
+pytestmark = pytest.mark.extended
+
+
 NAME = "acme/msg/Battery"
 UNDEFINED = Schema(NAME, "cdr")
 CDR = b"\0\1\0\0"

@@ -16,6 +16,9 @@ from registry_harness.tables import Table
 from orderwire.persistence.records import HEADER, RecordHeader, encode_header
 from orderwire.pipeline import TopicSource, ingest_table
 
+pytestmark = pytest.mark.extended
+
+
 S = 10**9
 NOW = 1_760_000_000 * S
 DAY = 86_400 * S
@@ -145,8 +148,8 @@ def transformed(spark, table, transform, payload):
     ingest_table(spark, source, table.lake, topics=table.topic, table="t", transform=transform)
 
 
+@pytest.mark.ci_cases
 @pytest.mark.spark
-@pytest.mark.release
 @pytest.mark.parametrize(
     ("field", "transform"),
     [
@@ -163,7 +166,6 @@ def test_a_transform_keeps_its_own_time(spark, table, field, transform):
 
 
 @pytest.mark.spark
-@pytest.mark.release
 def test_a_transform_passes_the_time_on(spark, table):
     transformed(spark, table, lambda rows: rows.where("year(_time) > 2020"), '{"n": 1}')
     table.ingest('{"n": 2}')

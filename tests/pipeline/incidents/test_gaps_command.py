@@ -18,6 +18,9 @@ from orderwire.pipeline import Lake, TopicSource, ingest_table
 from orderwire.pipeline.source.kafka_client import CLIENTS
 from orderwire.report.timeline import timeline_page
 
+pytestmark = pytest.mark.extended
+
+
 MARKUP = "</script><img/src=x/onerror=alert(1)>\x1b[2J"
 
 
@@ -121,7 +124,6 @@ def test_a_lake_without_an_account_is_not_complete(tmp_path):
     assert "no_account" in result.stdout
 
 
-@pytest.mark.extended
 def test_timeline(lake, tmp_path):
     small, large = tmp_path / "small.html", tmp_path / "large.html"
     report = json.loads(invoke(lake, "--json", "--html", str(small)).stdout)

@@ -217,7 +217,6 @@ def test_markers_and_aborted_records_are_no_loss_to_the_data_source(brokers):
     assert source_offsets(brokers.repaired, "transactional", startingOffsets=start) == [9, 10]
 
 
-@pytest.mark.release
 @pytest.mark.usefixtures("connector")
 def test_ingests_through_a_data_source_record_the_lost_offsets(brokers, spark, tmp_path):
     own = TopicSource(bootstrap=brokers.repaired)

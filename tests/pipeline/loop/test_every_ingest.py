@@ -28,6 +28,9 @@ from orderwire.pipeline import (
 from orderwire.pipeline.bags import ingest as bags
 from orderwire.sync import Participant
 
+pytestmark = pytest.mark.extended
+
+
 LOOP = "orderwire.pipeline.ingestion"
 
 

@@ -25,6 +25,8 @@ from orderwire.web.admin import Requests
 from orderwire.web.client import Client
 from orderwire.web.fleet import ingests
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def plant(request, servers, tmp_path, monkeypatch):
@@ -106,7 +108,6 @@ def test_a_report_that_hangs_does_not_block_the_ingest(plant, monkeypatch):
     assert plant.stored() == [0, 1, 2]
 
 
-@pytest.mark.extended
 def test_an_ingest_without_permission_continues_with_one_warning(tmp_path, caplog):
     def login(user):
         sasl = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "SCRAM-SHA-256"}

@@ -9,6 +9,9 @@ from lake_harness.plant import KINDS, Plant
 from orderwire.pipeline.ingestion import planner
 from orderwire.pipeline.ingestion.selection import Selection
 
+pytestmark = pytest.mark.extended
+
+
 CI_SEEDS = (26, 77)
 SEEDS = [
     *CI_SEEDS,
@@ -34,8 +37,8 @@ def test_each_record_is_stored_or_reported_once(servers, tmp_path, monkeypatch, 
         Model(plant, seed).run()
 
 
+@pytest.mark.ci_cases
 @pytest.mark.spark
-@pytest.mark.release
 @pytest.mark.parametrize("seed", TRACE_SEEDS)
 def test_each_trace_record_is_stored_or_reported_once(spark, servers, tmp_path, seed):
     with closing(Plant(servers, tmp_path, "trace", spark)) as plant:

@@ -34,6 +34,7 @@ def audit(engine, *options):
     return CliRunner().invoke(main, arguments, catch_exceptions=False)
 
 
+@pytest.mark.ci_cases
 @pytest.mark.parametrize(
     ("seed", "options"),
     [
@@ -68,7 +69,6 @@ def test_sparks_own_outputs_give_the_same_findings(spark, seed, options, tmp_pat
         )
 
 
-@pytest.mark.release
 def test_a_large_log_is_split(spark, tmp_path, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(session, "spark_session", lambda _: nullcontext(spark))

@@ -44,6 +44,9 @@ from orderwire.pipeline import (
 )
 from orderwire.pipeline.order import queries, tasks
 
+pytestmark = pytest.mark.extended
+
+
 CAUSES = pa.list_(pa.struct([("stream", pa.int64()), ("sequence", pa.int64())]))
 
 
@@ -143,7 +146,6 @@ def skewed(seconds):
     return GroupClock(wall_ns=lambda: time.time_ns() + int(seconds * 1e9))
 
 
-@pytest.mark.extended
 @pytest.mark.spark
 def test_past_and_future_equal_a_search(spark, servers):
     name, rng = uuid.uuid4().hex, Random(1)
@@ -170,7 +172,6 @@ def test_past_and_future_equal_a_search(spark, servers):
         replay_order(rows.drop("_causes"))
 
 
-@pytest.mark.extended
 @pytest.mark.spark
 def test_rounds_do_not_grow_with_the_length_of_a_chain(spark):
     def jobs(count, streams):
@@ -197,7 +198,6 @@ def three_slices(monkeypatch):
     monkeypatch.setattr(queries, "_slices", lambda _: 3)
 
 
-@pytest.mark.extended
 @pytest.mark.spark
 @pytest.mark.usefixtures("three_slices")
 def test_slices_on_spark_give_the_order_of_one_task(spark, monkeypatch, caplog):
@@ -210,7 +210,7 @@ def test_slices_on_spark_give_the_order_of_one_task(spark, monkeypatch, caplog):
     assert (ordered.rdd.getNumPartitions(), caplog.messages) == (3, [])
 
 
-@pytest.mark.release
+@pytest.mark.ci_cases
 @pytest.mark.spark
 @pytest.mark.usefixtures("three_slices")
 @pytest.mark.parametrize("skew", [0, HOUR], ids=["in slices", "then in one task"])
@@ -224,7 +224,6 @@ def test_long_paths_on_spark(spark, skew):
     assert causal_future(rows, "_offset = 20").count() == 280
 
 
-@pytest.mark.extended
 @pytest.mark.spark
 def test_plain_records_of_a_recreated_topic_get_positions_and_a_warning(spark, caplog):
     rows = spark.range(6).selectExpr(
@@ -237,7 +236,6 @@ def test_plain_records_of_a_recreated_topic_get_positions_and_a_warning(spark, c
     assert "no row is from a persistent topic" in caplog.text
 
 
-@pytest.mark.release
 @pytest.mark.spark
 @asynchronous
 async def test_a_table_of_a_recreated_topic_keeps_all_rows(spark, servers, tmp_path, monkeypatch):
@@ -260,7 +258,7 @@ async def test_a_table_of_a_recreated_topic_keeps_all_rows(spark, servers, tmp_p
     assert causal_past(lake.read(spark, "t"), rows[30]).count() == 30
 
 
-@pytest.mark.release
+@pytest.mark.ci_cases
 @pytest.mark.spark
 @pytest.mark.parametrize(
     "orders",
@@ -287,7 +285,6 @@ async def test_a_reply_without_a_cause_is_warned_about(spark, servers, orders, c
     assert f"no cause connects the topics '{alarms.name}', '{heat.name}'" in caplog.text
 
 
-@pytest.mark.extended
 @pytest.mark.spark
 @asynchronous
 async def test_causal_order_with_restarts_duplicates_and_plain_records(spark, servers):
@@ -325,7 +322,6 @@ async def test_causal_order_with_restarts_duplicates_and_plain_records(spark, se
     assert [each for each in before if int(each) > 20] == [b"%d" % n for n in range(21, 30)]
 
 
-@pytest.mark.extended
 @pytest.mark.spark
 @asynchronous
 async def test_tables_have_the_agreed_order_across_views_and_relays(spark, servers, tmp_path):

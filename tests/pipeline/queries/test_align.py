@@ -90,7 +90,7 @@ def test_one_robots_burst_is_divided_among_the_tasks(spark, monkeypatch):
     assert max(sizes) < 7_500
 
 
-@pytest.mark.release
+@pytest.mark.ci_cases
 @pytest.mark.parametrize("direction", ["backward", "forward", "nearest"])
 def test_rows_without_a_time_and_empty_tables_match_nothing(spark, direction):
     rows = spark.sql(
@@ -102,7 +102,6 @@ def test_rows_without_a_time_and_empty_tables_match_nothing(spark, direction):
     assert align(empty, empty, tolerance="1 day").count() == 0
 
 
-@pytest.mark.release
 def test_the_last_of_equal_times_follows_the_tables_order(spark):
     rows = spark.range(100).selectExpr("id", "id % 2 as _time")
     found = align(rows.where("id < 2"), rows.orderBy(F.desc("id")))

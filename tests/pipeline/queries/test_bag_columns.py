@@ -13,6 +13,9 @@ from rosbags.typesys import Stores, get_typestore
 from orderwire.cli.main import main
 from orderwire.pipeline import Lake, ingest_files, session
 
+pytestmark = pytest.mark.extended
+
+
 SECONDS = 1_700_000_000
 TEMPERATURE = "sensor_msgs/msg/Temperature"
 

@@ -131,7 +131,6 @@ def test_an_invalid_statement_is_explained_and_changes_nothing(sql, lake, tmp_pa
     assert Lake(lake).read_arrow("imu")["n"].to_pylist() == [1]
 
 
-@pytest.mark.release
 def test_tables_and_columns_are_listed(sql):
     names = sql("show tables;", "--format=csv").split()
     assert (names[1:7], len(names)) == (TABLES, 507)
@@ -145,7 +144,6 @@ def started(lake, query, stdout=subprocess.PIPE):
     return subprocess.Popen([*line, query], stdout=stdout, stderr=subprocess.PIPE, env=environment)
 
 
-@pytest.mark.release
 def test_a_failing_query_prints_one_line(lake):
     with started(lake, "SELECT 1 / (id - 9) FROM range(10)") as process:
         printed, errors = process.communicate()
@@ -154,7 +152,6 @@ def test_a_failing_query_prints_one_line(lake):
     assert b"org.apache" not in errors
 
 
-@pytest.mark.release
 def test_a_terminal_gets_no_control_characters(lake):
     screen, terminal = pty.openpty()
     with open(screen, "rb") as shown, open(terminal, "wb") as stdout:
@@ -165,7 +162,6 @@ def test_a_terminal_gets_no_control_characters(lake):
         assert shown.readline() == b"\\u001b\\u009b,1970-01-01T00:00:00.000000Z\r\n"
 
 
-@pytest.mark.release
 def test_a_result_may_exceed_the_heap_and_its_reader_may_leave(lake):
     with started(lake, "SELECT id, repeat('x', 1000000) x FROM range(0, 1000, 1, 1)") as process:
         assert process.stdout.readline() == b"id,x\n", process.stderr.read()

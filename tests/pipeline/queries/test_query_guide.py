@@ -5,9 +5,10 @@ from snippets import ROOT, snippets
 
 from orderwire.pipeline import Lake
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.spark
-@pytest.mark.release
 def test_the_example_aligns_each_robots_rows(spark, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     for table, column, values in (

@@ -27,6 +27,8 @@ from orderwire.pipeline import Lake, OptionError, ingest_files
 from orderwire.pipeline.bags import ingest, tasks
 from orderwire.pipeline.bags.ingest import find_files, table_of
 
+pytestmark = pytest.mark.extended
+
 
 def rows(lake, table, *columns):
     found = lake.read_arrow(table).sort_by("_log_time_ns").to_pylist()
@@ -92,7 +94,6 @@ def test_the_command_checks_its_arguments_before_it_starts_spark(options, messag
 
 
 @pytest.mark.spark
-@pytest.mark.extended
 def test_each_topic_gets_a_table_and_no_message_is_lost(spark, tmp_path):
     (bags := tmp_path / "bags").mkdir()
     field = Schema.from_protobuf(Field)
@@ -118,7 +119,6 @@ def test_each_topic_gets_a_table_and_no_message_is_lost(spark, tmp_path):
 
 
 @pytest.mark.spark
-@pytest.mark.extended
 def test_a_growing_file_and_an_interrupted_run_land_exactly_once(spark, tmp_path, monkeypatch):
     lake, path = Lake(tmp_path / "lake"), tmp_path / "a.mcap"
     messages = [("ab"[n % 2], TEXT, n, text(n)) for n in range(40)]
@@ -144,7 +144,6 @@ def test_a_growing_file_and_an_interrupted_run_land_exactly_once(spark, tmp_path
 
 
 @pytest.mark.spark
-@pytest.mark.extended
 def test_ros_bags_land_once_and_every_loss_is_reported(spark, tmp_path, monkeypatch):
     bags, types = tmp_path / "bags", tmp_path / "my_msgs/msg"
     for folder in (bags / "split", types):

@@ -14,7 +14,7 @@ from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.cli.main import main
 from orderwire.pipeline import Lake, session
 
-pytestmark = pytest.mark.spark
+pytestmark = [pytest.mark.spark, pytest.mark.extended]
 
 
 @pytest.fixture
@@ -50,7 +50,6 @@ def test_json_without_schemas_takes_its_types_from_the_declaration(mirror, serve
         )
 
 
-@pytest.mark.release
 @pytest.mark.timeout(600)
 def test_postgresql_is_mirrored_through_a_real_debezium(mirror, tmp_path):
     with BrokerProcess.start(tmp_path / "data") as broker, RegistryServer() as registry:

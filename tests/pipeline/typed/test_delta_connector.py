@@ -15,7 +15,7 @@ from lake_harness.foreign_tables import CITIES, MOMENTS, Cities
 from orderwire.pipeline import Lake, TopicSource, ingest_table
 from orderwire.pipeline.storage.maintenance import optimize, repair, vacuum
 
-pytestmark = [pytest.mark.spark, pytest.mark.release, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.spark, pytest.mark.timeout(900), pytest.mark.extended]
 
 
 @pytest.fixture(scope="module")
@@ -68,6 +68,7 @@ def test_every_change_after_the_connectors(tmp_path, sql):
     check(table, sql)
 
 
+@pytest.mark.ci_cases
 @pytest.mark.parametrize("zone", ["UTC", "Europe/Berlin", "America/New_York"])
 def test_the_connectors_statistics_hide_no_row(tmp_path, sql, spark, zone):
     """In these zones, a bound lies in the year 10000 or 0, and has an offset with seconds."""

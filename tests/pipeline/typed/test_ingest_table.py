@@ -35,7 +35,7 @@ from orderwire.pipeline.storage.maintenance import optimize, status, vacuum
 from orderwire.pipeline.typed.ingest import TableIngested, ingest_table
 from orderwire.sync import Participant
 
-pytestmark = pytest.mark.spark
+pytestmark = [pytest.mark.spark, pytest.mark.extended]
 TABLE, DEAD = "orders", "orders_dead_letters"
 NOW_MS = time.time_ns() // 1_000_000
 EARLIER_MS = NOW_MS - 86_400_000

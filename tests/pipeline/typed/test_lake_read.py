@@ -10,7 +10,7 @@ from lake_harness import queries
 from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.storage.maintenance import optimize
 
-pytestmark = pytest.mark.spark
+pytestmark = [pytest.mark.spark, pytest.mark.extended]
 FURTHER = [pytest.param(check, marks=pytest.mark.release) for check in queries.CHECKS[2:]]
 
 
@@ -19,7 +19,6 @@ def test_queries(spark, tmp_path, check):
     check(spark, Lake(tmp_path / "my [lake] é+#"))
 
 
-@pytest.mark.release
 @pytest.mark.timeout(600)
 def test_every_filter_finds_its_rows(spark, tmp_path):
     fill(lake := Lake(tmp_path), "t")

@@ -77,7 +77,6 @@ def test_types_change_through_a_transform(lake, ingest, avro):
     ]
 
 
-@pytest.mark.release
 def test_a_transform_does_not_hide_a_change_of_unit(lake, ingest, avro):
     def transform(rows):
         return rows.selectExpr("_offset", "t / 1000 seconds")
@@ -89,7 +88,7 @@ def test_a_transform_does_not_hide_a_change_of_unit(lake, ingest, avro):
     assert columns(lake, "seconds") == [[1, 2]]
 
 
-@pytest.mark.release
+@pytest.mark.ci_cases
 @pytest.mark.parametrize("transform", [None, lambda rows: rows])
 def test_a_declaration_narrows_a_column(spark, lake, ingest, transform):
     ingest(b'{"price": 1.5}', b'{"price": "n/a"}', transform=transform)

@@ -24,6 +24,9 @@ from orderwire.pipeline.erasure import history
 from orderwire.pipeline.erasure.device import Device
 from orderwire.pipeline.ingest import ingest
 
+pytestmark = pytest.mark.extended
+
+
 OWNER = "Zählerwerk Süd"
 
 
@@ -218,7 +221,6 @@ def test_a_lake_of_0_4_0_loses_the_folders_that_are_named_after_a_topic(tmp_path
     assert lake.read_arrow("stock")["_key"].to_pylist() == [b"c"]
 
 
-@pytest.mark.release
 @pytest.mark.timeout(900)
 def test_deltas_connector_reads_a_maintained_table_and_an_erased_one(devices):
     def stop_at_the_end(progress):

@@ -26,6 +26,9 @@ from orderwire.cli.main import main
 from orderwire.pipeline import Lake, Maintenance
 from orderwire.pipeline.storage import upkeep
 
+pytestmark = pytest.mark.extended
+
+
 WAIT_S = 150
 AS_ROOT = pytest.mark.skipif(os.geteuid() != 0, reason="needs root for a mount namespace")
 
@@ -63,6 +66,7 @@ def test_a_file_configures_it_and_sigterm_stops_it(devices, tmp_path, monkeypatc
     assert len(devices.lake.files("t")) == files
 
 
+@pytest.mark.ci_cases("True")
 @pytest.mark.parametrize("upsert", [False, True])
 def test_nothing_accumulates_and_the_ingest_resumes(devices, monkeypatch, caplog, upsert):
     def observed(progress):
@@ -160,7 +164,6 @@ def test_the_plants_two_services(tmp_path, capsys, killed):
 
 
 @AS_ROOT
-@pytest.mark.release
 @pytest.mark.timeout(600)
 def test_its_own_service_is_not_ready_without_the_broker(devices, tmp_path):
     ports = free_members("9092", "9102")

@@ -6,6 +6,9 @@ import pytest
 
 from orderwire.pipeline import LakeError, optimize
 
+pytestmark = pytest.mark.extended
+
+
 FEED = "delta.enableChangeDataFeed"
 
 

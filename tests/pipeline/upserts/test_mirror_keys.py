@@ -14,6 +14,9 @@ from registry_harness.server import RegistryServer
 
 from orderwire.pipeline import Lake, LakeError, TopicSource, ingest_table
 
+pytestmark = pytest.mark.extended
+
+
 CHANGED, DUPLICATE = "the key of the source table has changed", "two rows of the source table had"
 REFUSALS = {
     **dict.fromkeys(("renamed", "extended", "replaced"), CHANGED),

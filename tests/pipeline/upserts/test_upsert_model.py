@@ -5,6 +5,9 @@ from lake_harness.delta_spark import delta_spark
 from lake_harness.inline_spark import inline_spark
 from lake_harness.upsert_model import Model
 
+pytestmark = pytest.mark.extended
+
+
 CHOICE = "orderwire.pipeline.typed.latest.choice"
 RELEASE = pytest.mark.release
 
@@ -15,6 +18,7 @@ def sql():
         yield run
 
 
+@pytest.mark.ci_cases("178")
 @pytest.mark.parametrize("seed", [3, 178])
 def test_the_table_equals_a_replay(servers, tmp_path, seed):
     Model(inline_spark(), servers, tmp_path, seed).run()
@@ -27,7 +31,7 @@ def test_causes_hold_beyond_the_open_records(servers, tmp_path, monkeypatch, see
     Model(inline_spark(), servers, tmp_path, seed, exact=False).run()
 
 
-@RELEASE
+@pytest.mark.ci_cases
 @pytest.mark.parametrize("seed", range(200))
 def test_the_table_equals_a_replay_beside_sparks_optimize(servers, sql, tmp_path, seed):
     Model(inline_spark(), servers, tmp_path, seed, sql=sql).run()

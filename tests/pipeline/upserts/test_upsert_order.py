@@ -25,6 +25,9 @@ from orderwire.pipeline.typed.ingest import TableIngested, ingest_table
 from orderwire.pipeline.typed.latest import choice, index
 from orderwire.pipeline.typed.latest.state import KeyOrder
 
+pytestmark = pytest.mark.extended
+
+
 NOW_MS = time.time_ns() // 1_000_000
 
 

@@ -74,6 +74,7 @@ def check(seeds: range) -> Counter[str]:
     return seen
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("start", range(0, 12, 3))
 @pytest.mark.paper("S004:4.8")
 def test_every_promise_holds_through_faults(start: int) -> None:

@@ -11,6 +11,9 @@ from orderwire.broker.log import DiskStorage, LogDamaged, MemoryStorage, Partiti
 from orderwire.broker.log.faulty import FaultyStorage, PowerFailure
 from orderwire.broker.log.memory import MemoryFile
 
+pytestmark = pytest.mark.default_cases()
+
+
 ACTIVE = "00000000000000000000.log"
 
 

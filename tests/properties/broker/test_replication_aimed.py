@@ -15,6 +15,9 @@ from orderwire.broker.replication.settings import Mode
 from orderwire.research.sim.replication.moments import KINDS
 from orderwire.research.sim.replication.run import Faults, ReplicationRun, RunSettings
 
+pytestmark = pytest.mark.default_cases()
+
+
 MODES = list(Mode)
 NAMES = [mode.value for mode in MODES]
 
@@ -32,6 +35,7 @@ def lived(mode: Mode, seeds: range) -> Counter[str]:
     return seen
 
 
+@pytest.mark.ci_cases("0-active-standby", "0-active-active", "0-active-active-lanes")
 @pytest.mark.paper("S004:I8")
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
 @pytest.mark.parametrize("first", range(0, 9, 3))

@@ -9,6 +9,9 @@ from orderwire.kernel import NS_PER_MS
 from orderwire.research.sim.replication.clients import ProducerSettings, WorldSettings
 from orderwire.research.sim.replication.run import Faults, RunSettings
 
+pytestmark = pytest.mark.default_cases()
+
+
 LANES = Mode.ACTIVE_ACTIVE_LANES
 
 

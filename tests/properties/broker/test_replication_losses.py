@@ -25,6 +25,9 @@ from orderwire.verify.replicated.invariants import (
     judge,
 )
 
+pytestmark = pytest.mark.default_cases()
+
+
 MODES = list(Mode)
 NAMES = [mode.value for mode in MODES]
 

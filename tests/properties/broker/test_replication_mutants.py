@@ -15,7 +15,10 @@ from mutants.replication_standby_mutants import caught as standby_caught
 from orderwire.broker.replication.settings import Mode
 from orderwire.research.sim.replication.run import run_replication
 
+pytestmark = pytest.mark.extended
 
+
+@pytest.mark.ci_cases
 @pytest.mark.paper("S004:5.3")
 @pytest.mark.parametrize("name", MUTANTS)
 def test_without_a_rule_an_invariant_breaks(name: str) -> None:
@@ -23,6 +26,7 @@ def test_without_a_rule_an_invariant_breaks(name: str) -> None:
     assert len(found.seeds) > 1, f"active-active without {name} is {found}"
 
 
+@pytest.mark.ci_cases
 @pytest.mark.paper("S004:5.3")
 @pytest.mark.parametrize("name", TWINS)
 def test_without_a_rule_active_standby_breaks_an_invariant(name: str) -> None:
@@ -30,6 +34,7 @@ def test_without_a_rule_active_standby_breaks_an_invariant(name: str) -> None:
     assert len(found.seeds) > 1, f"active-standby without {name} is {found}"
 
 
+@pytest.mark.ci_cases
 @pytest.mark.paper("S004:5.3")
 @pytest.mark.parametrize("name", LANES)
 def test_without_a_rule_lanes_break_an_invariant(name: str) -> None:

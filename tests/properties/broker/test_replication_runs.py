@@ -14,6 +14,8 @@ MODES = list(Mode)
 NAMES = [mode.value for mode in MODES]
 
 
+@pytest.mark.default_cases
+@pytest.mark.ci_cases("0-active-standby", "0-active-active", "0-active-active-lanes")
 @pytest.mark.paper("S004:I8")
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
 @pytest.mark.parametrize("block", range(4))

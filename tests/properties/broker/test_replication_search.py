@@ -17,6 +17,9 @@ from orderwire.research.sim.replication.disk import main_log
 from orderwire.research.sim.replication.search import SEARCH_SETTINGS, Scope, Search, replay
 from orderwire.verify.replicated.invariants import Batch
 
+pytestmark = pytest.mark.default_cases()
+
+
 MODES = list(Mode)
 NAMES = [mode.value for mode in MODES]
 LANES = Mode.ACTIVE_ACTIVE_LANES
@@ -37,6 +40,8 @@ def test_without_a_fault_every_state_is_good(mode: Mode) -> None:
     assert found.states > 100
 
 
+@pytest.mark.extended
+@pytest.mark.ci_cases
 @pytest.mark.paper("S004:5.2")
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
 @pytest.mark.parametrize("fault", ["crashes", "expiries"])

@@ -48,6 +48,7 @@ def drawn(seed: int, mode: Mode) -> TimedPlan:
     )
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize("mode", Mode)
 def test_promises_are_kept_in_time(mode: Mode, seed: int) -> None:

@@ -12,6 +12,9 @@ from orderwire.broker.replication.settings import Mode
 from orderwire.research.sim.replication.run import Faults, RunSettings, run_replication
 from orderwire.verify.replicated.invariants import Batch, Committed, Lost, judge
 
+pytestmark = pytest.mark.default_cases()
+
+
 MODES = list(Mode)
 NAMES = [mode.value for mode in MODES]
 

@@ -51,6 +51,7 @@ def without(*names: str) -> ChurnSettings:
     return msgspec.structs.replace(SERVER, mechanisms=off(*names))
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("kind", "count"),
     [

@@ -40,6 +40,9 @@ from orderwire.discovery.settings import FEW_MESSAGES
 from orderwire.kernel import RemoteProtocolError
 from orderwire.research.sim.discovery.world import SERVER, DiscoveryWorld
 
+pytestmark = pytest.mark.default_cases()
+
+
 LAN = (MS // 5, 2 * MS)
 
 

@@ -25,6 +25,9 @@ from orderwire.discovery.settings import (
 )
 from orderwire.research.sim.discovery.world import DiscoveryWorld
 
+pytestmark = pytest.mark.default_cases()
+
+
 ALL = Mechanisms()
 LAN = (MS // 5, 2 * MS)
 

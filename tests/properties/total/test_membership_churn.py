@@ -12,6 +12,9 @@ from orderwire.research.sim.causal.swarm import drawn
 from orderwire.trace.events import Event, EventKind
 from orderwire.verify.verdict import Verdict
 
+pytestmark = pytest.mark.default_cases()
+
+
 CHURN = SCENARIOS["swarm-churn"]
 CI_RUNS = 500
 NIGHTLY_RUNS = 10_000
@@ -57,6 +60,7 @@ def churned(seed: int, scenario: Scenario = CHURN) -> Run:
     return run
 
 
+@pytest.mark.ci_cases("0", "50")
 @pytest.mark.parametrize("first", range(0, CI_RUNS, STEP))
 def test_order_is_kept_and_no_life_is_handed_what_was_anothers(first: int) -> None:
     probes: Counter[str] = Counter()

@@ -33,6 +33,9 @@ from orderwire.verify.batch.audit import audit
 from orderwire.verify.batch.source import TableSource
 from orderwire.verify.verdict import Verdict
 
+pytestmark = pytest.mark.default_cases()
+
+
 REST_NS = ms(2_000)
 
 
@@ -87,6 +90,7 @@ def test_lasting_heavy_loss_lets_the_group_come_to_rest_in_many_runs(name: str) 
         assert run(HEAVY[name](seed), seed).violations == (), f"{name}, seed {seed}"
 
 
+@pytest.mark.extended
 @pytest.mark.paper("S003:sec.3.1")
 @pytest.mark.parametrize("name", LARGE)
 def test_large_groups_keep_their_promises_with_headers_left_out(name: str) -> None:

@@ -11,6 +11,9 @@ from orderwire.research.sim.total.costs import Load, measure
 from orderwire.research.sim.total.run import SLOT_NS, Outcome, Plan, run
 from orderwire.research.sim.total.serial_channel import ChannelSettings, Outage
 
+pytestmark = pytest.mark.default_cases()
+
+
 ALL = Destinations(0b111)
 
 

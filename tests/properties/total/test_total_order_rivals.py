@@ -7,6 +7,8 @@ from orderwire.research.baselines.total.catalog import ALGORITHMS, Promises, alg
 from orderwire.research.sim.total.run import GENERATORS, run
 
 
+@pytest.mark.extended
+@pytest.mark.ci_cases
 @pytest.mark.parametrize("generator", GENERATORS)
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_what_it_promises_holds(name: str, generator: str) -> None:
@@ -37,6 +39,7 @@ NOT_PROMISED = {
 }
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("name", NOT_PROMISED)
 def test_what_it_does_not_promise_does_not_hold(name: str) -> None:
     promise, everything = NOT_PROMISED[name]

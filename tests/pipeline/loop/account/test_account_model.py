@@ -24,6 +24,9 @@ from orderwire.pipeline.account.segments import Account, Segments
 from orderwire.pipeline.account.spans import Series, Span
 from orderwire.pipeline.account.window import Window
 
+pytestmark = pytest.mark.extended
+
+
 NAMES = {1: "a", 2**63 - 1: 'b,7,"c', 33: "ü"}
 
 

@@ -44,6 +44,9 @@ from orderwire.pipeline.fleet.table import FleetTable
 from orderwire.pipeline.ingestion import planner
 from orderwire.pipeline.ingestion.brokers import NativeBrokers
 
+pytestmark = pytest.mark.extended
+
+
 TABLES = {"raw": "raw_messages", "typed": "plant", "upsert": "plant", "fleet": "heat"}
 
 
@@ -370,7 +373,6 @@ def test_real_writers_are_complete(plant):
     assert (covered.rows, covered.has_status, covered.has_stopped) == (200, True, True)
 
 
-@pytest.mark.extended
 def test_an_ingest_that_may_not_read_the_status_continues(tmp_path):
     options = "--authorize", "--allow-without-acl"
     with BrokerProcess.start(tmp_path / "broker", *options) as broker:
@@ -415,7 +417,6 @@ def test_spark_recomputes_what_no_history_shows(plant, spark):
 
 
 @pytest.mark.spark
-@pytest.mark.release
 def test_a_streaming_query_keeps_the_account(plant, spark):
     robot = Recorder(plant)
     robot.write(1, 3)

@@ -20,6 +20,9 @@ from orderwire.pipeline.account.ledger import Ledger
 from orderwire.pipeline.erasure.device import Device
 from orderwire.pipeline.erasure.erase import erase
 
+pytestmark = pytest.mark.extended
+
+
 FIXTURE = Path(__file__).with_name("account-1.tar.xz")
 
 

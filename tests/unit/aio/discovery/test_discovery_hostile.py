@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+import sys
 from random import Random
 from typing import Any
 
@@ -301,6 +302,7 @@ def test_so_many_connections_and_no_more() -> None:
     in_virtual_time(work)
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 def test_sources_beyond_so_many_are_counted_together(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("orderwire.aio.discovery.listener._KEYS_MAX", 2)
 

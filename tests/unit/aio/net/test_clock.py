@@ -1,6 +1,7 @@
 """The group's clock: a stepped wall clock changes nothing; the kernel is asked for its error."""
 
 import logging
+import sys
 import time
 from collections.abc import Iterator
 from itertools import count
@@ -76,6 +77,7 @@ def test_two_clocks_of_one_machine_agree() -> None:
     assert before - 1_000_000 <= between <= after + 1_000_000
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 def test_the_first_process_of_a_machine_reads_the_wall_clock_for_all(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -103,6 +105,7 @@ def test_a_new_process_does_not_inherit_the_time_from_before_a_step(
     assert len(list(tmp_path.iterdir())) == 1
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 def test_without_a_place_to_keep_it_each_process_reads_for_itself(tmp_path: Path) -> None:
     assert shared_origin_ns(tmp_path / "nowhere") is None
     shared_origin_ns(tmp_path)

@@ -2,6 +2,7 @@
 
 from random import Random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from protocol_harness.lossy_group import converse
@@ -154,6 +155,7 @@ def test_copies_that_came_do_not_become_notices() -> None:
     assert receiver.lost == []
 
 
+@pytest.mark.extended
 @given(chance=st.randoms(use_true_random=False), lifetime_ms=st.integers(15, 60))
 def test_every_copy_comes_once_or_is_lost_and_notices_are_of_lost_ones(
     chance: Random, lifetime_ms: int
@@ -217,6 +219,7 @@ def test_notices_shorten_the_wait_of_a_group_and_the_audit_finds_no_fault() -> N
     assert [each.verdict.value for each in report.runs] == ["VALID", "VALID"]
 
 
+@pytest.mark.serial
 def test_in_real_time_no_notice_breaks_the_order() -> None:
     """As long as the machine lets it take: how much is lost is the machine's affair."""
     sink = MemorySink()

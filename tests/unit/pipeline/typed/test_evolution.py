@@ -187,7 +187,7 @@ def test_a_declared_column_has_one_unit(table, avro, declared_only):
     assert table.column("a") == [HOUR_US, HOUR_US, 1]
 
 
-@pytest.mark.release
+@pytest.mark.extended
 def test_a_field_may_be_named_like_a_record(table, avro):
     table.create_as_0_3_0(Order=[1])
     table.ingest([avro("int", 2)])
@@ -240,7 +240,7 @@ def test_a_stray_record_does_not_change_a_table_of_0_3_0(table):
     assert table.ingest([STRAY], registry=None) == ["$.id: 'test' is not of type long"]
 
 
-@pytest.mark.release
+@pytest.mark.extended
 def test_other_fields_and_other_schemas_still_widen(table, registry):
     def framed(kind, value):
         schema = json.dumps({"properties": {"a": {"type": kind}}})
@@ -281,7 +281,8 @@ def test_a_widened_column_is_narrowed_by_declaring_it(table, caplog):
     assert table.column("name") == ["a", None]
 
 
-@pytest.mark.release
+@pytest.mark.extended
+@pytest.mark.ci_cases
 @pytest.mark.parametrize(
     ("texts", "kind", "stored", "kept"),
     [

@@ -147,7 +147,8 @@ def test_plain_upserts_name_the_format_and_do_not_become_a_mirror(table, caplog)
         table.ingest([])
 
 
-@pytest.mark.release
+@pytest.mark.extended
+@pytest.mark.ci_cases
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("feed", ["json", "avro"])
 @pytest.mark.parametrize("name", ["docs", "orders", "floats"])
