@@ -2,6 +2,7 @@
 
 import math
 from collections import Counter
+from datetime import UTC, datetime
 from itertools import product
 from random import Random
 
@@ -142,11 +143,64 @@ def test_a_deleted_row_must_be_counted_even_within_an_unknown_gap():
     assert not broken(checked, [RIGHT["kill"], Gap("p", "p/odom", 58, 59, "lost", 1)])
 
 
-@pytest.mark.parametrize(("log", "rules"), [("", {"unknown"}), ("joining again", set())])
-def test_a_rejoin_is_a_downtime(log, rules):
-    polls = event("status", 20, began=20, connected=0), event("status", 21, began=21, connected=1)
-    checked = site((), *polls, *killed(log=log))
-    assert broken(checked, [RIGHT["kill"]._replace(start=19, end=21)]) == rules
+def error_line(clock_s, text="membership lost; joining again"):
+    """Return what a bridge logs when its own clock shows this time."""
+    return f"{datetime.fromtimestamp(clock_s, UTC):%Y-%m-%d %H:%M:%S},000 ERROR {text}\n"
+
+
+def disconnection(start, end):
+    """Return a poll for each second, of which only the last finds the bridge connected."""
+    return [event("status", at, began=at, connected=at == end) for at in range(start, end + 1)]
+
+
+def accepts_unknown(checked, start, end):
+    rules = broken(checked, [RIGHT["kill"]._replace(start=start, end=end)])
+    assert rules <= {"unknown"}
+    return not rules
+
+
+@pytest.mark.parametrize(
+    ("log", "is_rejoin"),
+    [
+        ("", False),
+        (error_line(20, "membership lost"), False),
+        (error_line(20), True),
+        (error_line(5, "another error") + error_line(20, "two\nlines; joining again"), True),
+    ],
+    ids=["no error", "another error", "rejoin", "two lines"],
+)
+def test_a_rejoin_is_a_downtime(log, is_rejoin):
+    checked = site((), *disconnection(20, 30), *killed(log=log))
+    assert accepts_unknown(checked, 19, 30) == is_rejoin
+
+
+def test_a_rejoin_excuses_no_other_disconnection():
+    polls = *disconnection(5, 8), *disconnection(20, 25), *disconnection(40, 45)
+    checked = site((), *polls, *killed(log=error_line(20)), *disconnection(80, 85))
+    assert accepts_unknown(checked, 20, 25)
+    assert not accepts_unknown(checked, 5, 8)
+    assert not accepts_unknown(checked, 40, 45)
+    assert not accepts_unknown(checked, 80, 85)  # of the next incarnation
+
+
+def test_a_rejoin_does_not_excuse_the_earlier_part_of_a_disconnection():
+    checked = site((), *disconnection(10, 35), *killed(log=error_line(30)))
+    assert accepts_unknown(checked, 30, 35)
+    assert not accepts_unknown(checked, 10, 35)
+
+
+def test_a_rejoin_lies_within_the_incarnation_that_logged_it():
+    checked = site((), *killed(log=error_line(80)), *disconnection(80, 85))
+    assert not accepts_unknown(checked, 80, 85)
+
+
+def test_a_rejoin_is_dated_by_the_clock_that_the_host_had_then():
+    """By the second wrong clock, the logged time would be that of the second disconnection."""
+    steps = event("clock", 10, error_s=7_200), event("clock", 50, error_s=7_180)
+    polls = *disconnection(20, 25), *disconnection(40, 45)
+    checked = site((), *steps, *polls, *killed(log=error_line(7_220)))
+    assert accepts_unknown(checked, 20, 25)
+    assert not accepts_unknown(checked, 40, 45)
 
 
 def test_a_gap_may_have_the_time_of_its_own_wrong_clock():

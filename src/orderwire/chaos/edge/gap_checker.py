@@ -13,7 +13,15 @@ from functools import cached_property
 from itertools import groupby
 from typing import Any, NamedTuple
 
-from orderwire.chaos.edge.history import CLOCK_S, MOSQUITTO_SAVE_S, STATUS_S, Event, Row, Site
+from orderwire.chaos.edge.history import (
+    CLOCK_S,
+    MOSQUITTO_SAVE_S,
+    STATUS_S,
+    Event,
+    Row,
+    Site,
+    logged_rejoins,
+)
 from orderwire.chaos.edge.matching import Matching
 
 STATES = "lost", "unknown", "pending", "dead_letter"
@@ -212,7 +220,7 @@ def _deliveries(site: Site, sent: Event) -> int:
 
 def needless_unknown(case: Comparison) -> Iterator[str]:
     """An `unknown` gap lies within a time for which no bridge can account."""
-    windows = _merged(_blind_times(case.site))
+    windows = _merged(_blind_times(case))
 
     def is_within(seconds: float, start: float, end: float) -> bool:
         at = seconds - case.wall_offset
@@ -227,8 +235,9 @@ def needless_unknown(case: Comparison) -> Iterator[str]:
         yield f"the bridge was recording during {_some(needless)}"
 
 
-def _blind_times(site: Site) -> Iterator[tuple[float, float]]:
+def _blind_times(case: Comparison) -> Iterator[tuple[float, float]]:
     """Yield when a bridge was down or disconnected, or had its records in a spool that was hit."""
+    site = case.site
 
     def reconnection(after: float) -> float:
         times = (e["at"] for e in site.of["status"] if e["began"] > after and e["connected"])
@@ -241,10 +250,19 @@ def _blind_times(site: Site) -> Iterator[tuple[float, float]]:
     for each in site.of["spool-deleted"] + site.of["damage"]:
         yield each["began"] - STATUS_S, reconnection(each["at"])
     # A bridge disconnects from its source while it joins its discovery domain again.
-    if any("joining again" in each["log"] for each in site.ends):
-        for each in site.of["status"]:
-            if not each["connected"]:
-                yield each["began"], reconnection(each["at"])
+    for at in _rejoin_times(case):
+        yield at, reconnection(at)
+
+
+def _rejoin_times(case: Comparison) -> Iterator[float]:
+    """Yield when a bridge began to join again, on the events' clock. Its log has its own clock."""
+    site = case.site
+    for started, end in zip(site.of["started"], site.ends, strict=False):
+        for logged in logged_rejoins(end):
+            for error_s in case.clock_errors:
+                at = logged - error_s - case.wall_offset
+                if started["at"] <= at <= end["at"] and site.had_clock_error(error_s, at):
+                    yield at
 
 
 def _merged(intervals: Iterable[tuple[float, float]]) -> list[tuple[float, float]]:
@@ -294,7 +312,7 @@ def vague_loss(case: Comparison) -> Iterator[str]:
             times += [row.stamp_ns / 1e9 for row in site.copies.get(f"{name} {neighbour}", ())]
     # So are the start and the end of a bridge, for a topic's first and last messages.
     first_at = min(each["at"] for each in site.published.values())
-    blind = _merged([(site.of["started"][0]["at"], first_at), *_blind_times(site)])
+    blind = _merged([(site.of["started"][0]["at"], first_at), *_blind_times(case)])
 
     def is_near(seconds: float) -> bool:
         if seconds == -math.inf:  # the start of a hole across a step of the clock is not known

@@ -27,10 +27,12 @@ Its fate is `row` or `dropped`. An event with `began` ends an interval. `wall_ns
 | `transfer` | `bytes` that the host has sent and received since its return at `began` |
 """
 
+import math
 import re
 import zlib
 from collections import Counter, defaultdict
 from collections.abc import Iterable
+from datetime import UTC, datetime
 from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
@@ -46,6 +48,7 @@ CLOCK_S = 1.0
 HEADER_BYTES, TRAILER_BYTES = 8_192, 64
 """Bytes before and after a message in a spool that may be needed to read it."""
 DEAD_LETTERS = ""
+_LOG_TIME = re.compile(r"^(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3}) ", re.M)
 
 
 class Row(NamedTuple):
@@ -139,6 +142,15 @@ class Site:
         """Return the index in `ends` of the bridge that runs at a time, or starts next."""
         return sum(1 for end in self.ends if end["at"] < at)
 
+    def had_clock_error(self, error_s: int, at: float) -> bool:
+        """Return whether the host's clock had this error within `CLOCK_S` of a time."""
+        steps = [(-math.inf, 0), *((each["at"], each["error_s"]) for each in self.of["clock"])]
+        ends = [*(each["at"] for each in self.of["clock"]), math.inf]
+        return any(
+            step_error_s == error_s and start - CLOCK_S <= at <= end + CLOCK_S
+            for (start, step_error_s), end in zip(steps, ends, strict=True)
+        )
+
     def _number_streams(self, rows: list[Row]) -> dict[str, int]:
         """Find the index in `ends` of each stream's bridge, which its last message shows."""
         indexes: dict[str, int] = {}
@@ -216,6 +228,16 @@ class Site:
             if not self.dead[each["crc"]] and not self.server_may_lack(each):
                 found.append(f"an undecodable message of {each['topic']} is not a dead letter")
         return found
+
+
+def logged_rejoins(end: Event) -> list[float]:
+    """Return when a bridge that has ended logged a rejoin, in seconds since 1970 by its clock."""
+    _, *parts = _LOG_TIME.split(end["log"])
+    return [
+        datetime.fromisoformat(time).replace(tzinfo=UTC).timestamp()
+        for time, text in zip(parts[::2], parts[1::2], strict=True)
+        if "; joining again" in text
+    ]
 
 
 def totals_of(exited: Event) -> str:
