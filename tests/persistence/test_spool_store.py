@@ -1,30 +1,16 @@
 """The files of a spool: bad blocks, interrupted operations, and the reuse of space."""
 
 import errno
-import lzma
-import math
 import os
-import random
-import shutil
-import sqlite3
 import statistics
 from contextlib import closing
-from pathlib import Path
 
-import msgspec
 import pytest
-from crc32c import crc32c
+from spool_harness.store import LIMIT, Model, files_of, load, opened, restore, write_version_1
 
-from orderwire import Persistent
-from orderwire.participant.envelopes import Envelope
 from orderwire.participant.persistent.spool import frames
-from orderwire.participant.persistent.spool.state import Chunk, StreamState, Update
 from orderwire.participant.persistent.spool.store import Store
-from orderwire.participant.transient.history import Kept
-from orderwire.persistence.records import Cause
 
-LIMIT = 1 << 20
-"""The smallest spool, whose segments have 64 KiB."""
 BLOCK = 4_096
 
 
@@ -32,74 +18,6 @@ BLOCK = 4_096
 def _no_waiting_for_the_disk(monkeypatch):
     monkeypatch.setattr(os, "fsync", lambda descriptor: None)
     monkeypatch.setattr(os, "fdatasync", lambda descriptor: None, raising=False)
-
-
-class Model:
-    """Makes updates, and remembers the samples that are not acknowledged."""
-
-    def __init__(self, seed, streams=3):
-        self.random = random.Random(seed)
-        self.written = dict.fromkeys(range(1, streams + 1), 0)
-        self.acknowledged = dict(self.written)
-        self.waiting = {}
-
-    def update(self, stream, *sizes):
-        state = StreamState(
-            id=stream,
-            topic=f"topic/{stream}",
-            durability=Persistent(),
-            source="ana",
-            run="",
-            process=0,
-            schema=None,
-            schema_header=b"",
-            has_inline_schema=False,
-            acknowledged=self.acknowledged[stream],
-            offsets={0: self.acknowledged[stream]},
-            topic_id="id",
-            routing=None,
-        )
-        samples, causes = [], []
-        for size in sizes:
-            self.written[stream] = sequence = self.written[stream] + 1
-            envelope = Envelope(self.random.randbytes(size), b"key", {"n": b"%d" % sequence})
-            samples.append(Kept(sequence, envelope, -1, sum(self.written.values()), 0, 0))
-            causes.append((Cause(99, sequence, "other", 5),))
-            self.waiting[stream, sequence] = samples[-1], causes[-1]
-        chunks = [Chunk(self.written[stream], samples, causes, list(sizes))] if sizes else []
-        return Update(stream, state, chunks)
-
-    def acknowledge(self, stream, last):
-        for sequence in range(self.acknowledged[stream] + 1, last + 1):
-            del self.waiting[stream, sequence]
-        self.acknowledged[stream] = last
-        return self.update(stream)
-
-
-def opened(directory):
-    store = Store(directory, LIMIT)
-    store.found = store.open()
-    return closing(store)
-
-
-def load(store, acknowledged):
-    return {
-        (stream, kept.sequence): (kept, causes)
-        for stream, after in acknowledged.items()
-        for chunk in store.load([(stream, after, math.inf)])[0]
-        for kept, causes in zip(chunk.samples, chunk.causes, strict=True)
-    }
-
-
-def files_of(directory):
-    return {each.name: each.read_bytes() for each in sorted(directory.iterdir())}
-
-
-def restore(directory, files):
-    shutil.rmtree(directory, ignore_errors=True)
-    directory.mkdir()
-    for name, content in files.items():
-        (directory / name).write_bytes(content)
 
 
 def unreadable(path, start):
@@ -249,20 +167,8 @@ def test_a_later_format_is_refused_and_left_unchanged(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("file", ["spool.db", "spool.db-wal"])
 def test_bad_blocks_in_a_spool_of_version_1_are_reported_and_do_not_stop_it(tmp_path, file):
-    model, spool, encode = Model(seed=1, streams=1), tmp_path / "spool", msgspec.msgpack.encode
-    stored = lzma.decompress((Path(__file__).parent / "spool-1.db.xz").read_bytes())
-    restore(spool, {"spool.db": stored})
-    with closing(sqlite3.connect(spool / "spool.db")) as database:
-        database.execute("PRAGMA locking_mode = EXCLUSIVE")
-        database.executescript("DELETE FROM chunks; DELETE FROM streams")
-        database.execute("INSERT INTO streams VALUES (1, ?)", [encode(model.update(1).state)])
-        for number in range(1, 61):
-            data = encode(model.update(1, 700).chunks[0])
-            row = number, len(data), number, crc32c(data), data
-            database.execute("INSERT INTO chunks VALUES (1, ?, ?, ?, ?, ?)", row)
-            if number % 15 == 0:
-                database.commit()
-        files = files_of(spool)
+    model, spool = Model(seed=1, streams=1), tmp_path / "spool"
+    files = write_version_1(spool, model)
     files = files if file.endswith("wal") else files_of(spool)
     recovered = []
     for start in range(0, len(files[file]), BLOCK):
