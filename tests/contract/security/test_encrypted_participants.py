@@ -129,11 +129,38 @@ async def test_a_capture_holds_payloads_only_without_credentials(ca, capture):
         assert rejected(ben)[:2] == (0, 0)
     assert not leaks(capture)
     assert max(len(data) for _, data, to, _ in capture if to) <= 1_400
-    calls = {call for *_, to, call in capture if to}
     async with group(settings, ana=None, ben=None) as (ana, ben):
         await exchange(ana, [ben], payloads)
     assert leaks(capture)
-    assert calls == {call for *_, to, call in capture if to}, "segmentation offload is used alike"
+
+
+@in_a_loop
+async def test_a_burst_of_datagrams_is_encrypted_and_uses_segmentation_offload(ca, capture):
+    """A participant may send a burst on its TCP connection instead, so this uses endpoints."""
+    addresses = dict(enumerate(map(split_address, free_members(*"01").values())))
+    settings, received, ends = EndpointSettings(datagram_bytes_max=1_400), [], []
+    async with AsyncExitStack() as stack:
+        for me in addresses:
+            own = ca.credentials(str(me))
+            ends.append(await Endpoint.open(me, addresses, settings=settings, credentials=own))
+            stack.push_async_callback(ends[me].close)
+        channels = [endpoint.channel(1) for endpoint in ends]
+        for channel in channels:
+            channel.attach(
+                lambda _, pdu, __: received.append(bytes(pdu)), pytest.fail, lambda: None
+            )
+        sender = ends[0]
+        await until(lambda: all(endpoint.has_met_all for endpoint in ends))
+        sender._paths[1].use(1_400)
+        capture.clear()
+        before = sender.sends
+        channels[0].send(1, SECRET * 1_000)
+        datagrams = [data for _, data, to, _ in capture if to]
+        assert sender.sends - before == (1 if sender._udp.offload else len(datagrams))
+        await until(lambda: received == [SECRET * 1_000])
+    assert sum(map(len, datagrams)) > len(SECRET) * 1_000
+    assert max(map(len, datagrams)) <= 1_400
+    assert not leaks(capture)
 
 
 @in_a_loop
