@@ -1,10 +1,9 @@
 """The rules that a linter does not know: determinism in cores, size of modules, where Spark is."""
 
 import ast
+import re
 from collections.abc import Iterator
 from pathlib import Path
-
-import pytest
 
 SOURCE = Path(__file__).parents[1] / "src" / "orderwire"
 RUNTIMES = {"bridges", "chaos", "aio", "cli", "lab", "participant", "pipeline", "report", "web"}
@@ -39,16 +38,27 @@ def _banned(tree: ast.AST) -> Iterator[str]:
                         yield f"line {node.lineno}: from {module} import {alias.name}"
 
 
-@pytest.mark.parametrize("path", MODULES, ids=lambda path: str(path.relative_to(SOURCE)))
-def test_module_is_tidy(path: Path) -> None:
-    text = path.read_text()
-    tree = ast.parse(text)
-    if _package(path) not in RUNTIMES and path.name != "generate.py":
-        assert list(_banned(tree)) == []
-    assert len(text.splitlines()) <= MODULE_LINES_MAX
-    if _package(path) != "pipeline":
-        assert "import pyspark" not in text.replace("import pyspark_orderwire", "")
-        assert "from pyspark" not in text
+def test_deterministic_packages_read_no_clock_or_random_source() -> None:
+    cores = [path for path in MODULES if _package(path) not in RUNTIMES]
+    assert SOURCE / "ordering/fifo.py" in cores
+    found = [
+        f"{path.relative_to(SOURCE)}, {use}"
+        for path in cores
+        if path.name != "generate.py"
+        for use in _banned(ast.parse(path.read_text()))
+    ]
+    assert found == []
+
+
+def test_no_module_is_too_long() -> None:
+    lines = {path: len(path.read_text().splitlines()) for path in MODULES}
+    assert {path: count for path, count in lines.items() if count > MODULE_LINES_MAX} == {}
+
+
+def test_only_the_pipeline_imports_pyspark() -> None:
+    pyspark = re.compile(r"import pyspark(?!_orderwire)|from pyspark")
+    users = {_package(path) for path in MODULES if pyspark.search(path.read_text())}
+    assert users == {"pipeline"}
 
 
 def test_no_module_has_a_catch_all_name() -> None:
