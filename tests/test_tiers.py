@@ -41,6 +41,10 @@ import pytest
 def test_seeds(seed): pass
 """
 UNKNOWN_CASE = ONLY_RELEASE.replace("release", 'ci_cases("2")')
+SHIFTED = """
+def test_samples():
+    assert [f"sample {n} a" for n in range(5_000)] == [f"sample {n} b" for n in range(5_000)]
+"""
 LEAKS = """
 import os, socket, subprocess, isolation, pytest
 from confluent_kafka import Producer
@@ -76,7 +80,7 @@ def run_pytest(folder: Path, tests: str, *arguments: str) -> str:
     """Run these tests with the project's settings and plugins, and return the output."""
     for each in ("support", "properties"):
         (folder / "tests" / each).mkdir(parents=True)
-    plugins = [f"tests/support/{name}.py" for name in ("tiers", "isolation")]
+    plugins = [f"tests/support/{name}.py" for name in ("tiers", "isolation", "short_diffs")]
     for name in ("pyproject.toml", *plugins):
         shutil.copy(TESTS.parent / name, folder / name)
     (folder / "tests/properties/test_a.py").write_text(tests)
@@ -117,6 +121,13 @@ def test_a_function_that_ci_would_not_run_is_a_collection_error(tmp_path, tests,
     output = run_pytest(tmp_path, tests, "-n0")
     assert error in output
     assert "1 error during collection" in output
+
+
+def test_long_lists_are_compared_without_a_full_diff(tmp_path, monkeypatch):
+    monkeypatch.setenv("CI", "true")
+    output = run_pytest(tmp_path, SHIFTED, "-n0", "-v")
+    assert "At index 0 diff: 'sample 0 a' != 'sample 0 b'" in output
+    assert "Full diff" not in output
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
