@@ -1,7 +1,7 @@
 """What a spool keeps when a power cut discards everything that was not synced."""
 
 import pytest
-from broker_harness.persistent_topics import WAIT_S, asynchronous, numbers, persistent
+from broker_harness.persistent_topics import WAIT_S, asynchronous, consume, numbers, persistent
 from discovered import until
 from loopback import free_members
 from spool_harness.disk import volatile_disk
@@ -10,7 +10,8 @@ from spool_harness.store import Model, load, opened, payloads_in, restore, write
 from orderwire import Participant
 from orderwire.participant import participant as opening
 from orderwire.participant.durability import SPOOL_SYNC_MS_MAX
-from orderwire.participant.persistent.spool import segment
+from orderwire.participant.persistent.spool import searches, segment
+from orderwire.participant.persistent.spool.backlog import Backlog
 from orderwire.participant.persistent.status.journal import Journal
 
 
@@ -171,3 +172,28 @@ async def test_closing_makes_the_samples_and_the_status_durable(offline, disk, s
         writer.write(b"last")
     assert payloads_in(disk.synced_image(spool), rebooted) == [b"flushed", b"last"]
     assert [run.heartbeat.state for run in Journal(rebooted).open()] == ["stopped"]
+
+
+@pytest.mark.extended
+@asynchronous
+async def test_a_power_cut_during_the_first_upload_repeats_no_sample(
+    offline, disk, spool, rebooted, orderwire_broker, name, monkeypatch
+):
+    """The offset from which the next process searches the log must be durable before the upload."""
+    monkeypatch.setattr(searches, "IN_FLIGHT_S", 0.01)
+    monkeypatch.setattr(searches, "RECENT_RECORDS", 0)  # as if many other records had followed
+    async with offline() as ana:
+        ana.writer(persistent(name)).write_many(numbers(3))
+    images, start = [], Backlog.start
+
+    def start_upload(backlog, *arguments):
+        images.append(disk.synced_image(spool))
+        start(backlog, *arguments)
+
+    monkeypatch.setattr(Backlog, "start", start_upload)
+    async with Participant("ana", brokers=orderwire_broker, spool=spool) as ana:
+        await ana.flush(WAIT_S)
+    restore(rebooted, images[0])
+    async with Participant("ana", brokers=orderwire_broker, spool=rebooted) as ana:
+        await ana.flush(WAIT_S)
+    assert [record.value() for record in consume(orderwire_broker, name)] == numbers(3)

@@ -12,6 +12,7 @@ import pytest
 from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic
 from deltalake import DeltaTable
+from msgspec.structs import replace
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline.checkpoints import CHECKPOINTS, application_of, check_topic, start_checked
@@ -294,6 +295,28 @@ def test_a_change_under_a_running_ingest_stops_the_commit(
             topic.land(writer)
     topic.ingest(accept_changed_topic=True)
     assert topic.landed == list(range(7))
+
+
+def test_records_that_are_replaced_while_their_batch_is_read_are_not_committed(
+    topic: Topic, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The log keeps its id and the ingested records, as after a restore from a recent backup."""
+    last_records = NativeProbe.last_records
+
+    def replaced_from_offset_2(probe, wanted):
+        return {
+            where: replace(anchor, sha256="0" * 16) if anchor.offset >= 2 else anchor
+            for where, anchor in last_records(probe, wanted).items()
+        }
+
+    topic.ingest(2)
+    topic.write(3)
+    with topic.writer() as writer:
+        writer.begin({0: 5, 1: 0})
+        monkeypatch.setattr(NativeProbe, "last_records", replaced_from_offset_2)
+        with pytest.raises(InterferenceError, match="different record at offset 4"):
+            topic.land(writer)
+    assert topic.landed == [0, 1]
 
 
 def test_a_denied_topic_is_not_reported_as_missing(tmp_path: Path) -> None:

@@ -1,6 +1,7 @@
 """Upserts keep the value that a replaying reader ends with. The tasks run in this process."""
 
 import asyncio
+import dataclasses
 import json
 import shutil
 import time
@@ -132,6 +133,23 @@ def test_late_causes_duplicates_and_retries_keep_the_order(jobs, monkeypatch, ca
     wider = StructType().add("state", "integer")
     assert jobs.ingest(schema=wider, retry_dead_letters=True) == TableIngested(1, 0)
     assert jobs.states() == dict.fromkeys("abyz", 2) | {"c": 300}
+
+
+def test_a_retry_keeps_later_rows_that_predate_the_key_index(jobs, monkeypatch):
+    """Tables of earlier releases have rows that the index does not know."""
+    state = choice.Chooser.state
+
+    def without_index(chooser):
+        last = msgspec.structs.replace(chooser.last, typed=None)
+        return state(dataclasses.replace(chooser, last=last))
+
+    monkeypatch.setattr(choice.Chooser, "state", without_index)
+    narrow, wider = (StructType().add("state", kind) for kind in ("byte", "integer"))
+    too_large = jobs.plain("replaced", 300), jobs.plain("only", 300)
+    assert jobs.ingest(*too_large, schema=narrow) == TableIngested(0, 2)
+    jobs.ingest(jobs.plain("replaced", 1))
+    jobs.ingest(schema=wider, retry_dead_letters=True)
+    assert jobs.states() == {"replaced": 1, "only": 300}
 
 
 def test_the_first_format_of_the_index_continues(jobs, monkeypatch):

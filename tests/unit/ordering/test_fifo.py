@@ -149,6 +149,15 @@ def test_a_restarted_sender_counts_from_zero_again() -> None:
     assert outcome(core.receive(SENDER, again[1], Instant(ms(502)))) == ["4"]
 
 
+def test_a_delayed_message_of_an_earlier_incarnation_is_discarded() -> None:
+    core = receiver()
+    earlier, later = messages(1), messages(2, start=ms(500), first_number=1)
+    assert outcome(core.receive(SENDER, earlier[0], Instant(ms(5)))) == ["0"]
+    assert outcome(core.receive(SENDER, later[0], Instant(ms(501)))) == ["1"]
+    assert outcome(core.receive(SENDER, earlier[0], Instant(ms(502)))) == ["0 late"]
+    assert outcome(core.receive(SENDER, later[1], Instant(ms(503)))) == ["2"]
+
+
 def test_wrong_use_and_wrong_peers_are_told_apart() -> None:
     core = receiver()
     with pytest.raises(LocalProtocolError, match="at least one destination"):

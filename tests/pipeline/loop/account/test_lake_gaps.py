@@ -159,6 +159,20 @@ def test_only_an_offline_source_of_an_ingested_topic_is_unknown(plant):
     ]
 
 
+def test_a_drop_that_may_belong_to_a_topic_that_is_not_ingested_has_no_count(plant):
+    robot = Recorder(plant)
+    robot.write(1)
+    camera = replace(
+        robot.progress(1),
+        id=robot.stream + 10**6,
+        topic=f"{robot.source}/camera",
+        kafka_topic=f"{plant.site}.r1.camera",
+    )
+    robot.announce(1, drops=[Drop("", "queue", at(1), at(2), 7)], others=[camera])
+    assert ingested(plant, topics=[robot.topic]) == [("unknown", None, "queue", 1, 2)]
+    assert [gap.topic for gap in report(plant).gaps] == [robot.topic]
+
+
 @kinds("fleet")
 def test_a_shared_stream_names_its_pattern_unless_dds_numbers_name_the_topic(plant):
     mqtt, dds = Recorder(plant, "r1", shared=True), Recorder(plant, "r2", shared=True)

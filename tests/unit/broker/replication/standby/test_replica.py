@@ -95,6 +95,28 @@ def test_what_counts_is_on_disk(flush: Flush) -> None:
         assert len(log.durable) == log.size
 
 
+def test_a_follower_does_not_acknowledge_records_that_arrive_during_its_sync() -> None:
+    group = running(2, flush=Flush.GROUP)
+    follower = group.replicas[BrokerId(1)]
+    first = group.send(0, b"a")
+    group.talk(sync=False)
+    work = follower.begin_sync(group.now)
+    assert work is not None
+    work.run()
+
+    second = group.send(0, b"b")
+    group.sync(0)
+    group.talk(sync=False)
+    assert group.values(1) == [b"a", b"b"]
+    group.do(BrokerId(1), follower.end_sync(work, group.now))
+    group.talk(sync=False)
+    assert first in group.answers
+    assert second not in group.answers
+
+    group.talk()
+    assert second in group.answers
+
+
 def test_only_the_original_takes_produce_requests() -> None:
     group = running()
     assert refusal(group, group.send(1, b"a")) is ErrorCode.NOT_LEADER_OR_FOLLOWER
