@@ -6,6 +6,9 @@
 
 Add the commit to `released.COMMITS`. Never regenerate a folder with newer code. This script suits
 the latest release; for an earlier one, use the script of the commit that added its folder.
+
+Name `interface`, `keys` and the parts whose formats the release has added or changed. Capture
+`keys` last, because its commands read other parts.
 """
 
 import asyncio
@@ -20,8 +23,10 @@ import time
 import tomllib
 from pathlib import Path
 
+import capture_fleet
 import capture_recorder
 import released
+import released_outputs
 from bag_harness import TEXT, text, write_mcap
 from confluent_kafka import Consumer, Producer, TopicPartition, admin
 from loopback import free_members
@@ -319,7 +324,10 @@ def history(folder):
 
 def keys(folder):
     inputs = released.unpack("files", folder.parent)
-    return {each.__name__: released.output_keys(each, inputs) for each in released.OUTPUTS}
+    return {
+        each.__name__: released_outputs.output_keys(each, inputs)
+        for each in released_outputs.OUTPUTS
+    }
 
 
 def without_owner(entry):
@@ -336,16 +344,18 @@ if __name__ == "__main__":
     parts = dict.fromkeys(released.DEPLOYMENTS, deployment)
     parts |= {part.__name__: part for part in (interface, keys, files, history, typed, tables)}
     parts |= {part.__name__: part for part in (up, partitions, inputs, certificates)}
-    parts |= {part.__name__: part for part in capture_recorder.PARTS}
+    parts |= {part.__name__: part for part in (*capture_recorder.PARTS, *capture_fleet.PARTS)}
     for name in sys.argv[2:] or parts:
         with tempfile.TemporaryDirectory() as scratch:
             data = Path(scratch) / name
             content = json.dumps(parts[name](data), sort_keys=True)
             (target / f"{name}.json.xz").write_bytes(lzma.compress(content.encode()))
-            for commit in data.glob("*/*/_delta_log/*.json"):  # its history names the location
+            for commit in data.glob("**/_delta_log/*.json"):  # its history names the location
                 commit.write_text(commit.read_text().replace(scratch, ""))
-            for lock in data.glob("*/_locks/*"):  # names the host
+            for lock in data.glob("**/_locks/*"):  # names the host
                 lock.write_text("")
+            for log in data.glob("*.log"):  # a process's log, which names paths
+                log.unlink()
             if data.exists():
                 with tarfile.open(target / f"{name}.tar.xz", "w:xz") as archive:
                     archive.add(data, name, filter=without_owner)

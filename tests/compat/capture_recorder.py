@@ -16,16 +16,16 @@ from bridge_harness.released_robots import start_broker
 from broker_harness.corruption import flip
 from broker_harness.persistent_topics import answer_requests, consume
 from confluent_kafka import Producer
+from lake_harness.inline_spark import inline_spark
 from namespaces import network
 from process_harness.local_hosts import ADDRESS, LocalHosts
 from public_interface import json_keys
-from released import TIMEOUT_S, digest, run
+from released import TIMEOUT_S, lake_digests, run, run_inline
 from view_cluster import until
 
 from orderwire import DeltaCausal, Fifo, Position, sync
 from orderwire.pipeline import Lake, TopicSource, ingest_fleet
-from orderwire.pipeline.fleet import ingest as fleet_ingest
-from orderwire.pipeline.session import spark_session
+from orderwire.pipeline.fleet.table import FleetTable
 
 
 def _record_through_an_outage(folder, early_copy):
@@ -97,26 +97,21 @@ def shared(folder):
     return {}
 
 
-def _digests(folder):
-    lake = Lake(folder)
-    return {name: digest(lake.read_arrow(name)) for name in lake.tables()}
-
-
 def fleet(folder):
     """A log with the numbers 0 to 5 of two robots, and two lakes.
 
     `lake` has all of them, from two batches. In `interrupted`, the second batch ended after its
     first commit.
     """
-    append, commits = fleet_ingest.append_stored, []
+    spark = inline_spark()
+    append, commits = FleetTable.append, []
 
     def append_once(*arguments, **options):
         if commits:
             raise KeyboardInterrupt
         commits.append(append(*arguments, **options))
-        return commits[0]
 
-    with start_broker(folder / "broker") as broker, spark_session() as spark:
+    with start_broker(folder / "broker") as broker:
         source = ("--bootstrap", broker.address)
         for name in ("r1", "r2"):
             robots.drive(broker.address, name, range(3))
@@ -126,12 +121,24 @@ def fleet(folder):
         for name in ("r1", "r2"):
             robots.drive(broker.address, name, range(3, 6))
         with (
-            mock.patch.object(fleet_ingest, "append_stored", append_once),
+            mock.patch.object(FleetTable, "append", append_once),
             contextlib.suppress(KeyboardInterrupt),
         ):
             ingest_fleet(spark, log, Lake(folder / "interrupted"), topics="fleet/**")
-        printed = run("ingest", *source, "--lake", folder / "lake", *robots.FLEET_INGEST)
-    return {"lake": _digests(folder / "lake"), "ingest": sorted(json_keys(printed))}
+        printed = run_inline("ingest", *source, "--lake", folder / "lake", *robots.FLEET_INGEST)
+    return {"lake": lake_digests(Lake(folder / "lake")), "ingest": sorted(json_keys(printed))}
+
+
+def migrated(folder):
+    """The fixture `fleet` of 0.4.0, whose interrupted batch this release has finished."""
+    old = released.unpack("fleet", folder.parent, "0.4.0")
+    folder.mkdir()
+    (old / "broker").rename(folder / "broker")
+    lake = (old / "interrupted").rename(folder / "lake")
+    with start_broker(folder / "broker") as broker:
+        options = ("--bootstrap", broker.address, "--lake", lake, *robots.FLEET_INGEST)
+        printed = run_inline("ingest", *options)
+    return {"lake": lake_digests(Lake(lake)), "ingest": sorted(json_keys(printed))}
 
 
 def upserts(folder):
@@ -156,7 +163,7 @@ def upserts(folder):
             target = ("--lake", folder / "lake", f"--topic={name}", f"--table={name}")
             printed += run_on_spark("ingest", *source, *target, "--upsert", "--rows-max=3")
     return {
-        "lake": _digests(folder / "lake"),
+        "lake": lake_digests(Lake(folder / "lake")),
         "ingest": sorted(json_keys(printed)),
         "request": repr(released.fields(request)),
     }
@@ -178,6 +185,20 @@ def repaired(folder):
     return {"log repair": sorted(json_keys(printed))}
 
 
+def _write_log(deployment, address, messages):
+    for message in messages:
+        deployment.run("pub", "log", message, "--me=ana", "--durability=persistent", address)
+
+
+def _stop_hosts(deployment, servers, folder):
+    status = json.loads(deployment.run("cluster", "status", "--data=0", "--json"))
+    deployment.stop(servers)
+    for pattern in ("*/*.log", "*/*/zookeeper.*", "*/internal/cluster.json"):
+        for path in folder.glob(pattern):  # they name local paths, and each start writes them
+            path.unlink()
+    return {"cluster status": sorted(json_keys(status))}
+
+
 def hosts(folder):
     """The directories of three hosts, with three samples of the persistent topic `log`."""
     folder.mkdir()
@@ -186,14 +207,24 @@ def hosts(folder):
         servers = deployment.serve(range(3))
         options = ("--replication=3", "--config=retention.ms=-1", ADDRESS)
         deployment.run("topic", "create", "log", *options)
-        for message in "123":
-            deployment.run("pub", "log", message, "--me=ana", "--durability=persistent", ADDRESS)
-        status = json.loads(deployment.run("cluster", "status", "--data=0", "--json"))
-        deployment.stop(servers)
-    for pattern in ("*/*.log", "*/ensemble/zookeeper.*", "*/internal/cluster.json"):
-        for path in folder.glob(pattern):  # they name local paths, and each start writes them
-            path.unlink()
-    return {"cluster status": sorted(json_keys(status))}
+        _write_log(deployment, ADDRESS, "123")
+        return _stop_hosts(deployment, servers, folder)
 
 
-PARTS = (spool, dds_spool, shared, fleet, upserts, repaired, hosts)
+def grown(folder):
+    """Like `hosts`, but host 1 was a single host for the first two samples."""
+    folder.mkdir()
+    with network(1) as [machine]:
+        deployment, address = LocalHosts(machine, folder), "--address=127.0.0.1:9092"
+        single = deployment.start("up", "--data=1", "--replicas=1", "--no-web", "--json")
+        assert single.stdout.readline()
+        deployment.run("topic", "create", "log", "--config=retention.ms=-1", address)
+        _write_log(deployment, address, "12")
+        deployment.stop([single])
+        servers = deployment.serve(range(3), "--change-hosts")
+        deployment.run("cluster", "rebalance", "--data=0")
+        _write_log(deployment, ADDRESS, "3")
+        return _stop_hosts(deployment, servers, folder)
+
+
+PARTS = (spool, dds_spool, shared, fleet, migrated, upserts, repaired, hosts, grown)

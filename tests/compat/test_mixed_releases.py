@@ -257,6 +257,7 @@ def test_each_process_runs_its_own_release(connect, processes):
     assert version not in released.RELEASES
 
 
+@pytest.mark.ci_cases("*-local", "*-bootstrap old encrypted", "*-static *", "*-zookeeper old")
 @pytest.mark.parametrize("setup", SETUPS + ZOOKEEPER_SETUPS)
 def test_every_order_and_size(setup, connect, processes):
     directions = connect(setup)
@@ -272,6 +273,7 @@ def test_every_order_and_size(setup, connect, processes):
         exchange(directions, ("SelectiveTotal", {"group": words[0], "session_ms": 20_000}))
 
 
+@pytest.mark.ci_cases("*-local", "*-bootstrap new")
 @pytest.mark.parametrize("setup", [each for each in SETUPS if not each.startswith("static new")])
 def test_either_member_leaves_cleanly_and_returns(setup, connect, processes):
     directions = connect(setup)
@@ -337,10 +339,11 @@ def test_persistent_topics_and_positions(broker, partitions, connect, processes)
 
 
 @pytest.mark.parametrize("broker", NAMES)
+@pytest.mark.parametrize(  # 0.3.0 has neither spools nor shared Kafka topics
+    "processes", OLD_RELEASES[1:], indirect=True
+)
 def test_a_spooled_backlog_reaches_a_shared_kafka_topic(broker, connect, processes, tmp_path):
     directions = connect("local", join=False)
-    if processes.old_release == "0.3.0":  # it has neither spools nor shared Kafka topics
-        pytest.skip("needs release 0.4.0")
     durability = ("Persistent", {"kafka_topic": "fleet"})
     content = {
         name: [(f"{name}/topic{n % 2}", *each[1:]) for n, each in enumerate(SIZES)]

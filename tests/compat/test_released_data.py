@@ -4,7 +4,7 @@ import ast
 import asyncio
 import json
 import operator
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from decimal import Decimal
 
 import pytest
@@ -12,12 +12,19 @@ import released
 from bag_harness import TEXT, text, write_mcap
 from bridge_harness import released_robots as robots
 from confluent_kafka import Producer
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
 from deltalake import DeltaTable
 from loopback import free_members
 from public_interface import json_keys
-from released import digest, expected, run, stored_records, unpack
+from released import (
+    digest,
+    expected,
+    redate,
+    releases_with,
+    run,
+    run_inline,
+    stored_records,
+    unpack,
+)
 
 from orderwire import (
     Credentials,
@@ -40,8 +47,11 @@ from orderwire.trace.reader import read_trace
 
 LATER_RELEASES = released.RELEASES[1:]
 BROKER = "--topic-config=retention.ms=-1"
-each_release = pytest.mark.parametrize("release", released.RELEASES)
-from_0_3_0 = pytest.mark.parametrize("release", released.RELEASES[2:])
+
+
+def each_release(name):
+    """Run a test for each release that has this fixture. The first case is the newest."""
+    return pytest.mark.parametrize("release", releases_with(name))
 
 
 def assert_same(table, wanted):
@@ -70,7 +80,7 @@ def test_records_offsets_users_and_acls(deployment, tmp_path):
     assert [record for record in wanted["records"] if record not in records] == []
 
 
-@pytest.mark.ci_cases("standalone-0.4.0", "active-standby-0.2.0")
+@pytest.mark.ci_cases("standalone-0.5.0", "active-standby-0.2.0")
 @pytest.mark.parametrize(
     ("deployment", "release"),
     [
@@ -101,9 +111,9 @@ def test_compacted_logs_transactions_and_both_group_protocols(deployment, releas
                 assert [row[2].split("'")[1] for row in rows] == 2 * values
 
 
-@pytest.mark.ci_cases("0.4.0")
+@pytest.mark.ci_cases
 @pytest.mark.extended
-@pytest.mark.parametrize("release", LATER_RELEASES)
+@each_release("up")
 def test_up_resumes_persistent_topics_at_their_positions(release, tmp_path):
     data = unpack("up", tmp_path, release) / "data"
     with (
@@ -125,8 +135,8 @@ def test_up_resumes_persistent_topics_at_their_positions(release, tmp_path):
                 assert (sample.key, sample.data) == (b"k%d" % number, b"%d" % number)
 
 
-@pytest.mark.ci_cases("0.4.0")
-@from_0_3_0
+@pytest.mark.ci_cases
+@each_release("partitions")
 def test_partitioned_topics_resume_at_their_positions_with_their_schemas(release, tmp_path):
     with (
         BrokerProcess.start(unpack("partitions", tmp_path, release) / "broker", BROKER) as broker,
@@ -180,7 +190,7 @@ def test_mcap_recording(release, ros_topic, tmp_path):
     assert {topic_of(m.channel, None).order for m in messages} == {Fifo()}
 
 
-@pytest.mark.parametrize("release", LATER_RELEASES)
+@each_release("up")
 def test_recording_with_keys_headers_and_orders(release, tmp_path):
     recording = Recording(unpack("up", tmp_path, release) / "recording.arrow")
     assert recording.order == Fifo()
@@ -201,19 +211,7 @@ def test_protocol_inputs_with_bursts_replay_identically(release, version, tmp_pa
         assert {key: replayed[key] for key in wanted} == wanted
 
 
-def redate(folder, name):
-    """Sign a certificate again, unchanged except that it is valid today."""
-    path, now = folder / f"{name}.pem", datetime.now(UTC)
-    old = x509.load_pem_x509_certificate(path.read_bytes())
-    valid = now - timedelta(days=1), now + timedelta(days=365)
-    builder = x509.CertificateBuilder(
-        old.issuer, old.subject, old.public_key(), old.serial_number, *valid, list(old.extensions)
-    )
-    key = serialization.load_pem_private_key((folder / "ca.key").read_bytes(), None)
-    path.write_bytes(builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
-
-
-@from_0_3_0
+@pytest.mark.parametrize("release", releases_with("certificates")[:-1])  # 0.2.0 cannot revoke
 def test_a_revoked_certificate_stays_revoked(release, tmp_path):
     folder = unpack("certificates", tmp_path, release)
     for name in ("ca", "ben", "eve"):
@@ -252,7 +250,7 @@ def test_certificates_keep_their_permissions_and_their_ca_issues_more(tmp_path):
     assert operator.attrgetter("source", "data")(asyncio.run(exchange())) == ("ben", b"21")
 
 
-@each_release
+@each_release("files")
 def test_trace_recording_and_lake(release, tmp_path):
     folder, wanted = unpack("files", tmp_path, release), expected("files", release)
     assert_same(read_trace(folder / "trace.arrow"), wanted["trace"])
@@ -264,7 +262,7 @@ def test_trace_recording_and_lake(release, tmp_path):
         assert_same(Lake(folder / "lake").read_arrow(name), wanted["lake"][name])
 
 
-@each_release
+@each_release("history")
 def test_replication_history(release, tmp_path):
     (report,) = run("audit", unpack("history", tmp_path, release) / "history.parquet")
     wanted = expected("history", release)["audit"]
@@ -279,11 +277,10 @@ def run_on_spark():
         yield function
 
 
+@pytest.mark.ci_cases
 @pytest.mark.extended
 @pytest.mark.spark
-@pytest.mark.parametrize(  # the typed tables below have the commit records of the later releases
-    "release", ["0.1.0", *(pytest.param(each, marks=pytest.mark.slow) for each in LATER_RELEASES)]
-)
+@each_release("files")
 def test_ingest_continues_from_the_checkpoint(release, run_on_spark, tmp_path):
     folder, wanted = unpack("files", tmp_path, release), expected("files", release)
     with BrokerProcess.start(folder / "broker", BROKER) as broker:
@@ -301,9 +298,9 @@ def test_ingest_continues_from_the_checkpoint(release, run_on_spark, tmp_path):
 @pytest.mark.parametrize(
     ("fixture", "release"),
     [
-        ("typed", "0.2.0"),
-        ("tables", "0.3.0"),
-        *((name, "0.4.0") for name in ("tables", "fleet", "upserts")),
+        (name, release)
+        for name in ("typed", "tables", "fleet", "migrated", "upserts", "devices", "enrolled")
+        for release in releases_with(name)
     ],
 )
 def test_typed_tables_and_dead_letters(fixture, release, tmp_path):
@@ -332,10 +329,10 @@ def test_typed_ingest_continues_from_its_commit_record(run_on_spark, tmp_path):
     assert dead == [b"not JSON\n", b'{"id": "x"}\n', b"[\n"]
 
 
-@pytest.mark.ci_cases("0.4.0")
+@pytest.mark.ci_cases
 @pytest.mark.extended
 @pytest.mark.spark
-@from_0_3_0
+@each_release("tables")
 def test_widened_partitioned_and_upserted_tables_continue(release, run_on_spark, tmp_path):
     folder, printed = unpack("tables", tmp_path, release), []
     added = [("c", {"id": 5, "site": "west", "level": 5, "note": 9}), ("x", {"id": "declared"})]
@@ -362,10 +359,10 @@ def test_widened_partitioned_and_upserted_tables_continue(release, run_on_spark,
         assert lake.read_arrow(f"{name}_dead_letters")["key"].to_pylist() == [b"x"]
 
 
-@pytest.mark.ci_cases("0.4.0")
+@pytest.mark.ci_cases
 @pytest.mark.extended
 @pytest.mark.spark
-@from_0_3_0
+@each_release("tables")
 def test_an_ingested_bag_is_not_ingested_again(release, run_on_spark, tmp_path):
     folder = unpack("tables", tmp_path, release)
     (record,) = folder.glob("lake/_bags/*.json")
@@ -377,20 +374,33 @@ def test_an_ingested_bag_is_not_ingested_again(release, run_on_spark, tmp_path):
     assert rows["data"].to_pylist() == [str(number) for number in range(13)]
 
 
+def has_unfinished_batch(lake):
+    position = json.loads((lake / "_fleet/position.json").read_text())
+    if position["version"] == 1:
+        return position["batch"] > position["finished"]
+    return any(lake.glob("_fleet/staged/*/*.arrow"))
+
+
+@pytest.mark.ci_cases("*-0.5.0", "fleet-interrupted-0.4.0")
 @pytest.mark.extended
-@pytest.mark.spark
-@pytest.mark.parametrize("name", ["lake", "interrupted"])
-def test_a_fleet_ingest_continues_from_its_position(name, run_on_spark, tmp_path):
-    folder = unpack("fleet", tmp_path, "0.4.0")
-    position = json.loads((folder / name / "_fleet/position.json").read_text())
-    assert position["batch"] - position["finished"] == (name == "interrupted")
+@pytest.mark.parametrize(
+    ("fixture", "name", "release"),
+    [
+        (fixture, name, release)
+        for fixture, name in (("fleet", "lake"), ("fleet", "interrupted"), ("migrated", "lake"))
+        for release in releases_with(fixture)
+    ],
+)
+def test_a_fleet_ingest_continues_from_its_position(fixture, name, release, tmp_path):
+    folder = unpack(fixture, tmp_path, release)
+    assert has_unfinished_batch(folder / name) == (name == "interrupted")
     with robots.start_broker(folder / "broker") as broker:
         robots.drive(broker.address, "r1", [6])
         robots.drive(broker.address, "r3", [0])
         options = ("--bootstrap", broker.address, "--lake", folder / name, *robots.FLEET_INGEST)
-        printed = run_on_spark("ingest", *options)
-        run_on_spark("ingest", *options)  # finds the position that this release has stored
-    assert set(expected("fleet", "0.4.0")["ingest"]) <= json_keys(printed)
+        printed = run_inline("ingest", *options)
+        run_inline("ingest", *options)  # finds the position that this release has stored
+    assert set(expected(fixture, release)["ingest"]) <= json_keys(printed)
     lake, counts = Lake(folder / name), {"fleet/r1": 7, "fleet/r2": 6, "fleet/r3": 1}
     for table, column in (("text", "data"), ("status", "number"), ("battery", "number")):
         rows = lake.read_arrow(table).to_pylist()
@@ -400,10 +410,12 @@ def test_a_fleet_ingest_continues_from_its_position(name, run_on_spark, tmp_path
     assert lake.read_arrow("text_dead_letters")["value"].to_pylist() == [b"undecodable"] * 6
 
 
+@pytest.mark.ci_cases
 @pytest.mark.extended
 @pytest.mark.spark
-def test_an_upsert_index_ranks_records_that_arrive_late(run_on_spark, tmp_path):
-    folder, wanted, printed = unpack("upserts", tmp_path, "0.4.0"), expected("upserts", "0.4.0"), []
+@each_release("upserts")
+def test_an_upsert_index_ranks_records_that_arrive_late(release, run_on_spark, tmp_path):
+    folder, wanted, printed = unpack("upserts", tmp_path, release), expected("upserts", release), []
     with robots.start_broker(folder / "broker") as broker:
         producer = Producer({"bootstrap.servers": broker.address})
         producer.produce("jobs", **ast.literal_eval(wanted["request"]))

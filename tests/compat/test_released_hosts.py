@@ -1,4 +1,4 @@
-"""A deployment of `orderwire up --hosts` continues from release 0.4.0."""
+"""A deployment of `orderwire up --hosts` continues from earlier releases, also a grown one."""
 
 import json
 
@@ -9,25 +9,32 @@ from process_harness.local_hosts import ADDRESS, LocalHosts
 from public_interface import json_keys
 
 pytestmark = [pytest.mark.network, pytest.mark.extended]
-RELEASE = "0.4.0"
+each_deployment = pytest.mark.parametrize(
+    ("name", "release"),
+    [(name, release) for name in ("grown", "hosts") for release in released.releases_with(name)],
+)
 
 
-def test_the_directories_of_three_hosts(tmp_path):
+@pytest.mark.ci_cases
+@each_deployment
+def test_the_directories_of_three_hosts(name, release, tmp_path):
     with network(1) as [machine]:
-        hosts = LocalHosts(machine, released.unpack_hosts(tmp_path, RELEASE))
+        hosts = LocalHosts(machine, released.unpack_hosts(tmp_path, release, name))
         servers = hosts.serve(range(3))
         hosts.run("pub", "log", "4", "--durability=persistent", ADDRESS)
         assert hosts.read("log") == "1234"
         status = json.loads(hosts.run("cluster", "status", "--data=0", "--json"))
-        assert set(released.expected("hosts", RELEASE)["cluster status"]) <= json_keys(status)
+        assert set(released.expected(name, release)["cluster status"]) <= json_keys(status)
         hosts.stop(servers)
 
 
+@pytest.mark.ci_cases
 @pytest.mark.timeout(600)
-def test_hosts_are_upgraded_one_at_a_time(tmp_path):
-    old = released.check_out(RELEASE, tmp_path)
+@each_deployment
+def test_hosts_are_upgraded_one_at_a_time(name, release, tmp_path):
+    old = released.check_out(release, tmp_path)
     with network(1) as [machine]:
-        hosts = LocalHosts(machine, released.unpack_hosts(tmp_path, RELEASE))
+        hosts = LocalHosts(machine, released.unpack_hosts(tmp_path, release, name))
         servers = hosts.serve(range(3), cwd=old)
         for index, (during, after) in enumerate(["45", "67", "89"]):
             hosts.wait_healthy()

@@ -8,12 +8,17 @@ from types import SimpleNamespace
 
 import pytest
 import released
+import released_outputs
 from public_interface import accepts_old_calls, command_line, parameters, promised_names
 
 from orderwire._compiled import source_of
 from orderwire.cli.main import main
 
-QUICK = released.OUTPUTS[:4]
+ON_SPARK = (
+    released_outputs.spark_outputs,
+    released_outputs.ingest_outputs,
+    released_outputs.demo_outputs,
+)
 each_release = pytest.mark.parametrize("release", released.RELEASES)
 SOURCE_ONLY = {"orderwire.broker.compaction.offset_map": ("OffsetMap", "Records", "Records.key")}
 """Their signatures were never visible in the compiled module, only in its Python source."""
@@ -48,30 +53,31 @@ def test_commands_flags_and_choices(release):
     assert {flag for flag in required if not old.get(flag)} == set()
 
 
-@pytest.mark.ci_cases(
-    "offline_outputs",
-    "broker_outputs",
-    "pubsub_outputs",
-    "lake_outputs",
-    "cluster_outputs",
-    "up_outputs",
-    "scaling_outputs",
-)
+@pytest.mark.default_cases("offline_*", "broker_*", "pubsub_*", "lake_*", "account_*")
 @pytest.mark.parametrize(
     "outputs",
-    [o if o in QUICK else pytest.param(o, marks=pytest.mark.extended) for o in released.OUTPUTS],
+    [
+        pytest.param(each, marks=[pytest.mark.release, pytest.mark.timeout(1_200)])
+        if each in ON_SPARK
+        else each
+        for each in released_outputs.OUTPUTS
+    ],
 )
 def test_json_keys_and_http_routes(outputs, tmp_path):
-    keys = released.output_keys(outputs, released.unpack("files", tmp_path))
-    for release in released.RELEASES:
-        old = released.expected("keys", release).get(outputs.__name__, ())
-        assert set(old) - set(keys) == set()
+    keys = released_outputs.output_keys(outputs, released.unpack("files", tmp_path))
+    old = {
+        key
+        for release in released.RELEASES
+        for key in released.expected("keys", release).get(outputs.__name__, ())
+    }
+    assert old
+    assert old - set(keys) == set()
 
 
 @pytest.mark.extended
 def test_json_keys_of_chaos():
     (printed,) = released.finish(released.spawn(*released.CHAOS))
-    for release in released.RELEASES:
+    for release in released.releases_with("history"):
         assert set(released.expected("history", release)["chaos"]) <= set(printed)
 
 

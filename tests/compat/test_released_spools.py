@@ -1,4 +1,4 @@
-"""Spools and shared Kafka topics of release 0.4.0 continue. See `capture_recorder.py`."""
+"""Spools and shared Kafka topics of earlier releases continue. See `capture_recorder.py`."""
 
 import contextlib
 import json
@@ -10,11 +10,13 @@ from bridge_harness import released_robots as robots
 from bridge_harness.released_robots import start_broker
 from loopback import free_members
 from namespaces import network
-from released import TIMEOUT_S, expected, unpack
+from released import TIMEOUT_S, expected, releases_with, unpack
 
 from orderwire import DeltaCausal, Fifo, Position, sync
 
-RELEASE = "0.4.0"
+WAL_RELEASE = "0.4.0"
+"""Its spool is an SQLite database."""
+each_spool = pytest.mark.parametrize("release", releases_with("spool"))
 
 
 def take(reader, count):
@@ -39,20 +41,24 @@ def assert_rounds_are_logged_once(brokers, count):
     assert sizes == dict.fromkeys(("robot.text", "robot.pose", "joints"), count)
 
 
+@pytest.mark.default_cases("killed-*")
+@each_spool
 @pytest.mark.parametrize("ending", ["closed", "killed"])
-def test_a_backlog_becomes_the_records_that_its_release_would_log(ending, tmp_path):
-    folder = unpack("spool", tmp_path, RELEASE) / ending
-    assert (folder / "spool/spool.db-wal").exists() == (ending == "killed")
+def test_a_backlog_becomes_the_records_that_its_release_would_log(ending, release, tmp_path):
+    folder = unpack("spool", tmp_path, release) / ending
+    has_wal = (folder / "spool/spool.db-wal").exists()
+    assert has_wal == ((release, ending) == (WAL_RELEASE, "killed"))
     with start_broker(folder / "broker") as broker:
         with sync.Participant("robot", brokers=broker.address, spool=folder / "spool") as robot:
             assert robot.flush(TIMEOUT_S) == {}
             assert (robot.spool.samples, robot.spool.lost) == (0, 0)
-        assert released.log_content(broker.address) == expected("spool", RELEASE)[ending]
+        assert released.log_content(broker.address) == expected("spool", release)[ending]
 
 
 @pytest.mark.extended
-def test_a_robot_is_upgraded_during_an_outage(tmp_path):
-    folder = unpack("spool", tmp_path, RELEASE) / "killed"
+@each_spool
+def test_a_robot_is_upgraded_during_an_outage(release, tmp_path):
+    folder = unpack("spool", tmp_path, release) / "killed"
     options = {"brokers": free_members("log")["log"], "spool": folder / "spool"}
     with sync.Participant("robot", **options) as robot:
         assert (robot.spool.samples, robot.spool.lost) == (55, 0)
@@ -65,7 +71,7 @@ def test_a_robot_is_upgraded_during_an_outage(tmp_path):
 
 @pytest.mark.extended
 def test_a_ros2_bridge_uploads_its_backlog_and_counts_what_it_missed(tmp_path):
-    spool = unpack("dds_spool", tmp_path, RELEASE)
+    spool = unpack("dds_spool", tmp_path, "0.4.0")
     with network(1) as [host], host.entered(), contextlib.ExitStack() as stack:
         broker = stack.enter_context(start_broker(tmp_path / "broker"))
         bridge = robots.bridge_ros2(stack, host, spool, broker.address, [11, 12])
@@ -81,7 +87,7 @@ def test_a_ros2_bridge_uploads_its_backlog_and_counts_what_it_missed(tmp_path):
 
 def test_topics_in_a_shared_kafka_topic_keep_their_names_keys_and_positions(tmp_path):
     with (
-        start_broker(unpack("shared", tmp_path, RELEASE)) as broker,
+        start_broker(unpack("shared", tmp_path, "0.4.0")) as broker,
         sync.Participant("ana", brokers=broker.address) as ana,
     ):
         resumed = ana.reader("fleet/r1/status", order=Fifo(), start=Position("status"))

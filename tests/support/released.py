@@ -6,24 +6,23 @@ import hashlib
 import json
 import lzma
 import multiprocessing
-import re
 import subprocess
 import sys
 import tarfile
 import time
-import urllib.error
-import urllib.parse
 import urllib.request
 from concurrent.futures import ProcessPoolExecutor
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from unittest import mock
 
-import pytest
-from bag_harness import TEXT, text
 from click.testing import CliRunner
 from confluent_kafka import Consumer, KafkaError, Producer, TopicPartition, admin
-from public_interface import json_keys
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from lake_harness.inline_spark import inline_spark
 
-from orderwire import DeltaCausal, Fifo, Topic, sync
+from orderwire import DeltaCausal, Fifo
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.aio.security.authority import Authority
@@ -31,7 +30,13 @@ from orderwire.broker.replication.settings import Mode
 from orderwire.cli.main import main
 
 FIXTURES = Path(__file__).parents[1] / "compat"
-COMMITS = {"0.1.0": "69ff7de", "0.2.0": "2e32016b", "0.3.0": "2b146da0", "0.4.0": "1935c058"}
+COMMITS = {
+    "0.1.0": "69ff7de",
+    "0.2.0": "2e32016b",
+    "0.3.0": "2b146da0",
+    "0.4.0": "1935c058",
+    "0.5.0": "99adb1c4",
+}
 RELEASES = tuple(COMMITS)
 DEPLOYMENTS = ("standalone", *(mode.value for mode in Mode))
 TIMEOUT_S = 90
@@ -64,6 +69,11 @@ def check_out(release, folder):
     return folder / "src"
 
 
+def releases_with(name):
+    """The releases that have this fixture, newest first. An unchanged format is captured once."""
+    return [each for each in reversed(RELEASES) if (FIXTURES / each / f"{name}.json.xz").exists()]
+
+
 def expected(name, release="0.1.0"):
     return json.loads(lzma.decompress((FIXTURES / release / f"{name}.json.xz").read_bytes()))
 
@@ -75,9 +85,9 @@ def unpack(name, folder, release="0.1.0"):
     return folder / name
 
 
-def unpack_hosts(folder, release):
-    """Unpack the fixture `hosts`, with an internal certificate that is valid today."""
-    hosts, authority = unpack("hosts", folder, release), Authority.create(folder / "authority")
+def unpack_hosts(folder, release, name="hosts"):
+    """Unpack the fixture `hosts` or `grown`, with an internal certificate that is valid today."""
+    hosts, authority = unpack(name, folder, release), Authority.create(folder / "authority")
     cert, key = authority.issue("internal")
     renewed = {"cert": cert.read_text(), "key": key.read_text(), "ca": authority.ca.read_text()}
     for path in hosts.glob("*/hosts.json"):
@@ -85,6 +95,18 @@ def unpack_hosts(folder, release):
         record["secrets"] |= renewed
         path.write_text(json.dumps(record))
     return hosts
+
+
+def redate(folder, name):
+    """Sign a certificate again, unchanged except that it is valid today."""
+    path, now = folder / f"{name}.pem", datetime.now(UTC)
+    old = x509.load_pem_x509_certificate(path.read_bytes())
+    valid = now - timedelta(days=1), now + timedelta(days=365)
+    builder = x509.CertificateBuilder(
+        old.issuer, old.subject, old.public_key(), old.serial_number, *valid, list(old.extensions)
+    )
+    key = serialization.load_pem_private_key((folder / "ca.key").read_bytes(), None)
+    path.write_bytes(builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
 
 
 def start(deployment, folder, *options):
@@ -226,6 +248,10 @@ def broker_content(address):
     }
 
 
+def lake_digests(lake):
+    return {name: digest(lake.read_arrow(name)) for name in lake.tables()}
+
+
 def digest(table, columns=None):
     """Row count and an order-independent hash of these columns of an Arrow table."""
     columns = columns or table.column_names
@@ -234,10 +260,10 @@ def digest(table, columns=None):
     return {"columns": columns, "rows": len(rows), "sha256": checksum}
 
 
-def run(*arguments, stdin=None):
+def run(*arguments, stdin=None, status=0):
     """Run a command in this process and return the JSON documents that it prints."""
     result = CliRunner().invoke(main, [*map(str, arguments), "--json"], stdin)
-    assert result.exit_code == 0, (arguments, result.output, result.exception)
+    assert result.exit_code == status, (arguments, result.output, result.exception)
     return [json.loads(line) for line in result.stdout.splitlines()]
 
 
@@ -246,11 +272,11 @@ def spawn(*arguments):
     return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
 
-def finish(process, stdin=""):
+def finish(process, stdin="", seconds=3 * TIMEOUT_S):
     """Wait for a spawned command and return the JSON documents that it has not yet delivered."""
     with process:
         try:
-            output, _ = process.communicate(stdin, 3 * TIMEOUT_S)
+            output, _ = process.communicate(stdin, seconds)
         finally:
             process.kill()
     assert process.returncode == 0, process.args
@@ -291,156 +317,18 @@ def spark_commands():
         child.submit(_stop_spark).result()
 
 
-def offline_outputs(files):
-    yield "audit", run("audit", files / "trace.parquet", "--waiting")
-    yield "sim list", run("sim", "list")
-    yield "sim run", run("sim", "run", "s000-small")
-    yield "sim run --seeds", run("sim", "run", "s000-small", "--seeds=2")
-    yield "sim replay", run("sim", "replay", "s000-small", "--seed=1")
-    yield "vectors", run("vectors", FIXTURES.parent / "vectors/causal/lost-cover.json")
-    yield "lab list", run("lab", "list")
+def run_inline(*arguments):
+    """Like `run`, for an ingest whose tasks can run in this process instead of on Spark."""
+    from orderwire.pipeline.source.kafka_client import CLIENTS
 
-
-def broker_outputs(files):
-    with serving("broker", "--data", files / "new", "--listen=127.0.0.1:0") as broker:
-        for action in ("create t", "write t", "list", "describe t", "read t", "delete t"):
-            words = ["topic", *action.split(), "--bootstrap", broker[0]["listen"]]
-            yield f"topic {action}", run(*words, stdin="line\n")
-    yield "broker", broker
-
-
-def pubsub_outputs(files):
-    with serving("bootstrap", "--listen=127.0.0.1:0", "--state", files / "state") as server:
-        join = ("--bootstrap", server[0]["listen"], "--order=fifo")
-        reader = spawn("participant", "--me=a", *join, "--read=chat/*", "--count=3")
-        recorder = spawn("record", files / "copy.arrow", "--me=b", *join, "--count=3")
-        replay = spawn("replay", files / "recording.arrow", "--me=c", *join, "--wait-readers=2")
+    session = contextlib.nullcontext(inline_spark())
+    with mock.patch("orderwire.pipeline.session.spark_session", return_value=session):
         try:
-            yield "replay", finish(replay)
-            yield "record", finish(recorder)
-            samples = finish(reader)
+            return run(*arguments)
         finally:
-            reader.kill()
-            recorder.kill()
-    yield "participant", samples
-    yield "bootstrap", server
-
-
-def cluster_outputs(files):
-    with serving("zookeeper", "--port=0") as zookeeper:
-        ensemble = f"--zookeeper={zookeeper[0]['listen']}"
-        with serving("cluster", "up", "--replicas=1", ensemble) as cluster:
-            run("topic", "write", "t", "--bootstrap", cluster[0]["bootstrap"], stdin="line\n")
-            yield "cluster status", run("cluster", "status", ensemble, "--topic=t")
-        with serving("channel", "--listen=127.0.0.1:0", ensemble) as relay:
-            pass
-    yield from {"zookeeper": zookeeper, "cluster up": cluster, "channel": relay}.items()
-
-
-def spark_outputs(files):
-    with spark_commands() as run_on_spark:
-        yield "metrics", run_on_spark("metrics", files / "trace.parquet")
-        yield "count", run_on_spark("count", files / "lake", "--topic=lines")
-
-
-def lake_outputs(files):
-    for action in ("status", "optimize", "vacuum", "repair"):
-        yield f"lake {action}", run("lake", action, "--lake", files / "lake")
+            CLIENTS.sweep(0)
 
 
 def get(url):
     with urllib.request.urlopen(url, timeout=TIMEOUT_S) as response:
         return response.read()
-
-
-def console_outputs(url, trace):
-    """The console's routes, while `up_outputs` has a reader, a record and a group."""
-    for page in ("", "plotly.js", "static/index.html", "api/messages/value?topic=t&start=offset"):
-        yield "GET", {page.replace("/", " "): get(url + page)}
-    for table in ("live/endpoints", "cluster/positions"):
-        deadline = time.monotonic() + TIMEOUT_S
-        while not json.loads(get(f"{url}api/{table}"))["rows"]:
-            assert time.monotonic() < deadline, f"{table} stays empty"
-            time.sleep(0.1)
-    tables = {
-        "live": ("participants", "endpoints", "topics", "mismatches"),
-        "cluster": ("brokers", "topics", "partitions", "groups", "positions"),
-    }
-    routes = [*tables, *(f"{source}/{table}" for source in tables for table in tables[source])]
-    routes += ["messages?topic=t", "audit/sources", "audit?source=", "audit/violations?source="]
-    routes += ["messages/causality?topic=t&at=0", "cluster/settings?topic=t"]
-    for route in routes:
-        source = urllib.parse.quote(str(trace)) if route.endswith("=") else ""
-        yield f"GET api/{route}", json.loads(get(f"{url}api/{route}{source}"))
-    with pytest.raises(urllib.error.HTTPError) as refused:  # a valid trace has no diagram
-        get(f"{url}api/audit/diagram?check=O1&source={urllib.parse.quote(str(trace))}")
-    with refused.value as response:
-        refusal = json.load(response)
-    assert refusal["error"] != "Not Found", "the route is missing"
-    yield "GET api/audit/diagram", refusal
-
-
-def live_outputs(url, address):
-    """What `sub`, `doctor` and the console show of a running writer with a schema."""
-    with sync.Participant("robot", address=address) as robot:
-        writer = robot.writer(Topic("text", Fifo(), schema=TEXT))
-        deadline = time.monotonic() + TIMEOUT_S
-        while not (page := json.loads(get(f"{url}api/messages/live?topic=text")))["rows"]:
-            assert time.monotonic() < deadline, "the console shows no sample"
-            writer.write(text(1), key="k", headers={"h": "v"})
-            time.sleep(0.1)
-        yield "GET api/messages/live", page
-        reader = spawn("sub", "text", "--address", address, "--count=1")
-        while reader.poll() is None and time.monotonic() < deadline:
-            writer.write(text(2))
-            time.sleep(0.1)
-        yield "sub schema", finish(reader, None)
-        yield "doctor", run("doctor", "--address", address)
-
-
-def up_outputs(files):
-    trace = files / "trace.parquet"
-    options = ("--listen=127.0.0.1:0", "--web=127.0.0.1:0", "--http=127.0.0.1:0", "--replicas=1")
-    with serving("up", "--data", files / "up", *options, f"--web-option=--audit={trace}") as up:
-        address = ("--address", up[0]["address"])
-        message = ("pub", "t", "m", "--key=k", "-Hh=v", "--durability=persistent", *address)
-        yield "pub", finish(spawn(*message))  # before the reader starts, so that it is replayed
-        reader = spawn("sub", "t", *address, "--position=p", "--count=2")
-        try:
-            yield from console_outputs(up[0]["web"], trace)
-            finish(spawn(*message))
-            yield "sub", finish(reader)
-        finally:
-            reader.kill()
-        yield from live_outputs(up[0]["web"], up[0]["address"])
-        for route in ("healthz", "readyz"):
-            yield "GET", {route: get(f"http://{up[0]['http']}/{route}")}
-        metrics = get(f"http://{up[0]['http']}/metrics").decode()
-        yield "GET metrics", dict.fromkeys(re.findall(r"^# TYPE (orderwire_\w+)", metrics, re.M))
-    yield "up", up
-
-
-def scaling_outputs(files):
-    with serving("zookeeper", "--port=0") as zookeeper:
-        ensemble, data = f"--zookeeper={zookeeper[0]['listen']}", f"--data={files / 'cluster'}"
-        with serving("cluster", "up", "--replicas=1", ensemble, data) as cluster:
-            run("topic", "write", "t", "--bootstrap", cluster[0]["bootstrap"], stdin="line\n")
-            yield "cluster rebalance", finish(spawn("cluster", "rebalance", ensemble, "--dry-run"))
-        plan = spawn("cluster", "recover", f"{ensemble}/new", data, "--dry-run")
-        yield "cluster recover", finish(plan)
-
-
-OUTPUTS = (
-    offline_outputs,
-    broker_outputs,
-    pubsub_outputs,
-    lake_outputs,
-    cluster_outputs,
-    spark_outputs,
-    up_outputs,
-    scaling_outputs,
-)
-
-
-def output_keys(outputs, files):
-    return sorted(key for name, printed in outputs(files) for key in json_keys(printed, name))

@@ -292,7 +292,7 @@ def test_back_up_and_restore_a_standalone_broker(tmp_path):
     assert read.stdout.strip() == "kept"
 
 
-@pytest.mark.ci_cases("0.4.0")
+@pytest.mark.ci_cases(released.RELEASES[-1])
 @pytest.mark.parametrize("release", released.RELEASES)
 def test_rolling_upgrade_under_traffic(tmp_path, release):
     source = released.check_out(release, tmp_path)

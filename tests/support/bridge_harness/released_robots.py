@@ -23,10 +23,11 @@ class Pose:
     x: int
 
 
-def start_broker(data, **options):
+def start_broker(data, *arguments, **options):
     """Start a broker that accepts and keeps a fixture's records whatever the date."""
     settings = ("retention.ms=-1", f"message.timestamp.after.max.ms={2**62}")
-    return BrokerProcess.start(data, *(f"--topic-config={each}" for each in settings), **options)
+    arguments += tuple(f"--topic-config={each}" for each in settings)
+    return BrokerProcess.start(data, *arguments, **options)
 
 
 def spool_writers(robot):
@@ -61,6 +62,12 @@ def bridge_ros2(stack, host, spool, brokers, sequences):
     options = ("--in=/text", "--prefix=fleet/r1", "--kafka-topic=fleet", "--durability=persistent")
     options += (f"--spool={spool}", f"--brokers={brokers}")
     bridge = Bridge(stack, spool.parent, "ros2", *options).wait_for("connected")
+    publish_dds(stack, host, bridge, sequences)
+    return bridge
+
+
+def publish_dds(stack, host, bridge, sequences):
+    """Send these samples of one DDS writer, and wait until the bridge has stored them."""
     writer = RtpsWriter(
         stack, host.address, "rt/text", "std_msgs::msg::dds_::String_", exclusive=False
     )
@@ -74,7 +81,6 @@ def bridge_ros2(stack, host, spool, brokers, sequences):
 
         until(has_arrived, seconds=WAIT_S)
     until(lambda: bridge.metric("unstored_messages") == 0, seconds=WAIT_S)
-    return bridge
 
 
 def drive(brokers, name, numbers):

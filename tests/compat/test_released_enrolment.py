@@ -1,0 +1,68 @@
+"""Enrolled robots keep their logins, ACLs, topics and spools. See `capture_fleet.py`."""
+
+import contextlib
+
+import pytest
+import released
+import released_fleet as fleet
+from confluent_kafka import KafkaError, Producer
+from lake_harness.recorders import totals
+from released import TIMEOUT_S
+from view_cluster import until
+
+from orderwire.pipeline import Lake, find_gaps
+
+pytestmark = [pytest.mark.extended, pytest.mark.network]
+
+
+@pytest.fixture(scope="module", params=released.releases_with("enrolled"))
+def deployment(request, tmp_path_factory):
+    folder = fleet.unpack_enrolled(tmp_path_factory.mktemp("enrolled"), request.param)
+    with contextlib.chdir(folder):
+        broker = fleet.start_secured_broker()
+    with broker:
+        yield folder, broker.address
+
+
+@pytest.fixture
+def brokers(deployment, monkeypatch):
+    monkeypatch.chdir(deployment[0])
+    return deployment[1]
+
+
+def producer_of(name, brokers, **settings):
+    login = fleet.read_properties(f"{name}.properties")
+    return Producer({"bootstrap.servers": brokers, "log_level": 0, **login, **settings})
+
+
+def test_a_robot_uploads_its_backlog_and_its_table_continues(brokers):
+    fleet.drive_enrolled(brokers, "r1", [])
+    fleet.ingest_enrolled(brokers)  # before any write, which would store the schema again
+    assert Lake("lake").rows("text") == 9
+    fleet.drive_enrolled(brokers, "r1", [6])
+    fleet.ingest_enrolled(brokers)
+    rows = Lake("lake").read_arrow("text").to_pylist()
+    assert sorted((row["_robot"], row["_topic_name"], int(row["data"])) for row in rows) == [
+        (robot, f"{robot}/text", number)
+        for robot, count in (("fleet/r1", 7), ("fleet/r2", 3))
+        for number in range(count)
+    ]
+    report = find_gaps(Lake("lake"))
+    assert (totals(report), [*report.gaps]) == ((10, 0, 0, 0), [])
+    assert all(each.has_status for each in report.coverage)
+
+
+@pytest.mark.parametrize("kind", ["orderwire_source", "_orderwire_status", "_orderwire_schemas"])
+def test_a_robot_cannot_write_to_the_topics_of_another(kind, brokers):
+    producer, errors = producer_of("r1", brokers), []
+    producer.produce(f"{kind}.fleet.r2", "x", "k", 0, lambda error, _: errors.append(error.code()))
+    assert producer.flush(TIMEOUT_S) == 0
+    assert errors == [KafkaError.TOPIC_AUTHORIZATION_FAILED]
+
+
+def test_a_revoked_robot_stays_revoked(brokers):
+    errors = []
+    producer = producer_of("r2", brokers, error_cb=lambda error: errors.append(error.code()))
+    until(lambda: producer.poll(0.1) >= 0 and KafkaError._AUTHENTICATION in errors)
+    operator = ("--bootstrap", brokers, fleet.ADMIN)
+    assert released.run("fleet", "revoke", "fleet/r2", *operator)[0]["had_login"] is False
