@@ -196,6 +196,8 @@ def _stop_hosts(deployment, servers, folder):
     for pattern in ("*/*.log", "*/*/zookeeper.*", "*/internal/cluster.json"):
         for path in folder.glob(pattern):  # they name local paths, and each start writes them
             path.unlink()
+    for broker in status["brokers"]:  # their keys are whatever has happened since the start
+        broker["events"] = broker["links_ended"] = {}
     return {"cluster status": sorted(json_keys(status))}
 
 
