@@ -26,11 +26,11 @@ from pathlib import Path
 import capture_fleet
 import capture_recorder
 import released
-import released_outputs
 from bag_harness import TEXT, text, write_mcap
 from confluent_kafka import Consumer, Producer, TopicPartition, admin
 from loopback import free_members
 from public_interface import command_line, json_keys, promised_names, python_names
+from release_harness import outputs as released_outputs
 from released import digest, finish, login, results, run, serving, spawn
 
 import orderwire

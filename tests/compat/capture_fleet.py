@@ -4,13 +4,13 @@ import contextlib
 import json
 from pathlib import Path
 
-import released_fleet as fleet
 from bridge_harness import released_bridges
 from bridge_harness.released_robots import publish_dds, start_broker
 from confluent_kafka import Producer
 from lake_harness.recorders import at
 from loopback import free_members
 from namespaces import network
+from release_harness import fleet
 from released import TIMEOUT_S, lake_digests, run, spark_commands
 from view_cluster import until
 

@@ -4,10 +4,10 @@ from datetime import UTC, datetime
 
 import pytest
 import released
-import released_fleet as fleet
 from bridge_harness.released_robots import start_broker
 from confluent_kafka import Producer
 from lake_harness.recorders import listed, totals
+from release_harness import fleet
 from released import expected, releases_with, unpack
 from web_harness.console import console
 

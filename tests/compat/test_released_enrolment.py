@@ -4,9 +4,9 @@ import contextlib
 
 import pytest
 import released
-import released_fleet as fleet
 from confluent_kafka import KafkaError, Producer
 from lake_harness.recorders import totals
+from release_harness import fleet
 from released import TIMEOUT_S
 from view_cluster import until
 

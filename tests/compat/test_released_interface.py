@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 import released
-import released_outputs
 from public_interface import accepts_old_calls, command_line, parameters, promised_names
+from release_harness import outputs as released_outputs
 
 from orderwire._compiled import source_of
 from orderwire.cli.main import main

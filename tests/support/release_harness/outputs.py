@@ -18,8 +18,8 @@ from loopback import free_members
 from namespaces import network
 from polling import Poller
 from public_interface import json_keys
+from release_harness.fleet import ADMIN, ingest_account, start_secured_broker, unpack_enrolled
 from released import FIXTURES, TIMEOUT_S, finish, get, run, serving, spark_commands, spawn, unpack
-from released_fleet import ADMIN, ingest_account, start_secured_broker, unpack_enrolled
 from web_harness.console import console
 
 from orderwire import Fifo, Topic, sync
