@@ -33,8 +33,9 @@ def program(tmp_path_factory):
     assert shutil.which("go"), "go is missing: install Go 1.26 or newer"
     path = tmp_path_factory.mktemp("go") / "client"
     source = Path(__file__).parent / "clients" / "go"
+    quickly = ["-gcflags=all=-N -l -dwarf=false", "-ldflags=-s -w", "-buildvcs=false"]
     with host_network():
-        subprocess.run(["go", "build", "-buildvcs=false", "-o", path], cwd=source, check=True)
+        subprocess.run(["go", "build", *quickly, "-o", path], cwd=source, check=True)
     return path
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
+from lake_harness.delta_spark import delta_spark
 from maven import connector_jars
 from pyspark.sql import SparkSession
 
@@ -42,6 +43,13 @@ def spark(
     settings = SessionSettings(name="orderwire-tests", scratch=str(scratch), more=more)
     with spark_session(settings) as session:
         yield session
+
+
+@pytest.fixture(scope="session")
+def delta_sql():
+    """Run a statement with Delta's own Spark connector, in a JVM that all tests share."""
+    with delta_spark() as run:
+        yield run
 
 
 @pytest.fixture

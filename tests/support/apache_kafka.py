@@ -34,6 +34,7 @@ def java(*modules: str) -> list[str]:
     """Return the command line of a small JVM with Kafka's modules, such as `kafka-streams`."""
     jars = dict.fromkeys(jar for module in modules for jar in kafka_jars(module))
     options = ["-Xmx384m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
+    options += ["-XX:+UnlockDiagnosticVMOptions", "-XX:-BytecodeVerificationRemote"]
     return ["java", *options, "-cp", os.pathsep.join(jars)]
 
 

@@ -81,7 +81,7 @@ def connector_jars() -> list[str]:
 
 
 def delta_jars() -> list[str]:
-    """Return the class path of a Spark with Delta's connector. Only the release tier needs it."""
+    """Return the class path of a Spark with Delta's connector."""
     return [jar for artifact in DELTA_CONNECTOR for jar in resolve_jars(artifact)]
 
 
@@ -107,3 +107,4 @@ if __name__ == "__main__":
         kafka_jars(module)
     resolve_jars(KAFKA_CLIENTS)
     s3a_jars()
+    delta_jars()

@@ -161,7 +161,7 @@ class Cluster:
             "SPARK_HOME": str(self.home),
             "SPARK_LOCAL_IP": "127.0.0.1",
             "AWS_EC2_METADATA_DISABLED": "true",
-            "JAVA_TOOL_OPTIONS": "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC",
+            "JAVA_TOOL_OPTIONS": os.environ["SPARK_SUBMIT_OPTS"],
         }
         log = self.folder / f"{name}.log"
         process = spawn([*map(str, command)], log, cwd=self.driver_folder, env=environment)

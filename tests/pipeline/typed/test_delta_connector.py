@@ -9,7 +9,6 @@ from datetime import datetime
 import pytest
 from confluent_kafka import Producer
 from lake_harness import queries
-from lake_harness.delta_spark import delta_spark
 from lake_harness.foreign_tables import CITIES, MOMENTS, Cities
 
 from orderwire.pipeline import Lake, TopicSource, ingest_table
@@ -18,74 +17,70 @@ from orderwire.pipeline.storage.maintenance import optimize, repair, vacuum
 pytestmark = [pytest.mark.spark, pytest.mark.timeout(900), pytest.mark.extended]
 
 
-@pytest.fixture(scope="module")
-def sql():
-    with delta_spark() as run:
-        yield run
-
-
-def check(table, sql):
+def check(table, delta_sql):
     table.check()
     columns = "id, city, count, valid_to, inner.by.k"
-    found = sql(f"select {columns} from delta.`{table.lake.path('t')}` order by id")
+    found = delta_sql(f"select {columns} from delta.`{table.lake.path('t')}` order by id")
     assert [
         (row["id"], row["city"], row["count"], *map(datetime.fromisoformat, [*row.values()][3:]))
         for row in found
     ] == [(r["id"], r["city"], r["count"], *[r["valid_to"]] * 2) for r in table.rows.values()]
 
 
-def test_every_change_after_the_connectors(tmp_path, sql):
+def test_every_change_after_the_connectors(tmp_path, delta_sql):
     table = Cities(lake := Lake(tmp_path))
     name = f"delta.`{lake.path('t')}`"
-    sql(f"alter table {name} set tblproperties ('delta.checkpointInterval' = 1)")
-    sql(f"optimize {name}")
-    check(table, sql)
+    delta_sql(f"alter table {name} set tblproperties ('delta.checkpointInterval' = 1)")
+    delta_sql(f"optimize {name}")
+    check(table, delta_sql)
     table.update()
-    check(table, sql)
+    check(table, delta_sql)
 
-    sql(f"update {name} set count = 5 where id >= 200")
+    delta_sql(f"update {name} set count = 5 where id >= 200")
     table.rows = {n: row | {"count": 5} if n >= 200 else row for n, row in table.rows.items()}
     repair(lake, "t")
-    check(table, sql)
+    check(table, delta_sql)
     table.update(widen=True)
-    check(table, sql)
+    check(table, delta_sql)
 
-    sql(f"delete from {name} where id between 100 and 103")
+    delta_sql(f"delete from {name} where id between 100 and 103")
     table.rows = {n: row for n, row in table.rows.items() if not 100 <= n <= 103}
     assert lake.removals("t", 0) == (["DELETE", "UPDATE"], True)
     table.append()
     optimize(lake, "t")
-    check(table, sql)
+    check(table, delta_sql)
 
     table.append()
-    sql(f"optimize {name}")
+    delta_sql(f"optimize {name}")
     vacuum(lake, "t", 0)
     assert sorted(map(str, lake.path("t").rglob("part-*"))) == lake.files("t")
-    sql(f"vacuum {name} retain 0 hours")
+    delta_sql(f"vacuum {name} retain 0 hours")
     for commit in sorted((lake.path("t") / "_delta_log").glob("*.json"))[:-1]:
         commit.unlink()
     table.update()
-    check(table, sql)
+    check(table, delta_sql)
 
 
 @pytest.mark.ci_cases
 @pytest.mark.parametrize("zone", ["UTC", "Europe/Berlin", "America/New_York"])
-def test_the_connectors_statistics_hide_no_row(tmp_path, sql, spark, zone):
+def test_the_connectors_statistics_hide_no_row(tmp_path, delta_sql, spark, zone):
     """In these zones, a bound lies in the year 10000 or 0, and has an offset with seconds."""
     table = Cities(lake := Lake(tmp_path), ["São Paulo"])
-    sql(f"set time zone '{zone}'")
+    delta_sql(f"set time zone '{zone}'")
     try:
-        sql(f"optimize delta.`{lake.path('t')}`")
+        delta_sql(f"optimize delta.`{lake.path('t')}`")
     finally:
-        sql("set time zone 'UTC'")
+        delta_sql("set time zone 'UTC'")
     table.check()
     expected = {f"valid_to = '{moment}'": [100 * at] for at, moment in enumerate(MOMENTS)}
     assert queries.ids(lake.read(spark, "t"), expected) == expected
     table.update()
-    check(table, sql)
+    check(table, delta_sql)
 
 
-def test_upserts_continue_after_the_connectors_optimize(tmp_path, sql, spark, servers, new_topic):
+def test_upserts_continue_after_the_connectors_optimize(
+    tmp_path, delta_sql, spark, servers, new_topic
+):
     lake, topic, rows = Lake(tmp_path), new_topic("cities", 1), {}
     producer = Producer({"bootstrap.servers": servers, "log_level": 0})
 
@@ -106,6 +101,6 @@ def test_upserts_continue_after_the_connectors_optimize(tmp_path, sql, spark, se
 
     upsert("a", MOMENTS[0], 1)
     upsert("b", MOMENTS[1], 2)
-    sql(f"optimize delta.`{lake.path('t')}`")
+    delta_sql(f"optimize delta.`{lake.path('t')}`")
     upsert("a", MOMENTS[2], 3)
-    assert sql(f"select count(*) n from delta.`{lake.path('t')}`") == [{"n": len(rows)}]
+    assert delta_sql(f"select count(*) n from delta.`{lake.path('t')}`") == [{"n": len(rows)}]

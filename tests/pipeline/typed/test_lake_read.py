@@ -20,15 +20,17 @@ def test_queries(spark, tmp_path, check):
 
 
 @pytest.mark.timeout(600)
-def test_every_filter_finds_its_rows(spark, tmp_path):
+@pytest.mark.ci_cases
+@pytest.mark.parametrize("files", ["as written", "optimized"])
+def test_every_filter_finds_its_rows(spark, tmp_path, files):
     fill(lake := Lake(tmp_path), "t")
-    for _ in range(2):
-        rows, expected = lake.read_arrow("t"), {}
-        for field, symbol, value, hits in conditions(rows):
-            found = sorted(rows["id"][at].as_py() for at in hits)
-            expected[f"`{field.name}` {symbol} {literal(field.type, value)}"] = found
-        assert queries.ids(lake.read(spark, "t"), expected) == expected
+    if files == "optimized":
         optimize(lake, "t")
+    rows, expected = lake.read_arrow("t"), {}
+    for field, symbol, value, hits in conditions(rows):
+        found = sorted(rows["id"][at].as_py() for at in hits)
+        expected[f"`{field.name}` {symbol} {literal(field.type, value)}"] = found
+    assert queries.ids(lake.read(spark, "t"), expected) == expected
 
 
 def literal(kind, value):

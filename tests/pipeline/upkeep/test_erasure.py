@@ -10,7 +10,6 @@ import pytest
 from click.testing import CliRunner
 from confluent_kafka.admin import AdminClient
 from debezium_harness.feeds import events, produce
-from lake_harness.delta_spark import delta_spark
 from lake_harness.inline_spark import inline_spark
 from registry_harness.sparkplug import metric, payload
 from released import unpack
@@ -222,7 +221,7 @@ def test_a_lake_of_0_4_0_loses_the_folders_that_are_named_after_a_topic(tmp_path
 
 
 @pytest.mark.timeout(900)
-def test_deltas_connector_reads_a_maintained_table_and_an_erased_one(devices):
+def test_deltas_connector_reads_a_maintained_table_and_an_erased_one(devices, delta_sql):
     def stop_at_the_end(progress):
         if not progress.lag_records:
             stop.set()
@@ -231,11 +230,10 @@ def test_deltas_connector_reads_a_maintained_table_and_an_erased_one(devices):
     devices.send({str(n): reading(str(n), "Depot" if n % 2 else OWNER) for n in range(110)})
     devices.ingest(1, partition_by="owner", interval_s=1, stop=stop, on_progress=stop_at_the_end)
     name = f"delta.`{lake.path('t')}`"
-    with delta_spark() as sql:
-        assert sql(f"select count(*) n from {name} version as of 9") == [{"n": lake.rows("t", 9)}]
-        sql(f"optimize {name}")
-        assert erase(lake, f"--match=owner={OWNER}", f"--verify={OWNER}") == {"t": 55}
-        assert mentions(lake, "hlerwerk") == []
-        assert sql(f"select count(distinct _key) n from {name}") == [{"n": 55}]
-        sql(f"vacuum {name}")
+    assert delta_sql(f"select count(*) n from {name} version as of 9") == [{"n": lake.rows("t", 9)}]
+    delta_sql(f"optimize {name}")
+    assert erase(lake, f"--match=owner={OWNER}", f"--verify={OWNER}") == {"t": 55}
+    assert mentions(lake, "hlerwerk") == []
+    assert delta_sql(f"select count(distinct _key) n from {name}") == [{"n": 55}]
+    delta_sql(f"vacuum {name}")
     assert devices.column("owner") == ["Depot"] * 55

@@ -1,7 +1,6 @@
 """An upserted table equals a replay, whatever happens to the topic, the ingest and the table."""
 
 import pytest
-from lake_harness.delta_spark import delta_spark
 from lake_harness.inline_spark import inline_spark
 from lake_harness.upsert_model import Model
 
@@ -10,12 +9,6 @@ pytestmark = pytest.mark.extended
 
 CHOICE = "orderwire.pipeline.typed.latest.choice"
 RELEASE = pytest.mark.release
-
-
-@pytest.fixture(scope="module")
-def sql():
-    with delta_spark() as run:
-        yield run
 
 
 @pytest.mark.ci_cases("178")
@@ -33,5 +26,5 @@ def test_causes_hold_beyond_the_open_records(servers, tmp_path, monkeypatch, see
 
 @pytest.mark.ci_cases
 @pytest.mark.parametrize("seed", range(200))
-def test_the_table_equals_a_replay_beside_sparks_optimize(servers, sql, tmp_path, seed):
-    Model(inline_spark(), servers, tmp_path, seed, sql=sql).run()
+def test_the_table_equals_a_replay_beside_sparks_optimize(servers, delta_sql, tmp_path, seed):
+    Model(inline_spark(), servers, tmp_path, seed, sql=delta_sql).run()

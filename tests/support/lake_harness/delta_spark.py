@@ -28,6 +28,7 @@ from orderwire.trace.locations import put
 _OPENED = ("lang", "lang.invoke", "io", "net", "nio", "util", "util.concurrent")
 _JVM = (
     *("-Xms1g", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Duser.timezone=UTC"),
+    *("-XX:+UnlockDiagnosticVMOptions", "-XX:-BytecodeVerificationRemote"),
     *(f"--add-opens=java.base/java.{package}=ALL-UNNAMED" for package in _OPENED),
     *(f"--add-opens=java.base/sun.{name}=ALL-UNNAMED" for name in ("nio.ch", "util.calendar")),
 )
