@@ -25,6 +25,7 @@ def test_every_invariant_is_examined_and_valid(tmp_path):
     assert exercised["reassignment"]["moved"]
 
 
+@pytest.mark.serial
 @pytest.mark.network
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(

@@ -95,6 +95,15 @@ class Plant:
                 used |= hosts
         return used
 
+    def grow_to_five_and_move(self):
+        self.change("five", [3, 4, 0, 1, 2])
+        assert len(self.rebalance()) == 5
+        self.stop(1)
+        self.run(1, f"mv orderwire-data ../{self.hosts[5].address}")
+        self.change("moved", [5, 0, 2, 3, 4])
+        assert self.rebalance() == {self.hosts[index].address for index in (0, 2, 3, 4, 5)}
+        self.run(2, "until orderwire cluster status --data orderwire-data --check; do :; done")
+
     def await_traffic(self):
         print(file=self.traffic.stdin, flush=True)
         line = self.traffic.stdout.readline()
@@ -111,27 +120,18 @@ class Plant:
                 power_off(server)
 
 
-@pytest.mark.extended
-def test_one_host_becomes_three_and_is_then_not_needed(tmp_path):
-    with network(4) as hosts, closing(Plant(hosts, tmp_path)) as plant:
-        plant.start_one_host()
-        plant.change("three", [2, 1, 0])
+@pytest.mark.ci_cases
+@pytest.mark.parametrize(
+    ("size", "options", "order"),
+    [(3, "", [2, 1, 0]), (5, "--replicas 2", [0, 1, 2])],
+    ids=["three hosts", "five hosts and a move"],
+)
+def test_one_host_grows_and_then_survives_the_loss_of_a_host(tmp_path, size, options, order):
+    with network(4 if size == 3 else 7) as hosts, closing(Plant(hosts, tmp_path)) as plant:
+        plant.start_one_host(options)
+        plant.change("three", order)
         assert len(plant.rebalance()) == 3
-        power_off(plant.servers.pop(0))
-        plant.check_traffic()
-
-
-def test_one_host_becomes_three_then_five_and_moves(tmp_path):
-    with network(7) as hosts, closing(Plant(hosts, tmp_path)) as plant:
-        plant.start_one_host("--replicas 2")
-        plant.change("three", [0, 1, 2])
-        assert len(plant.rebalance()) == 3
-        plant.change("five", [3, 4, 0, 1, 2])
-        assert len(plant.rebalance()) == 5
-        plant.stop(1)
-        plant.run(1, f"mv orderwire-data ../{hosts[5].address}")
-        plant.change("moved", [5, 0, 2, 3, 4])
-        assert plant.rebalance() == {hosts[index].address for index in (0, 2, 3, 4, 5)}
-        plant.run(2, "until orderwire cluster status --data orderwire-data --check; do :; done")
-        power_off(plant.servers.pop(2))
+        if size == 5:
+            plant.grow_to_five_and_move()
+        power_off(plant.servers.pop(order[-1]))
         plant.check_traffic()

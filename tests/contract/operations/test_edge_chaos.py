@@ -28,12 +28,39 @@ def valid_round(folder, *options):
     return report
 
 
-@pytest.mark.extended
-def test_a_round_with_a_full_spool_a_kill_and_poison_is_valid(tmp_path):
-    report = valid_round(tmp_path, "--seed=62", *REPORTED)
-    assert report["faults"].keys() >= {"full-spool", "kill-bridge", "poison"}
-    for name in "in_tables", "missing", "reported_lost", "lost_in_gaps", "unknown_gaps":
-        assert report["exercised"][name] > 0
+@pytest.mark.ci_cases
+@pytest.mark.parametrize(
+    ("options", "faults", "positive", "exact"),
+    [
+        pytest.param(
+            ["--seed=62", *REPORTED],
+            {"full-spool", "kill-bridge", "poison"},
+            ["in_tables", "missing", "reported_lost", "lost_in_gaps", "unknown_gaps"],
+            {},
+            id="a full spool, a kill and poison",
+        ),
+        pytest.param(
+            ["--fault=cut-uplink"],
+            {"cut-uplink"},
+            ["in_tables"],
+            {"missing": 0, "lost_in_gaps": 0, "unknown_gaps": 0},
+            id="an outage without loss",
+        ),
+        pytest.param(
+            ["--seed=6709", "--first-round=8", *REPORTED],
+            {"wrong-clock", "corrupt-spool", "slow-uplink", "busy-fleet"},
+            ["bytes_on_return"],
+            {"clock_steps": 2, "corrupt_files": 1},
+            id="a clock of 1970, corruption, a slow uplink and a busy fleet",
+        ),
+    ],
+)
+def test_a_round_of_reported_faults_is_valid(tmp_path, options, faults, positive, exact):
+    report = valid_round(tmp_path, *options)
+    assert report["faults"].keys() == faults
+    counts = report["exercised"]
+    assert [name for name in positive if counts[name] <= 0] == []
+    assert {name: counts[name] for name in exact} == exact
 
 
 def test_the_lake_reports_the_losses_that_no_component_notices(tmp_path):
@@ -41,16 +68,3 @@ def test_the_lake_reports_the_losses_that_no_component_notices(tmp_path):
     for name in "lost_with_spools", "removed_by_proxy", "deleted_rows":
         assert counts[name] > 0
     assert counts["lost_in_gaps"] >= counts["removed_by_proxy"]
-
-
-def test_an_outage_without_loss_leaves_no_gap(tmp_path):
-    counts = valid_round(tmp_path, "--fault=cut-uplink")["exercised"]
-    assert (counts["missing"], counts["lost_in_gaps"], counts["unknown_gaps"]) == (0, 0, 0)
-
-
-def test_a_round_with_a_clock_of_1970_corruption_a_slow_uplink_and_a_busy_fleet_is_valid(tmp_path):
-    report = valid_round(tmp_path, "--seed=6709", "--first-round=8", *REPORTED)
-    assert report["faults"].keys() == {"wrong-clock", "corrupt-spool", "slow-uplink", "busy-fleet"}
-    counts = report["exercised"]
-    assert (counts["clock_steps"], counts["corrupt_files"]) == (2, 1)
-    assert counts["bytes_on_return"] > 0
