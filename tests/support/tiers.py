@@ -16,8 +16,10 @@ CI does not run the release tier, so a function that has only release cases is a
 import re
 from fnmatch import fnmatchcase
 from pathlib import Path
+from random import Random
 
 import pytest
+from xdist import get_xdist_worker_id, is_xdist_worker
 from xdist.remote import Producer
 from xdist.scheduler import LoadFileScheduling
 
@@ -26,10 +28,15 @@ TIERS = ("slow", "release", "extended")
 """The tiers after the default one. A test with several of these markers is in the first."""
 WORKERS = 4
 """More than a small machine has cores, because many tests wait for timers."""
-SHARING_SERVERS = ("pipeline", "interop")
-"""Each of these folders, and each subfolder, runs on one worker, so that its servers start once."""
-ON_THEIR_OWN = ("test_lab_sweep.py", "test_field_reports_broker.py")
-"""Files of those folders that take long enough to be worth another worker."""
+SHARING_SERVERS = (
+    ("pipeline/test_", "pipeline/cluster/"),
+    ("pipeline/",),
+    ("interop/",),
+)
+"""Path prefixes of the files that run on one worker, so that Spark and the brokers start once.
+
+These are the longest units of work, and start first. Every other file is a unit of its own.
+"""
 
 
 def _paths(config: pytest.Config) -> set[Path]:
@@ -37,16 +44,17 @@ def _paths(config: pytest.Config) -> set[Path]:
     return {(here / each.partition("::")[0]).resolve() for each in config.args}
 
 
-def _folder(nodeid: str) -> str:
-    return nodeid.removeprefix("tests/").partition("/")[0]
+def _group(nodeid: str) -> int:
+    """Return the test's index in `SHARING_SERVERS`, or the number of groups if it is in none."""
+    path = nodeid.removeprefix("tests/")
+    matches = (at for at, prefixes in enumerate(SHARING_SERVERS) if path.startswith(prefixes))
+    return next(matches, len(SHARING_SERVERS))
 
 
 class _Scheduler(LoadFileScheduling):
     def _split_scope(self, nodeid: str) -> str:
-        folder, file = _folder(nodeid), super()._split_scope(nodeid)
-        if folder in SHARING_SERVERS and file.count("/") > 2:
-            return file.rpartition("/")[0]
-        return folder if folder in SHARING_SERVERS and not file.endswith(ON_THEIR_OWN) else file
+        group = _group(nodeid)
+        return str(group) if group < len(SHARING_SERVERS) else super()._split_scope(nodeid)
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> _Scheduler:
@@ -108,7 +116,20 @@ def pytest_pycollect_makeitem():
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]):
+def pytest_make_collect_report(collector: pytest.Collector):
+    """Import in another order in each worker, so that a fresh clone is compiled only once."""
+    report = yield
+    if isinstance(collector, pytest.Directory) and is_xdist_worker(collector.session):
+        Random(get_xdist_worker_id(collector.session)).shuffle(report.result)
+    return report
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(
+    session: pytest.Session, config: pytest.Config, items: list[pytest.Item]
+):
+    if is_xdist_worker(session):
+        items.sort(key=lambda item: item.path.parts)
     yield  # pytest applies -m and -k, and orders the tests by their fixtures' parameters
     expression, named = config.option.markexpr, _paths(config)
     hidden = {"slow", "release"} - set(re.findall(r"\w+", expression))
@@ -119,6 +140,4 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         runs = tier_of(item) not in hidden or item.path in named
         (selected if runs else deselected).append(item)
     config.hook.pytest_deselected(items=deselected)
-    # The longest units of work start first.
-    first = {folder: rank for rank, folder in enumerate(SHARING_SERVERS)}
-    items[:] = sorted(selected, key=lambda item: first.get(_folder(item.nodeid), len(first)))
+    items[:] = sorted(selected, key=lambda item: _group(item.nodeid))
