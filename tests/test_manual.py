@@ -19,6 +19,7 @@ def with_free_ports(page: str) -> str:
     return PORT.sub(lambda port: addresses[port[0]].rpartition(":")[2], page)
 
 
+@pytest.mark.extended
 @pytest.mark.network
 @pytest.mark.timeout(420)
 @pytest.mark.parametrize(

@@ -135,6 +135,7 @@ def test_up_resumes_persistent_topics_at_their_positions(release, tmp_path):
                 assert (sample.key, sample.data) == (b"k%d" % number, b"%d" % number)
 
 
+@pytest.mark.extended
 @pytest.mark.ci_cases
 @each_release("partitions")
 def test_partitioned_topics_resume_at_their_positions_with_their_schemas(release, tmp_path):

@@ -53,7 +53,7 @@ def test_commands_flags_and_choices(release):
     assert {flag for flag in required if not old.get(flag)} == set()
 
 
-@pytest.mark.default_cases("offline_*", "broker_*", "pubsub_*", "lake_*", "account_*")
+@pytest.mark.default_cases
 @pytest.mark.parametrize(
     "outputs",
     [

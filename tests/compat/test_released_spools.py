@@ -85,6 +85,7 @@ def test_a_ros2_bridge_uploads_its_backlog_and_counts_what_it_missed(tmp_path):
         assert len(released.log_content(broker.address)["fleet"]) == 7
 
 
+@pytest.mark.extended
 def test_topics_in_a_shared_kafka_topic_keep_their_names_keys_and_positions(tmp_path):
     with (
         start_broker(unpack("shared", tmp_path, "0.4.0")) as broker,

@@ -236,6 +236,7 @@ assert sorted(filter(None, received)) == sorted(expected)
 """)
 
 
+@pytest.mark.extended
 def test_queued_writes_wait_for_buffer_space_and_are_limited():
     run_program("""
 writer, reader = connect(ana, ben, "t")
@@ -332,6 +333,7 @@ assert [reader.take().data, reader.take().data] == [b"thread", b"loop"]
 """)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("order", ["Fifo()", "orderwire.DeltaCausal(lifetime_ms=20_000)"])
 def test_a_handler_on_an_asyncio_loop_publishes_the_librarys_records(order):
     run_program(f"""

@@ -9,6 +9,7 @@ import pytest
 EXAMPLES = sorted((Path(__file__).parents[2] / "examples").glob("*.py"))
 
 
+@pytest.mark.default_cases
 @pytest.mark.network
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize("example", EXAMPLES, ids=lambda path: path.stem)

@@ -47,6 +47,7 @@ def run(test: Callable[[], Awaitable[None]]) -> None:
     asyncio.run(asyncio.wait_for(test(), 100))
 
 
+@pytest.mark.extended
 def test_no_message_is_handed_over_after_its_own_deadline_and_the_audit_agrees(
     tmp_path: Path,
 ) -> None:
@@ -167,6 +168,7 @@ def replayed(
     return [json.loads(line) for line in out.splitlines()][:-1], writing
 
 
+@pytest.mark.extended
 def test_a_recording_keeps_lifetimes_and_is_replayed_with_them(tmp_path: Path) -> None:
     order = Published(algorithm="rodrigues-deadline", lifetime_ms=20_000)
     file = tmp_path / "talk.arrow"
@@ -246,6 +248,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.extended
 def test_a_killed_member_loses_less_than_a_second_of_its_trace(tmp_path: Path) -> None:
     """Events wait for their batch to fill, but not longer than the flush interval."""
     member = subprocess.Popen(

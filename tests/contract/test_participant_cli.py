@@ -54,6 +54,7 @@ def ended(process: "subprocess.Popen[str]", stdin: str | None = None) -> list[An
     return [json.loads(line) for line in out.splitlines()]
 
 
+@pytest.mark.extended
 def test_what_was_recorded_can_be_written_again(tmp_path: Path, start: Start) -> None:
     lifetime = (
         "--lifetime-ms=20000"  # a busy machine may stop a process for longer than Δ usually is
@@ -103,6 +104,7 @@ def test_what_was_recorded_can_be_written_again(tmp_path: Path, start: Start) ->
     assert counters["counters"]["delivered"] == 4
 
 
+@pytest.mark.extended
 def test_lines_go_through_a_group_with_one_order(start: Start) -> None:
     relay = start("channel", "--listen=127.0.0.1:0", "--json")
     assert relay.stdout is not None
@@ -171,6 +173,7 @@ def test_drops_are_told_on_standard_error(capsys: pytest.CaptureFixture[str]) ->
     assert capsys.readouterr().err == "late: 2 in fifo\nexpired: 1 in fifo, reading chat/*\n"
 
 
+@pytest.mark.extended
 def test_members_of_a_chosen_algorithm_talk(start: Start) -> None:
     members = [f"--member={n}={a}" for n, a in free_members("ana", "ben").items()]
     chosen = ("--order=kshemkalyani-singhal", "--lifetime-ms=20000", "--json")
@@ -185,6 +188,7 @@ def test_members_of_a_chosen_algorithm_talk(start: Start) -> None:
     assert [sample["data"] for sample in samples] == ["one", "two"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_ends_it_cleanly(number: signal.Signals, start: Start) -> None:
     process = start(

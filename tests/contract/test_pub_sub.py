@@ -46,6 +46,7 @@ def start():
         yield run
 
 
+@pytest.mark.extended
 def test_sub_adopts_earlier_later_and_short_lived_writers(start):
     with Participant("ana") as ana:
         ana.writer(Topic("a/state", Fifo(), durability=TransientLocal())).write(b"old")
@@ -64,6 +65,7 @@ def test_sub_adopts_earlier_later_and_short_lived_writers(start):
     assert (sub.stdout.read(), sub.wait()) == (b"", 0)
 
 
+@pytest.mark.extended
 def test_pub_reaches_readers_of_different_orders(start):
     with Participant("ana") as ana, Participant("ben") as ben:
         readers = ana.reader("t", order=CAUSAL), ben.reader("*", order=Unordered())

@@ -47,6 +47,7 @@ def start(members):
         yield run
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("option", "given", "payloads", "error"),
     [
@@ -100,6 +101,7 @@ def test_a_remote_bootstrap_server_needs_listen(monkeypatch, members):
     assert "give --listen" in result.output
 
 
+@pytest.mark.extended
 def test_record_names_incompatible_writers_and_saves_each_sample_once(ana, start, tmp_path):
     file = str(tmp_path / "out.arrow")
     process = start("record", file, "--read=a/*", "--read=*/x", "--count=3")

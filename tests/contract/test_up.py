@@ -213,6 +213,7 @@ def test_an_open_log_is_rotated(tmp_path, monkeypatch):
     assert (log.read_text(), (tmp_path / "a.log.1").read_text()) == ("end", "second")
 
 
+@pytest.mark.extended
 def test_the_deployments_address_is_recognised_as_a_bootstrap_server(up):
     up()
     address = os.environ["ORDERWIRE_ADDRESS"]

@@ -146,6 +146,7 @@ def test_acknowledged_messages_survive_kill_9_once_and_in_order(tmp_path: Path, 
     assert all(values[offset] == b"%d" % number for number, offset in told.items())
 
 
+@pytest.mark.extended
 def test_groups_and_offsets_survive_kill_9(tmp_path: Path) -> None:
     """A member keeps its generation and assignment over the restart, and its commits."""
     with BrokerProcess.start(tmp_path / "data", "--rebalance-delay-ms", "0") as broker:
@@ -199,6 +200,7 @@ def join_alone(raw: RawClient, group: str) -> tuple[str, int]:
     return joined.member_id, joined.generation_id
 
 
+@pytest.mark.extended
 def test_torn_tail_is_cut_and_commits_never_point_behind_the_end(tmp_path: Path) -> None:
     """What a power failure leaves: half a batch, and a commit beyond what is left of the log."""
     with BrokerProcess.start(tmp_path / "data") as broker:

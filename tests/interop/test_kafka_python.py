@@ -88,7 +88,7 @@ def test_seals_are_stepped_over(sealed: BrokerProcess) -> None:
     assert read_to_end(sealed, TOPIC) == VALUES
 
 
-@pytest.mark.default_cases("alone-None", "alone-gzip", "alone-snappy", "alone-lz4", "alone-zstd")
+@pytest.mark.extended
 @pytest.mark.parametrize("codec", [None, "gzip", "snappy", "lz4", "zstd"])
 def test_every_codec_is_read_to_the_end(broker: BrokerProcess, codec: str | None) -> None:
     topic = f"python-{codec}"

@@ -247,6 +247,7 @@ def test_rules_are_added_found_and_removed(guarded: Guarded) -> None:
     assert failed.value.args[0].code() == KafkaError.CLUSTER_AUTHORIZATION_FAILED
 
 
+@pytest.mark.extended
 def test_users_are_added_changed_and_removed(guarded: Guarded) -> None:
     admin = guarded.admin()
 
@@ -341,6 +342,7 @@ def test_aiokafka_logs_in(guarded: Guarded, mechanism: str) -> None:
     asyncio.run(both())
 
 
+@pytest.mark.extended
 def test_users_and_rules_survive_a_restart(tmp_path: Path) -> None:
     users = tmp_path / "users"
     users.touch(0o600)

@@ -52,6 +52,7 @@ def test_figure_8_by_formula_and_by_experiment(share: float, loss: float) -> Non
     assert found.behind_line == pytest.approx(line, rel=0.1, abs=4e-4)
 
 
+@pytest.mark.extended
 @pytest.mark.paper("S003:fig.9")
 @pytest.mark.paper("S003:eq.5")
 @pytest.mark.parametrize(("loss", "broadcast"), BROADCAST_5.items())

@@ -19,6 +19,7 @@ from orderwire.research.sim.replication.paper_active_active import (
 )
 
 
+@pytest.mark.default_cases
 @pytest.mark.paper("S004:5.1")
 @pytest.mark.parametrize("violation", [V1, V3], ids=["V1", "V3"])
 def test_it_breaks_without_a_fault(violation: str) -> None:

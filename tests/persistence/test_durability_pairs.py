@@ -179,6 +179,7 @@ def play(request, name):
     return play
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("order", "durability"),
     [
@@ -230,6 +231,7 @@ def test_writes_during_the_reconnection_count_once(play, durability):
     play(scenario, Fifo(), durability)
 
 
+@pytest.mark.default_cases
 @every_writer
 @pytest.mark.parametrize(
     ("fault", "then"), [("stalled", "writes"), ("down", "closes"), ("down", "reopens")]

@@ -206,6 +206,7 @@ async def test_a_jump_of_the_group_time_moves_no_record(orderwire_broker, name, 
     assert_times(records[3:], 3, range(after.start - 1_000 * MS, after.stop + 1_000 * MS))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("spools", [False, *further(True)])
 @asynchronous
 async def test_records_follow_a_correction_during_an_outage(name, host, tmp_path, spools):

@@ -167,6 +167,7 @@ async def test_the_next_process_continues_after_a_kill_and_a_torn_tail(
     assert [each.name for each in spool.iterdir()] == ["cluster"]
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 @pytest.mark.parametrize("partitions", [None, pytest.param(3, marks=pytest.mark.extended)])
 @asynchronous
@@ -337,6 +338,7 @@ async def test_corrupt_and_oversized_samples_are_counted_and_spare_the_others(
         assert failure.value.unacknowledged == ben.spool.lost == reader.counters.lost == 3
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("killed", [False, True])
 @asynchronous
 async def test_a_bad_block_is_counted_and_recording_continues(broker, nowhere, spool, name, killed):

@@ -29,7 +29,7 @@ from orderwire.bridges.report import Report
 from orderwire.participant.persistent.brokers import Brokers
 from orderwire.participant.persistent.spool import scan
 
-pytestmark = pytest.mark.interop
+pytestmark = [pytest.mark.interop, pytest.mark.extended]
 UPLINK = "orderwire.participant.persistent.spool.uplink"
 
 
@@ -75,7 +75,6 @@ def bridge_to_fleet(participant):
     return write
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_a_returning_robot_neither_downloads_the_fleet_nor_repeats_itself(site):
     async with site.participant() as robot:
@@ -120,7 +119,6 @@ async def test_the_search_finds_each_streams_last_record_and_reads_little_else(
     assert len(received) < len(fleet) or not clocks_agree
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_two_copies_of_a_spool_that_start_together_log_it_once(
     orderwire_broker, tmp_path, name
@@ -137,7 +135,6 @@ async def test_two_copies_of_a_spool_that_start_together_log_it_once(
     assert [each.value() for each in consume(orderwire_broker, name)] == numbers(100)
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_small_topics_pass_a_large_sample_and_each_topic_keeps_its_order(site):
     large = os.urandom(6_000_000)
@@ -166,7 +163,6 @@ async def test_small_topics_pass_a_large_sample_and_each_topic_keeps_its_order(s
     assert replayed == site.values(b"plant/map") == [b"before", large, b"after", b"restarted"]
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_a_request_that_progresses_outlasts_the_socket_timeout(site):
     async with site.participant(broker_config={"socket.timeout.ms": 1_500}) as robot:
@@ -179,7 +175,6 @@ async def test_a_request_that_progresses_outlasts_the_socket_timeout(site):
     assert site.values() == [large]
 
 
-@pytest.mark.extended
 @asynchronous
 async def test_a_sample_that_cannot_arrive_is_reported_kept_and_lets_others_pass(site, monkeypatch):
     monkeypatch.setattr(f"{UPLINK}.REQUEST_MAX_S", 3.0)

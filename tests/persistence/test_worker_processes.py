@@ -8,7 +8,7 @@ import pytest
 from orderwire import Fifo, Persistent, Topic
 from orderwire.sync import Participant
 
-pytestmark = pytest.mark.interop
+pytestmark = [pytest.mark.interop, pytest.mark.extended]
 ALONE = {"w": "127.0.0.1:0"}
 
 PROGRAM = f"""

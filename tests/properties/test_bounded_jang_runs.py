@@ -160,6 +160,7 @@ def test_nightly_with_room(mode: str) -> None:
         run_ample(seed, mode)
 
 
+@pytest.mark.extended
 @settings(max_examples=80)
 @given(
     chance=st.randoms(use_true_random=False),
@@ -211,6 +212,7 @@ def test_the_bound_holds_under_a_flood_of_small_sets(tag_bytes_max: int) -> None
     assert longest > tag_bytes_max * 3 // 4
 
 
+@pytest.mark.extended
 def test_each_place_more_shortens_the_wait_many_times() -> None:
     """[S001:sec.3] with floors, in the small."""
     schedules = [draw_schedule(Random(seed)) for seed in range(120)]
@@ -230,6 +232,7 @@ def needless_ticks(seeds: range, cap: int) -> float:
     return needless_share(schedules, floor_cap=cap)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("cap", PUBLISHED)
 def test_needless_waiting_is_of_the_published_size(cap: int) -> None:
     """Few schedules and rare waits: within a factor of two."""

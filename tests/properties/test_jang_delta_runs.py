@@ -188,6 +188,7 @@ def histories() -> list[tuple[str, History]]:
     ]
 
 
+@pytest.mark.extended
 def test_vector_clocks_say_the_same_as_exact_pasts() -> None:
     """Order and needless waiting: both forms agree, on good and on broken runs."""
     violating = waiting = 0

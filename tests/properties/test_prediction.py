@@ -25,6 +25,7 @@ def test_long_tags_are_predicted_too(seeds):
     assert sum(hits for hits, _ in runs) > 100 * seeds
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seeds", [1, pytest.param(30, marks=pytest.mark.release)])
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize("path", PATHS)
@@ -36,6 +37,7 @@ def test_participants_observe_the_same_with_and_without_prediction(path, order, 
     assert sum(by_incarnation) > 100 * seeds
 
 
+@pytest.mark.extended
 def test_traces_have_the_same_events():
     assert sum(compare_participants("network", "causal", 1, traced=True)) > 100
 

@@ -89,6 +89,7 @@ def chunk(compression, data, size):
     return record(6, header + struct.pack("<Q", len(data)) + data)
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("kind", WRITERS)
 def test_zeroed_bytes_never_lose_a_message_silently(kind, tmp_path):
     intact = WRITERS[kind](path := tmp_path / "a").read_bytes()
@@ -105,6 +106,7 @@ def test_zeroed_bytes_never_lose_a_message_silently(kind, tmp_path):
     assert reported
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("kind", ["no-crc", "no-index", "unchunked", "ros1"])
 def test_flipped_bits_never_lose_a_message_silently(kind, tmp_path):
     intact, rng = WRITERS[kind](path := tmp_path / "a").read_bytes(), random.Random(3)

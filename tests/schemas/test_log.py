@@ -48,6 +48,7 @@ def test_version_1_of_the_stored_format():
     )
 
 
+@pytest.mark.extended
 @asynchronous
 async def test_a_changing_schema_outlasts_the_records_that_introduced_it(log, name):
     async with Participant("ana", brokers=log) as ana:

@@ -25,6 +25,7 @@ for name in ("swarm", "s000-small"):
 """
 
 
+@pytest.mark.extended
 def test_two_hash_seeds_give_the_same_digests() -> None:
     processes = [
         subprocess.Popen(

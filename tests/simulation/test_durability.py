@@ -24,6 +24,7 @@ CASES = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("case", CASES)
 def test_no_gap_duplicate_or_order_violation(case):
     seen = Counter()

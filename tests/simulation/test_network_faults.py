@@ -476,6 +476,7 @@ def test_small_messages_overtake_large_ones(size):
     simulate(scenario, {"ana": Link(), "ben": Link(megabits=100)})
 
 
+@pytest.mark.extended
 def test_a_successor_waits_for_a_large_message_however_long_it_takes():
     async def scenario(ana, ben):
         writer, samples = await connect(Topic("t", Fifo()), ana, ben)

@@ -155,6 +155,7 @@ def test_an_idle_lossy_link_delivers_everything(seed, size, per_s, faults):
     assert delay_ms < 1.5 * (faults["delay_ms"] + faults.get("jitter_ms", 0))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("size", "faults"),
     [
@@ -180,6 +181,7 @@ async def queue_ms(link, writer, size, per_s, seconds):
     return statistics.median(lengths)
 
 
+@pytest.mark.extended
 def test_the_queue_shrinks_again_when_the_tcp_flow_ends():
     link = Link(megabits=5, queue_ms=100)
 
@@ -204,6 +206,7 @@ def test_flows_behind_one_bottleneck_do_not_compete_with_each_other():
     simulate(scenario, {"ana": Link(), "ben": link, "cem": link, "dan": link})
 
 
+@pytest.mark.extended
 def test_an_overloaded_shallow_queue_is_not_taken_for_random_loss():
     link = Link(megabits=5, queue_ms=5, delay_ms=15)
 

@@ -33,6 +33,7 @@ def test_every_copy_of_a_good_run_is_accounted_for(algorithm: str) -> None:
         assert report.runs[0].accounting["unaccounted"] == 0, run.replay_line
 
 
+@pytest.mark.extended
 def test_audit_and_judge_count_the_same_violations() -> None:
     """Deliveries that break causal order, of an algorithm that promises none and of a twin."""
     twin = next(twin for twin in TWINS if twin.name == "jang-printed-literal+stamp-rule")

@@ -11,6 +11,9 @@ from orderwire.broker.replication.settings import Mode
 from orderwire.broker.transactions.coordinator import TransactionCoordinator
 from orderwire.broker.transactions.model import State
 
+pytestmark = pytest.mark.extended
+
+
 MODES = pytest.mark.parametrize(
     "mode",
     [Mode.ACTIVE_STANDBY, Mode.ACTIVE_ACTIVE, Mode.ACTIVE_ACTIVE_LANES, None],
@@ -25,7 +28,6 @@ def check(mode, seed):
     return outcome.counts
 
 
-@pytest.mark.default_cases
 @pytest.mark.ci_cases("active-active-lanes", "standalone")
 @MODES
 def test_features_keep_their_guarantees_under_faults(mode):
@@ -43,7 +45,6 @@ def test_many_seeds(mode, seed):
     check(mode, seed)
 
 
-@pytest.mark.extended
 def test_a_seed_repeats_its_run():
     """It needs a clean stop, which iterates over sets of connections and tasks."""
     runs = ((seed, simulate(Mode.ACTIVE_STANDBY, seed, seconds=5)) for seed in range(22, 54))
@@ -86,7 +87,6 @@ def drop_old_replicas_before_the_switch(patch):
 
 
 @pytest.mark.ci_cases
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("mutate", "mode", "features", "invariant"),
     [

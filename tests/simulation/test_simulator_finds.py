@@ -80,6 +80,7 @@ def skewed_relays(epsilon_ns: int) -> Scenario:
     )
 
 
+@pytest.mark.extended
 def test_clocks_further_apart_than_epsilon_break_the_order() -> None:
     seeds = range(1, 16)
     within = {simulate(skewed_relays(ms(8)), seed).verdict for seed in seeds}

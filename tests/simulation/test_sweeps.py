@@ -102,6 +102,7 @@ def sweep(scenario: Scenario, seeds: range) -> Counter[str]:
     return probes
 
 
+@pytest.mark.extended
 @pytest.mark.ci_cases(
     "swarm-unordered",
     "swarm-fifo",

@@ -370,6 +370,7 @@ def test_command_prints_one_object_and_exits_by_verdict(tmp_path: Path) -> None:
     assert CliRunner().invoke(command, [str(empty)]).exit_code == 1
 
 
+@pytest.mark.extended
 def test_negative_control_unordered_fails_the_exact_expectation() -> None:
     """The comparison itself is not blind: the control group fails scenarios."""
     entry = ALGORITHMS["unordered"]

@@ -154,6 +154,7 @@ MALFORMED: list[tuple[str, str, Any, str]] = [
 ]
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("which", "where", "value", "why"), MALFORMED, ids=lambda each: str(each)[:40]
 )
@@ -354,6 +355,7 @@ def test_the_shares_of_table_4_need_not_be_given() -> None:
         assert check_discovery(raw) == [None] * 15
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("given", "expect", "why"),
     [

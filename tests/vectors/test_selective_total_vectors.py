@@ -60,6 +60,7 @@ def test_a_formula_that_is_off_is_told() -> None:
     assert any(check_selective_total(raw))
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("name", "change", "why"),
     [

@@ -177,6 +177,7 @@ async def test_an_unordered_reader_does_not_start_with_an_overtaken_sample():
         assert await read_to_end(second) == [b"first"]
 
 
+@pytest.mark.extended
 @in_a_loop
 async def test_readers_of_a_zookeeper_group_without_a_direct_connection():
     order = SelectiveTotal(group="g")

@@ -21,7 +21,7 @@ from orderwire.aio.zookeeper.errors import ZookeeperRefused
 from orderwire.aio.zookeeper.server import managed_zookeeper
 from orderwire.broker.coordination.commands import Znode
 
-pytestmark = pytest.mark.network
+pytestmark = [pytest.mark.network, pytest.mark.extended]
 
 LOGIN = {
     "security.protocol": "SASL_PLAINTEXT",
@@ -66,7 +66,6 @@ def read_anonymously(zookeeper: str, path: str) -> Znode:
     return asyncio.run(read())
 
 
-@pytest.mark.extended
 def test_all_acls_are_created_and_deleted_with_one_commit_each(
     tmp_path: Path, zookeeper: str, sasl: list[str]
 ) -> None:
@@ -144,7 +143,6 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.extended
 def test_wildcard_listeners_advertise_the_interface_towards_zookeeper(tmp_path: Path) -> None:
     isolated = ["unshare", "--map-root-user", "--net"]
     if not shutil.which("unshare") or subprocess.call([*isolated, "ip", "link"]):
@@ -179,7 +177,6 @@ def test_degraded_cluster_refuses_topics_below_min_insync(tmp_path: Path, zookee
         create(admin_of(first), "t")
 
 
-@pytest.mark.extended
 def test_min_insync_counts_brokers_that_hold_no_topic(tmp_path: Path, zookeeper: str) -> None:
     member = f"--zookeeper={zookeeper}"
     BrokerProcess.start(tmp_path / "2", member, "--node-id=2").stop()

@@ -47,6 +47,7 @@ pytestmark = [
     pytest.mark.network,
     pytest.mark.timeout(180),
     pytest.mark.skipif(sys.platform != "linux", reason="needs prlimit and mount namespaces"),
+    pytest.mark.extended,
 ]
 FULL = ErrorCode.KAFKA_STORAGE_ERROR
 VALUE = bytes(range(250)) * 200
@@ -183,7 +184,6 @@ def test_a_full_broker_serves_reads_restarts_and_frees_space(tmp_path, free, kee
         assert "disk is full" in broker.log.read_text()
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("flush", ["group", "none"])
 def test_offset_commits_outlast_the_reserve(tmp_path, flush):
     data = tmp_path / "data"
@@ -207,7 +207,6 @@ def test_offset_commits_outlast_the_reserve(tmp_path, flush):
 
 
 @pytest.mark.ci_cases("active-active")
-@pytest.mark.extended
 @every_mode
 def test_a_cluster_survives_full_disks(tmp_path, mode):
     with ExitStack() as stack:
@@ -310,7 +309,6 @@ def test_a_replica_whose_write_fails_goes_offline_and_catches_up(tmp_path, mode)
         assert len(logs) == 1
 
 
-@pytest.mark.extended
 def test_a_member_saves_its_metadata_on_a_full_disk(tmp_path):
     data = tmp_path / "broker-0"
     with (

@@ -4,7 +4,11 @@ import contextlib
 import gc
 import socket
 
+import pytest
+
 from orderwire.chaos.wires import Wires
+
+pytestmark = pytest.mark.extended
 
 
 def test_what_is_taken_while_they_close_is_closed() -> None:

@@ -165,6 +165,7 @@ async def filled(data: Path, mode: Mode, count: int = 3) -> AsyncIterator[Broker
         await brokers.stop(*brokers.servers)
 
 
+@pytest.mark.extended
 @EACH_MODE
 def test_replicas_that_are_corrupt_in_different_places_repair_each_other(
     tmp_path: Path, mode: Mode
@@ -182,6 +183,7 @@ def test_replicas_that_are_corrupt_in_different_places_repair_each_other(
     assert not list(tmp_path.glob("*/topics/*/0/aside-*"))
 
 
+@pytest.mark.extended
 @EACH_MODE
 @pytest.mark.parametrize("killed", [True, pytest.param(False, marks=pytest.mark.release)])
 def test_shortened_and_missing_segments_come_from_the_one_replica_that_has_them(
@@ -202,6 +204,7 @@ def test_shortened_and_missing_segments_come_from_the_one_replica_that_has_them(
     run(work)
 
 
+@pytest.mark.default_cases
 @EACH_MODE
 @pytest.mark.parametrize("count", [1, 3])
 def test_what_no_replica_has_is_reported_and_its_offsets_are_not_reused(

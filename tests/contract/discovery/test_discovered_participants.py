@@ -146,6 +146,7 @@ def everywhere(name: str, bootstrap: str, advertise: str, **more: Any) -> Partic
     return member(name, bootstrap, **options)
 
 
+@pytest.mark.extended
 @in_a_loop
 async def test_members_find_each_other_through_an_ensemble_with_tls_and_a_user() -> None:
     with tempfile.TemporaryDirectory() as folder:
@@ -343,6 +344,7 @@ async def test_a_killed_member_is_not_written_to_and_a_new_one_in_its_place_is()
         await until(lambda: ana.members == ("ana",))
 
 
+@pytest.mark.extended
 @in_a_loop
 async def test_the_shell_shows_who_is_there() -> None:
     async with server() as at, member("ana", at) as ana:

@@ -118,6 +118,7 @@ def knows(names: list[str]) -> Callable[[dict[str, Any]], bool]:
     return lambda line: line.get("known") == sorted(names)
 
 
+@pytest.mark.extended
 def test_sixteen_processes_that_start_at_once_and_one_that_is_killed_and_restarted(
     start: Start,
 ) -> None:
@@ -148,6 +149,7 @@ def test_sixteen_processes_that_start_at_once_and_one_that_is_killed_and_restart
     assert (bootstrap.lines[-1]["requests"], bootstrap.lines[-1]["refused"]) == (17, {})
 
 
+@pytest.mark.extended
 def test_bootstrap_keeps_its_epoch_and_learns_who_is_there(start: Start, tmp_path: Path) -> None:
     state = str(tmp_path / "state.json")
     options = ("--listen", next(iter(free_members("server").values())), "--state", state)
@@ -166,6 +168,7 @@ def test_bootstrap_keeps_its_epoch_and_learns_who_is_there(start: Start, tmp_pat
     assert json.loads(Path(state).read_text())["epoch"] >= second.lines[0]["epoch"]
 
 
+@pytest.mark.extended
 def test_bootstrap_used_wrongly(start: Start, tmp_path: Path) -> None:
     bad = tmp_path / "bad.json"
     bad.write_text("{}")
@@ -217,6 +220,7 @@ def test_a_server_that_is_killed_and_started_again_gives_no_id_that_is_held(
     asyncio.run(work())
 
 
+@pytest.mark.extended
 def test_a_server_that_kept_its_leases_admits_members_at_once(start: Start, tmp_path: Path) -> None:
     options = ("--state", str(tmp_path / "state"), "--lease", "600")
     running, server = start_bootstrap(start, *options, "--listen", "127.0.0.1:0")

@@ -155,6 +155,7 @@ class Cycle:
         return sent
 
 
+@pytest.mark.extended
 @in_a_loop
 async def test_gateways_in_a_cycle_fall_silent() -> None:
     """eProsima/DDS-Router #548: a cycle of three routers fed itself with discovery, endlessly.

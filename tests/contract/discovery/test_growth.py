@@ -59,6 +59,7 @@ async def work(count, name, pattern):
     return counts
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("shape", SHAPES)
 @in_a_loop
 async def test_ten_times_the_endpoints_take_ten_times_the_work(shape):
@@ -91,6 +92,7 @@ async def pending_requests(count, ana, ben):
     await asyncio.gather(*(ana.request("echo", timeout_s=WAIT_S) for _ in range(count)))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("use", [topics_of_one_reader, keys_of_a_history, pending_requests])
 @in_a_loop
 async def test_other_work_grows_linearly(use):

@@ -43,6 +43,7 @@ def doctor(*options, timeout_s=30):
     return faults(result.stdout, result.exit_code), result.stdout
 
 
+@pytest.mark.extended
 def test_without_arguments_it_needs_only_the_core_and_contacts_nothing(tmp_path):
     for package in (click, msgspec, orderwire):
         (tmp_path / package.__name__).symlink_to(Path(package.__file__).parent)
@@ -99,6 +100,7 @@ def tls(cert, key, ca):
     return f"--tls-cert={cert}", f"--tls-key={key}", f"--tls-ca={ca}"
 
 
+@pytest.mark.extended
 def test_each_fault_of_a_certificate(tmp_path, monkeypatch):
     ours, theirs = Authority(tmp_path, "ours"), Authority(tmp_path, "theirs")
     (cert, key), (_, other_key) = ours.issue("ana"), ours.issue("ben")

@@ -49,6 +49,7 @@ def commit(client, group, offsets):
         consumer.commit(offsets=offsets, asynchronous=False)
 
 
+@pytest.mark.extended
 def test_a_broker_reports_traffic_errors_latency_and_lag(tmp_path):
     with BrokerProcess.start(tmp_path / "data", HTTP, "--rack=r1") as broker:
         assert get(broker.http, "/healthz") == get(broker.http, "/readyz") == (200, "ok\n")
@@ -110,6 +111,7 @@ def test_a_broker_reports_transactions_and_compaction(tmp_path):
         assert metric("compaction_failures_total") == metric("quota_throttles_total") == 0
 
 
+@pytest.mark.extended
 def test_a_broker_reports_a_blocked_event_loop(tmp_path):
     with BrokerProcess.start(tmp_path / "data", HTTP) as broker:
 
@@ -185,6 +187,7 @@ def test_a_taken_or_malformed_address_is_reported():
                 assert command != "channel" or message in result.output
 
 
+@pytest.mark.extended
 def test_a_bootstrap_server_is_not_ready_while_it_recovers_leases(tmp_path):
     options = ("bootstrap", f"--listen={free_address()}", f"--state={tmp_path}/state", HTTP)
     first = released.spawn(*options)

@@ -21,6 +21,7 @@ def brokers_of(client):
     return {number: f"{broker.host}:{broker.port}" for number, broker in found.items()}
 
 
+@pytest.mark.extended
 def test_each_listener_has_its_own_address_and_security(tmp_path):
     authority = Authority(tmp_path, "plant")
     cert, key = authority.issue("broker")

@@ -96,6 +96,7 @@ def forge(operator, fleet):
     operator.append(operator.enrol(f"{fleet}/r1"), log, records)
 
 
+@pytest.mark.extended
 def test_ingest_makes_dead_letters_of_false_names(operator, tmp_path):
     forge(operator, "a")
     lake, source = Lake(tmp_path), TopicSource(bootstrap=operator.address, client=ADMIN)
@@ -113,6 +114,7 @@ def test_ingest_makes_dead_letters_of_false_names(operator, tmp_path):
     assert "a/r2" not in {gap.source for gap in gaps}
 
 
+@pytest.mark.extended
 def test_a_fleets_ingest_continues_without_a_robot_whose_alias_is_removed(
     operator, tmp_path, monkeypatch
 ):

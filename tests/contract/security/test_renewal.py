@@ -184,6 +184,7 @@ async def test_replication_ends_revoked_connections(ca, caplog, tmp_path):
         await until(lambda: not any(server.host.links.reached for server in servers))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("server", ["broker", "web"])
 def test_a_server_reports_an_expired_certificate_and_loads_its_renewal(ca, server, capfd):
     cert, key = ca.issue("server", days=-0.5)

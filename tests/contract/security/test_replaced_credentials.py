@@ -200,6 +200,7 @@ def assert_reported(files, caplog, changed, message):
     assert [each.message for each in caplog.records if each.levelno >= logging.ERROR] == [problem]
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("fault", BAD)
 def test_a_bad_file_does_not_replace_a_working_one(tmp_path, caplog, fault):
     files = TlsFiles(**install(tmp_path, ANA))
@@ -287,6 +288,7 @@ def test_only_a_valid_list_applies_while_the_key_is_unusable(tmp_path, key):
         assert serials == {each.certificate.serial_number for each in expected}
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("with_lists", [False, True])
 @pytest.mark.parametrize("new_ca", ["root", "intermediate", "trusted intermediate", "same key"])
 def test_members_stay_connected_through_a_change_of_the_ca(tmp_path, caplog, new_ca, with_lists):
@@ -343,6 +345,7 @@ async def test_participants_connect_after_a_bad_list_and_report_it(tmp_path, mon
     assert "ca.crl was not signed by" in text
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("fault", BAD_FOR_CLIENTS)
 @in_a_loop
 async def test_a_zookeeper_client_connects_with_its_earlier_files(tmp_path, caplog, fault):

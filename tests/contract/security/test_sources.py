@@ -6,7 +6,7 @@ from discovered import domain, in_a_loop, until
 
 from orderwire import DeltaCausal, Participant, Topic
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.network, pytest.mark.timeout(120), pytest.mark.extended]
 
 ORDER = DeltaCausal(lifetime_ms=20_000)
 CAUSES, EFFECTS, OTHER = (Topic(name, order=ORDER) for name in ("causes", "effects", "other"))

@@ -93,6 +93,7 @@ def log_of(folder):
     return "".join(path.read_text() for path in folder.glob("*.log"))
 
 
+@pytest.mark.extended
 def test_an_acl_is_refused_without_authorize_and_stored_ones_are_reported(tmp_path):
     with broker(tmp_path, "--authorize", "--super-user=User:admin", eve="old") as running:
         administer(running.address, "create_acls", [RULE])
@@ -114,6 +115,7 @@ def test_deleting_a_user_closes_only_its_connections(tmp_path):
         assert [error_of(each, 18, 0) for each in (other, complete, half_way)] == [0, None, None]
 
 
+@pytest.mark.extended
 def test_the_users_file_does_not_restore_a_revoked_password(tmp_path):
     with broker(tmp_path, eve="old", ben="word") as running:
         delete(running.address, "eve")

@@ -65,6 +65,7 @@ CASES = {  # topic options, topics, payload, write options, callback, calls at m
 }
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("case", CASES)
 def test_asyncio(case):
     qos, count, data, options, callback, calls_max = CASES[case]

@@ -46,6 +46,7 @@ def test_version_names_the_build():
     assert forced.endswith(f" (interpreted: {VARIABLE} is set)\n")
 
 
+@pytest.mark.extended
 @pytest.mark.network
 @pytest.mark.usefixtures("built")
 def test_seeded_runs_deliver_the_same():

@@ -32,6 +32,7 @@ def _told(process: "subprocess.Popen[str]") -> dict[str, object]:
     return line
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("loss", ["0", "0.02"])
 def test_three_processes_deliver_in_one_order(loss: str) -> None:
     count = 200
@@ -88,6 +89,7 @@ def _standing(zookeeper: str, count: int) -> list[str]:
     return asyncio.run(look())
 
 
+@pytest.mark.extended
 def test_a_dead_relay_stands_in_the_row_for_the_length_of_its_session() -> None:
     relays: list[Process] = []
     with managed_zookeeper(settings=QUICK) as server:

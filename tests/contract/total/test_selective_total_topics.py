@@ -216,6 +216,7 @@ async def test_datagrams_stay_on_this_machine_unless_told_otherwise() -> None:
             await reader.read(60)
 
 
+@pytest.mark.extended
 @in_a_loop
 async def test_who_was_excluded_enters_again_with_new_writers_and_readers() -> None:
     order = SelectiveTotal(group="g", least=3)
@@ -255,6 +256,7 @@ async def test_who_was_excluded_enters_again_with_new_writers_and_readers() -> N
         watching.cancel()
 
 
+@pytest.mark.extended
 @in_a_loop
 async def test_participants_of_another_domain_get_nothing() -> None:
     order = SelectiveTotal(group="g")

@@ -27,6 +27,7 @@ def _check(told: Told) -> None:
     assert logs.is_acyclic()
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("delivery", list(Delivery))
 @pytest.mark.parametrize("multicast", [False, True])
 def test_three_members_deliver_in_one_order(delivery: Delivery, multicast: bool) -> None:
@@ -41,6 +42,7 @@ def test_three_members_deliver_in_one_order(delivery: Delivery, multicast: bool)
     run()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("repeats", [False, True])
 def test_what_is_lost_is_repaired_and_the_order_kept(repeats: bool) -> None:
     @in_a_loop
@@ -58,6 +60,7 @@ def test_what_is_lost_is_repaired_and_the_order_kept(repeats: bool) -> None:
     run()
 
 
+@pytest.mark.extended
 @in_a_loop
 async def test_more_than_sixteen_leave_headers_out_and_repair_what_is_lost() -> None:
     settings = TotalGroupSettings(repeats=False)

@@ -81,6 +81,7 @@ def test_settings_and_sizes(system):
     )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("filters", "wanted", "search_s"),
     [

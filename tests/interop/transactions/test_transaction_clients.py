@@ -40,6 +40,7 @@ def eventually_reads(address, topic, values):
     until(lambda: read(address, topic) == [values] * 3, f"{topic} does not hold {values}")
 
 
+@pytest.mark.extended
 def test_readers_see_committed_transactions_only(address):
     topic = create(address, "isolation")
     first, second = producer(address, "first"), producer(address, "second")

@@ -16,6 +16,9 @@ from orderwire.broker.wire.batch import TRANSACTIONAL
 from orderwire.broker.wire.compression import Compression
 from orderwire.broker.wire.marker import Marker, build_marker
 
+pytestmark = pytest.mark.extended
+
+
 IDEMPOTENT = 1
 TRANSACTIONAL_IDS = (2, 3)
 

@@ -51,6 +51,7 @@ def check_recovered(
     assert everything(log)[-1] == (log.end_offset - 1, b"after")
 
 
+@pytest.mark.extended
 def test_every_torn_tail_is_cut_exactly() -> None:
     """Cuts in the last batches at every byte; before, at every batch's end and around it."""
     storage, ends, whole = filled(40, "torn")
@@ -63,6 +64,7 @@ def test_every_torn_tail_is_cut_exactly() -> None:
         check_recovered(log, whole, cut, ends)
 
 
+@pytest.mark.extended
 def test_every_zero_filled_tail_is_cut_exactly() -> None:
     storage, ends, whole = filled(40, "zeros")
     data = bytes(storage.files[ACTIVE].content)

@@ -27,6 +27,7 @@ def joins_per_pair(results: list[BootResult]) -> float:
     return sum(each.joins for each in results) / pairs
 
 
+@pytest.mark.extended
 def test_every_boot_is_exact_with_all_repair_off() -> None:
     """… and costs little more than the one JOIN per pair without which nobody could know.
 

@@ -16,6 +16,9 @@ from protocol_harness.discovery_runs import off
 from orderwire.discovery.settings import LITERAL
 from orderwire.research.sim.discovery.churn import ChurnResult, ChurnSettings, churn
 
+pytestmark = pytest.mark.extended
+
+
 SERVER = ChurnSettings()
 GOSSIP = ChurnSettings(gossip_heartbeats=True)
 SEEDS = ChurnSettings(seeds=3, id_space=1 << 64)
@@ -51,7 +54,6 @@ def without(*names: str) -> ChurnSettings:
     return msgspec.structs.replace(SERVER, mechanisms=off(*names))
 
 
-@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("kind", "count"),
     [

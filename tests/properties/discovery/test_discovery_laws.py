@@ -4,6 +4,7 @@ from contextlib import suppress
 from random import Random
 from typing import Any
 
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
@@ -209,6 +210,7 @@ def harmless(effects: DiscoveryEffects) -> None:
             assert decode(encode(each.message)) == each.message
 
 
+@pytest.mark.extended
 @settings(max_examples=150)
 @given(
     kind=st.sampled_from(("server", "seeds", "outside")),
@@ -258,6 +260,7 @@ def test_a_participant_survives_any_messages(
         assert node.gone
 
 
+@pytest.mark.extended
 @given(
     told=st.lists(st.tuples(st.sampled_from(SOURCES), values(SPACE)), max_size=30),
     step_ms=st.integers(0, 3_000),
@@ -272,6 +275,7 @@ def test_a_server_survives_any_messages(told: list[tuple[str, Message]], step_ms
         assert len(server.holders()) <= SPACE
 
 
+@pytest.mark.extended
 @settings(max_examples=60)
 @given(st.lists(of_kind(Join, SPACE), max_size=8))
 def test_what_one_hostile_join_starts_ends(joins: list[Message]) -> None:

@@ -60,6 +60,7 @@ def churned(seed: int, scenario: Scenario = CHURN) -> Run:
     return run
 
 
+@pytest.mark.extended
 @pytest.mark.ci_cases("0", "50")
 @pytest.mark.parametrize("first", range(0, CI_RUNS, STEP))
 def test_order_is_kept_and_no_life_is_handed_what_was_anothers(first: int) -> None:
@@ -83,6 +84,7 @@ def test_nightly_churn() -> None:
         churned(seed)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("bound", [{"floor_cap": 1}, {"tag_bytes_max": 16}])
 def test_bounds_change_nothing_of_it(bound: dict[str, int]) -> None:
     bounded = replace(CHURN, settings=replace(CHURN.settings, **bound))

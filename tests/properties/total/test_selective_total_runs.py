@@ -140,6 +140,7 @@ def test_a_rule_that_is_off_is_caught(mutant: type[TachikawaST]) -> None:
     pytest.fail(f"{mutant.__name__} breaks nothing in {seeds}")
 
 
+@pytest.mark.extended
 @pytest.mark.paper("S003:sec.4.1")
 def test_rules_that_only_save_work_break_nothing_when_off() -> None:
     """HELD saves repetitions; condition (2) as a mere suspicion saves recoveries."""
@@ -162,6 +163,7 @@ AUDITED: dict[str, set[str]] = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("algorithm", AUDITED)
 def test_the_audit_of_its_trace_says_the_same(algorithm: str) -> None:
     entry = ALGORITHMS[algorithm]

@@ -50,6 +50,7 @@ def test_what_nobody_has_heard_stands_before_the_next_message_of_its_source() ->
     assert outcome.again == 1
 
 
+@pytest.mark.extended
 @pytest.mark.paper("S003:sec.4.1")
 @pytest.mark.parametrize("seed", [3, 4, 5, 6])
 def test_new_gaps_do_not_put_off_what_is_asked_for_again(seed: int) -> None:
@@ -59,6 +60,7 @@ def test_new_gaps_do_not_put_off_what_is_asked_for_again(seed: int) -> None:
     assert told.latency_slots < silent.latency_slots
 
 
+@pytest.mark.extended
 @pytest.mark.paper("S003:sec.4.1")
 @pytest.mark.parametrize("seed", [2, 7, 9])
 def test_what_is_asked_and_answered_does_not_go_stale_where_the_channel_is_full(seed: int) -> None:

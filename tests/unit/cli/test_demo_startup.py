@@ -32,6 +32,7 @@ def test_participants_import_no_analysis_library() -> None:
     assert not {"pyspark", "pandas", "matplotlib", "deltalake", "scipy"} & set(loaded.split())
 
 
+@pytest.mark.extended
 def test_children_share_a_temporary_bytecode_cache(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
     monkeypatch.setattr(sys, "dont_write_bytecode", True)

@@ -102,6 +102,7 @@ def _mutate(data: bytes, at: int, byte: int, cut: int) -> bytes:
     return data[:at] + bytes((byte,)) + data[at + 1 : len(data) - cut]
 
 
+@pytest.mark.extended
 @given(
     whole=MAPS,
     other=MAPS,

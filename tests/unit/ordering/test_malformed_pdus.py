@@ -217,6 +217,7 @@ def test_what_is_read_does_a_receiver_no_harm(case: str) -> None:
     assert received
 
 
+@pytest.mark.default_cases
 @pytest.mark.timeout(20)
 @cases
 def test_a_frame_full_of_anything_costs_time_and_memory_in_proportion(case: str) -> None:

@@ -144,6 +144,7 @@ def jang_pdus(draw: st.DrawFn) -> tuple[OrderingSettings, JangDeltaPdu]:
     return settings, JangDeltaPdu(number, stamp, mask, control, payload, entries, waits)
 
 
+@pytest.mark.extended
 @given(jang_pdus())
 def test_every_pdu_of_jang_comes_back(drawn: tuple[OrderingSettings, JangDeltaPdu]) -> None:
     settings, pdu = drawn

@@ -96,6 +96,7 @@ forms = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.default_cases
 @forms
 @given(
     chance=st.randoms(use_true_random=False),

@@ -4,6 +4,7 @@ import subprocess
 import sys
 
 import grimp
+import pytest
 
 from orderwire.pipeline.executors import _LIBRARIES, _REQUIRED
 
@@ -51,6 +52,7 @@ def test_tasks_need_no_other_library():
         assert used - sys.stdlib_module_names - allowed == set(), module
 
 
+@pytest.mark.extended
 def test_the_package_exports_its_api_without_importing_it():
     program = """
 import sys, orderwire.pipeline as pipeline

@@ -92,6 +92,7 @@ def test_the_newest_versions_and_uncommitted_files_stay_for_a_week(table, monkey
     assert sorted(map(str, table.root.rglob("part-*"))) == table.lake.files("t")
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("settings", "properties", "has_files"),
     [

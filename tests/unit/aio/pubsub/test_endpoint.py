@@ -74,6 +74,7 @@ def test_small_messages_of_one_turn_share_datagrams(loop: str, settings: Endpoin
     run(test(), loop)
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("lifetime_ns", [None, ms(2_000)])
 @pytest.mark.parametrize("settings", OFFLOADS.values(), ids=OFFLOADS)
 def test_what_the_network_loses_is_repaired(

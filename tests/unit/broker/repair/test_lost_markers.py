@@ -97,6 +97,7 @@ def check_right_or_refused(storage, committed, lost=frozenset()):
     assert found == committed - refused - lost
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize(
     "ending",

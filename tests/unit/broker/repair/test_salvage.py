@@ -108,6 +108,7 @@ def folder(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     return tmp_path / "log"
 
 
+@pytest.mark.extended
 def test_a_flipped_bit_in_any_byte_costs_exactly_its_batch(folder: Path) -> None:
     chance = Random(1)
     for path, positions, offsets in places(folder):

@@ -30,6 +30,7 @@ def peer_of(record: MapRecord, own: Offers) -> Peer:
     return read_peer(ProcessId(1), 5, record, "there", "d", Concern(own))
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("seed", range(200))
 def test_what_is_shared_is_the_same_as_if_all_had_been_read(seed: int) -> None:
     chance = Random(seed)

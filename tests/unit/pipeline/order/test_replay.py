@@ -25,6 +25,7 @@ def fetching(monkeypatch, rows):
         monkeypatch.setattr(module, "_FETCH_ROWS_MAX", rows)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "seeds",
     [range(10), [156, *range(196, 205)], pytest.param(range(600), marks=pytest.mark.release)],
@@ -41,6 +42,7 @@ def test_any_traffic_is_in_the_order_of_a_merge(seeds, monkeypatch):
         assert in_slices(rows, rng.choice([2, 5, 8])) == expected, seed
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "traffic",
     [

@@ -54,6 +54,7 @@ def decode(tmp_path):
     return run
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("table", ["types", "extremes", "orders", "keyed", "whole"])
 @pytest.mark.parametrize(
     "feed", ["json", "avro", "connect", "iso", "nanos", "adaptive", "structured"]

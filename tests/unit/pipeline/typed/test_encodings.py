@@ -252,6 +252,7 @@ def test_a_negative_avro_index_is_a_dead_letter(decode, registry, kind, nested):
     assert "invalid enum or union index -1" in reasons[0]
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("items", "value", "stored"),
     [

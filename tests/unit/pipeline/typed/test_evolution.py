@@ -142,6 +142,7 @@ def cases(names, frequent):
     ]
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize(("name", "split", "step"), cases(CHANGES | FURTHER_CHANGES, CHANGES))
 def test_a_value_has_one_spelling(table, avro, name, split, step):
     written, stored = (CHANGES | FURTHER_CHANGES)[name]

@@ -177,6 +177,7 @@ def test_a_backlog_on_a_slow_link_keeps_every_member_in_sync(lane):
     assert [side.offset(token) for token in tokens] == list(range(60))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "seeds", [range(8), pytest.param(range(8, 400), marks=pytest.mark.slow)], ids=["few", "many"]
 )
