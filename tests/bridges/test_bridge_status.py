@@ -44,6 +44,7 @@ def record(log, prefix, durability, messages, *, connects=True):
     return source_when(log, prefix, lambda source: states(source) == ["stopped"])
 
 
+@pytest.mark.extended
 def test_messages_that_are_written_again_after_a_failed_append_are_not_lost(log):
     administer(log, "create_topics", NewTopic("small", 1, config={"max.message.bytes": "5000"}))
     messages = [("a", b"1"), ("camera", bytes(9_000)), ("b", b"2"), ("a", b"3")]

@@ -80,6 +80,7 @@ def test_records_offsets_users_and_acls(deployment, tmp_path):
     assert [record for record in wanted["records"] if record not in records] == []
 
 
+@pytest.mark.extended
 @pytest.mark.ci_cases("standalone-0.5.0", "active-standby-0.2.0")
 @pytest.mark.parametrize(
     ("deployment", "release"),
@@ -296,6 +297,7 @@ def test_ingest_continues_from_the_checkpoint(release, run_on_spark, tmp_path):
         assert_same(lake.read_arrow(name), wanted["lake"][name])
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("fixture", "release"),
     [

@@ -88,6 +88,7 @@ async def until(true: Callable[[], bool], *readers: AIOKafkaConsumer) -> None:
             await reader.getmany(timeout_ms=50)
 
 
+@pytest.mark.extended
 def test_seals_are_stepped_over(sealed: BrokerProcess) -> None:
     """[S004:8.3] In the middle, and behind the last record: the position comes to the end."""
 

@@ -23,7 +23,7 @@ def answer(broker: BrokerProcess, *order: str) -> Any:
     return json.loads(done.stdout)
 
 
-@pytest.mark.default_cases("alone-options0-61", "alone-options1-400")
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("options", "messages"), [(["--message-bytes", "100"], 61), (["--compression", "zstd"], 400)]
 )

@@ -124,7 +124,7 @@ def test_seals_are_stepped_over(sealed: BrokerProcess) -> None:
     assert read_to_end(sealed, TOPIC) == VALUES
 
 
-@pytest.mark.default_cases("alone-none", "alone-gzip", "alone-snappy", "alone-lz4", "alone-zstd")
+@pytest.mark.default_cases
 @pytest.mark.parametrize("codec", list(CODECS))
 def test_every_codec_is_kept_as_written_and_read_to_the_end(
     broker: BrokerProcess, codec: str

@@ -133,6 +133,7 @@ def read(settings: dict[str, Any], group: str, topic: str, wanted: int) -> list[
     return found
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("mechanism", MECHANISMS)
 def test_librdkafka_writes_and_reads_as_somebody(guarded: Guarded, mechanism: str) -> None:
     settings = guarded.settings("ann", "anns secret", mechanism)

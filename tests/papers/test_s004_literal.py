@@ -71,6 +71,7 @@ def test_one_crash_breaks_the_rest(violation: str) -> None:
     assert violation in found.violations
 
 
+@pytest.mark.extended
 @pytest.mark.paper("S004:5.1")
 def test_an_acknowledged_message_below_sync_start_is_never_copied() -> None:
     """A relay is stored after its replica has sent its share of the round."""

@@ -258,6 +258,7 @@ def test_samples_that_expire_in_a_short_outage(play, durability, fault, then):
     play(scenario, ORDERS["causal"], durability)
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("depth", [1, 3])
 @pytest.mark.parametrize("order", [Unordered(), Unordered(lifetime_ms=100)], ids=repr)
 def test_a_history_under_loss_and_reordering(play, order, depth):

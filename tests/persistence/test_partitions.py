@@ -74,6 +74,7 @@ def test_invalid_options_are_refused(options):
         Persistent(**options)
 
 
+@pytest.mark.extended
 @pytest.mark.ci_cases
 @asynchronous
 async def test_keys_go_where_the_java_client_puts_them(brokers, name):
@@ -90,6 +91,7 @@ async def test_keys_go_where_the_java_client_puts_them(brokers, name):
     assert len({each.partition() for each in records if each.key() is None}) == 7
 
 
+@pytest.mark.extended
 @pytest.mark.ci_cases
 @asynchronous
 async def test_readers_keep_the_order_while_partitions_are_added(brokers, name, monkeypatch):
@@ -211,6 +213,7 @@ async def test_a_compacted_topic_replays_last_values_and_tombstones(tmp_path, na
             assert (tombstone.key, tombstone.tombstone, reader.counters.lost) == (b"k0", True, 0)
 
 
+@pytest.mark.extended
 @asynchronous
 async def test_a_refused_batch_fails_one_stream_and_duplicates_nothing(orderwire_broker, name):
     async with Participant("ana", brokers=orderwire_broker) as ana:

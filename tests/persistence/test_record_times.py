@@ -95,6 +95,7 @@ def create_like_kafka(brokers, name, request, **config):
     administer(brokers, "create_topics", NewTopic(name, 1, 1, config=config))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("error", ["1970", "hours", *further("behind", "year")])
 @asynchronous
 async def test_records_follow_a_correction_during_a_run(orderwire_broker, name, host, error):

@@ -17,7 +17,7 @@ from orderwire.persistence.records import (
     with_correction,
 )
 
-pytestmark = pytest.mark.interop
+pytestmark = [pytest.mark.interop, pytest.mark.extended]
 
 TEXTS = (
     lambda text: with_correction(text, 5),

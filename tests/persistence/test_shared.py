@@ -54,6 +54,7 @@ async def read(reader, number):
     return [(each.topic, each.key, each.data) for each in samples]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("partitions", "spooled"), [(None, False), (3, True)])
 @asynchronous
 async def test_readers_of_the_log_see_the_names(brokers, site, tmp_path, partitions, spooled):

@@ -83,6 +83,7 @@ async def record(robot, brokers, spool, name, payloads):
             writer.write(payload)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("has_spool", [False, True])
 @asynchronous
 async def test_a_run_reports_its_streams_from_start_to_stop(

@@ -154,6 +154,7 @@ def test_the_printed_log_and_the_one_by_sender_send_the_same(mode: str) -> None:
         assert by_sender == flat, (mode, seed)
 
 
+@pytest.mark.extended
 def test_without_known_deliveries_prakash_is_as_right_and_larger() -> None:
     """K changes no delivery.  It saves what is published: 17 to 37 % without it."""
     ours = ALGORITHMS["prakash-raynal-singhal"]

@@ -46,5 +46,6 @@ def test_topic_read_prints_binary_messages_as_json_lines(log, name):
     assert CliRunner().invoke(main, [*command, "--raw"]).stdout_bytes == payload
 
 
+@pytest.mark.extended
 def test_the_guide_works_as_written(tmp_path):
     run_in_shell(snippets((ROOT / "docs/guides/schemas.md").read_text(encoding="utf-8")), tmp_path)

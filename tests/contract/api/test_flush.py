@@ -28,7 +28,7 @@ def stop_receiving(participant):
         domain.channel.detach()
 
 
-@pytest.mark.default_cases
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "order", [Unordered(), Fifo(), DeltaCausal(lifetime_ms=60_000)], ids=lambda order: order.label
 )

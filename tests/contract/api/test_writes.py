@@ -165,6 +165,7 @@ def test_messages_name_an_order_with_every_setting_that_must_match(name: str) ->
     assert order_name(eval(name, vars(qos)).key) == name
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("order", "ids"), [(Fifo(), (5, 5)), (DeltaCausal(lifetime_ms=60_000), (5,))]
 )

@@ -122,6 +122,7 @@ def run(work: Callable[[], Coroutine[Any, Any, None]]) -> None:
     asyncio.run(limited())
 
 
+@pytest.mark.extended
 def test_eight_that_start_at_once_know_each_other_with_all_repair_off(ensemble: str) -> None:
     """[FDP/1 P1] Each is told all that came before it, and that is enough."""
 
@@ -408,6 +409,7 @@ def test_what_may_have_happened_is_found_out(ensemble: str, id_space: int, troub
     run(work)
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("is_silent", [False, True], ids=["refuses", "says nothing"])
 def test_without_a_server_it_says_so_and_closing_is_quick(is_silent: bool) -> None:
     async def work() -> None:

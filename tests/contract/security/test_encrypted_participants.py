@@ -245,6 +245,7 @@ def test_blocking_participants_discover_each_other_and_encrypt(ca, capture):
     assert not leaks(capture)
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("name", ["ana", "zoe"])  # the lower name connects to the higher
 @pytest.mark.parametrize("fault", ["name", "plain", "foreign", "expired"])
 @in_a_loop

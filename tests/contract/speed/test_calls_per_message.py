@@ -95,6 +95,7 @@ def test_asyncio(case):
     asyncio.run(test())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("callback", [False, True])
 def test_blocking(callback):
     topic, members = Topic("t", order=CAUSAL), free_members("ana", "ben")

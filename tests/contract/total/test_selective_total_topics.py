@@ -138,6 +138,7 @@ async def test_members_are_told_at_their_place_and_matching_counts_seats() -> No
             ana.reader("t", order=Fifo()).events()
 
 
+@pytest.mark.extended
 @in_a_loop
 async def test_a_full_reader_holds_the_writers_up_and_misses_nothing() -> None:
     async with fixed("ana", "ben") as (order, ana, ben):

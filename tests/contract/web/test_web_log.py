@@ -57,6 +57,7 @@ def numbers(page):
     return [json.loads(row["value"]["text"])["n"] for row in page["rows"]]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "stored"),
     [(ORDERS.name, "plant.orders"), (VALVES.name, "plant.line--5f1"), (LEDGER.name, "ledger")],

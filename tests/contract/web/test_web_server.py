@@ -71,6 +71,7 @@ def test_unsafe_or_invalid_options_are_refused(tmp_path, options, message):
     assert (result.exit_code, message in result.stderr) == (2, True), result.output
 
 
+@pytest.mark.extended
 def test_foreign_hosts_sites_and_writes_are_refused(api):
     for host, status in {
         "localhost:1": 200,

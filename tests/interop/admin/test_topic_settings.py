@@ -61,7 +61,7 @@ def stored(raw, topic, count):
             return data
 
 
-@pytest.mark.default_cases("alone-1", "alone-all")
+@pytest.mark.extended
 @pytest.mark.parametrize("acks", ["1", "all"])
 def test_log_append_time_reaches_producer_and_consumer(broker, admin, acks):
     topic = create(admin, message_timestamp_type="LogAppendTime")

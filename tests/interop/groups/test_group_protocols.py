@@ -128,6 +128,7 @@ class Group(ExitStack):
         return self.admin.describe_consumer_groups([self.name])[self.name].result(SECONDS)
 
 
+@pytest.mark.extended
 def test_members_share_partitions_and_take_over_at_the_committed_offsets(address):
     with Group(address, "share") as group:
         first, _ = group.join(), group.join()

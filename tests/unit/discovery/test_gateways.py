@@ -202,6 +202,7 @@ def test_every_domain_learns_what_it_may_match(
         assert entries[0] == entries[1], domain
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("backbones", [STAR, CYCLE], ids=["star", "cycle"])
 def test_gateways_in_a_cycle_fall_silent(backbones: dict[str, tuple[str, ...]]) -> None:
     """eProsima/DDS-Router #548: a cycle of three routers fed itself with discovery, endlessly.
@@ -429,6 +430,7 @@ def is_right(seed: int) -> list[str]:
     return [*wrong, *(f"{each} long after the last change" for each in sorted(loud))]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(2))
 def test_domains_end_exact_after_churn(seed: int) -> None:
     assert is_right(seed) == []

@@ -76,6 +76,7 @@ def test_a_change_comes_back(old: Map, new: Map) -> None:
     assert decode_delta(encode_delta(delta)) == delta
 
 
+@pytest.mark.extended
 @settings(max_examples=40)
 @given(maps=st.lists(MAPS, min_size=1, max_size=5), topic=TOPICS)
 def test_a_record_is_its_newest_map(maps: list[Map], topic: str) -> None:

@@ -118,7 +118,7 @@ def test_growth_is_a_power() -> None:
     assert judge_claims(replace(experiment, claims=[claim]), samples(3.0))[0].holds is True
 
 
-@pytest.mark.default_cases
+@pytest.mark.extended
 @pytest.mark.paper("S000:fig.4")
 @pytest.mark.parametrize(
     ("algorithm", "lifetime_ms", "expected"),

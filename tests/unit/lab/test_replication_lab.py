@@ -120,6 +120,7 @@ def test_equations_beside_what_replicas_do(replicas: int) -> None:
     assert abs(found["gain_share"]) < 0.02
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("series", "gain"),
     [

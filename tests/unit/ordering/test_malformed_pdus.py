@@ -166,6 +166,7 @@ def test_control_information_cut_short_is_refused(case: str) -> None:
         assert codec.decode(memoryview(data)[:size]).payload == b"payload"[: size - len(data) + 7]
 
 
+@pytest.mark.default_cases
 @cases
 def test_damaged_pdus_are_refused_or_legal(case: str) -> None:
     name, settings = CASES[case]

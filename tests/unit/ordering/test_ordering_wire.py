@@ -169,6 +169,7 @@ def test_noise_is_parsed_or_refused_never_a_crash(data: bytes, members: int) -> 
         assert codec.decode(codec.encode(pdu)) == pdu
 
 
+@pytest.mark.extended
 @given(jang_pdus(), st.randoms(use_true_random=False))
 def test_flipped_bits_are_parsed_or_refused(
     drawn: tuple[OrderingSettings, JangDeltaPdu], chance: Random

@@ -241,6 +241,7 @@ _steps = st.lists(
 )
 
 
+@pytest.mark.extended
 @settings(max_examples=300)
 @given(_steps)
 def test_after_any_changes_the_destinations_are_who_reads(steps: list[tuple[str, Any]]) -> None:

@@ -61,6 +61,7 @@ def test_rounded_decimal_bounds_are_removed(tmp_path, action):
     assert wrong_filters(lake, "t") == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("fixture", "release", "table"), [("files", "0.1.0", "dests"), ("typed", "0.2.0", "sales")]
 )

@@ -52,6 +52,7 @@ def table(tmp_path, monkeypatch):
     return Table(tmp_path)
 
 
+@pytest.mark.extended
 def test_files_and_checkpoints_stay_few_and_old_versions_readable(table, caplog):
     table.add(12)
     reader, snapshot = DeltaTable(table.root), Lake(table.lake.root).existing("t")

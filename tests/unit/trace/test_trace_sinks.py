@@ -82,6 +82,7 @@ def test_what_a_background_sink_loses_is_told() -> None:
         sink.close()
 
 
+@pytest.mark.extended
 @pytest.mark.network
 @pytest.mark.timeout(60)
 def test_a_topic_holds_one_stream_of_one_batch_a_record_by_process() -> None:

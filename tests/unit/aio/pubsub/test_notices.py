@@ -193,6 +193,7 @@ def total(counters: list[Counters], name: str) -> int:
     return sum(getattr(each, name) for each in counters)
 
 
+@pytest.mark.extended
 def test_notices_shorten_the_wait_of_a_group_and_the_audit_finds_no_fault() -> None:
     """Four members, round trip 20 ms, 25 ms to live, a tenth lost: nothing can be repaired.
 

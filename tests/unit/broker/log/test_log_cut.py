@@ -33,6 +33,7 @@ def state(log: PartitionLog) -> tuple[object, ...]:
     return *places, log.epochs.entries, log.newest_record(), times, everything(log, 500)
 
 
+@pytest.mark.extended
 def test_a_cut_log_is_as_if_the_rest_had_never_been() -> None:
     ends = [header.base_offset for header in filled(MemoryStorage()).batches(0)]
     for number, end in enumerate(ends):

@@ -40,6 +40,7 @@ def decode(payloads, kind=kinds.EMPTY, reader=JSON, copies=64):
     return results[0]
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("word", ["nan", "NAN", "-nan", "-nan(ind)", "inf", "-Inf", "+infinity"])
 @pytest.mark.parametrize("quote", ["", '"'])
 def test_nan_and_infinity_are_numbers_in_any_spelling(word, quote):
@@ -201,6 +202,7 @@ def wide(prefix, count):
     return {f"{prefix}{number}": number for number in range(count)}
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize(
     "documents",
     [

@@ -182,6 +182,7 @@ def test_saved_rows_of_format_1_complete_an_insert(table):
     assert [(row["body"], row["_inexact"]) for row in table.rows()] == [("large", None)]
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize(("kind", "value"), [("int32", 5), ("double", 1.5), ("boolean", True)])
 def test_a_column_that_becomes_text_has_no_quotes(table, kind, value):
     for key, (name, each) in enumerate([(kind, value), ("string", "a")]):

@@ -84,6 +84,7 @@ def test_a_round_within_the_measured_time_costs_what_it_stores() -> None:
     assert gain == pytest.approx(2 / 1.5, rel=0.06)
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("mode", Mode)
 def test_a_seed_gives_the_same_times(mode: Mode) -> None:
     plan = TimedPlan(mode=mode, replication=PATIENT, messages=20, acks=-1, consumers=3, brokers=3)

@@ -31,6 +31,7 @@ def traffic(rng, processes, steps, disorder):
             yield f"p{rng.randrange(processes)},send,{number}"
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("seed", range(24))
 def test_causal_violations_equal_those_of_full_vector_clocks(seed, tmp_path, monkeypatch):
     rng = Random(seed)
