@@ -24,7 +24,9 @@ def test_the_directories_of_three_hosts(name, release, tmp_path):
         hosts.run("pub", "log", "4", "--durability=persistent", ADDRESS)
         assert hosts.read("log") == "1234"
         status = json.loads(hosts.run("cluster", "status", "--data=0", "--json"))
-        assert set(released.expected(name, release)["cluster status"]) <= json_keys(status)
+        # The names below `links_ended` are the reasons that happened to occur in a run.
+        keys = released.expected(name, release)["cluster status"]
+        assert {key for key in keys if ".links_ended." not in key} <= json_keys(status)
         hosts.stop(servers)
 
 
