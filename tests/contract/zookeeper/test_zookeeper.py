@@ -32,7 +32,7 @@ from orderwire.aio.zookeeper.server import (
 )
 from orderwire.kernel import NS_PER_MS, LocalProtocolError
 
-pytestmark = [pytest.mark.network, pytest.mark.timeout(120), pytest.mark.extended]
+pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
 
 MAIN = "from orderwire.cli.main import main; main()"
 
@@ -57,6 +57,7 @@ class Command:
         return self.popen.returncode, errors
 
 
+@pytest.mark.extended
 def test_command_keeps_its_data_and_leaves_no_process_however_it_ends(tmp_path: Path) -> None:
     data = tmp_path / "zoo keeper ü"
     first = Command("--port", "0", "--data", str(data))
@@ -97,6 +98,7 @@ def test_command_keeps_its_data_and_leaves_no_process_however_it_ends(tmp_path: 
     assert (data / "version-2").is_dir()
 
 
+@pytest.mark.extended
 def test_temporary_data_go_with_a_process_that_is_killed() -> None:
     command = Command("--port", "0")
     data = Path(command.told["data"])
@@ -109,6 +111,7 @@ def test_temporary_data_go_with_a_process_that_is_killed() -> None:
     until(lambda: not data.exists(), f"{data} is still there")
 
 
+@pytest.mark.extended
 def test_command_tells_when_the_server_ends_by_itself() -> None:
     command = Command("--port", "0")
     os.kill(command.told["pid"], signal.SIGKILL)
@@ -118,6 +121,7 @@ def test_command_tells_when_the_server_ends_by_itself() -> None:
     assert not Path(command.told["data"]).exists()
 
 
+@pytest.mark.extended
 def test_client_over_one_life_of_a_server(tmp_path: Path) -> None:
     settings = ZookeeperServerSettings(tick_ms=100, session_ms_min=200)
     told: list[Session] = []
@@ -195,6 +199,7 @@ def test_only_who_has_a_certificate_reaches_an_ensemble_with_tls(tmp_path: Path)
     asyncio.run(work())
 
 
+@pytest.mark.extended
 def test_what_a_user_makes_is_that_users_alone() -> None:
     async def work() -> None:
         async with managed_zookeeper() as server:
@@ -210,6 +215,7 @@ def test_what_a_user_makes_is_that_users_alone() -> None:
     asyncio.run(work())
 
 
+@pytest.mark.extended
 def test_an_ensemble_that_takes_no_more_connections_of_us_is_told() -> None:
     """ZooKeeper's own limit is 60 of one address; it closes what comes above it without a word."""
 
@@ -228,6 +234,7 @@ def test_an_ensemble_that_takes_no_more_connections_of_us_is_told() -> None:
     asyncio.run(work())
 
 
+@pytest.mark.extended
 def test_access_that_contradicts_itself_is_refused(tmp_path: Path) -> None:
     cert, key = Authority(tmp_path, "ca").issue("c")
     for given, why in (
@@ -241,6 +248,7 @@ def test_access_that_contradicts_itself_is_refused(tmp_path: Path) -> None:
             ZookeeperAccess(**given)  # type: ignore[arg-type]
 
 
+@pytest.mark.extended
 def test_command_sets_the_heap_and_keeps_its_data_private(tmp_path: Path) -> None:
     server = Command("--port=0", f"--data={tmp_path}", "--heap-mib=48")
     try:
@@ -250,6 +258,7 @@ def test_command_sets_the_heap_and_keeps_its_data_private(tmp_path: Path) -> Non
         server.end(signal.SIGTERM)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["zookeeper.cfg", "logging.properties", "zookeeper.log.1"])
 def test_server_does_not_overwrite_files_of_the_user(tmp_path: Path, name: str) -> None:
     (tmp_path / name).write_text("mine")

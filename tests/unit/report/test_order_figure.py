@@ -4,7 +4,6 @@ from itertools import combinations
 from pathlib import Path
 from random import Random
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from matplotlib.figure import Figure
@@ -59,7 +58,6 @@ def _slanted(figure: Figure) -> int:
     return sum(len(xs) == 2 and xs[0] != xs[1] for xs in lines)
 
 
-@pytest.mark.extended
 def test_figure_has_a_row_for_each_and_marks_the_kill_and_the_pause(tmp_path: Path) -> None:
     figure = order_figure(_logs(swapped=False), 3.5, "killed")
     for axes in figure.axes:
