@@ -316,14 +316,16 @@ def test_hostile_znodes_are_dropped_and_counted(ensemble: str) -> None:
             bad += ["127.0.0.1:1," + "n" * 400 + ",,,", "[::1:1,n,,,", "127.0.0.1:1,n,,-1,"]
             for name in bad:
                 await client.create(f"{path}/{name}", b"\xff" * 100_000, sequence=True)
-            member = await Through.through(ensemble, "m", domain="hostile")
+            member = await Through.through(ensemble, "m", domain="hostile", client=ClientSettings())
             # What another process at its address left behind, and one that is not there.
             for address in (member.address, "127.0.0.1:9"):
                 await client.create(f"{path}/{address},old,,,", sequence=True)
             member.start()
             await until(lambda: member.core.id is not None, "it got no id")
             assert [each.addr for each in member.granted[0].members] == ["127.0.0.1:9"]
-            assert member.bootstrap.malformed == len(bad)
+            # Each read of the list counts them, and a refresh may have read it again.
+            reads, uncounted = divmod(member.bootstrap.malformed, len(bad))
+            assert (reads > 0, uncounted) == (True, 0)
             assert member.bootstrap.trouble is None
             await member.leave()
 
