@@ -7,11 +7,10 @@ from typing import Protocol
 from msgspec.structs import asdict
 
 from orderwire.aio.monitoring.families import Family, Source, by, counter, gauge
-from orderwire.aio.net.renewal import files_of
-from orderwire.aio.net.tls import Credentials
 from orderwire.kernel import NS_PER_S, OrderwireError
 from orderwire.ordering.clock_sync import PeerClock
 from orderwire.participant.durability import SpoolStatus
+from orderwire.participant.persistent.brokers import Brokers
 from orderwire.participant.reader import Reader
 from orderwire.participant.samples import Counters
 
@@ -20,7 +19,7 @@ class Measured(Protocol):
     """What metrics read of a participant."""
 
     name: str
-    _credentials: Credentials | None
+    _brokers: Brokers
 
     @property
     def counters(self) -> Counters:
@@ -59,9 +58,7 @@ def serve_metrics(
     def unready() -> list[str]:
         return [] if participant.spool is None else participant.unready()
 
-    credentials = participant._credentials
-    files = None if credentials is None else files_of(credentials.server)
-    monitor = Monitor(address, lambda: [] if files is None else [files])
+    monitor = Monitor(address, lambda: participant._brokers.certificates)
     monitor.attach(Source(metrics, unready, unhealthy=failure))
     return monitor.address, monitor.close
 

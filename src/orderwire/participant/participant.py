@@ -230,7 +230,10 @@ class Participant(Subscribing, Requesting, Spooling):
         self._identity = Identity() if credentials is None else credentials.identity
         require_name(self._identity, self.name)
         self._brokers = Brokers(
-            brokers, broker_config, secured=credentials is not None and not insecure
+            brokers,
+            broker_config,
+            secured=credentials is not None and not insecure,
+            credentials=credentials,
         )
         self._persistent = PersistentEndpoints(
             self.name, self._brokers, None if trace is None else trace.run

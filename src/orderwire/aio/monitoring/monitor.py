@@ -25,7 +25,7 @@ from orderwire.aio.monitoring.children import FAMILIES_PATH
 from orderwire.aio.monitoring.families import Family, Probe, Source, by, gauge
 from orderwire.aio.net.addresses import is_loopback, join_address, split_address
 from orderwire.aio.net.fork import close_on_fork
-from orderwire.aio.net.renewal import TlsFiles
+from orderwire.aio.net.renewal import Watched
 from orderwire.kernel.extras import optional_imports, release
 
 with optional_imports():
@@ -49,7 +49,7 @@ _T = TypeVar("_T")
 class Monitor:
     """Listens until `close`. It reports "starting" until a source is attached."""
 
-    def __init__(self, address: str, tls: Callable[[], Sequence[TlsFiles]] = tuple) -> None:
+    def __init__(self, address: str, tls: Callable[[], Sequence[Watched]] = tuple) -> None:
         """`tls` returns the certificates to report on.
 
         Raises LocalProtocolError for a malformed address and OSError for an unusable one.
@@ -106,7 +106,7 @@ class Monitor:
         problems = (problem for files in self._certificates() for problem in files.problems())
         return [*self._ask(lambda source: source.unready), *dict.fromkeys(problems)]
 
-    def _certificates(self) -> Sequence[TlsFiles]:
+    def _certificates(self) -> Sequence[Watched]:
         found = self._tls()
         for files in found:
             files.refresh()
@@ -124,9 +124,9 @@ class Monitor:
                 raise
             ready, own = False, blocked[1]
         remaining = {
-            str(path): end - time.time()
+            path: end - time.time()
             for files in self._certificates()
-            for path, end in files.contents.expiries.items()
+            for path, end in files.expiries.items()
         }
         return [
             self._build,

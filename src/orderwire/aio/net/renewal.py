@@ -10,11 +10,11 @@ import math
 import ssl
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from orderwire.kernel import LocalProtocolError
 
@@ -38,6 +38,74 @@ _loaded: "weakref.WeakValueDictionary[int, TlsFiles]" = weakref.WeakValueDiction
 def loaded() -> "list[TlsFiles]":
     """Return the TLS files that this process uses."""
     return [files for reference in _loaded.valuerefs() if (files := reference()) is not None]
+
+
+class Watched(Protocol):
+    """Certificates that metrics, health checks and status records report on."""
+
+    @property
+    def expiries(self) -> dict[str, float]:
+        """The Unix time at which each file stops being valid."""
+
+    def refresh(self) -> None:
+        """Look for changed files, at most once a second."""
+
+    def problems(self) -> list[str]:
+        """Return the reasons why connections fail, or why new files are not in use."""
+
+
+class DailyLog:
+    """Logs each problem and each near expiry once a day."""
+
+    def __init__(self, logger: logging.Logger) -> None:
+        self._logger = logger
+        self._logged: dict[str, float] = {}
+
+    def report(self, problems: Iterable[str], expiries: Mapping[str, float]) -> None:
+        """Log what is due."""
+        for problem in problems:
+            self._log(logging.ERROR, problem)
+        for path, end in expiries.items():
+            if 0 <= end - time.time() < WARNING_S:
+                self._log(logging.WARNING, f"{path} expires on {_date(end)}; renew it before then")
+
+    def forget(self, message: str) -> None:
+        """Log this message at once if it recurs."""
+        self._logged.pop(message, None)
+
+    def _log(self, level: int, message: str) -> None:
+        now = time.monotonic()
+        self._logged = {text: until for text, until in self._logged.items() if until > now}
+        if message not in self._logged:
+            self._logged[message] = now + _DAY_S
+            self._logger.log(level, "%s", message)
+
+
+def validity_problems(starts: Mapping[str, float], ends: Mapping[str, float]) -> list[str]:
+    """Describe the files that are not valid now, given their periods in Unix time."""
+    now = time.time()
+    expired = [
+        f"{path} expired on {_date(end)}; replace it with a renewed file"
+        for path, end in ends.items()
+        if end < now
+    ]
+    early = [
+        f"{path} is not valid before {_date(start)}; check this host's clock"
+        for path, start in starts.items()
+        if now < start
+    ]
+    return expired + early
+
+
+def file_versions(paths: Iterable[Path]) -> _Versions:
+    """Return values that change when the files do, and `None` for a missing file."""
+    versions: _Versions = []
+    for path in paths:
+        versions.append(None)
+        with suppress(OSError):
+            status = path.stat()
+            versions[-1] = status.st_ino, status.st_size, status.st_ctime_ns
+    return versions
 
 
 class RenewingContext(ssl.SSLContext):
@@ -66,7 +134,7 @@ class TlsFiles:
         self.ca = None if ca is None else Path(ca).absolute()
         self.crl = None if self.ca is None else self.ca.with_suffix(".crl")
         self._next_check = time.monotonic() + CHECK_S
-        self._logged: dict[str, float] = {}
+        self._log = DailyLog(_LOG)
         self._versions = self._stat()
         self._rejection: str | None = None
         """Why the files on disk are not the ones in use."""
@@ -89,21 +157,20 @@ class TlsFiles:
             except LocalProtocolError as error:  # retried, because time alone can make files valid
                 rejection = f"{error}; continuing with the files loaded earlier"
         if self._rejection not in (None, rejection):
-            self._logged.pop(self._rejection, None)
+            self._log.forget(self._rejection)
         self._rejection = rejection
         self._report()
 
+    @property
+    def expiries(self) -> dict[str, float]:
+        """The Unix time at which each file stops being valid."""
+        return {str(path): end for path, end in self.contents.expiries.items()}
+
     def problems(self) -> list[str]:
         """Return the reasons why peers refuse new connections, or why new files are not in use."""
-        found = [
-            f"{path} expired on {_date(end)}; replace it with a renewed file"
-            for path, end in self.contents.expiries.items()
-            if end < time.time()
-        ]
+        found = validity_problems({str(self.cert): self.contents.valid_from}, self.expiries)
         if self.contents.serial in self.revoked:
             found.append(self._revocation())
-        if time.time() < (start := self.contents.valid_from):
-            found.append(f"{self.cert} is not valid before {_date(start)}; check this host's clock")
         if (rejection := self._rejection) is not None:
             found.append(rejection)
         return found
@@ -118,13 +185,7 @@ class TlsFiles:
         return [path for path in (self.cert, self.key, self.ca, self.crl) if path is not None]
 
     def _stat(self) -> _Versions:
-        versions: _Versions = []
-        for path in self._paths():
-            versions.append(None)
-            with suppress(OSError):
-                status = path.stat()
-                versions[-1] = status.st_ino, status.st_size, status.st_ctime_ns
-        return versions
+        return file_versions(self._paths())
 
     def _reload(self, versions: _Versions) -> None:
         if None in versions[:2]:  # some programs delete the key once it is loaded
@@ -229,18 +290,7 @@ class TlsFiles:
         return True
 
     def _report(self) -> None:
-        for problem in self.problems():
-            self._log(logging.ERROR, problem)
-        for path, end in self.contents.expiries.items():
-            if 0 <= end - time.time() < WARNING_S:
-                self._log(logging.WARNING, f"{path} expires on {_date(end)}; renew it before then")
-
-    def _log(self, level: int, message: str) -> None:
-        now = time.monotonic()
-        self._logged = {text: until for text, until in self._logged.items() if until > now}
-        if message not in self._logged:
-            self._logged[message] = now + _DAY_S
-            _LOG.log(level, "%s", message)
+        self._log.report(self.problems(), self.expiries)
 
 
 def files_of(context: object) -> TlsFiles | None:

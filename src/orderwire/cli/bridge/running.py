@@ -15,6 +15,7 @@ from orderwire._compiled import VARIABLE as INTERPRETED_VARIABLE
 from orderwire._compiled import why_interpreted
 from orderwire.aio.monitoring.families import Family, Source, by, gauge
 from orderwire.aio.net.deployment import address_from_environment
+from orderwire.aio.net.renewal import Watched
 from orderwire.bridges.adapter import Adapter, Selection
 from orderwire.bridges.inbound import Inbound, shared_pattern
 from orderwire.bridges.outbound import Outbound, send_log
@@ -208,7 +209,7 @@ def run_bridge(joining: Joining, flow: Flow, create: Callable[[], Adapter]) -> N
             if joining.http is not None:
                 from orderwire.aio.monitoring.monitor import Monitor
 
-                monitor = Monitor(joining.http)
+                monitor = Monitor(joining.http, bridge.certificates)
                 monitor.attach(Source(bridge.metrics, unready=bridge.unready))
                 progress(f"serving metrics on http://{monitor.address}/metrics")
         try:
@@ -303,6 +304,10 @@ class _Bridge:
     def unready(self) -> list[str]:
         problems = self._inbound.participant.unready() if self._inbound else []
         return [*self.report.unready(), *problems]
+
+    def certificates(self) -> list[Watched]:
+        inbound = self._inbound
+        return inbound.participant._brokers.certificates if inbound else []
 
     def metrics(self) -> list[Family]:
         inbound = self._inbound

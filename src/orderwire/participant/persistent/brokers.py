@@ -5,6 +5,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from orderwire.aio.net.addresses import is_loopback, split_address
+from orderwire.aio.net.client_files import ClientFiles
+from orderwire.aio.net.renewal import Watched, files_of
+from orderwire.aio.net.tls import Credentials
 from orderwire.kernel import LocalProtocolError
 from orderwire.kernel.extras import advice
 
@@ -45,9 +48,14 @@ class Brokers:
     """Creates Kafka clients and remembers their last connection error."""
 
     def __init__(
-        self, servers: str | None, config: Mapping[str, Any] | None, *, secured: bool = False
+        self,
+        servers: str | None,
+        config: Mapping[str, Any] | None,
+        *,
+        secured: bool = False,
+        credentials: Credentials | None = None,
     ) -> None:
-        """`secured`: brokers on other hosts require TLS."""
+        """`secured`: brokers on other hosts require TLS. `credentials` are the participant's."""
         self._secured = secured
         if servers is not None:
             if not isinstance(servers, str):
@@ -65,6 +73,10 @@ class Brokers:
         for name in sorted(_IGNORED & self._config.keys()):
             _LOG.warning("ignoring %s in broker_config: appends are retried indefinitely", name)
             del self._config[name]
+        self._files = ClientFiles(self._config)
+        own = None if credentials is None else files_of(credentials.server)
+        self.certificates: list[Watched] = [self._files] if own is None else [own, self._files]
+        """The participant's TLS files, including those in `broker_config`."""
         self.rejection: Any = None
         """The last error, if it was a failed login."""
         self._problem = ""
@@ -94,6 +106,14 @@ class Brokers:
         """Properties that keep librdkafka from printing the fatal errors that it also raises."""
         asked = self._config.keys() & {"debug", "log_level"}
         return {} if asked else {"logger": logging.Logger("librdkafka", logging.CRITICAL + 1)}
+
+    def certificate_expiry(self) -> float | None:
+        """Return the Unix time at which the first of `certificates` stops being valid, if any."""
+        for files in self.certificates:
+            files.refresh()
+        return min(
+            (end for each in self.certificates for end in each.expiries.values()), default=None
+        )
 
     def security_for(self, servers: str) -> dict[str, Any]:
         """Return the TLS and SASL properties, unless they are meant for other brokers."""
