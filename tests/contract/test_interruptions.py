@@ -131,6 +131,13 @@ def raising(*_):
     if armed[0]:
         raise Interrupted
 
+def unraisable(report):
+    \"""Python discards what a handler raises inside a finalizer or a weak reference's callback.\"""
+    if report.exc_type is not Interrupted:
+        sys.__unraisablehook__(report)
+
+sys.unraisablehook = unraisable
+
 def writing(*_):
     if not handled[0]:  # a nested write would have no defined order
         try:
