@@ -36,6 +36,7 @@ from orderwire.kernel import NS_PER_MS, NS_PER_S
 from orderwire.kernel.errors import LocalProtocolError, OrderwireError
 
 _GROUPS = GroupSettings()
+_NS_PER_MINUTE = 60 * NS_PER_S
 _RACK_CHARACTERS_MAX = 255
 
 
@@ -179,6 +180,13 @@ def _check_rack(context: click.Context, option: click.Parameter, rack: str | Non
     type=click.IntRange(1),
     help="Maximum number of consumer groups per coordinator.",
 )
+@click.option(
+    "--offsets-retention-minutes",
+    default=_GROUPS.offsets_retention_ns // _NS_PER_MINUTE,
+    show_default=True,
+    type=click.IntRange(1, (1 << 31) - 1),
+    help="Time for which a group without members keeps its offsets. Positions never expire.",
+)
 @_milliseconds(
     "--group-min-session-timeout-ms",
     _GROUPS.session_timeout_min_ns // NS_PER_MS,
@@ -278,6 +286,7 @@ def command(
         groups = GroupSettings(
             initial_rebalance_delay_ns=rebalance_delay_ms * NS_PER_MS,
             groups_max=groups_max,
+            offsets_retention_ns=member["offsets_retention_minutes"] * _NS_PER_MINUTE,
             session_timeout_min_ns=member["group_min_session_timeout_ms"] * NS_PER_MS,
             consumer_session_timeout_ns=member["group_consumer_session_timeout_ms"] * NS_PER_MS,
             consumer_heartbeat_interval_ns=member["group_consumer_heartbeat_interval_ms"]

@@ -44,6 +44,7 @@ from orderwire.broker.consumer_groups.group_model import (
 )
 from orderwire.broker.consumer_groups.migration import MigratingGroup, classic_subscription
 from orderwire.broker.consumer_groups.pending_offsets import PendingOffsets
+from orderwire.broker.consumer_groups.positions import after_reset, is_permanent
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import MemoryStorage
 from orderwire.broker.metadata.topics import Topic, TopicSettings, TopicStore
@@ -297,8 +298,10 @@ class GroupCoordinator:
                 continue
             errors[topic, partition] = ErrorCode.NONE
             if producer is None:
-                group.offsets[_shared(topic, partition)] = committed
-                effects.append(Persist(OffsetRecord(group_id, topic, partition, committed)))
+                key = _shared(topic, partition)
+                kept = committed if member_id else after_reset(group.offsets.get(key), committed)
+                group.offsets[key] = kept
+                effects.append(Persist(OffsetRecord(group_id, topic, partition, kept)))
                 effects += self._pending.drop(group_id, [(topic, partition)])
             else:
                 pending = PendingOffset(*producer, committed)
@@ -570,6 +573,8 @@ class GroupCoordinator:
         return self._drop_offsets(group, gone)
 
     def _expired(self, group: Group, kept: CommittedOffset, now: Instant) -> bool:
+        if is_permanent(kept):
+            return False
         if kept.expires_at is not None:
             return kept.expires_at <= now
         last_use = max(kept.committed_at, group.since) if group.generation else kept.committed_at

@@ -29,7 +29,7 @@ class GroupSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     groups_max: int = 250_000
     """Groups of one coordinator: a standalone broker, or a partition of the offsets topic."""
     offsets_retention_ns: int = 7 * 86_400 * NS_PER_S
-    """How long an empty group keeps its offsets."""
+    """How long an empty group keeps its offsets, unless they are a reader's `Position`."""
     offset_metadata_bytes_max: int = 4_096
     """Longest text a client may store with an offset, in UTF-8 bytes."""
     consumer_session_timeout_ns: int = 45 * NS_PER_S
@@ -138,7 +138,7 @@ class CommittedOffset(msgspec.Struct, frozen=True, gc=False):
     metadata: str
     committed_at: Instant
     expires_at: Instant | None = None
-    """Set by OffsetCommit v2-4 only; otherwise the broker's retention counts."""
+    """Set by OffsetCommit v2-4 and `after_reset`; otherwise the broker's retention counts."""
     topic_id: bytes = b""
     """The id of the topic that the offset is valid for. Empty in records from before 0.3.0."""
     beyond_end: bool = False

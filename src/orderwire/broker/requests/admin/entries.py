@@ -90,7 +90,8 @@ def static_entries(settings: BrokerSettings, *, standalone: bool) -> Iterator[En
         ),
         "offsets.retention.minutes": (
             settings.groups.offsets_retention_ns // (60_000 * NS_PER_MS),
-            "Retention time for an empty group's offsets.",
+            "Retention time for an empty group's offsets, except those of a Position "
+            "(--offsets-retention-minutes).",
         ),
     }
     kinds = {bool: ConfigType.BOOLEAN, int: ConfigType.INT, str: ConfigType.STRING}
