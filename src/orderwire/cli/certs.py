@@ -14,7 +14,7 @@ from orderwire.participant.topics import Pattern
 
 @click.command(epilog="Example:  orderwire certs keys camera --publish 'video/**'")
 @click.argument("directory", type=click.Path(path_type=Path, file_okay=False))
-@click.argument("names", nargs=-1, required=True)
+@click.argument("names", nargs=-1)
 @click.option("--publish", multiple=True, metavar="PATTERN", help="Topics to write. Repeatable.")
 @click.option("--subscribe", multiple=True, metavar="PATTERN", help="Topics to read. Repeatable.")
 @click.option(
@@ -40,7 +40,8 @@ from orderwire.participant.topics import Pattern
 @click.option(
     "--renew",
     is_flag=True,
-    help="Replace existing certificates and keys, keeping their permissions and hosts.",
+    help="Without names: renew all certificates for their existing keys, and the CA if it expires "
+    "soon. With names: replace their certificates and keys. Permissions and hosts are kept.",
 )
 @click.option(
     "--revoke",
@@ -68,13 +69,18 @@ def command(
 
     Running members load renewed files, and a ca.crl next to their ca.pem, without a restart.
     """
+    if not names and (revoke or not renew):
+        raise click.UsageError("give one or more NAMES, or only --renew to renew all certificates")
     if renew or revoke:
         if publish or subscribe or total_order or hosts:
             raise click.UsageError(
                 "--renew and --revoke cannot change permissions or hosts; to change them, move "
                 "NAME.pem and NAME.key away and create new ones"
             )
-        _change(directory, names, days, renew=renew, revoke=revoke)
+        if names:
+            _change(directory, names, days, renew=renew, revoke=revoke)
+        else:
+            _renew_all(directory, days)
         return
     hosts = tuple(dict.fromkeys((*hosts, *LOOPBACK_HOSTS)))
     try:
@@ -95,6 +101,21 @@ def command(
             emit(f"created {cert} and {key}")
     except (LocalProtocolError, OSError) as error:
         raise click.UsageError(str(error)) from None
+
+
+def _renew_all(directory: Path, days: int) -> None:
+    try:
+        authority = Authority(directory, may_have_expired=True)
+        renewal = authority.renew_all(days=days)
+    except (LocalProtocolError, OSError) as error:
+        raise click.UsageError(str(error)) from None
+    for path, end in renewal.renewed.items():
+        emit(f"renewed {path} until {end:%Y-%m-%d}")
+    for name in renewal.revoked:
+        emit(f"skipped {name}, which is revoked")
+    if authority.ca in renewal.renewed:
+        emit(f"copy {authority.ca} to every host, including those without a certificate")
+    emit("copy each renewed file over the old one; all keys are unchanged")
 
 
 def _change(

@@ -13,8 +13,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from typing import NamedTuple
 
-from orderwire.aio.net.certificates import read_crls, require_current
+from orderwire.aio.net.certificates import _signed, read_crls, require_current
 from orderwire.aio.net.identity import Identity
 from orderwire.kernel import LocalProtocolError
 from orderwire.kernel.extras import optional_imports
@@ -24,21 +25,36 @@ with optional_imports():
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec, rsa
+    from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
     from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 CA_DAYS = 3_650
 LOOPBACK_HOSTS = ("127.0.0.1", "localhost", "::1")
 _BACKDATE = timedelta(days=1)
 """Lets hosts with a slow clock accept a new certificate."""
+CA_MARGIN = timedelta(days=365)
+"""A renewal keeps the CA valid this much longer than its members, to leave time to copy it."""
+_CA_PREFIX = "Orderwire CA "
 _NAME_BYTES_MAX = 64
 _PEM = serialization.Encoding.PEM
+_List = x509.CertificateRevocationList
+_BLOCK = re.compile(rb"-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----\s?")
+
+
+class Renewal(NamedTuple):
+    """The result of `Authority.renew_all`."""
+
+    renewed: dict[Path, datetime]
+    """Each file that was written, and when it expires."""
+    revoked: list[str]
+    """The names that were not renewed."""
 
 
 class Authority:
     """Issues, renews and revokes certificates. Raises LocalProtocolError and OSError."""
 
-    def __init__(self, directory: Path) -> None:
-        """Open the CA in this directory."""
+    def __init__(self, directory: Path, *, may_have_expired: bool = False) -> None:
+        """Open the CA in this directory. `renew_all` can extend one that has expired."""
         self._directory = directory
         self.ca, key_path = _files(directory, "ca")
         self.crl = self.ca.with_suffix(".crl")
@@ -55,17 +71,25 @@ class Authority:
             or key.public_key() != self._certificate.public_key()
         ):
             raise LocalProtocolError(f"{key_path} is not the EC or RSA key of {self.ca}")
-        require_current(self._certificate, self.ca)
-        self._key = key
+        self._key, self._key_path = key, key_path
+        has_begun = self._certificate.not_valid_before_utc <= datetime.now(UTC)
+        if not (may_have_expired and has_begun and self._is_own):
+            require_current(self._certificate, self.ca)
+
+    @property
+    def _is_own(self) -> bool:
+        """Whether `create` made the CA's certificate. Others may have further extensions."""
+        is_root = self._certificate.subject == self._certificate.issuer
+        return is_root and _common_name(self._certificate).startswith(_CA_PREFIX)
 
     @classmethod
     def create(cls, directory: Path) -> "Authority":
         """Create a CA, and the directory if necessary."""
         make_directories(directory)
         key = ec.generate_private_key(ec.SECP256R1())
-        subject = _subject(f"Orderwire CA {secrets.token_hex(4)}")
+        subject = _subject(f"{_CA_PREFIX}{secrets.token_hex(4)}")
         end = datetime.now(UTC) + timedelta(days=CA_DAYS)
-        builder = _builder(subject, key, end, is_ca=True).issuer_name(subject)
+        builder = _builder(subject, key.public_key(), end, is_ca=True).issuer_name(subject)
         _save(directory, "ca", builder.sign(key, hashes.SHA256()), key)
         return cls(directory)
 
@@ -86,7 +110,7 @@ class Authority:
         uris = map(x509.UniformResourceIdentifier, (identity or Identity(name)).uris())
         names = x509.SubjectAlternativeName([*map(_host, hosts), *uris])
         with self._locked():
-            return _save(self._directory, name, *self._sign(name, names, days))
+            return _save(self._directory, name, *self._sign_new_key(name, names, days))
 
     def renew(self, name: str, *, days: float = 365) -> tuple[Path, Path]:
         """Replace a member's files: a new key, with the same name, permissions and hosts."""
@@ -94,41 +118,102 @@ class Authority:
         with self._locked():
             known = self.certificates_of(name)
             try:
-                names = known[-1].extensions.get_extension_for_class(x509.SubjectAlternativeName)
+                names = _alternative_names(known[-1])
             except x509.ExtensionNotFound:
                 raise LocalProtocolError(f"{cert_path} is not from `orderwire certs`") from None
             self._record(*known)
-            certificate, key = self._sign(name, names.value, days)
+            certificate, key = self._sign_new_key(name, names, days)
             write_atomically(key_path, _private_pem(key), sync=True, mode=0o600)
             write_atomically(cert_path, certificate.public_bytes(_PEM), sync=True, mode=0o644)
         return cert_path, key_path
+
+    def renew_all(self, *, days: float = 365) -> Renewal:
+        """Issue every name's current certificate again for the same key, unless it is revoked.
+
+        The CA's own certificate is extended likewise if it expires too soon. Old and new
+        certificates verify each other, so hosts can get the files in any order.
+        """
+        with self._locked():
+            current, (lists, _) = self._current(), self._lists()
+            entries = {entry.serial_number for each in lists for entry in each}
+            revoked = [name for name, each in current.items() if each.serial_number in entries]
+            renewed = {}
+            needed = datetime.now(UTC) + timedelta(days=days) + CA_MARGIN
+            if self._is_own and self._certificate.not_valid_after_utc < needed:
+                self._extend_own_certificate()
+                renewed[self.ca] = self._certificate.not_valid_after_utc
+            ca_end = self._certificate.not_valid_after_utc
+            if any((each.next_update_utc or ca_end) < ca_end for each in lists):
+                self._write_list(set())
+                renewed[self.crl] = ca_end
+            issued = {
+                name: self._sign(name, old.public_key(), _alternative_names(old), days, old)
+                for name, old in current.items()
+                if old.serial_number not in entries
+            }
+            self._record(*current.values(), *issued.values())  # first, so that all can be revoked
+            for name, certificate in issued.items():
+                path, _ = _files(self._directory, name)
+                _replace_first(path, certificate)
+                renewed[path] = certificate.not_valid_after_utc
+        return Renewal(renewed, revoked)
+
+    def _current(self) -> dict[str, x509.Certificate]:
+        """Return each name's certificate: the one in its file, or else the last one issued."""
+        recorded = _read_certificates(self._issued)
+        for path in self._directory.glob("*.pem"):
+            with suppress(LocalProtocolError):  # such as a key
+                first = _read_certificates(path)[:1]
+                recorded += [each for each in first if _common_name(each) == path.stem]
+        current = {}
+        for name, each in sorted({_common_name(each): each for each in recorded}.items()):
+            with suppress(LocalProtocolError, x509.ExtensionNotFound):  # from another tool
+                _check_name(name)
+                _alternative_names(each)
+                if each.subject == _subject(name) and _signed(each, self._certificate):
+                    current[name] = each
+        return current
+
+    def _extend_own_certificate(self) -> None:
+        old, end = self._certificate, datetime.now(UTC) + timedelta(days=CA_DAYS)
+        builder = _builder(old.subject, old.public_key(), end, is_ca=True, replaces=old)
+        self._certificate = builder.issuer_name(old.subject).sign(self._key, hashes.SHA256())
+        _replace_first(self.ca, self._certificate)
 
     def revoke(self, name: str) -> int:
         """Add all certificates of this name to the revocation list, and return their number."""
         with self._locked():
             serials = {each.serial_number for each in self.certificates_of(name)}
-            ours: list[x509.CertificateRevocationList] = []
-            foreign: list[x509.CertificateRevocationList] = []
-            for each in read_crls(self.crl) if self.crl.exists() else ():
-                signed = each.is_signature_valid(self._key.public_key())
-                (ours if signed else foreign).append(each)
-            entries = {entry.serial_number: entry for each in ours for entry in each}
-            now = datetime.now(UTC)
-            for serial in serials - entries.keys():
-                entries[serial] = x509.RevokedCertificateBuilder(serial, now).build()
-            # It is valid as long as the CA, because members refuse all peers once it is not.
-            valid = now - _BACKDATE, self._certificate.not_valid_after_utc
-            crl = (
-                x509.CertificateRevocationListBuilder(
-                    self._certificate.subject, *valid, [], list(entries.values())
-                )
-                .add_extension(x509.CRLNumber(len(entries)), critical=False)
-                .add_extension(self._key_identifier(), critical=False)
-                .sign(self._key, hashes.SHA256())
-            )
-            data = b"".join(each.public_bytes(_PEM) for each in (crl, *foreign))
-            write_atomically(self.crl, data, sync=True, mode=0o644)
+            self._write_list(serials)
         return len(serials)
+
+    def _lists(self) -> tuple[list[_List], list[_List]]:
+        """Return this CA's revocation lists, and those of other CAs in the same file."""
+        ours: list[_List] = []
+        foreign: list[_List] = []
+        for each in read_crls(self.crl) if self.crl.exists() else ():
+            (ours if each.is_signature_valid(self._key.public_key()) else foreign).append(each)
+        return ours, foreign
+
+    def _write_list(self, serials: set[int]) -> None:
+        """Add these certificates to the revocation list, and sign it."""
+        ours, foreign = self._lists()
+        entries = {entry.serial_number: entry for each in ours for entry in each}
+        now = datetime.now(UTC)
+        for serial in serials - entries.keys():
+            entries[serial] = x509.RevokedCertificateBuilder(serial, now).build()
+        # It is valid as long as the CA, because members refuse all peers once it is not.
+        valid = now - _BACKDATE, self._certificate.not_valid_after_utc
+        crl = (
+            x509.CertificateRevocationListBuilder(
+                self._certificate.subject, *valid, [], list(entries.values())
+            )
+            .add_extension(x509.CRLNumber(len(entries)), critical=False)
+            .add_extension(self._key_identifier(), critical=False)
+            .sign(self._key, hashes.SHA256())
+        )
+        data = b"".join(each.public_bytes(_PEM) for each in (crl, *foreign))
+        write_atomically(self.crl, data, sync=True, mode=0o644)
 
     def certificates_of(self, name: str) -> list[x509.Certificate]:
         """Return the certificates that this CA issued to a name, at least one, current one last."""
@@ -144,36 +229,47 @@ class Authority:
             )
         return found
 
-    def _sign(
+    def _sign_new_key(
         self, name: str, names: x509.SubjectAlternativeName, days: float
     ) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
         key = ec.generate_private_key(ec.SECP256R1())
+        certificate = self._sign(name, key.public_key(), names, days)
+        self._record(certificate)
+        return certificate, key
+
+    def _sign(
+        self,
+        name: str,
+        key: CertificatePublicKeyTypes,
+        names: x509.SubjectAlternativeName,
+        days: float,
+        replaces: x509.Certificate | None = None,
+    ) -> x509.Certificate:
         end = min(datetime.now(UTC) + timedelta(days=days), self._certificate.not_valid_after_utc)
         usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
-        certificate = (
-            _builder(_subject(name), key, end, is_ca=False)
+        return (
+            _builder(_subject(name), key, end, is_ca=False, replaces=replaces)
             .issuer_name(self._certificate.subject)
             .add_extension(names, critical=False)
             .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
             .add_extension(self._key_identifier(), critical=False)
             .sign(self._key, hashes.SHA256())
         )
-        self._record(certificate)
-        return certificate, key
 
     def _key_identifier(self) -> x509.AuthorityKeyIdentifier:
         return x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
 
     def _record(self, *certificates: x509.Certificate) -> None:
         data = self._issued.read_bytes() if self._issued.exists() else b""
+        recorded = set(_BLOCK.findall(data))
         blocks = dict.fromkeys(each.public_bytes(_PEM) for each in certificates)
-        data += b"".join(block for block in blocks if block not in data)
+        data += b"".join(block for block in blocks if block not in recorded)
         write_atomically(self._issued, data, sync=True, mode=0o644)
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
         """Keep concurrent commands from losing each other's entries."""
-        with self.ca.open("rb") as file:
+        with self._key_path.open("rb") as file:
             fcntl.flock(file, fcntl.LOCK_EX)
             yield
 
@@ -223,6 +319,22 @@ def _subject(name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
 
 
+def _common_name(certificate: x509.Certificate) -> str:
+    names = certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+    return str(names[0].value) if names else ""
+
+
+def _alternative_names(certificate: x509.Certificate) -> x509.SubjectAlternativeName:
+    return certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+
+
+def _replace_first(path: Path, certificate: x509.Certificate) -> None:
+    """Keep the file's other certificates: intermediate CAs, or a second trusted CA."""
+    others = _BLOCK.findall(path.read_bytes())[1:] if path.exists() else []
+    data = b"".join([certificate.public_bytes(_PEM), *others])
+    write_atomically(path, data, sync=True, mode=0o644)
+
+
 def _host(host: str) -> x509.GeneralName:
     with suppress(ValueError):
         return x509.IPAddress(ipaddress.ip_address(host))
@@ -234,8 +346,16 @@ def _host(host: str) -> x509.GeneralName:
 
 
 def _builder(
-    subject: x509.Name, key: ec.EllipticCurvePrivateKey, end: datetime, *, is_ca: bool
+    subject: x509.Name,
+    key: CertificatePublicKeyTypes,
+    end: datetime,
+    *,
+    is_ca: bool,
+    replaces: x509.Certificate | None = None,
 ) -> x509.CertificateBuilder:
+    start = datetime.now(UTC) - _BACKDATE
+    if replaces is not None:  # a host whose clock accepts the old certificate accepts this one
+        start = min(start, replaces.not_valid_before_utc)
     # Strict verification, the default since Python 3.13, needs key usage and key identifiers.
     usage = x509.KeyUsage(
         digital_signature=True,
@@ -251,13 +371,13 @@ def _builder(
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
-        .public_key(key.public_key())
+        .public_key(key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(datetime.now(UTC) - _BACKDATE)
+        .not_valid_before(start)
         .not_valid_after(end)
         .add_extension(x509.BasicConstraints(is_ca, 0 if is_ca else None), critical=True)
         .add_extension(usage, critical=True)
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
     )
 
 
