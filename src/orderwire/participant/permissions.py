@@ -59,6 +59,10 @@ class Permissions:
         self._peers = peers
         self._previous: dict[ProcessId, Identity] = {}
 
+    def renumber(self, me: ProcessId) -> None:
+        """Take another member id."""
+        self._me = me
+
     def may_read(self, member: ProcessId, topic: str) -> bool:
         """Whether the member may subscribe to the topic."""
         identity = self._own if member == self._me else self._peers.get(member)

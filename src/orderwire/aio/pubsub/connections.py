@@ -118,6 +118,12 @@ class Connections:
         """Members whose outage was logged, until they connect again."""
         self._closing = False
 
+    def renumber(self, me: ProcessId) -> None:
+        """Take another member id, before there is any peer."""
+        self._me = me
+        self.dialler.renumber(me)
+        self.handshakes.renumber(me)
+
     def add(self, peer: ProcessId, address: Address, ticket: bytes | None = None) -> None:
         """Add a member and connect. With the same `ticket`, it may connect from any address."""
         self._addresses[peer] = address

@@ -57,6 +57,10 @@ class Dialler:
         self._tunnelling: dict[ProcessId, asyncio.Task[None]] = {}
         self._redials: dict[ProcessId, asyncio.TimerHandle] = {}
 
+    def renumber(self, me: ProcessId) -> None:
+        """Take another member id, before there is any peer."""
+        self._me = me
+
     def start(self, peer: ProcessId, *, reverses: bool) -> None:
         """Begin to connect. `reverses`: the peer accepts a connection from the higher id."""
         is_local = is_loopback(self._own_host) and is_loopback(self._addresses[peer][0])

@@ -37,6 +37,10 @@ class Handshakes:
         self._warned: set[ProcessId] = set()
         """Members logged as connecting from a wrong address since their last handshake."""
 
+    def renumber(self, me: ProcessId) -> None:
+        """Take another member id, before there is any peer."""
+        self._me = me
+
     def add(self, peer: ProcessId, ticket: bytes | None) -> None:
         """Issue a new token for a member."""
         self.issued[peer] = secrets.token_bytes(TOKEN_BYTES)

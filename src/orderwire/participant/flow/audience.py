@@ -24,6 +24,11 @@ class Audience:
         self._others, self._sent = ~(1 << me), sent
         self._live = self._samples = 0
 
+    def renumber(self, me: ProcessId) -> None:
+        """Take another member id, before there is any peer."""
+        self.durable = self.replaying = 0
+        self._others = ~(1 << me)
+
     def request(self, member: ProcessId, durability: int) -> None:
         """Record the lowest durability among a member's readers."""
         bit = 1 << member

@@ -79,6 +79,11 @@ class Backpressure:
         self._loop = asyncio.get_running_loop()
         channel.enforces_limit = False
 
+    def renumber(self, me: ProcessId) -> None:
+        """Take another member id, before there is any peer and after `report`."""
+        self._members.pop(self._me, None)
+        self._me = me
+
     def admit(self, outlet: Outlet, size: int, samples: int) -> Destinations:
         """Return the destinations for samples of up to `size` bytes. Raises BufferFullError."""
         channel, destinations, policy = self._channel, outlet.destinations, outlet.slow_member

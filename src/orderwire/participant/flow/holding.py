@@ -55,6 +55,10 @@ class Holding:
         self._timer: asyncio.TimerHandle | None = None
         self._released = asyncio.Event()
 
+    def renumber(self, me: ProcessId) -> None:
+        """Take another member id."""
+        self._me = me
+
     def add(self, reader: Reader) -> None:
         """Take a new reader of the domain, whatever its policy."""
         if reader.hold_writers(self._release):

@@ -68,6 +68,11 @@ class Outlet(OutletState):
         self._recorded = 0, 0
         """`samples` and `destinations` at the last `record_skips`."""
 
+    def renumber(self, me: ProcessId) -> None:
+        """Take another member id, while no reader is matched."""
+        self._me = me
+        self.audience.renumber(me)
+
     def record_skips(self) -> None:
         """Record the destinations of the samples that were written since the last call."""
         samples, destinations = self._recorded

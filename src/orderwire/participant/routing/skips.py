@@ -43,6 +43,12 @@ class Skips:
         self._topics: OrderedDict[str, _Topic] = OrderedDict()
         self._names: NameIndex[str] = NameIndex()
 
+    def restart(self, next_number: Callable[[], int]) -> None:
+        """Forget all skips, because the message numbers start again."""
+        self._next_number = next_number
+        self._topics.clear()
+        self._names = NameIndex()
+
     def record(self, name: str, destinations: int) -> None:
         """Record that a topic's latest samples went only to the members in this bit mask."""
         topic = self._topics.get(name)

@@ -84,6 +84,11 @@ class Transfers:
         matching.on_known = self._repeat_last_ends
         matching.on_reset.append(self._reset)
 
+    def renumber(self, me: ProcessId) -> None:
+        """Take another member id, before there is any peer."""
+        self._last_ends.pop(self._me, None)
+        self._me = me
+
     def add_reader(self, reader: TransientReader) -> None:
         """Route histories to a reader that has just been advertised."""
         token = self._matching.table.token_of(reader)
