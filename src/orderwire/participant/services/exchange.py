@@ -40,16 +40,34 @@ HANDSHAKE_S = 5.0
 """A request that has overtaken its sender's handshake waits this long for it."""
 ACCEPTED_MAX = 65_536
 ACCEPTED_BYTES_MAX = 256 << 20
-"""Limits of a participant's unanswered requests. Further ones are rejected."""
+"""Limits of one responder's unanswered requests. Further ones are rejected."""
 _NAMES_MAX = 256
+
+
+class _Backlog:
+    """Counts the unanswered requests of one responder, so that it cannot overload another."""
+
+    def __init__(self) -> None:
+        self.requests = self.bytes = 0
+
+    @property
+    def is_full(self) -> bool:
+        return self.requests >= ACCEPTED_MAX or self.bytes >= ACCEPTED_BYTES_MAX
 
 
 class _Job:
     """A request, from its arrival until its reply has left."""
 
-    def __init__(self, exchange: "Exchange", request: Sample, meta: Meta, refused: bool) -> None:
+    def __init__(
+        self,
+        exchange: "Exchange",
+        request: Sample,
+        meta: Meta,
+        backlog: _Backlog,
+        refusal: Kind | None,
+    ) -> None:
         self._exchange = exchange
-        self.request, self.meta, self.refused = request, meta, refused
+        self.request, self.meta, self.backlog, self.refusal = request, meta, backlog, refusal
         self.member, self.name = meta.sender, request.topic
         self.deadline_ns = request.stamp + meta.timeout_s * NS_PER_S
         self.size = len(request.data)
@@ -63,7 +81,8 @@ class _Job:
             exchange.courier.send(self)
 
     def envelope(self) -> Envelope | None:
-        return self._reply
+        # The caller may have left, and its id may now be another participant's.
+        return self._reply if self._exchange.is_from(self.member, self.request) else None
 
     def left(self, error: OrderwireError | None) -> None:
         if error is not None:
@@ -85,12 +104,16 @@ class Exchange:
         self._matching = domain.matching
         self._joining = joining
         self._responders: dict[int, Responder] = {}
+        self._backlogs: dict[int, _Backlog] = {}
+        """By the token of an open responder."""
+        self._misdirected = _Backlog()
+        """The requests for any other token."""
         self._working: WeakSet[Responder] = WeakSet()
         """Includes closed responders that still have requests."""
         self._found = lru_cache(_NAMES_MAX)(self._search)
         self._arrived: list[_Job] = []
         self._early: dict[ProcessId, tuple[list[_Job], asyncio.Task[None]]] = {}
-        self._accepted = self._accepted_bytes = 0
+        self._accepted = 0
         self._idle = asyncio.Event()
         self._matching.table.inboxes[domain.key] = self
         self._matching.on_reset += self.caller.reset, self.courier.reset
@@ -101,7 +124,7 @@ class Exchange:
         """Create and advertise a responder."""
 
         def withdraw() -> None:
-            del self._responders[token]
+            del self._responders[token], self._backlogs[token]
             self._matching.unsubscribe(token)
             self._found.cache_clear()
 
@@ -117,7 +140,7 @@ class Exchange:
         if "*" not in name and not self._matching.table.may_read(self._me, name):
             raise PermissionDeniedError(f"answering {name!r} needs permission to subscribe to it")
         token = self._matching.subscribe(name, self._domain.key).token
-        self._responders[token] = responder
+        self._responders[token], self._backlogs[token] = responder, _Backlog()
         self._working.add(responder)
         return responder
 
@@ -197,29 +220,40 @@ class Exchange:
             if sample.meta is None or len(sample.meta) != META.size:
                 continue
             meta = Meta(*META.unpack(sample.meta))
-            if not self._is_from(meta.sender, sample):
+            if not self.is_from(meta.sender, sample):
                 continue
             if meta.kind != Kind.REQUEST:
                 self.caller.receive(meta, replace(sample, meta=None))
-            elif self.ended is None and self._accepted < 2 * ACCEPTED_MAX:
-                full = self._accepted >= ACCEPTED_MAX or self._accepted_bytes >= ACCEPTED_BYTES_MAX
-                job = _Job(
-                    self, replace(sample, data=b"" if full else sample.data, meta=None), meta, full
-                )
-                self._accepted += 1
-                self._accepted_bytes += job.size
-                if not self._arrived:
-                    self._domain.call_soon(self._dispatch_arrived)
-                self._arrived.append(job)
+            elif self.ended is None:
+                self._accept(sample, meta)
+
+    def _accept(self, request: Sample, meta: Meta) -> None:
+        backlog, refusal = self._backlogs.get(meta.responder), None
+        if backlog is None:
+            backlog, refusal = self._misdirected, Kind.CLOSED
+        elif backlog.is_full:
+            refusal = Kind.OVERLOADED
+        if backlog.requests >= 2 * ACCEPTED_MAX:  # not even the refusals leave
+            return
+        data = request.data if refusal is None else b""
+        job = _Job(self, replace(request, data=data, meta=None), meta, backlog, refusal)
+        self._accepted += 1
+        backlog.requests += 1
+        backlog.bytes += job.size
+        if not self._arrived:
+            self._domain.call_soon(self._dispatch_arrived)
+        self._arrived.append(job)
 
     def release(self, job: _Job) -> None:
         """Stop counting a request that has been answered or dropped."""
         self._accepted -= 1
-        self._accepted_bytes -= job.size
+        job.backlog.requests -= 1
+        job.backlog.bytes -= job.size
         if not self._accepted:
             self._idle.set()
 
-    def _is_from(self, member: ProcessId, sample: Sample) -> bool:
+    def is_from(self, member: ProcessId, sample: Sample) -> bool:
+        """Return whether a member id belongs to the name that a sample has as its source."""
         members = self._domain.members
         return member < len(members) and members[member] == sample.source
 
@@ -245,12 +279,12 @@ class Exchange:
         if not (
             self.ended is None
             and matching.is_known(job.member)
-            and self._is_from(job.member, job.request)
+            and self.is_from(job.member, job.request)
             and matching.table.may_write(job.member, job.name)
         ):
             self.release(job)
-        elif job.refused:
-            job.reply(Kind.OVERLOADED)
+        elif job.refusal is not None:
+            job.reply(job.refusal)
         elif responder is None or not responder.pattern.matches(job.name):
             job.reply(Kind.CLOSED)
         else:

@@ -26,6 +26,8 @@ _LOG = logging.getLogger(__name__)
 CONCURRENCY = 256
 """Default number of handler calls that run at the same time."""
 ERROR_CHARACTERS_MAX = 4_096
+EXPIRY_PAUSE_S = 0.25
+"""Interval at which requests that wait for a handler are tested for expiry."""
 
 Handler = Callable[[Sample], Any]
 _Result = bytes | BaseException | Awaitable[Any] | None
@@ -90,6 +92,7 @@ class Responder:
             DaemonExecutor(concurrency, "orderwire-handler", self._shared) if in_thread else None
         )
         self._waiting: deque[Job] = deque()
+        self._expiry: asyncio.TimerHandle | None = None
         self._running = 0
         self._starting = False
         self._tasks: set[asyncio.Future[Any]] = set()
@@ -106,14 +109,31 @@ class Responder:
         """Internal: run the handler as soon as `concurrency` allows, unless the request expires."""
         self._waiting.append(job)
         self._start_waiting()
+        if self._waiting and self._expiry is None:
+            self._expiry = self._owner.loop.call_later(EXPIRY_PAUSE_S, self._expire_waiting)
 
     def cancel(self) -> None:
         """Internal: drop the waiting requests and cancel the running coroutines."""
         self._waiting.clear()
+        if self._expiry is not None:
+            self._expiry.cancel()
         for task in self._tasks - {asyncio.current_task()}:
             task.cancel()
         if self._threads is not None:
             self._threads.shutdown()
+
+    def _expire_waiting(self) -> None:
+        """Free the expired requests, even if no handler ever returns."""
+        now, self._expiry = self._now(), None
+        jobs, self._waiting = self._waiting, deque()
+        for job in jobs:
+            if now <= job.deadline_ns:
+                self._waiting.append(job)
+            else:
+                self.expired += 1
+                job.reply(Kind.EXPIRED)
+        if self._waiting:
+            self._expiry = self._owner.loop.call_later(EXPIRY_PAUSE_S, self._expire_waiting)
 
     def _start_waiting(self) -> None:
         if self._starting:  # a plain handler has finished inside the loop below
