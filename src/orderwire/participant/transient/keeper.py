@@ -31,7 +31,10 @@ class Keeper:
         self._early = self._readers()
         """Readers that existed before the outlet and have not been served."""
         self._adopters = domain.matching.adopters(outlet.name)
-        """Members that are sent every sample live, although their readers are created later."""
+        """Members that are sent every sample live, although their readers are created later.
+
+        They create those readers before they confirm the topic. Any later one needs the history.
+        """
         self._announcing = False
         transfers.repairers[history.id] = self._repair
         outlet.on_change = self._serve
@@ -94,6 +97,7 @@ class Keeper:
         self._absent = {each for each in former if not matching.is_known(each[0])}
         self._served &= readers
         self._adopters = {each for each in self._adopters if self._outlet.destinations >> each & 1}
+        self._adopters &= self._outlet.expected
         reached = matching.reached.get(self._domain.key, ())
         for reader in readers - self._served:
             history = self.history
