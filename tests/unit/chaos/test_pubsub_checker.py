@@ -518,3 +518,64 @@ def test_older_members_leave_enough_current_ones_for_each_scene():
         for fault in filter(plan.runs_alone, plan.faults):
             assert fault.member in plan.current
             assert len(plan.current) >= (3 if fault.kind == "stop-viewer" else 2)
+
+
+@pytest.mark.parametrize(
+    ("name", "rule"),
+    [
+        ("scan/fifo/namesake", "namesake"),
+        ("plant/first", "first-write"),
+        ("map", "overtaken"),
+        ("poses", "overtaken"),
+    ],
+)
+def test_a_transfer_in_any_order_must_still_be_complete(name, rule):
+    def broken(**options):
+        story = transfer(name, **options)
+        next(each for each in story.events if each["kind"] == "transfer")["any_order"] = True
+        return story.broken
+
+    assert broken(taken=(2, 0, 1)) == set()
+    assert broken(taken=()) == broken(taken=(0, 1, 1, 2)) == {rule}
+    assert broken(taken=(1, 2), dropped_before=1) == {rule}, "a report is no excuse"
+    assert transfer(name).add("finished", transfer=name, losses={"dora": 1}).broken == {rule}
+
+
+def namesakes(*processes):
+    """Both of these processes are called like the first."""
+    story = Story()
+    for event in story.events:
+        if event["process"] in processes and "name" in event:
+            event["name"] = processes[0]
+    return story
+
+
+def test_writers_of_one_name_have_their_own_sequences():
+    story = namesakes("ana", "ben").write("a1 a2 b1").read("carl", "a1 a2 b1", source="ana")
+    assert story.read("dora", "a1 a2").broken == {"silent-loss", "empty-flush"}
+    assert story.read("dora", "b1", source="ana").broken == set()
+
+
+def test_a_flush_counts_for_each_reader_of_one_name():
+    story = namesakes("carl", "dora").write("a1").drop("ana", "unsent", 2)
+    assert story.missed("ana", "carl", 1).broken == {"empty-flush"}
+    assert story.missed("ana", "carl", 1).broken == set()
+
+
+def test_the_loss_of_an_earlier_incarnation_excuses_nothing():
+    story = lossy().add("gone", "ana").add("unreachable", "dora", name="ana", at=-1)
+    assert story.broken == {"silent-loss"}
+
+
+def test_a_namesake_excuses_only_the_writes_before_it_connects():
+    story = Story(durability="persistent").add("namesake", "dora").write("a1")
+    story.add("reachable", "ana", name="dora").write("a2").read(BOTH, "a1 a2")
+    assert story.missed("ana", "dora", 1).broken == set()
+    assert story.missed("ana", "dora", 1).broken == {"false-report"}
+
+
+def test_only_a_reader_without_an_order_has_reports_for_any_order():
+    story = lossy().drop("dora", "expired", 3, domain="any order", channel="c")
+    assert story.broken == {"silent-loss"}
+    story.reader["follows"] = True
+    assert story.broken == set()

@@ -3,13 +3,14 @@
 A history is a list of JSON objects. Each has a `kind`, a time `at` on the machine's monotonic
 clock, and the `process` that recorded it. A sample is identified by its writer's id and the counter
 `seq` in its payload. The payload also carries the vector clock of what its writer had read.
+A process is one incarnation of a member. Several may run with the same `name` at the same time.
 
 | Kind | Fields |
 |---|---|
 | `writer`, `reader` | `id`, `channel`, `order`, `durability`, `domain`, `name`; `topics`; `late` |
 | | `position`: the name under which a persistent reader commits and resumes |
 | | `spread`: whether a persistent topic has `partitions=` |
-| | `holds`: whether a reader has `Overflow.HOLD` |
+| | `holds`: whether a reader has `Overflow.HOLD`; `follows`: no `order=` |
 | `matched`, `ended` | `id`: a writer matched all readers; an endpoint raised an error or closed |
 | `write`, `rejected` | `writer`, `seq`; a write also `topic`, `key`, `clock`, `crc` |
 | `flushed` | `writer`, `topic`, `seq` |
@@ -22,8 +23,10 @@ clock, and the `process` that recorded it. A sample is identified by its writer'
 | `gone`, `stopped` | The process was killed, or got SIGSTOP |
 | `election`, `healed`, `error` | An unclean election; the end of the faults; `text` |
 | `started`, `linked` | A member's `name`, `host` and `pid`; the `pid` of a Unix socket's peer |
+| `namesake` | The process started while another of its name was running |
 | `trimmed` | One partition of each persistent topic has lost its records |
 | `transfer`, `finished` | A scene's `transfer`; the `name` of its reader, or its flush's `losses` |
+| | `any_order`: whether the transfer's samples may overtake each other |
 | `sent`, `taken` | `transfer`, `seq`; whether the write `waited`, or `size` and `dropped_before` |
 """
 
@@ -46,6 +49,8 @@ IN_FLIGHT_BYTES_MAX = 8 << 20
 """What a reader may take from a bulk transfer while an alarm is on its way."""
 _WRITER_REASONS = ("unsent", "unconfirmed")
 _CAUSAL_ORDERS = ("causal", "published", "total")
+_ANY_ORDER = "any order"
+"""The ordering domain under which `on_drop` reports a reader without `order=`."""
 _SHOWN_MAX = 6
 
 
@@ -185,6 +190,20 @@ class History:
         drops = self._drops(writer)
         return sum(each["count"] for each in drops if each["reason"] in _WRITER_REASONS)
 
+    def reported_unreachable(self, reader: Event, writer: Event) -> bool:
+        """Whether `on_member` reported the loss of what may be the writer's incarnation."""
+        return any(
+            (each["process"], each["name"]) == (reader["process"], writer["name"])
+            and each["at"] > writer["at"]
+            for each in self.of["unreachable"]
+        )
+
+    def running(self, name: str, at: float) -> int:
+        """Return how many processes had this name at a time."""
+        gone = {each["process"] for each in self.of["gone"] if each["at"] < at}
+        started = (each for each in self.of["started"] if each["at"] < at)
+        return sum(each["name"] == name and each["process"] not in gone for each in started)
+
     def reported_by_flushes(self) -> Counter[tuple[str, str, str]]:
         """Return the losses by process, ordering domain and member, whichever writer flushed."""
         reported: Counter[tuple[str, str, str]] = Counter()
@@ -197,8 +216,9 @@ class History:
         return [each for each in self.of[kind] if each["transfer"] == transfer]
 
     def _drops(self, endpoint: Event) -> list[Event]:
-        place = endpoint["process"], endpoint["domain"]
-        return [each for each in self.of["drop"] if (each["process"], each["domain"]) == place]
+        domains = endpoint["domain"], _ANY_ORDER if endpoint.get("follows") else None
+        drops = (each for each in self.of["drop"] if each["process"] == endpoint["process"])
+        return [each for each in drops if each["domain"] in domains]
 
 
 def _id(event: Event) -> SampleId:
@@ -294,11 +314,10 @@ def _total_gap(history: History) -> Iterator[str]:
 
 def _silent_loss(history: History) -> Iterator[str]:
     """Counts name no sample, so look for readers that missed more than the counts can cover."""
-    unreachable = {(each["process"], each["name"]) for each in history.of["unreachable"]}
     missed: defaultdict[str, dict[str, list[Event]]] = defaultdict(dict)
     for reader in history.open_readers("volatile"):
         for writer, writes in history.streams_for(reader) if reader["order"] != "total" else ():
-            if history.is_open(writer) or (reader["process"], writer["name"]) not in unreachable:
+            if history.is_open(writer) or not history.reported_unreachable(reader, writer):
                 missing = history.missing(reader, history.owed(reader, writer, writes))
                 missed[reader["channel"]].setdefault(reader["id"], []).extend(missing)
     for by_reader in missed.values():
@@ -329,7 +348,9 @@ def _gap_count(history: History) -> Iterator[str]:
 
 
 def _empty_flush(history: History) -> Iterator[str]:
-    reported = history.reported_by_flushes()
+    """A flush reports by name, so its count must cover the readers of all namesakes together."""
+    unclaimed: defaultdict[str, Counter[tuple[str, str, str]]]
+    unclaimed = defaultdict(history.reported_by_flushes)  # by channel
     for reader in history.open_readers("volatile"):
         missing: defaultdict[str, list[Event]] = defaultdict(list)
         for writer, writes in history.streams_for(reader) if reader["order"] != "total" else ():
@@ -339,7 +360,10 @@ def _empty_flush(history: History) -> Iterator[str]:
                 missing[writer["process"]] += [each for each in owed if each["seq"] <= flushed]
         arrived = sum(d["count"] for d in history.drops_for(reader) if d["reason"] != "lost")
         for process, samples in missing.items():
-            count = reported[process, reader["domain"], reader["name"]]
+            reported = unclaimed[reader["channel"]]
+            place = process, reader["domain"], reader["name"]
+            count = reported[place]
+            reported[place] -= min(count, max(0, len(samples) - arrived))
             if len(samples) > count + arrived:
                 yield (
                     f"{reader['id']} missed the flushed samples {_named(samples)}, but the flushes "
@@ -389,6 +413,7 @@ def _absences(history: History, writer: Event, name: str) -> Iterator[tuple[floa
     """Yield the periods in which a member's readers were unknown to a writer."""
     processes = {each["process"] for each in history.readers.values() if each["name"] == name}
     starts = [-1.0, *(each["at"] for each in history.of["gone"] if each["process"] in processes)]
+    starts += [each["at"] for each in history.of["namesake"] if each["process"] in processes]
     matches = [each["at"] for each in history.of["matched"] if each["id"] == writer["id"]]
     reconnections = []
     connections = 0  # a new incarnation may connect before the old one times out
@@ -398,7 +423,7 @@ def _absences(history: History, writer: Event, name: str) -> Iterator[tuple[floa
         if each["kind"] == "reachable":
             connections += 1
             reconnections.append(each["at"])
-        elif (connections := max(0, connections - 1)) == 0:
+        elif (connections := max(0, connections - 1)) < max(1, history.running(name, each["at"])):
             starts.append(each["at"])
     for start in starts:
         ends = [at for at in matches if at > start]
@@ -426,17 +451,18 @@ def _reader_gap(history: History) -> Iterator[str]:
 
 
 def _incomplete(history: History, transfer: str) -> Iterator[str]:
-    """A scene's reader takes every sample in order, and neither side reports a loss for it."""
+    """A scene's reader takes every sample once, and neither side reports a loss for it."""
     for scene in history.in_transfer("transfer", transfer):
         name, taken = scene["name"], history.in_transfer("taken", transfer)
         sent = [each["seq"] for each in history.in_transfer("sent", transfer)]
-        if [each["seq"] for each in taken] != sent:
+        numbers = [each["seq"] for each in taken]
+        if (sorted(numbers) if scene.get("any_order") else numbers) != sent:
             yield f"{name} took {len(taken)} samples of {transfer!r}, not the {len(sent)} in order"
         if dropped := sum(each["dropped_before"] for each in taken):
             yield f"{name} was notified of {dropped} missing samples of {transfer!r}"
         if not (finished := history.in_transfer("finished", transfer)):
             yield f"the transfer {transfer!r} to {name} did not finish"
-        elif lost := finished[0]["losses"].get(name):
+        elif lost := sum(each["losses"].get(name, 0) for each in finished):
             yield f"the flush of {transfer!r} reported {lost} for {name}"
 
 
@@ -465,6 +491,21 @@ def _urgent(history: History) -> Iterator[str]:
         ahead = sum(each["size"] for each in bulk if since < each["at"] < alarm["at"])
         if ahead > IN_FLIGHT_BYTES_MAX:
             yield f"alarm {alarm['seq']} waited for {ahead} bytes of another ordering domain"
+
+
+def _namesake(history: History) -> Iterator[str]:
+    for each in history.of["transfer"]:
+        if each["transfer"].startswith("scan/"):
+            yield from _incomplete(history, each["transfer"])
+
+
+def _first_write(history: History) -> Iterator[str]:
+    return _incomplete(history, "plant/first")
+
+
+def _overtaken(history: History) -> Iterator[str]:
+    yield from _incomplete(history, "map")
+    yield from _incomplete(history, "poses")
 
 
 def _position(history: History) -> Iterator[str]:
@@ -619,6 +660,9 @@ RULES: dict[str, Callable[[History], Iterator[str]]] = {
     "hold": _hold,
     "viewer": _viewer,
     "urgent": _urgent,
+    "namesake": _namesake,
+    "first-write": _first_write,
+    "overtaken": _overtaken,
     "gap-count": _gap_count,
     "empty-flush": _empty_flush,
     "false-report": _false_report,

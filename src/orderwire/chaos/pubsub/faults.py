@@ -16,6 +16,7 @@ from orderwire.chaos.pubsub.servers import BROKERS, send_signal, until
 from orderwire.participant.persistent.appender import PARTITIONS_S
 
 _CHILD_S = 90.0
+_OPEN_S = 20.0
 _OLDER_REOPEN_S = 1.0
 """A writer of release 0.4.0 must learn of a closed reader within half of the pause."""
 _REGROWTH_SAMPLES = 60
@@ -32,6 +33,17 @@ async def _kill(members: Members, fault: Fault, rng: Random) -> None:
     members.kill(fault.member)
     await asyncio.sleep(rng.choice((0, fault.seconds)))
     members.start(fault.member)
+
+
+async def _overlap(members: Members, fault: Fault, rng: Random) -> None:
+    """Restart a member, and end the old process while the new one starts or already works."""
+    if not members.is_up(fault.member):  # a `kill` fault restarts it
+        return
+    earlier = members.start_namesake(fault.member)
+    if rng.random() < 0.7:
+        await until(lambda: members.process(fault.member) not in members.lacking("opened"), _OPEN_S)
+    await asyncio.sleep(fault.seconds)
+    await members.end_namesake(earlier, kill=rng.random() < 0.5)
 
 
 async def _stop(members: Members, fault: Fault, _: Random) -> None:
@@ -194,9 +206,13 @@ _FAULTS: dict[str, Callable[[Members, Fault, Random], Awaitable[None]]] = {
     "fork": _fork,
     "clock": _clock,
     "reopen": _reopen,
+    "overlap": _overlap,
     "hold": scenes.hold,
     "stop-viewer": scenes.stop_viewer,
     "urgent": scenes.urgent,
+    "namesake": scenes.namesake,
+    "first-write": scenes.first_write,
+    "overtake": scenes.overtake,
     "cut": _cut,
     "loss": _loss,
     "rate": _rate,

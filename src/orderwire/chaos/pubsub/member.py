@@ -71,6 +71,8 @@ class Spec(msgspec.Struct, frozen=True):
     options: dict[str, Any]
     """Arguments of `Participant`, with `credentials` as paths."""
     wall_offset_s: float = 0.0
+    resumes: bool = True
+    """False while a namesake runs, because a `Position` is for one reader at a time."""
 
 
 def _order(channel: Channel) -> ow.Order:
@@ -308,9 +310,11 @@ class _Flow:
         options: dict[str, Any] = {"order": _order(channel), "durability": _durability(channel)}
         position = None
         if durability == "persistent":
-            if member.spec.name in channel.positions and not late:
+            if member.spec.name in channel.positions and member.spec.resumes and not late:
                 position = f"{channel.name}/{member.spec.name}"
             options["start"] = ow.Position(position) if position else "earliest"
+        if follows := durability != "persistent" and member.spec.name in channel.following:
+            del options["order"]
         if holds := durability == "volatile" and member.spec.name in channel.holding:
             options |= {"overflow": ow.Overflow.HOLD, "queue_samples_max": _HELD_SAMPLES}
         pattern = _pattern(self.channel, durability)
@@ -323,7 +327,7 @@ class _Flow:
             )
             me = f"{self._journal.process}/{name}"
             fields = {"name": member.spec.name, "late": late, "position": position, "holds": holds}
-            self._journal.record("reader", id=me, **fields, **_describe(channel))
+            self._journal.record("reader", id=me, follows=follows, **fields, **_describe(channel))
             options["zero_copy"] = self._rng.random() < 0.5
             views = KeptViews(self._journal, me) if options["zero_copy"] else None
             receive = partial(self._receive, me, durability, views)

@@ -37,6 +37,9 @@ class Members:
         self._older_python = older_python
         self._written: list[str] = []
         self._running: dict[str, subprocess.Popen[bytes]] = {}
+        """The latest incarnation of each name."""
+        self._namesakes: dict[str, subprocess.Popen[bytes]] = {}
+        """The earlier incarnations that still run, by their name in the history."""
         self._started: list[subprocess.Popen[bytes]] = []
         self._incarnations: Counter[str] = Counter()
 
@@ -48,7 +51,9 @@ class Members:
         """Start a new incarnation."""
         self._incarnations[name] += 1
         options, offset_s = self.servers.participant_options(name), self.wall_offsets_s.get(name, 0)
-        spec = Spec(name, self._incarnations[name], self.plan, str(self._folder), options, offset_s)
+        resumes = not any(each.startswith(f"{name}.") for each in self._namesakes)
+        incarnation, folder = self._incarnations[name], str(self._folder)
+        spec = Spec(name, incarnation, self.plan, folder, options, offset_s, resumes)
         python = self._older_python if name in self.plan.older else sys.executable
         assert python is not None
         module = (python, "-P", "-m", "orderwire.chaos.pubsub.member")
@@ -64,28 +69,52 @@ class Members:
         self._started.append(process)
         self.send(name, "write", self._written)
 
+    def start_namesake(self, name: str) -> str:
+        """Start a new incarnation while the current one keeps running, and return the latter."""
+        earlier = self.process(name)
+        self._namesakes[earlier] = self._running.pop(name)
+        self.start(name)
+        self.journal.record("namesake", process=self.process(name))
+        return earlier
+
+    async def end_namesake(self, earlier: str, *, kill: bool) -> None:
+        """Kill or close an earlier incarnation."""
+        process = self._namesakes[earlier]
+        if not kill:
+            await self._close({earlier: process})
+        reap(self._namesakes.pop(earlier))
+        self.journal.record("gone", process=earlier)
+
     def send(self, name: str, *command: Any) -> None:
-        """Send a command, unless the member is down."""
-        if (process := self._running.get(name)) and process.stdin:
+        """Send a command to a member or to an earlier incarnation, unless it is down."""
+        process = self._running.get(name) or self._namesakes.get(name)
+        if process and process.stdin and not process.stdin.closed:
             with suppress(BrokenPipeError):
                 process.stdin.write(json.dumps(command).encode() + b"\n")
 
     def write(self, *durabilities: str) -> None:
         """Let all members, and later incarnations, write only topics of these durabilities."""
         self._written = list(durabilities)
-        for name in MEMBERS:
+        for name in *MEMBERS, *self._namesakes:
             self.send(name, "write", durabilities)
 
+    def probe(self) -> None:
+        """Let the members of this release write only small samples."""
+        for name in *self.plan.current, *self._namesakes:
+            self.send(name, "probe")
+
     def signal(self, name: str, number: signal.Signals) -> None:
-        """Signal a member, unless it is down."""
-        if process := self._running.get(name):
-            process.send_signal(number)
+        """Signal a member and its namesakes, unless they are down."""
+        for incarnation, process in self._processes().items():
+            if incarnation.startswith(f"{name}."):
+                process.send_signal(number)
+                if number == signal.SIGSTOP:
+                    self.journal.record("stopped", process=incarnation)
 
     @contextmanager
     def stopped(self, name: str) -> Iterator[None]:
         """Suspend a member."""
         self.signal(name, signal.SIGSTOP)
-        self.journal.record("stopped", process=self.process(name))
         try:
             yield
         finally:
@@ -101,11 +130,17 @@ class Members:
         self.journal.record("gone", process=self.process(name))
 
     def revive(self) -> None:
-        """Restart the members that exited by themselves."""
+        """Restart the members that exited by themselves, but not their earlier incarnations."""
+        for earlier, process in list(self._namesakes.items()):
+            if (status := process.poll()) is not None:
+                if status != EXIT_REJOIN:
+                    self._failed(earlier, f"exited with status {status}")
+                del self._namesakes[earlier]
+                self.journal.record("gone", process=earlier)
         for name, process in list(self._running.items()):
             if (status := process.poll()) is not None:
                 if status != EXIT_REJOIN:
-                    self._failed(name, f"exited with status {status}")
+                    self._failed(self.process(name), f"exited with status {status}")
                 self.kill(name)
                 self.start(name)
 
@@ -116,11 +151,17 @@ class Members:
 
     async def close(self) -> None:
         """Let the members close their participants."""
-        for process in self._running.values():
+        await self._close(self._processes())
+
+    def _processes(self) -> dict[str, subprocess.Popen[bytes]]:
+        return self._namesakes | {self.process(name): each for name, each in self._running.items()}
+
+    async def _close(self, processes: dict[str, subprocess.Popen[bytes]]) -> None:
+        for process in processes.values():
             assert process.stdin is not None
             process.stdin.close()
-        await until(lambda: all(p.poll() is not None for p in self._running.values()), _CLOSE_S)
-        for name, process in self._running.items():
+        await until(lambda: all(p.poll() is not None for p in processes.values()), _CLOSE_S)
+        for name, process in processes.items():
             if (status := process.poll()) not in (0, EXIT_REJOIN):
                 self._failed(name, f"exited with status {status}" if status else "does not close")
 
@@ -130,5 +171,5 @@ class Members:
             kill_group(process.pid)
             reap(process)
 
-    def _failed(self, name: str, text: str) -> None:
-        self.journal.record("error", process=self.process(name), text=text)
+    def _failed(self, process: str, text: str) -> None:
+        self.journal.record("error", process=process, text=text)

@@ -15,8 +15,10 @@ TOPICS_PER_CHANNEL = 2
 GROUPS = ("network", "local", "mixed")
 """No members, all members, or some members share a host."""
 
-MEMBER_FAULTS = ("kill", "stop", "block", "slow-reader", "fork", "clock", "reopen")
-SCENES = ("hold", "stop-viewer", "urgent")
+MEMBER_FAULTS = ("kill", "stop", "block", "slow-reader", "fork", "clock", "reopen", "overlap")
+SCENES = ("hold", "stop-viewer", "urgent", "namesake", "first-write", "overtake")
+NAMESAKE_FAULTS = ("overlap", "namesake")
+"""These run two processes with one name."""
 NETWORK_FAULTS = ("cut", "loss", "rate")
 PARTITION_FAULTS = ("add-partitions", "stall-broker", "trim-partition")
 SERVER_FAULTS = (
@@ -48,6 +50,8 @@ class Channel(msgspec.Struct, frozen=True):
     """The members whose persistent reader resumes from a `Position`."""
     holding: list[str] = []
     """The members whose volatile reader has a short queue with `Overflow.HOLD`."""
+    following: list[str] = []
+    """The members whose volatile and transient readers have no `order=`."""
 
     def readers_of(self, member: str) -> list[str]:
         """Return the durabilities of a member's readers."""
@@ -131,6 +135,8 @@ def draw(seed: int, number: int, kinds: Sequence[str]) -> Plan:
     channels = [_with_readers(each, audience) for each in channels]
     queues = stream(seed, f"queues-{number}")
     channels = [_with_holding(each, queues) for each in channels]
+    orders = stream(seed, f"following-{number}")
+    channels = [_with_following(each, orders) for each in channels]
     faults = [_fault(rng, kind) for kind in chosen]
     blocking = sorted(rng.sample(MEMBERS, len(MEMBERS) // 2))
     own_seed, cooldown_s = rng.getrandbits(32), rng.choice((0.0, 1.0))
@@ -182,6 +188,12 @@ def _with_holding(channel: Channel, rng: Random) -> Channel:
     if channel.order not in ("unordered", "fifo"):  # total order always holds
         return channel
     return msgspec.structs.replace(channel, holding=rng.sample(MEMBERS, rng.randrange(3)))
+
+
+def _with_following(channel: Channel, rng: Random) -> Channel:
+    if channel.order == "total":  # such a reader outlives an exclusion, and so has gaps
+        return channel
+    return msgspec.structs.replace(channel, following=rng.sample(MEMBERS, rng.randrange(3)))
 
 
 def _fault(rng: Random, kind: str) -> Fault:

@@ -1,6 +1,7 @@
 """Runs rounds: start the members, inject faults, let everything settle, and check the history."""
 
 import asyncio
+import math
 import shutil
 import signal
 import subprocess
@@ -20,6 +21,7 @@ from orderwire.chaos.pubsub.plan import (
     FAULTS,
     GROUPS,
     MEMBERS,
+    NAMESAKE_FAULTS,
     NETWORK_FAULTS,
     SERVER,
     Fault,
@@ -84,6 +86,8 @@ def run(settings: Settings, folder: Path, progress: Callable[[str], None]) -> Re
     unavailable = dict.fromkeys(NETWORK_FAULTS, problem) if problem else {}
     if not (is_linux := Path("/proc/self/stat").exists()):
         unavailable |= dict.fromkeys(_PROC_FAULTS, "finding the services needs Linux's /proc")
+    if settings.older_python is not None:
+        unavailable |= dict.fromkeys(NAMESAKE_FAULTS, "older releases identify writers by name")
     skipped = {kind: why for kind, why in unavailable.items() if kind in settings.faults}
     kinds = [kind for kind in FAULTS if kind in settings.faults and kind not in skipped]
     for kind, why in skipped.items():
@@ -191,6 +195,9 @@ async def _round(
             "older_members": len(plan.older),
             "reopened_readers": sum(each["reason"] == "reopened" for each in history.of["ended"]),
             "holding_readers": sum(each.get("holds", False) for each in history.of["reader"]),
+            "following_readers": sum(each.get("follows", False) for each in history.of["reader"]),
+            "namesakes": len(history.of["namesake"]),
+            "overtaking_samples": _overtaking(history),
             "transfers": len(history.of["transfer"]),
             "predicted_messages": sum(each["count"] for each in history.of["predicted"]),
             "local_links": len(history.local_links()),
@@ -200,6 +207,12 @@ async def _round(
         violations=violations,
         group=plan.group,
     )
+
+
+def _overtaking(history: History) -> int:
+    """Count the poses that arrived before the map that was written first."""
+    map_at = min((each["at"] for each in history.in_transfer("taken", "map")), default=math.inf)
+    return sum(each["at"] < map_at for each in history.in_transfer("taken", "poses"))
 
 
 async def _exercise(members: Members) -> list[Violation]:
@@ -251,8 +264,7 @@ async def _exercise(members: Members) -> list[Violation]:
     await asyncio.sleep(plan.cooldown_s)
     members.write("volatile")
     await asyncio.sleep(_RECONNECT_S)
-    for name in plan.current:
-        members.send(name, "probe")
+    members.probe()
     violations = await wait(unconnected)
     members.write()
     late = MEMBERS[plan.number % len(MEMBERS)]
