@@ -128,16 +128,19 @@ class Clocks:
 
     def measured(self) -> dict[str, PeerClock]:
         """Return the clocks of the connected peers by name."""
+        return {self._names[peer]: clock for peer, clock in self._measured_by_id().items()}
+
+    def _measured_by_id(self) -> dict[ProcessId, PeerClock]:
         now, wall = self._read()
         return {
-            self._names[peer]: clock
+            peer: clock
             for peer in sorted(self._peers)
             if (clock := self._sync.peer_clock(peer, now, wall)) is not None
         }
 
     def skew_ns(self) -> int:
         """Return the measured ε: a bound on the group-time difference of any two members."""
-        return 2 * max((clock.skew_ns for clock in self.measured().values()), default=0)
+        return 2 * max((clock.skew_ns for clock in self._measured_by_id().values()), default=0)
 
     def close(self) -> None:
         """Stop measuring."""

@@ -51,7 +51,7 @@ from orderwire.participant.control import PERSISTENT
 from orderwire.participant.envelopes import Envelope
 from orderwire.participant.flow.backpressure import Backpressure
 from orderwire.participant.flow.flushing import Losses
-from orderwire.participant.flow.gaps import SkipTotals
+from orderwire.participant.flow.gaps import SkipTotals, Source
 from orderwire.participant.flow.holding import Holding
 from orderwire.participant.flow.pace import TIMED_BYTES
 from orderwire.participant.inputs import InputRecorder
@@ -113,7 +113,7 @@ class Domain(TopicDomain):
     ) -> None:
         self._clocks = clocks = clocks or Clocks(endpoint, members)
         super().__init__(order, me, members, clocks.clock, matching)
-        self.call_soon = endpoint.call_soon
+        self.call_soon, self._session = endpoint.call_soon, endpoint.session
         self._shorten_drain = endpoint.shorten_drain
         self._sent: Sent | None = None
         self._writing = b""
@@ -205,8 +205,12 @@ class Domain(TopicDomain):
         if (receiver := self._lone_receiver) is not None:
             receiver.direct_after = max(receiver.direct_after, arrived)
 
-    def _end_sender(self, member: ProcessId) -> None:
-        self._senders.end(member, self._host.now)
+    def incarnation_of(self, member: ProcessId) -> int:
+        """Return the session of a member's link. It changes before `Matching` learns of it."""
+        return self._session if member == self._me else self.channel.session_of(member)
+
+    def _end_sender(self, member: ProcessId, incarnation: int | None = None) -> None:
+        self._senders.end(member, incarnation or self.incarnation_of(member), self._host.now)
         self._deliver_fully_until(self._host.now)
 
     def trace(
@@ -260,10 +264,10 @@ class Domain(TopicDomain):
             self._bursts.seal()
             self._host.submit(Reachable(peer, reachable), begun=True)
 
-    def overtaking_stamps(self) -> dict[str, int]:
+    def overtaking_stamps(self) -> dict[int, int]:
         """See `TopicDomain`."""
         newest = {} if self._unordered is None else self._unordered.newest_stamps()
-        return {self.members[source]: stamp for source, stamp in newest.items()}
+        return {self.incarnation_of(ProcessId(source)): stamp for source, stamp in newest.items()}
 
     def _peer_failed(self, peer: ProcessId) -> None:
         self.matching.failed(peer, self.key)
@@ -280,7 +284,7 @@ class Domain(TopicDomain):
         self._holding.remove(reader)
 
     def _restarted(self, member: ProcessId) -> OrderingCommand:
-        self._end_sender(member)
+        self._end_sender(member, self.channel.lanes[member].link.former[-1])
         return Restarted(member)
 
     def _skipped(self, source: ProcessId) -> None:
@@ -414,7 +418,15 @@ class Domain(TopicDomain):
             return
         now = max(stamp, self.clock.now())
         samples = samples_of(
-            envelopes, route[0], self.members[me], written.number, stamp, now, now, outlet.schema
+            envelopes,
+            route[0],
+            self.members[me],
+            self._session,
+            written.number,
+            stamp,
+            now,
+            now,
+            outlet.schema,
         )
         if self.causal and envelopes[0].meta is not None:
             observe(self.past, samples)
@@ -532,15 +544,16 @@ class Domain(TopicDomain):
             if self._tracer is not None:
                 self._account(burst, burst.payload)
             return
-        name = self.members[source]
+        name, incarnation = self.members[source], self.incarnation_of(source)
         by_number: ByNumber = self._routes.get(source, {}).get
         by_name: ByName = self._route_by_name
         if (former := self._senders.former(source, burst.arrived)) is not None:
-            name, by_number = former.name, former.route
+            name, incarnation, by_number = former.name, former.incarnation, former.route
             by_name = partial(self._former_route_by_name, former)
         delivery = Delivery(
             burst,
             name,
+            incarnation,
             max(self._host.now, self._traced_at),
             None if burst.lifetime_ns is None else handed_over_within_ns(burst.lifetime_ns),
             0 if lifetime_ns is None else min(burst.stamp, burst.arrived - lifetime_ns),
@@ -637,19 +650,30 @@ class Domain(TopicDomain):
             self._excused["lost"] += samples
 
     def _missed(self, source: ProcessId, samples: int, former: Former | None = None) -> bool:
-        _, name, routes = former or (0, self.members[source], self._routes.get(source, {}))
-        return self._mark_gap(source, name, routes, samples, 0)
+        if former is None:
+            routes = self._routes.get(source, {})
+            return self._mark_gap(source, self._source(source), routes, samples, 0)
+        sender = Source(former.name, former.incarnation)
+        return self._mark_gap(source, sender, former.routes, samples, 0)
+
+    def _source(self, member: ProcessId) -> Source:
+        return Source(self.members[member], self.incarnation_of(member))
 
     def _skipped_by(self, source: ProcessId, topic: int, total: int, stamp: int) -> None:
         samples = self._skip_totals.update(source, self.channel.session_of(source), topic, total)
         route = self._routes.get(source, {}).get(topic)
         if not samples or route is None:
             return
-        if self._mark_gap(source, self.members[source], {topic: route}, samples, stamp):
+        if self._mark_gap(source, self._source(source), {topic: route}, samples, stamp):
             self._excused["lost"] += samples
 
     def _mark_gap(
-        self, source: ProcessId, name: str, routes: Mapping[int, Route], samples: int, stamp: int
+        self,
+        source: ProcessId,
+        sender: Source,
+        routes: Mapping[int, Route],
+        samples: int,
+        stamp: int,
     ) -> bool:
         """Mark the first sample from `stamp` on; without one, the next to be delivered.
 
@@ -667,9 +691,9 @@ class Domain(TopicDomain):
         delivered = 0 if stamp else self._host.now + 1
         for reader, itself in recovers.items():
             if not itself:
-                reader.missed(name, samples, stamp, delivered)
+                reader.missed(sender, samples, stamp, delivered)
             elif isinstance(reader, TransientReader):
-                reader.expect_gaps(name)
+                reader.expect_gaps(sender.incarnation)
         return bool(recovers) and all(recovers.values())
 
     def _lost(self, source: ProcessId, first: int, last: int) -> OrderingCommand:

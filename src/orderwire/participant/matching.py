@@ -106,7 +106,11 @@ class Matching:
             me, members, self._connected, self._seated, self._subscriptions[me], self._want
         )
         self.routes = self.table.routes
-        self.starts = Starts(me, members, self._connected, self._outlets_by_name, send)
+        self.incarnations: dict[ProcessId, int] = {}
+        """The transport's session of each member that has connected and not left, and its own."""
+        self.starts = Starts(
+            me, members, self.incarnations, self._connected, self._outlets_by_name, send
+        )
         self.on_offers: Callable[[], None] | None = None
         """Called when the local writers or readers have changed."""
         self.absences: dict[str, Absences] = {}
@@ -409,11 +413,12 @@ class Matching:
 
     # Remote members.
 
-    def connected(self, member: ProcessId) -> None:
+    def connected(self, member: ProcessId, incarnation: int = 0) -> None:
         """Send all our readers and topics to a member that has connected."""
         if member in self._connected:
             self.disconnected(member)
         self._connected.add(member)
+        self.incarnations[member] = incarnation
         self._known.discard(member)
         self._subscriptions[member] = Subscriptions(member)
         for subscribe in self._subscriptions[self._me]:
@@ -466,6 +471,7 @@ class Matching:
         self._known.discard(member)
         self._subscriptions.pop(member, None)
         self._forget_readers(member)
+        self.incarnations.pop(member, None)
         for number in list(self.table.declared.get(member, {})):
             self.table.retire(member, number)
 

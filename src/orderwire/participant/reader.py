@@ -28,6 +28,7 @@ from orderwire.participant.bursts.queue import RUN_NS as RUN_NS
 from orderwire.participant.bursts.queue import RUN_SAMPLES_MAX as RUN_SAMPLES_MAX
 from orderwire.participant.bursts.queue import ReaderBase
 from orderwire.participant.control import DURABILITIES, VOLATILE, Declare
+from orderwire.participant.flow.gaps import Source
 from orderwire.participant.matching import Matching
 from orderwire.participant.qos import Order
 from orderwire.participant.routing.gate import Gate
@@ -92,6 +93,12 @@ class ReaderDomain(Protocol):
     def forget_reader(self, reader: "Reader") -> None:
         """Remove a closed reader."""
 
+    def incarnation_of(self, member: ProcessId) -> int:
+        """Return the `Sample.incarnation` of a member's next samples, or 0 if it is unknown."""
+
+    def has_ended(self, incarnation: int) -> bool:
+        """Return whether the member with this `Sample.incarnation` has left or restarted."""
+
 
 class Reader(ReaderBase):
     """Receives the topics that match a pattern. Create it with `Participant.reader`.
@@ -138,6 +145,7 @@ class Reader(ReaderBase):
         self.closed = False
         self._lost = ""
         self._domain = domain
+        self._gaps.has_ended = domain.has_ended
         self._callback = callback
         self._on_error = on_error
         self._own = own
@@ -606,7 +614,7 @@ class Reader(ReaderBase):
         if self._shared is not None and self._has_backlog() and not self._persistent:
             self._shared.pause_with(self._wait_for_consumer)
 
-    def missed(self, source: str, samples: int, stamp: int, delivered: int) -> None:
+    def missed(self, source: Source, samples: int, stamp: int, delivered: int) -> None:
         """Internal: report a gap with the source's first sample that has at least these times."""
         self._gaps.add(source, samples, stamp, delivered)
         self._has_gaps = True

@@ -40,7 +40,7 @@ class Sample(msgspec.Struct, frozen=True, gc=False):
     data: Any
     """The payload as bytes, or the result of `decode`."""
     source: str
-    """Name of the member that wrote it."""
+    """Name of the member that wrote it. Several members may have the same name."""
     number: int
     """Sequence number per source and ordering domain, starting at 0."""
     stamp: Instant
@@ -71,6 +71,23 @@ class Sample(msgspec.Struct, frozen=True, gc=False):
     """Internal: metadata of durability and request/reply."""
     schema: Schema | None = None
     """The schema of the writer's topic, if it has one. `schema.decode` decodes a raw payload."""
+    incarnation: int = 0
+    """Internal: identifies the writer's member in this ordering domain; 0 if it is unknown."""
+
+    def _compared(self) -> tuple[Any, ...]:
+        """Return the fields without `incarnation`, which an application cannot know."""
+        return msgspec.structs.astuple(self)[:-1]
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, Sample):
+            return NotImplemented
+        return self._compared() == other._compared()
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __hash__(self) -> int:
+        return hash(self._compared())
 
     @property
     def tombstone(self) -> bool:

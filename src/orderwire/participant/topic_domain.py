@@ -151,8 +151,16 @@ class TopicDomain(ABC):
         """Return the samples that have missed a destination since the last call."""
         return Losses(Counter(), Counter())
 
-    def overtaking_stamps(self) -> dict[str, int]:
-        """Return each source's newest delivered timestamp, if older samples may still follow."""
+    def incarnation_of(self, member: ProcessId) -> int:
+        """Return the `Sample.incarnation` of a member's next samples, or 0 if it is unknown."""
+        return self.matching.incarnations.get(member, 0)
+
+    def has_ended(self, incarnation: int) -> bool:
+        """Return whether the member with this `Sample.incarnation` has left or restarted."""
+        return incarnation not in self.matching.incarnations.values()
+
+    def overtaking_stamps(self) -> dict[int, int]:
+        """Return each incarnation's newest delivered timestamp, if older samples may follow."""
         return {}
 
     def add_reader(self, reader: Reader) -> None:

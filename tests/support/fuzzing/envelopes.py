@@ -19,7 +19,7 @@ def burst(data):
     def route(*_):
         return "topic", ("reader",), None
 
-    samples = Delivery(whole, "ana", STAMP, None, 0, route, route).samples["reader"]
+    samples = Delivery(whole, "ana", 1, STAMP, None, 0, route, route).samples["reader"]
     messages = bursts.messages_of(memoryview(data), STAMP)
     expected = [(stamp, each) for _, stamp, batch in messages for each in batch]
     assert [(sample.stamp, sample.data) for sample in samples] == expected

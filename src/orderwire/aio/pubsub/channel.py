@@ -1,7 +1,7 @@
 """A channel packs PDUs into its lanes, applies backpressure, and passes input to one receiver."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Protocol
 
 from orderwire.aio.net.clock import GroupClock
@@ -348,6 +348,11 @@ class Channel:
     def attached(self) -> bool:
         """Whether there is a receiver."""
         return self.on_pdu is not None
+
+    @property
+    def lanes(self) -> Mapping[ProcessId, Lane]:
+        """The lanes by peer. The mapping follows later changes."""
+        return self._lanes
 
     @property
     def peers(self) -> list[ProcessId]:

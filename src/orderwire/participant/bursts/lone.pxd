@@ -2,7 +2,7 @@ cimport cython
 from libc.stdint cimport int64_t
 
 from orderwire.aio.pubsub.prediction.sending cimport SendPredictor
-from orderwire.aio.pubsub.prediction.state cimport HostState
+from orderwire.aio.pubsub.prediction.state cimport HostState, LaneState
 from orderwire.ordering.bursts cimport BurstCursor
 from orderwire.ordering.prediction.base cimport Addressees, Encoder, Predictor
 
@@ -37,7 +37,7 @@ cdef class LoneReceiver:
     cdef readonly int64_t predicted
     cdef public object direct_after
     cdef Predictor _predictor
-    cdef dict _routes
+    cdef dict _routes, _lanes
     cdef set _holders
     cdef HostState _host
     cdef object _clock, _names, _counters, _before_input, _postponed, _holding
@@ -49,5 +49,5 @@ cdef class LoneReceiver:
     @cython.locals(routes=dict)
     cdef _route(self, source, bytes field)
 
-    @cython.locals(cursor=BurstCursor)
+    @cython.locals(cursor=BurstCursor, lane=LaneState)
     cdef bint _deliver(self, source, int64_t number, int64_t stamp, now, payload) except -1

@@ -137,7 +137,7 @@ class LoneReceiver:
     Args:
         predictor: Of the domain's core.
         host: Gets the PDUs that are not predicted.
-        domain: Has the names, the clock, the counters and the coalescer.
+        domain: Has the names, the channel, the clock, the counters and the coalescer.
         routes: The domain's routes.
         postponed: The bursts that wait for a declaration.
         holding: The readers with `Overflow.HOLD`.
@@ -161,6 +161,7 @@ class LoneReceiver:
         """A burst that arrives until then is delivered by the domain, even if it is predicted."""
         self._predictor, self._host, self._routes = predictor, host, routes
         self._clock, self._names, self._counters = domain.clock, domain.members, domain._counters
+        self._lanes = domain.channel.lanes
         self._before_input = domain.coalescer.before_input
         self._postponed, self._holding, self._holders = postponed, holding, holding.readers
         self._by_name, self._observe = by_name, observe
@@ -213,6 +214,7 @@ class LoneReceiver:
         if route is None or not route[1]:
             return False
         topic, readers, schema = route
+        lane = self._lanes[source]
         make: Any = Sample
         sample = make(
             topic,
@@ -230,6 +232,7 @@ class LoneReceiver:
             False,
             cursor.meta,
             schema,
+            lane.link.peer_session,
         )
         self._counters.delivered += 1
         if cursor.meta is not None and self._observe is not None:

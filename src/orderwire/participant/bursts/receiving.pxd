@@ -10,7 +10,7 @@ cdef class Delivery:
     cdef readonly dict samples
     cdef readonly list labelled
     cdef readonly int64_t delivered, unclaimed, late
-    cdef object _burst, _by_number, _by_name
+    cdef object _burst, _by_number, _by_name, _incarnation
 
     @cython.locals(targets=dict, lists=list, samples=list, encoded=bytes, field=object, topic=object, viewed=bint)
     cdef _read(self, BurstCursor cursor, source, now, lifetime_ns, int64_t not_before)

@@ -27,6 +27,7 @@ class Delivery:
     Args:
         burst: What the core delivered.
         source: The name of its sender.
+        incarnation: That of its sender.
         now: The time of delivery.
         lifetime_ns: The message's own lifetime, if it has one.
         not_before: Messages with an earlier timestamp are late, and are left out.
@@ -38,6 +39,7 @@ class Delivery:
         self,
         burst: Delivered,
         source: str,
+        incarnation: int,
         now: Instant,
         lifetime_ns: int | None,
         not_before: int,
@@ -50,6 +52,7 @@ class Delivery:
         self.delivered = self.unclaimed = self.late = 0
         """Numbers of messages."""
         self._burst, self._by_number, self._by_name = burst, by_number, by_name
+        self._incarnation = incarnation
         self._read(BurstCursor(burst.payload, burst.stamp), source, now, lifetime_ns, not_before)
 
     def _read(
@@ -95,6 +98,7 @@ class Delivery:
                 False,
                 cursor.meta,
                 schema,
+                self._incarnation,
             )
             for samples in lists:
                 samples.append(sample)
@@ -135,6 +139,7 @@ def samples_of(
     envelopes: Sequence[Envelope],
     topic: str,
     source: str,
+    incarnation: int,
     number: int,
     stamp: Instant,
     arrived: Instant,
@@ -159,6 +164,7 @@ def samples_of(
             False,
             each.meta,
             schema,
+            incarnation,
         )
         for place, each in enumerate(envelopes)
     ]

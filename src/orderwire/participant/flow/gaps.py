@@ -1,7 +1,9 @@
 """Samples that never reached a reader, and the later sample that reports them."""
 
 from collections import deque
+from collections.abc import Callable
 from threading import Lock
+from typing import NamedTuple
 
 from orderwire.kernel import ProcessId
 from orderwire.participant.samples import Sample
@@ -11,17 +13,30 @@ GAPS_MAX = 1_024
 TOTALS_MAX = 65_536
 
 
+class Source(NamedTuple):
+    """A writing member, as in `Sample.source` and `Sample.incarnation`."""
+
+    name: str
+    incarnation: int
+
+
 class ReaderGaps:
-    """One reader's unreported gaps. A callback's thread may call `take`."""
+    """One reader's unreported gaps. A callback's thread may call `take`.
+
+    An incarnation that has ended sends no sample that could report its last gaps. The next sample
+    with its name reports them, because a restarted participant usually keeps its name.
+    """
 
     def __init__(self) -> None:
-        self.pending: dict[str, deque[tuple[int, int, int]]] = {}
+        self.pending: dict[str, dict[int, deque[tuple[int, int, int]]]] = {}
+        """By name and incarnation."""
+        self.has_ended: Callable[[int], bool] = lambda incarnation: False
         self._lock = Lock()
 
-    def add(self, source: str, samples: int, stamp: int, delivered: int) -> None:
+    def add(self, source: Source, samples: int, stamp: int, delivered: int) -> None:
         """Record a gap before the source's first sample with at least these times."""
         with self._lock:
-            gaps = self.pending.setdefault(source, deque())
+            gaps = self.pending.setdefault(source.name, {}).setdefault(source.incarnation, deque())
             if len(gaps) >= GAPS_MAX:
                 samples += gaps.pop()[0]
             gaps.append((samples, stamp, delivered))
@@ -30,10 +45,15 @@ class ReaderGaps:
         """Return the number of missing samples that this one reports."""
         missing = 0
         with self._lock:
-            gaps = self.pending.get(sample.source)
-            while gaps and sample.stamp >= gaps[0][1] and sample.delivered >= gaps[0][2]:
-                missing += gaps.popleft()[0]
-            if not gaps:
+            namesakes = self.pending.get(sample.source, {})
+            for incarnation, gaps in list(namesakes.items()):
+                if incarnation != sample.incarnation and not self.has_ended(incarnation):
+                    continue
+                while gaps and sample.stamp >= gaps[0][1] and sample.delivered >= gaps[0][2]:
+                    missing += gaps.popleft()[0]
+                if not gaps:
+                    del namesakes[incarnation]
+            if not namesakes:
                 self.pending.pop(sample.source, None)
         return missing
 

@@ -38,6 +38,7 @@ class ControlPlane:
         """Receive the endpoint's events. The caller closes `quiet`."""
         self._endpoint, self._members = endpoint, members
         self._matching, self._clocks = matching, clocks
+        matching.incarnations[endpoint.me] = endpoint.session
         self.quiet = Quiet(endpoint, matching, self._restarted, clocks.skew_ns)
         matching.connection_failures = self._connection_failures
         clocks.on_refused = matching.revoke
@@ -95,7 +96,7 @@ class ControlPlane:
             self._matching.revoke(peer)
         if isinstance(self._members, Discovering):
             self.quiet.send_vacancy(peer)
-        self._matching.connected(peer)
+        self._matching.connected(peer, self._endpoint.link(peer).peer_session)
         if self._first_writes is not None:
             self._first_writes.connected(peer)
         self.quiet.met()

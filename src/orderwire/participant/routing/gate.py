@@ -1,7 +1,7 @@
 """Keeps the samples that precede its sequence away from a new reader. See `starts`."""
 
 import asyncio
-from collections.abc import Hashable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -45,7 +45,7 @@ class _Start:
 class Gate:
     """Holds a source's samples until its start is known, and then discards the earlier ones.
 
-    A source is a participant's name, or any other key for a member whose name is not known yet.
+    A source is a `Sample.incarnation`. Names are not unique, and a restart resets the numbers.
 
     Args:
         reader: Receives the samples that pass.
@@ -57,7 +57,7 @@ class Gate:
     def __init__(
         self, reader: GatedReader, order: Order, clock: GroupClock, estimate_ns: int
     ) -> None:
-        self.awaited: set[Hashable] = set()
+        self.awaited: set[int] = set()
         """The sources that have not responded yet."""
         self._reader, self._clock, self._estimate_ns = reader, clock, estimate_ns
         self._orders_sources = not isinstance(order, Fifo | Unordered)
@@ -67,7 +67,7 @@ class Gate:
         self._held_ns_max = HELD_NS_MAX
         if order.lifetime_ns is not None:  # other sources' samples must not expire behind them
             self._held_ns_max = min(HELD_NS_MAX, order.lifetime_ns // 2)
-        self._starts: dict[Hashable, _Start] = {}
+        self._starts: dict[int, _Start] = {}
         self._held: list[Sequence[Sample] | MemberChange] = []
         self._held_samples = self._held_bytes = 0
         self._timer: asyncio.TimerHandle | None = None
@@ -88,7 +88,7 @@ class Gate:
         else:
             self._reader.tell_change(change)
 
-    def confirm(self, source: Hashable, number: int) -> None:
+    def confirm(self, source: int, number: int) -> None:
         """Take a source's response: the number of its first message."""
         if source in self.awaited:
             if number:
@@ -96,26 +96,25 @@ class Gate:
             self.awaited.remove(source)
             self._release()
 
-    def start_at(self, source: Hashable, stamp: int) -> None:
+    def start_at(self, source: int, stamp: int) -> None:
         """Discard a source's samples before a timestamp, whatever their numbers."""
-        known = self._starts.get(source, _Start())
-        self._starts[source] = _Start(stamp=max(stamp, known.stamp))
+        start = self._starts.setdefault(source, _Start())
+        start.stamp = max(stamp, start.stamp)
 
-    def estimate(self, source: Hashable) -> None:
-        """Go by timestamps for a source that will not respond, or whose numbers may restart."""
-        if source in self.awaited or source in self._starts:
+    def estimate(self, source: int) -> None:
+        """Go by timestamps for an awaited source that will not respond."""
+        if source in self.awaited:
             age_ns = self._clock.monotonic_ns() - self._estimate_ns
             self.start_at(source, self._clock.now() - age_ns)
-            self.awaited.discard(source)
+            self.awaited.remove(source)
             self._release()
 
-    def identify(self, member: Hashable, name: str) -> None:
-        """Learn the name of a group member, which replaces any earlier member of that name."""
-        self.estimate(name)
-        if member in self.awaited:
-            self.awaited.remove(member)
-            self.awaited.add(name)
-            self._starts.pop(name, None)
+    def forget(self, source: int) -> None:
+        """Stop checking a source that delivers no further sample."""
+        self.estimate(source)
+        if not self._held:
+            self._starts.pop(source, None)
+            self._end_if_unused()
 
     def close(self) -> None:
         """Stop waiting. The sequences of the awaited sources never begin."""
@@ -123,7 +122,7 @@ class Gate:
         self._release()
 
     def _take(self, samples: Sequence[Sample]) -> None:
-        source = samples[0].source
+        source = samples[0].incarnation
         if source in self.awaited or (self._held and self._orders_sources):
             self._hold(samples)
             return
@@ -158,7 +157,7 @@ class Gate:
         held, self._held = self._held, []
         dropped = 0
         for each in held:
-            if isinstance(each, MemberChange) or each[0].source not in self.awaited:
+            if isinstance(each, MemberChange) or each[0].incarnation not in self.awaited:
                 self._held.append(each)
             else:
                 dropped += len(each)

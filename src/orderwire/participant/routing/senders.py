@@ -16,10 +16,11 @@ FORMER_MAX = 16
 
 
 class Former(NamedTuple):
-    """A member's name and routes for the messages that arrived until `until`."""
+    """A member's identity and routes for the messages that arrived until `until`."""
 
     until: int
     name: str
+    incarnation: int
     routes: dict[int, Route]
 
     def route(self, number: int) -> Route | None:
@@ -37,15 +38,15 @@ class Senders:
         self._routes = routes
         self._former: dict[ProcessId, list[Former]] = {}
 
-    def end(self, member: ProcessId, now: int) -> None:
-        """Keep the present name and routes for all that has arrived from this member."""
-        ended = Former(now, self._names[member], dict(self._routes.get(member, {})))
+    def end(self, member: ProcessId, incarnation: int, now: int) -> None:
+        """Keep the present identity and routes for all that has arrived from this member."""
+        ended = Former(now, self._names[member], incarnation, dict(self._routes.get(member, {})))
         former = self._former.setdefault(member, [])
         if former and former[-1][1:] == ended[1:]:
             former.pop()
         former.append(ended)
         if len(former) > FORMER_MAX:
-            former[:2] = [Former(former[1].until, "", {})]
+            former[:2] = [Former(former[1].until, "", 0, {})]
 
     def former(self, member: ProcessId, arrived: int) -> Former | None:
         """Return the sender of a message, unless it arrived on the member's present connection."""

@@ -9,7 +9,7 @@ Writers before release 0.5.0 do not respond. Their samples count from a time bet
 the last reader and the opening of the new one.
 """
 
-from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Protocol
 
 from orderwire.kernel import ProcessId
@@ -26,8 +26,11 @@ class Group(Protocol):
 
     is_fixed: bool
 
-    def sources(self) -> Mapping[Hashable, bool]:
-        """Return the members that a new reader must ask, and whether each may respond."""
+    def sources(self) -> Mapping[int, bool]:
+        """Return the incarnations that a new reader must ask, and whether each may respond."""
+
+    def incarnation_of(self, member: ProcessId) -> int:
+        """Return a participant's incarnation in the group, or 0 if that is not certain."""
 
     def first_number(self, member: ProcessId, pattern: str) -> int | None:
         """`Skips.first_number` for a participant; None if only the group can respond to it."""
@@ -40,12 +43,13 @@ class Starts:
         self,
         me: ProcessId,
         members: Sequence[str],
+        incarnations: Mapping[ProcessId, int],
         connected: Collection[ProcessId],
         outlets: NameIndex[Outlet],
         send: Callable[[ProcessId, bytes], None],
     ) -> None:
         self._me, self._members, self._connected = me, members, connected
-        self._outlets, self._send = outlets, send
+        self._incarnations, self._outlets, self._send = incarnations, outlets, send
         self.skips: dict[str, Skips] = {}
         self.groups: dict[str, Group] = {}
         self.gates: dict[str, dict[int, Gate]] = {}
@@ -54,8 +58,6 @@ class Starts:
         """By ordering domain: the monotonic time of the last reason to skip this member."""
         self._older: set[ProcessId] = set()
         """Members of releases that do not respond."""
-        self._asked: dict[ProcessId, str] = {}
-        """The names under which members were asked. An id can be reassigned at any time."""
 
     def last_withdrawn_ns(self, domain: str) -> int | None:
         """Return when a writer of this domain was last given a reason to skip this member."""
@@ -67,21 +69,24 @@ class Starts:
         self.gates.setdefault(domain, {})[token] = gate
         group = self.groups.get(domain)
         if group is None:
-            sources = self._ask(self._connected)
+            sources = self._ask(self._connected, domain)
         elif group.is_fixed:
-            sources = self._ask([ProcessId(each) for each in range(len(self._members))])
+            sources = self._ask([ProcessId(each) for each in range(len(self._members))], domain)
         else:
             sources = group.sources()
-        own_name = self._members[self._me]
-        gate.awaited.update(sources, [own_name])
-        gate.confirm(own_name, self._first_number(self._me, pattern, domain) or 0)
+        own = self._incarnation_of(self._me, domain)
+        gate.awaited.update(sources, [own])
+        gate.confirm(own, self._first_number(self._me, pattern, domain) or 0)
         for source, responds in sources.items():
             if not responds:
                 gate.estimate(source)
 
-    def _ask(self, members: Collection[ProcessId]) -> Mapping[Hashable, bool]:
-        self._asked.update({each: self._members[each] for each in members})
-        return {self._members[each]: each not in self._older for each in members}
+    def _ask(self, members: Collection[ProcessId], domain: str) -> Mapping[int, bool]:
+        return {self._incarnation_of(each, domain): each not in self._older for each in members}
+
+    def _incarnation_of(self, member: ProcessId, domain: str) -> int:
+        group = self.groups.get(domain)
+        return self._incarnations.get(member, 0) if group is None else group.incarnation_of(member)
 
     def respond(self, member: ProcessId, reader: Subscribe) -> None:
         """Report where a reader begins. Its member must already be a destination of its topics."""
@@ -98,9 +103,9 @@ class Starts:
 
     def receive(self, member: ProcessId, start: Start) -> None:
         """Take a response."""
-        for gates in self.gates.values():
+        for domain, gates in self.gates.items():
             if (gate := gates.get(start.token)) is not None:
-                gate.confirm(self._members[member], start.number)
+                gate.confirm(self._incarnation_of(member, domain), start.number)
 
     def connected(self, member: ProcessId, responds: bool) -> None:
         """Learn from a member's `State` whether it responds."""
@@ -116,10 +121,8 @@ class Starts:
         self._estimate(member)
 
     def _estimate(self, member: ProcessId) -> None:
-        if (name := self._asked.pop(member, None)) is None:
-            return
         for domain, gates in self.gates.items():
             group = self.groups.get(domain)
-            for gate in list(gates.values()):
-                if group is None or (group.is_fixed and name in gate.awaited):
-                    gate.estimate(name)
+            if group is None or group.is_fixed:
+                for gate in list(gates.values()):
+                    gate.estimate(self._incarnation_of(member, domain))

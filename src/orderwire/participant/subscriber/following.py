@@ -14,6 +14,7 @@ from typing import Any
 from orderwire.aio.net.clock import GroupClock
 from orderwire.kernel import NS_PER_S, LocalProtocolError, ProcessId
 from orderwire.participant.control import Declare
+from orderwire.participant.flow.gaps import Source
 from orderwire.participant.matching import Matching
 from orderwire.participant.qos import Order, Unordered
 from orderwire.participant.reader import TURN_S, Reader
@@ -72,6 +73,14 @@ class Following:
             part._parent = None
         del self._reader
 
+    def incarnation_of(self, member: ProcessId) -> int:
+        """Return 0: only the parts receive samples."""
+        return 0
+
+    def has_ended(self, incarnation: int) -> bool:
+        """Return False: only the parts have gaps."""
+        return False
+
     def _declared(self, member: ProcessId, topic: Declare) -> None:
         reader, keys = self._reader, self._keys
         if (
@@ -111,7 +120,7 @@ class LivePart(Reader):
         if self._parent is not None:
             self._parent.put(samples)
 
-    def missed(self, source: str, samples: int, stamp: int, delivered: int) -> None:
+    def missed(self, source: Source, samples: int, stamp: int, delivered: int) -> None:
         """Internal: gaps are filled from the log."""
 
 

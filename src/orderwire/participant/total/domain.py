@@ -177,6 +177,7 @@ class TotalDomain(TopicDomain):
         self._last_number = -1
         """That of the last message with samples."""
         self._starts = matching.starts.groups[self.key] = GroupStarts(
+            me,
             self._seats,
             matching.starts.gates.setdefault(self.key, {}),
             lambda: self._last_number + 1,
@@ -290,7 +291,7 @@ class TotalDomain(TopicDomain):
         self._schemas.keep(stayed)
         self._view = members
         left = self._seats.install(members)
-        self._starts.install(members, left)
+        self._starts.install(members)
         for seat in left:
             self._counters.lost += self._defragmenter.abandon(seat.member.process)
             self._report_change(MemberChange(seat.name, False))
@@ -559,6 +560,14 @@ class TotalDomain(TopicDomain):
 
     # ------------------------------------------------------------------ reading
 
+    def incarnation_of(self, member: ProcessId) -> int:
+        """See `TopicDomain`."""
+        return self._starts.incarnation_of(member)
+
+    def has_ended(self, incarnation: int) -> bool:
+        """See `TopicDomain`."""
+        return not self._seats.has(incarnation)
+
     def add_reader(self, reader: Reader) -> None:
         """Match a new reader, and announce it in a dynamic group."""
         self._routes.clear()
@@ -628,7 +637,15 @@ class TotalDomain(TopicDomain):
         envelopes = decoded.envelopes or [Envelope(each) for each in decoded.data]
         schema = self._schemas.of(source, decoded.topic)
         samples = samples_of(
-            envelopes, decoded.topic, seat.name, message.number, decoded.stamp, now, now, schema
+            envelopes,
+            decoded.topic,
+            seat.name,
+            seat.incarnation,
+            message.number,
+            decoded.stamp,
+            now,
+            now,
+            schema,
         )
         meta = samples[0].meta
         offered = VOLATILE if meta is None else TRANSIENT_LOCAL if meta[:1] == TAG else PERSISTENT
@@ -650,7 +667,8 @@ class TotalDomain(TopicDomain):
 
         now = Instant(max(self.clock.now(), stamp))
         whole = Delivered(source, message.number, stamp, now, burst, message.destinations, 0)
-        delivery = Delivery(whole, seat.name if seat else "", now, None, 0, lambda _: None, route)
+        name, incarnation = (seat.name, seat.incarnation) if seat else ("", 0)
+        delivery = Delivery(whole, name, incarnation, now, None, 0, lambda _: None, route)
         counters.delivered += delivery.delivered
         counters.unclaimed += delivery.unclaimed
         for reader, samples in delivery.samples.items():

@@ -8,9 +8,14 @@ a receiver knows the source of every sample.
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from orderwire.kernel import ProcessId, members_of
+from orderwire.kernel import GROUP_SIZE_MAX, ProcessId, members_of
 from orderwire.ordering.total.pdu import Member
 from orderwire.participant.total.payload import Greeting
+
+
+def incarnation_of(member: Member) -> int:
+    """Return the `Sample.incarnation` of a member's samples. It is never 0."""
+    return member.incarnation * GROUP_SIZE_MAX + member.process + 1
 
 
 class Seat(NamedTuple):
@@ -19,6 +24,7 @@ class Seat(NamedTuple):
     member: Member
     participant: ProcessId
     name: str
+    incarnation: int
 
 
 class Seats:
@@ -79,7 +85,7 @@ class Seats:
         before = self._seats.get(process)
         if member is None or (before is not None and before.member == member):
             return None
-        seat = Seat(member, greeting.participant, greeting.name)
+        seat = Seat(member, greeting.participant, greeting.name, incarnation_of(member))
         self._seats[process] = seat
         if member in self._greeted:
             self._of[seat.participant] = seat
@@ -97,6 +103,15 @@ class Seats:
     def of(self, participant: ProcessId) -> Seat | None:
         """Return a participant's newest seat, if it can be written to."""
         return self._of.get(participant)
+
+    def only(self, participant: ProcessId) -> Seat | None:
+        """Return a participant's seat, unless another incarnation may have the same id."""
+        seats = [each for each in self._seats.values() if each.participant == participant]
+        return seats[0] if len(seats) == 1 and len(self._seats) == len(self._members) else None
+
+    def has(self, incarnation: int) -> bool:
+        """Return whether this incarnation has a seat. Any thread may call it."""
+        return any(each.incarnation == incarnation for each in list(self._seats.values()))
 
     @property
     def names(self) -> list[str]:

@@ -1,6 +1,6 @@
 """The exchange of `routing.starts` inside a group, whose members may have no direct connection."""
 
-from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 
 from orderwire.kernel import ProcessId
 from orderwire.ordering.total.pdu import Member
@@ -8,13 +8,14 @@ from orderwire.participant.control import Start, Subscribe
 from orderwire.participant.routing.gate import Gate
 from orderwire.participant.routing.skips import Skips
 from orderwire.participant.total.payload import REPORTS_STARTS, Greeting
-from orderwire.participant.total.seats import Seat, Seats
+from orderwire.participant.total.seats import Seat, Seats, incarnation_of
 
 
 class GroupStarts:
     """Translates between a group's members and the sources that its readers wait for.
 
     Args:
+        me: This participant's id.
         seats: The group's seats.
         gates: The gates of the group's readers, by token.
         next_number: See `Skips`.
@@ -23,6 +24,7 @@ class GroupStarts:
 
     def __init__(
         self,
+        me: ProcessId,
         seats: Seats,
         gates: Mapping[int, Gate],
         next_number: Callable[[], int],
@@ -32,19 +34,29 @@ class GroupStarts:
         self.is_fixed = is_fixed
         self.skips = Skips(next_number)
         """By member id in the view."""
-        self._seats, self._gates = seats, gates
+        self._me, self._seats, self._gates = me, seats, gates
+        self._own = 0
+        """This member's incarnation, once it has a seat."""
         self._view: Collection[Member] = ()
         self._older: set[Member] = set()
         """Members of releases that do not respond."""
 
-    def sources(self) -> dict[Hashable, bool]:
+    def sources(self) -> dict[int, bool]:
         """Return the members whose greeting lacked a new reader, and whether each may respond."""
-        sources: dict[Hashable, bool] = {}
-        for member in self._view:
-            if self._seats.greeted_among([member]):
-                seat = self._seats.at(member.process)
-                sources[member if seat is None else seat.name] = member not in self._older
-        return sources
+        return {
+            incarnation_of(member): member not in self._older
+            for member in self._view
+            if self._seats.greeted_among([member])
+        }
+
+    def incarnation_of(self, member: ProcessId) -> int:
+        """Return a participant's incarnation in the group, or 0 if that is not certain."""
+        if self.is_fixed:
+            return incarnation_of(Member(member))
+        if member == self._me:
+            return self._own
+        seat = self._seats.only(member)
+        return 0 if seat is None else seat.incarnation
 
     def first_number(self, member: ProcessId, pattern: str) -> int | None:
         """`Skips.first_number` for a participant; None if it has no seat yet."""
@@ -65,14 +77,10 @@ class GroupStarts:
 
     def receive(self, process: ProcessId, starts: Iterable[Start]) -> None:
         """Take a member's responses."""
-        seat = self._seats.at(process)
+        member = self._seats.member(process)
         for start in starts:
-            if (gate := self._gates.get(start.token)) is None:
-                continue
-            if seat is None:  # none of its samples has been delivered yet
-                gate.confirm(self._seats.member(process), 0)
-            else:
-                gate.confirm(seat.name, start.number)
+            if member is not None and (gate := self._gates.get(start.token)) is not None:
+                gate.confirm(incarnation_of(member), start.number)
 
     def seated(self, seat: Seat, greeting: Greeting, *, own: bool) -> None:
         """Take a member's first greeting."""
@@ -80,21 +88,19 @@ class GroupStarts:
             return
         if REPORTS_STARTS not in greeting.closed:
             self._older.add(seat.member)
+        if own:
+            self._own = seat.incarnation
         for gate in list(self._gates.values()):
-            gate.identify(seat.member, seat.name)
             if own:
-                gate.confirm(seat.name, 0)
+                gate.confirm(seat.incarnation, 0)
             elif seat.member in self._older:
-                gate.estimate(seat.name)
+                gate.estimate(seat.incarnation)
 
-    def install(self, view: Collection[Member], left: Iterable[Seat]) -> None:
+    def install(self, view: Collection[Member]) -> None:
         """Stop waiting for the members that a new view excludes."""
-        names = {seat.name for seat in left}.difference(self._seats.names)
         members = set(self._view).difference(view)
         self._view = view
         self._older -= members
         for gate in list(self._gates.values()):
-            for name in names:
-                gate.estimate(name)
             for member in members:
-                gate.confirm(member, 0)
+                gate.forget(incarnation_of(member))

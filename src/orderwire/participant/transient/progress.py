@@ -23,6 +23,8 @@ class Progress:
         """The sequence number after the highest one received."""
         self.source = ""
         """The writer's member name, once a history has arrived. Only later gaps are losses."""
+        self.incarnation = 0
+        """The `Sample.incarnation` of its samples, or 0 if that is not known yet."""
         self.interrupted = False
         """Whether the connection has ended since the history arrived."""
         self.withdrawn = False

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from orderwire.kernel import NS_PER_S, ProcessId
 from orderwire.participant.control import TOPICS_MAX, TRANSIENT_LOCAL
+from orderwire.participant.flow.gaps import Source
 from orderwire.participant.reader import QUEUE_SAMPLES_MAX, Overflow, Reader
 from orderwire.participant.samples import NO_HEADERS, Headers, MemberChange, Sample
 from orderwire.participant.transient.history import META, TAG, Kept, Snapshot, origin_of
@@ -78,7 +79,8 @@ class TransientReader(Reader):
         """Histories with announced samples that have not arrived."""
         self._open: Collection[int] | None = None
         """The histories of the matched writers, if known."""
-        self._lossy: set[str] = set()
+        self._lossy: set[int] = set()
+        """Incarnations whose samples are known to have been lost."""
         self._unnumbered: set[str] = set()
         """Topics with samples outside any history, whose loss only the link can detect."""
         self._queued_at = 0
@@ -112,9 +114,12 @@ class TransientReader(Reader):
     def put(self, samples: Sequence[Sample]) -> None:
         """Internal: queue live samples, or hold them back."""
         for sample in samples:
-            if (origin := origin_of(sample.meta)) and self._position(origin[0]).live_from is None:
-                self._due.add(origin[0])
-                self._hold()
+            if origin := origin_of(sample.meta):
+                position = self._position(origin[0])
+                position.incarnation = sample.incarnation
+                if position.live_from is None:
+                    self._due.add(origin[0])
+                    self._hold()
             if self._timer is None:
                 self._pass_on(sample)
                 continue
@@ -126,7 +131,7 @@ class TransientReader(Reader):
                 dropped = self._held.pop() if newest else self._held.popleft()
                 if isinstance(dropped, Sample):
                     self._held_bytes -= len(dropped.data)
-                    self._lossy.add(dropped.source)
+                    self._lossy.add(dropped.incarnation)
                     if self._domain.tells_changes and (origin := origin_of(dropped.meta)):
                         self._repair(replace(dropped, replayed=True), *origin)
                 self.counters.delivered += 1
@@ -147,6 +152,7 @@ class TransientReader(Reader):
         if not position.source and position.end == 1:
             position.end = snapshot.first
         source, end = self._domain.members[member], position.end
+        position.incarnation = position.incarnation or self._domain.incarnation_of(member)
         missed = position.settle(requested if snapshot.repair else snapshot.live_from)
         lost = sum(b - a for a, b in missed)
         for kept in snapshot.samples:
@@ -163,7 +169,7 @@ class TransientReader(Reader):
             elif self._repair(sample, history, sequence, was_missed):
                 lost -= was_missed
         if position.source:
-            self._lose(source, lost)
+            self._lose(source, position, lost)
         if snapshot.repair:
             if position.live_from is not None and not self._domain.tells_changes:
                 # Earlier samples are repaired or counted as lost, even if they still arrive live.
@@ -192,6 +198,7 @@ class TransientReader(Reader):
             replayed=True,
             meta=envelope.meta or META.pack(TAG, snapshot.history, kept.sequence),
             schema=snapshot.schema,
+            incarnation=self._position(snapshot.history).incarnation,
         )
 
     def note_transfer(self, member: ProcessId, *, complete: bool) -> None:
@@ -300,7 +307,7 @@ class TransientReader(Reader):
             if not self._last.add(sample, history, sequence, position.depth):
                 counted = not sample.replayed and sequence < position.settled
                 if not (counted or self._last.is_kept(sample, history, sequence, position.depth)):
-                    self._lose(sample.source, 1)  # overtaken by a newer sample of its key
+                    self._lose(sample.source, position, 1)  # a newer one of its key overtook it
                 return
             if self._last.owed:
                 self._last.cancel(history, sample.key)
@@ -345,16 +352,18 @@ class TransientReader(Reader):
 
     def _repair(self, sample: Sample, history: int, sequence: int, missed: bool = False) -> bool:
         """Owe a sample unless its key has a newer one. `missed`: no counter includes it yet."""
-        if not self._last.add(sample, history, sequence, self._position(history).depth):
+        position = self._position(history)
+        if not self._last.add(sample, history, sequence, position.depth):
             return False
-        self._last.owe(sample, history, partial(self._lose, sample.source, 1) if missed else None)
+        lose = partial(self._lose, sample.source, position, 1)
+        self._last.owe(sample, history, lose if missed else None)
         self._recover_soon()
         return True
 
-    def _lose(self, source: str, samples: int) -> None:
+    def _lose(self, name: str, position: Progress, samples: int) -> None:
         if samples:
             self.counters.lost += samples
-            super().missed(source, samples, 0, self._queued_at + 1)
+            super().missed(Source(name, position.incarnation), samples, 0, self._queued_at + 1)
 
     def announce(self, member: ProcessId, history: int, end: int) -> None:
         """Internal: a writer has written all samples below `end`."""
@@ -367,14 +376,16 @@ class TransientReader(Reader):
                 self._incomplete[history] = position
                 self._recover_soon()
 
-    def missed(self, source: str, samples: int, stamp: int, delivered: int) -> None:
+    def missed(self, source: Source, samples: int, stamp: int, delivered: int) -> None:
         """Internal: also stop waiting for the other missing samples of this source."""
         super().missed(source, samples, stamp, delivered)
-        self.expect_gaps(source)
+        self.expect_gaps(source.incarnation)
 
-    def expect_gaps(self, source: str) -> None:
+    def expect_gaps(self, incarnation: int) -> None:
         """Internal: the link has lost samples of this source, so stop waiting for missing ones."""
-        self._lossy.add(source)
+        if incarnation not in self._lossy and len(self._lossy) >= self._positions_max:
+            self._lossy &= {each.incarnation for each in self._positions.values()}
+        self._lossy.add(incarnation)
         self._recover_soon()
 
     def is_numbered(self, topic: str) -> bool:
@@ -438,7 +449,7 @@ class TransientReader(Reader):
             wait_s = self._arrival_s
             if closed and not position.withdrawn:
                 wait_s = GONE_S
-            elif position.interrupted or position.source in self._lossy:
+            elif position.interrupted or position.incarnation in self._lossy:
                 wait_s = min(wait_s, LOSSY_S)
             ranges = position.overdue(now - wait_s)
             if not position.announced:
@@ -448,7 +459,8 @@ class TransientReader(Reader):
             if not ranges or self._timer is not None:
                 continue
             if closed:
-                self._lose(position.source, sum(b - a for a, b in position.settle(ranges[-1][1])))
+                lost = sum(b - a for a, b in position.settle(ranges[-1][1]))
+                self._lose(position.source, position, lost)
             elif position.live_from is not None and not position.interrupted:
                 position.requested = ranges[-1][1]
                 self.request(member, history, ranges)
