@@ -8,6 +8,7 @@ import sys
 import time
 from contextlib import closing
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 from broker_harness.persistent_topics import (
@@ -39,6 +40,7 @@ from orderwire.aio.net.clock import GroupClock
 from orderwire.participant.persistent.spool import watch
 from orderwire.participant.persistent.status import reporter
 from orderwire.persistence.records import HEADER, decode_header
+from orderwire.persistence.status.fold import StatusFold, TopicStatus
 from orderwire.persistence.status.records import Heartbeat, decode_status, encode_status
 from orderwire.persistence.status.topics import status_topic
 from orderwire.pipeline.source.status_follower import StatusFollower
@@ -259,6 +261,23 @@ def test_a_follower_resumes_and_notices_a_recreated_topic(orderwire_broker, robo
         log(4, 5, 6, 7)
         second.read(WAIT_S)
     assert (list(runs), second.unreadable) == ([3, 4, 5, 6, 7], {})
+
+
+def test_a_follower_does_not_read_past_runs_again_after_compaction(orderwire_broker, robot):
+    def compacted(*arguments):
+        return [each for each in consumer.consume(*arguments) if each.offset() != 2]
+
+    topic, config = status_topic(robot), {"bootstrap.servers": orderwire_broker}
+    administer(orderwire_broker, "create_topics", NewTopic(topic, 1))
+    heartbeats = [Heartbeat(run, 1, "running", 1, 2, 0) for run in (1, 2, 3, 4)]
+    records = [{"value": encode_status(each), "timestamp": 10 * each.run} for each in heartbeats]
+    produce(orderwire_broker, topic, records)
+    fold = StatusFold({topic: TopicStatus(position=3, logged_ms=30)})
+    with closing(StatusFollower(config, fold)) as follower:
+        consumer = follower._consumer
+        follower._consumer = Mock(wraps=consumer, consume=compacted)
+        follower.read(WAIT_S)
+    assert list(fold.topics[topic].runs) == [4]
 
 
 @pytest.mark.extended

@@ -96,6 +96,7 @@ def test_the_server_exports_each_documented_metric_until_its_subject_is_retired(
     assert site.metric("ingest_lag_seconds") >= 1_000
     exported = {each.name for family in Scrape(site.up["http"]).families for each in family.samples}
     named = {f"orderwire_{name}" for name in re.findall(r"(?:`|orderwire_)(fleet_\w+)", GUIDE)}
+    named.discard("orderwire_fleet_certificate_expiry_timestamp_seconds")  # only with TLS
     assert named == {name for name in exported if name.startswith("orderwire_fleet_")}
 
     robot.stop()

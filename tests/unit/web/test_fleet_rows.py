@@ -97,6 +97,20 @@ def test_retiring_hides_only_what_has_not_reported_since():
     assert (roster.rows(NOW), roster.fold.topics) == ([], {})
 
 
+@pytest.mark.parametrize(("days", "is_due"), [(31, False), (30, True), (-1, True)])
+def test_a_certificate_is_due_a_month_before_it_expires(days, is_due):
+    expiry_ms = NOW + days * 86_400_000
+    log(roster := Roster(), NOW, ahead_ms=YEAR_MS, certificate_expiry_ms=expiry_ms)
+    assert row_at(roster, NOW, "certificate_left_s", "certificate_due") == (days * 86_400, is_due)
+    families = fleet_families(
+        Snapshot({"warnings": []}, {"sources": roster.rows(NOW), "ingests": []})
+    )
+    (family,) = [each for each in families if "certificate" in each.name]
+    assert [value for _, _, value in family.samples] == [expiry_ms / 1_000]
+    log(roster, NOW + 1, serial=2, certificate_expiry_ms=NOW + YEAR_MS)
+    assert row_at(roster, NOW + 1, "certificate_due") == (False,)
+
+
 def test_a_partly_read_topic_gives_no_false_totals():
     log(roster := Roster(), NOW, written=1)
     roster.update([ROBOT], unreadable=[ROBOT])

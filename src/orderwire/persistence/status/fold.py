@@ -6,7 +6,7 @@ import msgspec
 
 from orderwire.kernel import NS_PER_S
 from orderwire.persistence.status.claims import believed
-from orderwire.persistence.status.records import Heartbeat, Page, decode_status
+from orderwire.persistence.status.records import Heartbeat, Page, StatusRecord, decode_status
 from orderwire.persistence.status.runs import Run, Source
 from orderwire.persistence.status.topics import source_of
 
@@ -54,6 +54,14 @@ class TopicStatus(msgspec.Struct):
         if len(self.runs) > RUNS_MAX:
             del self.runs[next(iter(self.runs))]
 
+    def sources(self, kafka_topic: str) -> list[Source]:
+        """Return the sources of this topic, given its name."""
+        owner = source_of(kafka_topic)
+        by_name: dict[str, list[Run]] = {}
+        for run in self.runs.values():
+            by_name.setdefault(owner or run.heartbeat.source, []).append(run)
+        return [Source(name, owner is not None, runs) for name, runs in by_name.items()]
+
 
 class StatusFold(msgspec.Struct):
     """The state of all sources, and the reading positions. msgspec can store and restore it."""
@@ -72,12 +80,18 @@ class StatusFold(msgspec.Struct):
         record = decode_status(value)
         if record is not None and self.enrolled:
             record = believed(record, source_of(kafka_topic), self.enrolled)
-        if isinstance(record, Heartbeat):
-            topic.add_heartbeat(record, offset, logged_ms)
-        elif isinstance(record, Page):
-            topic.add_page(record)
+        if record is not None:
+            self.add_record(kafka_topic, record)
         elif value is not None:
             self.malformed += 1
+
+    def add_record(self, kafka_topic: str, record: StatusRecord) -> None:
+        """Include the record that `add` has decoded. Subclasses extend this."""
+        topic = self.topics[kafka_topic]
+        if isinstance(record, Heartbeat):
+            topic.add_heartbeat(record, topic.position - 1, topic.logged_ms)
+        else:
+            topic.add_page(record)
 
     def sources(self, kafka_topics: Iterable[str] | None = None) -> list[Source]:
         """Return the sources of these status topics, or of all, ordered by name.
@@ -86,9 +100,5 @@ class StatusFold(msgspec.Struct):
         """
         sources = []
         for kafka_topic in self.topics if kafka_topics is None else kafka_topics:
-            owner = source_of(kafka_topic)
-            by_name: dict[str, list[Run]] = {}
-            for run in self.topics[kafka_topic].runs.values():
-                by_name.setdefault(owner or run.heartbeat.source, []).append(run)
-            sources += [Source(name, owner is not None, runs) for name, runs in by_name.items()]
+            sources += self.topics[kafka_topic].sources(kafka_topic)
         return sorted(sources, key=lambda source: (source.name, not source.is_stable))

@@ -129,6 +129,8 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=0):
     """Record time minus the brokers' time, once it has been measured."""
     source: _Name = ""
     """Only in the common topic. Otherwise the Kafka topic names the source."""
+    certificate_expiry_ms: _Signed | None = None
+    """When the first of its certificates and revocation lists expires, in Unix time."""
 
 
 StatusRecord: TypeAlias = Heartbeat | Page

@@ -13,6 +13,8 @@ from orderwire.persistence.status.records import Drop, Heartbeat, Identity, Page
 
 MISSED_HEARTBEATS = 2
 """A run is offline once its last heartbeat is older than this many intervals."""
+REPLACED_RUNS_KEPT = 2
+"""A source's latest replaced runs are not yet `past`, because they may only have been offline."""
 _CLOCK_STEP_MS = 60_000
 _ANONYMOUS = Identity("")
 
@@ -59,6 +61,21 @@ class Run(msgspec.Struct):
         if self.is_whole:
             stored_ns = self.heartbeat.time_ns - self.heartbeat.unstored_ms * NS_PER_MS
             self.confirmed_ns = _clamped(stored_ns)
+
+    def merged(self, other: "Run") -> "Run":
+        """Combine two readings of one run. Either may have only the pages that had changed."""
+        pages = other.pages | {
+            number: page
+            for number, page in self.pages.items()
+            if number not in other.pages or page.serial >= other.pages[number].serial
+        }
+        is_outdated = self.heartbeat.serial < other.heartbeat.serial
+        earlier, later = (self, other) if is_outdated else (other, self)
+        run = replace(later, pages=pages)
+        if run.confirmed_ns is None:
+            run.confirmed_ns = earlier.confirmed_ns
+        run.confirm()
+        return run
 
     def is_online(self, now_ms: int) -> bool:
         """Return whether its heartbeats still arrive, at this time of the brokers' clock."""
@@ -116,6 +133,11 @@ class Source:
     def current(self) -> list[Run]:
         """The runs without a successor, of which there is at least one."""
         return [run for run in self.runs if run.id not in self.successors]
+
+    @property
+    def past(self) -> list[Run]:
+        """The runs that a long-running reader need not hold. Few of them ever report again."""
+        return [run for run in self.runs if run.id in self.successors][:-REPLACED_RUNS_KEPT]
 
     def streams(self) -> dict[int, StreamStatus]:
         """Return each stream's state across all runs, by id.

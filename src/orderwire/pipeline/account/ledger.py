@@ -36,6 +36,7 @@ from orderwire.trace.locations import locate, parquet_dataset
 
 _LOG = logging.getLogger(__name__)
 _States = Mapping[str, IngestCommit]
+_PLAIN = "plain", "offsets"
 
 
 class Ledger:
@@ -112,7 +113,8 @@ class Ledger:
         self, account: Account, new: list[Arrivals], record: Record, batch: Arrivals
     ) -> Account:
         if record.skipped:
-            known = [self._segments.load(account), *new, batch]
+            stored = union(map(_plain_records, self._segments.parts(account)))
+            known = [stored, *new, batch]
             new = [*new, _skipped_offsets(record.skipped, known)]
         return self._segments.added(account, new, record.batch)
 
@@ -177,6 +179,11 @@ def _starts(states: _States, *, at_end: bool = False) -> Arrivals:
     return Arrivals.of(starts)
 
 
+def _plain_records(arrivals: Arrivals) -> Arrivals:
+    numbers = arrivals.numbers().items()
+    return Arrivals.of({series: own for series, own in numbers if series.kind in _PLAIN})
+
+
 def _skipped_offsets(skipped: Iterable[Skipped], known: Iterable[Arrivals]) -> Arrivals:
     """Give each range of offsets the times of the plain records around it, if there are any."""
     if not (gaps := list(skipped)):
@@ -184,7 +191,7 @@ def _skipped_offsets(skipped: Iterable[Skipped], known: Iterable[Arrivals]) -> A
     plain: dict[tuple[str, int], list[Span]] = {}
     for arrivals in known:
         for series, spans in arrivals.numbers().items():
-            if series.kind in ("plain", "offsets"):
+            if series.kind in _PLAIN:
                 plain.setdefault((series.kafka_topic, series.partition), []).extend(spans)
     expired: dict[Series, list[Span]] = {}
     for gap in gaps:

@@ -3,6 +3,11 @@
 They say nothing about the table, so they need no commit. Each file has what changed since the one
 before. A writer merges files by adding the result before it deletes them, and merging gives the
 same result in any order, so two writers at once lose nothing.
+
+A merge moves the runs that are over into archive files, which are never merged again. Only queries
+and erasures decode those, so an ingest's memory and work do not depend on the number of past runs.
+An archive is a `Reading` too, with the serial 0. If one of its runs reports again, as from an old
+spool, the new records are stored like any others, and `merged` combines the two.
 """
 
 import uuid
@@ -12,7 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from orderwire.persistence.status.fold import TopicStatus
-from orderwire.persistence.status.runs import Run
+from orderwire.persistence.status.runs import REPLACED_RUNS_KEPT, Run
 from orderwire.pipeline.account import packing
 from orderwire.pipeline.errors import InterferenceError
 from orderwire.trace.locations import Location, put
@@ -20,6 +25,11 @@ from orderwire.trace.locations import Location, put
 LIST_ATTEMPTS_MAX = 20
 SMALL_BYTES = 4_096
 """A file up to this size is merged into the next one, however small that is."""
+ARCHIVED_RUNS_MIN = 256
+"""An archive file has this many runs, or up to twice as many."""
+OPEN_RUNS_MAX = 2_000
+"""Per status topic. A killed program with a generated name never gets a successor."""
+_ARCHIVE = ".past.bin"
 
 
 class Surveyed(msgspec.Struct, frozen=True, array_like=True):
@@ -53,14 +63,28 @@ def merged(readings: Iterable[Reading]) -> Reading:
             runs = topics[name].runs if name in topics else {}
             for run_id, run in newer.runs.items():
                 known = runs.pop(run_id, None)
-                runs[run_id] = known if known and _is_later(known, run) else run
+                runs[run_id] = run if known is None else known.merged(run)
             topics[name] = replace(newer, runs=runs)
         result = replace(reading, logs=result.logs | reading.logs, topics=topics)
     return result
 
 
-def _is_later(run: Run, other: Run) -> bool:
-    return run.heartbeat.serial > other.heartbeat.serial
+def past_runs(kafka_topic: str, topic: TopicStatus) -> set[int]:
+    """Return the runs that have ended, or that are unlikely to report again."""
+    past = {run.id for run in topic.runs.values() if run.heartbeat.state != "running"}
+    if len(topic.runs) > REPLACED_RUNS_KEPT + 1:
+        past.update(run.id for source in topic.sources(kafka_topic) for run in source.past)
+    least_recent_first = [run_id for run_id in topic.runs if run_id not in past]
+    return past.union(least_recent_first[:-OPEN_RUNS_MAX])
+
+
+def _with_early_pages(topic: TopicStatus) -> TopicStatus:
+    """Give archived runs the pages that have arrived since without a heartbeat."""
+    runs, early_pages = dict(topic.runs), dict(topic.early_pages)
+    for run_id in runs.keys() & early_pages.keys():
+        run = runs[run_id]
+        runs[run_id] = run.merged(replace(run, pages=early_pages.pop(run_id)))
+    return replace(topic, runs=runs, early_pages=early_pages)
 
 
 def status_folder(table: Location) -> Location:
@@ -74,18 +98,47 @@ class Readings:
     def __init__(self, folder: Location) -> None:
         self.folder = folder
         self._sizes: dict[Location, int] = {}
-        """The files that this process has read or written, oldest first."""
+        """The files that this process has read or written, oldest first, except archives."""
+        self._archives: list[Location] = []
+        """Those that `load` has read, or that are corrupt."""
         self.corruption = ""
-        """Describes a file that `load` has left out."""
+        """Describes a file that was left out of a result."""
 
     def load(self) -> Reading:
         """Return everything. Raises PipelineError."""
+        reading = self._load(with_archives=True)
+        topics = {name: _with_early_pages(topic) for name, topic in reading.topics.items()}
+        return replace(reading, topics=topics)
+
+    def resume(self) -> Reading:
+        """Return what an ingest continues from. Raises PipelineError.
+
+        If a file is corrupt, it is removed, and the status topics are to be read from their starts.
+        """
+        reading = self._load(with_archives=False)
+        for file in self.folder.glob(f"*{_ARCHIVE}"):
+            try:
+                packing.decompressed(file.read_bytes(), str(file))
+            except packing.CorruptAccountError as error:
+                self.corruption = str(error)
+                self._archives.append(file)
+        if self.corruption:
+            for topic in reading.topics.values():
+                topic.position = 0
+        remaining = self._archived(reading)
+        if self.corruption or remaining is not reading:
+            self.replace_all(remaining)
+        return remaining
+
+    def _load(self, *, with_archives: bool) -> Reading:
         contents: dict[Location, bytes] = {}
         for attempt in range(LIST_ATTEMPTS_MAX):
             names = sorted(file.name for file in self.folder.glob("[0-9]*.bin"))
+            names = [name for name in names if with_archives or not name.endswith(_ARCHIVE)]
             files = [self.folder / name for name in names]
             if attempt and contents.keys() >= set(files):  # one listing can miss a merged file
-                self._sizes = {file: len(contents[file]) for file in files}
+                self._archives = [file for file in files if file.name.endswith(_ARCHIVE)]
+                self._sizes = {f: len(contents[f]) for f in files if not f.name.endswith(_ARCHIVE)}
                 return merged(self._decoded(file, each) for file, each in contents.items())
             for file in set(files) - contents.keys():
                 try:
@@ -115,11 +168,33 @@ class Readings:
                 break
             content = packing.pack(reading)
             replaced.append(file)
+        if (remaining := self._archived(reading)) is not reading:
+            content = packing.pack(remaining)
         self._write(reading.serial, content, replaced)
 
     def replace_all(self, reading: Reading) -> None:
-        """Store a reading in place of the files that `load` has found."""
-        self._write(reading.serial, packing.pack(reading), list(self._sizes))
+        """Store a reading in place of the files that `load` or `resume` has read it from."""
+        self._write(reading.serial, packing.pack(self._archived(reading)), list(self._sizes))
+        while self._archives:
+            self._archives.pop().unlink(missing_ok=True)
+
+    def _archived(self, reading: Reading) -> Reading:
+        """Archive a reading's past runs and return the rest, or the reading if they are too few."""
+        past: list[tuple[str, Run]] = []
+        topics = {}
+        for name, topic in reading.topics.items():
+            runs = dict(topic.runs)
+            past += [(name, runs.pop(run_id)) for run_id in past_runs(name, topic)]
+            topics[name] = replace(topic, runs=runs)
+        if not (file_count := len(past) // ARCHIVED_RUNS_MIN):
+            return reading
+        for number in range(file_count):
+            archive = Reading()
+            for name, run in past[number::file_count]:
+                archive.topics.setdefault(name, TopicStatus()).runs[run.id] = run
+            file = self.folder / f"{archive.serial:016}-{uuid.uuid4().hex}{_ARCHIVE}"
+            put(file, packing.pack(archive), sync=True)
+        return replace(reading, topics=topics)
 
     def _write(self, serial: int, content: bytes, replaced: Iterable[Location]) -> None:
         new = self.folder / f"{serial:016}-{uuid.uuid4().hex}.bin"

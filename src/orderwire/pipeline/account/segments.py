@@ -6,7 +6,7 @@ restores treat the account exactly as they treat the rows.
 """
 
 import uuid
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 import msgspec
 from msgspec.structs import replace
@@ -17,7 +17,10 @@ from orderwire.trace.locations import Location, put
 
 RECENT_SPANS_MAX = 64
 MERGED_SPANS_MAX = 1_000_000
-"""A larger file is not merged again."""
+MERGED_SERIES_MAX = 20_000
+"""A file with more is not merged again. Each run of a writer adds a series."""
+_FULL = "-full"
+"""Ends the name of a file with too many series."""
 
 
 class Account(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -46,7 +49,13 @@ class Segments:
 
     def load(self, account: Account) -> Arrivals:
         """Return all arrivals."""
-        return union([*(self._read(name) for name, _ in account.files), self._recent(account)])
+        return union(self.parts(account))
+
+    def parts(self, account: Account) -> Iterator[Arrivals]:
+        """Yield the arrivals of one file at a time, and then the recent ones."""
+        for name, _ in account.files:
+            yield self._read(name)
+        yield self._recent(account)
 
     def added(self, account: Account, new: Iterable[Arrivals], batch: int) -> Account:
         """Store further arrivals durably, and return the account that a batch must record."""
@@ -55,8 +64,12 @@ class Segments:
             return replace(account, recent=arrivals.encode() if arrivals.size else b"")
         files = list(account.files)
         while files and files[-1][1] <= min(2 * arrivals.size, MERGED_SPANS_MAX):
+            if files[-1][0].endswith(_FULL):
+                break
             arrivals = union([self._read(files.pop()[0]), arrivals])
         name = f"{batch}.{uuid.uuid4().hex}"
+        if len(arrivals.series) > MERGED_SERIES_MAX:
+            name += _FULL
         put(self.folder / name, arrivals.encode(), sync=True)
         self._written = name, arrivals
         return replace(account, files=(*files, (name, arrivals.size)), recent=b"")

@@ -11,14 +11,13 @@ from contextlib import ExitStack, closing, contextmanager
 from functools import cached_property
 
 from confluent_kafka import KafkaException
-from msgspec import field
 from msgspec.structs import replace
 
 from orderwire.kernel import NS_PER_MS
 from orderwire.persistence.status.clock import BrokerClock
-from orderwire.persistence.status.fold import StatusFold, TopicStatus
-from orderwire.persistence.status.records import StreamStatus, decode_status
+from orderwire.persistence.status.records import StreamStatus
 from orderwire.persistence.status.topics import is_status_topic
+from orderwire.pipeline.account.changes import ChangeFold, Changes
 from orderwire.pipeline.account.evidence import shown_topic
 from orderwire.pipeline.account.readings import Reading, Readings, Surveyed, status_folder
 from orderwire.pipeline.errors import OptionError
@@ -38,25 +37,6 @@ INTERVAL_MAX_S = 60.0
 _LATEST = -1
 
 
-class _Fold(StatusFold):
-    """Remembers which runs have changed."""
-
-    unsaved: dict[str, set[int]] = field(default_factory=dict)
-
-    def add(self, kafka_topic: str, offset: int, logged_ms: int, value: bytes | None) -> None:
-        super().add(kafka_topic, offset, logged_ms, value)
-        runs = self.unsaved.setdefault(kafka_topic, set())
-        if (record := decode_status(value)) is not None:
-            runs.add(record.run)
-
-    def changes(self) -> dict[str, TopicStatus]:
-        found = {}
-        for name, ids in self.unsaved.items():
-            topic = self.topics[name]
-            found[name] = replace(topic, runs={i: topic.runs[i] for i in ids if i in topic.runs})
-        return found
-
-
 class StatusWatch:
     """Call `read` before a survey of the planner, and `save` after it. They raise PipelineError."""
 
@@ -66,13 +46,11 @@ class StatusWatch:
         self._source, self._planner, self._patterns = source, planner, tuple(patterns)
         table = planner.journal.lake.path(planner.journal.table)
         self._files = Readings(status_folder(table) / selection_id)
-        stored = self._files.load()
+        stored = self._files.resume()
         if self._files.corruption:
             _LOG.warning("%s; reading the status records again", self._files.corruption)
-            for topic in stored.topics.values():
-                topic.position = 0
-            self._files.replace_all(stored)
-        self._fold, self._logs, self._serial = _Fold(stored.topics), stored.logs, stored.serial
+        self._fold, self._logs, self._serial = ChangeFold(stored.topics), stored.logs, stored.serial
+        self._saved_read_ms = stored.read_ms
         complete_ms = 0 if stored.problem else stored.read_ms
         self._clock = BrokerClock(self._fold, stored.clock_offset_ms, complete_ms)
         self._clients = ExitStack()
@@ -84,6 +62,7 @@ class StatusWatch:
     def close(self) -> None:
         """Close the connections."""
         self._clients.close()
+        self._fold.close()
 
     def read(self) -> None:
         """Read the new status records, if that is due."""
@@ -103,24 +82,38 @@ class StatusWatch:
         if self._read_ms is None:
             return
         with self._timed():
-            topics = self._fold.changes()
-            logs = self._surveyed(topics)
-            self._serial = max(self._serial + 1, self._read_ms)
-            reading = Reading(
-                serial=self._serial,
-                read_ms=self._read_ms,
-                clock_offset_ms=self._clock.offset_ms,
-                patterns=self._patterns,
-                problem=self._problem,
-                logs={name: log for name, log in logs.items() if log != self._logs.get(name)},
-                topics=topics,
-            )
-            self._files.add(reading)
-        self._logs, self._fold.unsaved, self._read_ms = logs, {}, None
+            is_first, latest = not self._serial, self._fold.latest_changes()
+            logs = self._surveyed()
+            for changes in self._fold.earlier_changes():
+                # With the present time, these sources would appear offline meanwhile.
+                self._store(changes, logs, self._saved_read_ms, is_first=is_first)
+            self._store(latest, logs, self._read_ms, is_first=is_first)
+            self._fold.mark_saved()
+        self._saved_read_ms, self._read_ms = self._read_ms, None
         if not self._due_at:
             self._spent_s = 0.0  # the first reading also connects, and reads the history
         pause_s = min(INTERVAL_MAX_S, max(INTERVAL_S, self._spent_s / TIME_SHARE))
         self._due_at, self._spent_s = time.monotonic() + pause_s, 0.0
+
+    def _store(
+        self, changes: Changes, logs: dict[str, Surveyed], read_ms: int, *, is_first: bool
+    ) -> None:
+        """Add a reading. `logs` gains the topics that these runs are about to create."""
+        runs = [run for topic in changes.values() for run in topic.runs.values()]
+        for name in self._expected([each for run in runs for each in run.streams()], is_first):
+            logs.setdefault(name, Surveyed({}))
+        self._serial = max(self._serial + 1, self._read_ms or 0)
+        reading = Reading(
+            serial=self._serial,
+            read_ms=read_ms,
+            clock_offset_ms=self._clock.offset_ms,
+            patterns=self._patterns,
+            problem=self._problem,
+            logs={name: log for name, log in logs.items() if log != self._logs.get(name)},
+            topics=changes,
+        )
+        self._files.add(reading)
+        self._logs = dict(logs)
 
     @contextmanager
     def _timed(self) -> Iterator[None]:
@@ -164,17 +157,13 @@ class StatusWatch:
         follower = StatusFollower(self._source.native_settings(), self._fold)
         return self._clients.enter_context(closing(follower))
 
-    def _surveyed(self, changes: Mapping[str, TopicStatus]) -> dict[str, Surveyed]:
-        """Describe every topic that this selection has, had, or will have once it is created."""
+    def _surveyed(self) -> dict[str, Surveyed]:
+        """Describe every topic that this selection has or had."""
         bounds = self._planner.surveyed.bounds
-        runs = [run for topic in changes.values() for run in topic.runs.values()]
-        streams = [stream for run in runs for stream in run.streams()]
         logs = {
             name: log if name in self._existing else replace(log, is_deleted=True)
             for name, log in self._logs.items()
         }
-        for name in self._expected(streams):
-            logs.setdefault(name, Surveyed({}))
         for name, partitions in bounds.items():
             ends = {number: marks.high for number, marks in partitions.items()}
             logs[name] = Surveyed(ends)
@@ -182,11 +171,11 @@ class StatusWatch:
             logs[where.topic].ends[where.partition] = end
         return logs
 
-    def _expected(self, streams: Sequence[StreamStatus]) -> Iterator[str]:
+    def _expected(self, streams: Sequence[StreamStatus], is_first: bool) -> Iterator[str]:
         """Yield the selected Kafka topics that do not exist, unless they ended before the start."""
         matchers = [names.matcher(pattern) for pattern in self._patterns]
         for stream in streams:
-            is_owed = self._serial > 0 or stream.acknowledged < stream.last
+            is_owed = not is_first or stream.acknowledged < stream.last
             is_absent = stream.kafka_topic not in self._existing
             name = shown_topic(stream.topic)
             if is_owed and is_absent and any(each(stream.kafka_topic, name) for each in matchers):

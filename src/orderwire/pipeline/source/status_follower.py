@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 from orderwire.kernel.extras import optional_imports
@@ -61,7 +62,7 @@ class StatusFollower:
         self._consumer.assign(starts)
         try:
             while self._ends and time.monotonic() < deadline:
-                self._consume(changed)
+                self._consume(changed, timeout_s)
         finally:
             self._consumer.unassign()  # or each append would cause a fetch from all topics
         self.unreadable |= dict.fromkeys(self._ends, f"not read within {timeout_s:g} s")
@@ -109,8 +110,9 @@ class StatusFollower:
                 starts.append(TopicPartition(name, PARTITION, 0))
         return starts
 
-    def _consume(self, changed: set[str]) -> None:
-        rewound = set()
+    def _consume(self, changed: set[str], timeout_s: float) -> None:
+        rewound: dict[str, int] = {}
+        """By topic, the time from which it must be read again."""
         messages: list[Any] = self._consumer.consume(_BATCH_RECORDS, _POLL_S)
         for message in messages:
             name = message.topic()
@@ -126,11 +128,29 @@ class StatusFollower:
                 self._resumed.remove(name)
                 known = self.fold.topics[name]
                 if (known.position, known.logged_ms) != (offset + 1, logged_ms):
-                    # The topic was recreated, or it was compacted and is therefore short.
-                    self._consumer.seek(TopicPartition(name, PARTITION, 0))
-                    rewound.add(name)
+                    # The topic was compacted or recreated. Either way, all that is new was logged
+                    # after the last known record, unless the brokers' clock was set back.
+                    may_be_compacted = offset >= known.position and logged_ms >= known.logged_ms
+                    rewound[name] = max(0, known.logged_ms) if may_be_compacted else 0
                 continue
             self.fold.add(name, offset, logged_ms, message.value())
             changed.add(name)
             if offset + 1 >= self._ends[name]:
                 del self._ends[name]
+        if rewound:
+            self._rewind(rewound, timeout_s)
+
+    def _rewind(self, times_ms: Mapping[str, int], timeout_s: float) -> None:
+        """Continue at these times, so that compaction does not cause all past runs to be read."""
+        offsets = dict.fromkeys(times_ms, 0)
+        wanted = {
+            TopicPartition(name, PARTITION): OffsetSpec.for_timestamp(time_ms)
+            for name, time_ms in times_ms.items()
+            if time_ms
+        }
+        futures = self._admin.list_offsets(wanted, request_timeout=timeout_s) if wanted else {}
+        for partition, future in futures.items():
+            with suppress(KafkaException):
+                offsets[partition.topic] = max(0, future.result().offset)
+        for name, offset in offsets.items():
+            self._consumer.seek(TopicPartition(name, PARTITION, offset))

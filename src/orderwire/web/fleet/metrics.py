@@ -18,6 +18,12 @@ _SOURCE_METRICS = (
     (counter, "unknown_gaps", "unknown_gaps", "Intervals with an unknown loss."),
     (gauge, "last_loss_timestamp_seconds", "last_loss_ms", "End of its last loss or gap."),
     (gauge, "clock_offset_seconds", "clock_offset_ms", "Its record time minus the brokers' time."),
+    (
+        gauge,
+        "certificate_expiry_timestamp_seconds",
+        "certificate_expiry_ms",
+        "When its first certificate or revocation list expires.",
+    ),
 )
 
 

@@ -3,9 +3,9 @@
 import heapq
 from collections.abc import Collection, Container, Iterable, Mapping
 
-from orderwire.persistence.status.fold import StatusFold
 from orderwire.persistence.status.runs import Source
-from orderwire.web.fleet.sources import SourceSummary
+from orderwire.web.fleet.history import FleetFold
+from orderwire.web.fleet.sources import SourceSummary, Totals
 from orderwire.web.polling import Row
 
 UNSTABLE_MAX = 2_000
@@ -18,22 +18,22 @@ class Roster:
     """The summaries of a fold's sources."""
 
     def __init__(self) -> None:
-        self.fold = StatusFold()
+        self.fold = FleetFold()
         self._summaries: dict[str, list[SourceSummary]] = {}
         """By status topic."""
         self._outdated: set[str] = set()
         self._unreadable: Collection[str] = ()
-        self._retired: Mapping[str, int] = {}
 
     def retire(self, retired: Mapping[str, int]) -> None:
         """Hide the runs of each of these sources up to a time."""
-        self._retired = retired
+        self.fold.retire(retired)
         self._outdated.update(self.fold.topics)
 
     def keep_only(self, existing: Container[str]) -> None:
         """Forget the status topics that have been deleted."""
-        for topic in [each for each in self.fold.topics if each not in existing]:
-            del self.fold.topics[topic]
+        known = {*self.fold.topics, *self._summaries}
+        for topic in [each for each in known if each not in existing]:
+            self.fold.forget(topic)
             self._summaries.pop(topic, None)
             self._outdated.discard(topic)
 
@@ -41,8 +41,17 @@ class Roster:
         """Summarise these topics again, each once it has been read to its end."""
         self._unreadable = unreadable
         self._outdated.update(changed)
+        fold = self.fold
+        for topic in list(fold.invalid):  # its summaries stay until it has been read again
+            fold.forget(topic)
+            fold.held.add(topic)
+            self._outdated.discard(topic)
         for topic in self._outdated.difference(unreadable):
-            self._summaries[topic] = [SourceSummary(each) for each in self._shown(topic)]
+            fold.held.discard(topic)
+            fold.sum_past_runs(topic)
+            self._summaries[topic] = [
+                SourceSummary(each, fold.past(topic, each)) for each in self._shown(topic)
+            ]
             self._outdated.remove(topic)
 
     def rows(self, now_ms: int) -> list[Row]:
@@ -52,7 +61,7 @@ class Roster:
             for topic, summaries in self._summaries.items()
             for summary in summaries
         ]
-        rows.sort(key=lambda row: (not row["problem"], row["state"] == "finished", row["source"]))
+        rows.sort(key=_urgency)
         return rows
 
     def losses(self) -> list[Row]:
@@ -61,8 +70,8 @@ class Roster:
 
     def _shown(self, topic: str) -> list[Source]:
         finished, others = [], []
-        for source in filter(None, map(self._unretired, self.fold.sources([topic]))):
-            if _has_finished_cleanly(source):
+        for source in filter(None, map(self.fold.unretired, self.fold.sources([topic]))):
+            if _has_finished_cleanly(source, self.fold.past(topic, source)):
                 finished.append(source)
             else:
                 others.append(source)
@@ -70,21 +79,20 @@ class Roster:
         for source in finished[FINISHED_MAX:]:  # they send nothing more
             for run in source.runs:
                 del self.fold.topics[topic].runs[run.id]
+            self.fold.histories[topic].totals.pop(source.name, None)
         return heapq.nlargest(UNSTABLE_MAX, others + finished[:FINISHED_MAX], key=_logged_ms)
 
-    def _unretired(self, source: Source) -> Source | None:
-        if (retired_ms := self._retired.get(source.name)) is None:
-            return source
-        runs = [run for run in source.runs if run.logged_ms > retired_ms]
-        return Source(source.name, source.is_stable, runs) if runs else None
+
+def _urgency(row: Row) -> tuple[bool, bool, bool, str]:
+    return not row["problem"], not row["certificate_due"], row["state"] == "finished", row["source"]
 
 
 def _logged_ms(source: Source) -> int:
     return source.runs[-1].logged_ms
 
 
-def _has_finished_cleanly(source: Source) -> bool:
-    return not source.is_stable and all(
+def _has_finished_cleanly(source: Source, past: Totals) -> bool:
+    return not (source.is_stable or past.losses) and all(
         run.heartbeat.state == "stopped" and not (run.heartbeat.backlog.samples or run.drops())
         for run in source.runs
     )

@@ -2,7 +2,9 @@
 
 import heapq
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Container, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from operator import itemgetter
 
 from orderwire.kernel import NS_PER_MS, NS_PER_S
 from orderwire.persistence.status.runs import Run, Source
@@ -10,43 +12,86 @@ from orderwire.web.polling import Row
 
 LOSSES_MAX = 100
 """The latest losses of a source that are listed. Its totals include all."""
+CERTIFICATE_WARNING_S = 30 * 86_400
+
+
+@dataclass(frozen=True)
+class Totals:
+    """The sums over some of a source's runs."""
+
+    written: int = 0
+    announced: int = 0
+    """The spool of a killed run can hold more samples than its last heartbeat has counted."""
+    open_streams: Mapping[int, int] = field(default_factory=dict)
+    """The last numbers of the streams that `announced` omits, because other runs list them too."""
+    reasons: Counter[str] = field(default_factory=Counter)
+    unknown_gaps: int = 0
+    losses: Sequence[Row] = ()
+    """The latest first."""
+    kinds: frozenset[str] = frozenset()
+    last_record_ms: int | None = None
+
+    def including(self, source: Source, run_ids: Container[int]) -> "Totals":
+        """Add these runs. A stream counts with the last of the source's runs that lists it."""
+        runs = [run for run in source.runs if run.id in run_ids]
+        lasts = {
+            stream.id: max(stream.last, self.open_streams.get(stream.id, 0))
+            for stream in source.streams().values()
+        }
+        others = [run for run in source.runs if run.id not in run_ids]
+        open_streams = {stream.id: lasts[stream.id] for run in others for stream in run.streams()}
+        losses = [loss for run, loss in _losses(source) if run.id in run_ids]
+        reasons = self.reasons.copy()
+        for loss in losses:
+            reasons[loss["reason"]] += loss["count"] or 0
+        record_times = [
+            _log_ms(run, stream.last_ns)
+            for run in runs
+            for stream in run.streams()
+            if stream.last and not stream.inherited
+        ]
+        if self.last_record_ms is not None:
+            record_times.append(self.last_record_ms)
+        return Totals(
+            written=self.written + sum(run.heartbeat.written for run in runs),
+            announced=self.announced + sum(lasts.values()) - sum(open_streams.values()),
+            open_streams=open_streams,
+            reasons=reasons,
+            unknown_gaps=self.unknown_gaps + sum(loss["count"] is None for loss in losses),
+            losses=heapq.nlargest(LOSSES_MAX, [*self.losses, *losses], key=itemgetter("end_ms")),
+            kinds=self.kinds.union(run.identity.kind for run in runs),
+            last_record_ms=max(record_times, default=None),
+        )
 
 
 class SourceSummary:
     """What has to be computed only when a source has sent new records."""
 
-    def __init__(self, source: Source) -> None:
+    def __init__(self, source: Source, past: Totals) -> None:
+        """`past` has the runs that `source` no longer holds."""
         self._current = source.current
         self._latest = source.runs[-1]
         self._disconnected = {
             run.id for run in self._current if any(drop.ongoing for drop in run.drops())
         }
-        losses = list(_losses(source))
-        self.losses = heapq.nlargest(LOSSES_MAX, losses, key=lambda loss: loss["end_ms"])
-        reasons: Counter[str] = Counter()
-        for loss in losses:
-            reasons[loss["reason"]] += loss["count"] or 0
-        record_times = [
-            _log_ms(run, stream.last_ns)
-            for run in source.runs
-            for stream in run.streams()
-            if stream.last and not stream.inherited
-        ]
+        totals = past.including(source, {run.id for run in source.runs})
+        self.losses = totals.losses
         self._fixed: Row = {
             "source": source.name,
             "stable": source.is_stable,
-            "kinds": sorted({run.identity.kind for run in source.runs} - {""}),
+            "kinds": sorted(totals.kinds - {""}),
             "participants": sorted({run.identity.participant for run in self._current}),
             "messages": _shared_pattern(source.name, self._latest),
-            "last_record_ms": max(record_times, default=None),
-            "written": _written(source),
+            "last_record_ms": totals.last_record_ms,
+            "written": max(totals.announced, totals.written),
             "backlog": sum(run.heartbeat.backlog.samples for run in self._current),
             "backlog_bytes": sum(run.heartbeat.backlog.size_bytes for run in self._current),
-            "lost": reasons.total(),
-            "reasons": dict(+reasons),
-            "unknown_gaps": sum(loss["count"] is None for loss in losses),
-            "last_loss_ms": self.losses[0]["end_ms"] if losses else None,
+            "lost": totals.reasons.total(),
+            "reasons": dict(+totals.reasons),
+            "unknown_gaps": totals.unknown_gaps,
+            "last_loss_ms": self.losses[0]["end_ms"] if self.losses else None,
             "clock_offset_ms": self._latest.heartbeat.clock_offset_ms,
+            "certificate_expiry_ms": self._certificate_expiry_ms(),
         }
 
     def row(self, now_ms: int, *, is_readable: bool = True) -> Row:
@@ -58,7 +103,10 @@ class SourceSummary:
         state = self._state(online, offline) if is_readable else "unknown"
         # An unreachable recorder cannot report its spool, which grows if it is still running.
         unreported = sum(_mean_rate(run) * _age_s(run.logged_ms, now_ms) for run in offline)
-        last_record_ms = fixed["last_record_ms"]
+        last_record_ms, expiry_ms = fixed["last_record_ms"], fixed["certificate_expiry_ms"]
+        if state == "finished" and not fixed["stable"]:  # it will never report a renewal
+            expiry_ms = None
+        left_s = None if expiry_ms is None else (expiry_ms - now_ms) / 1_000
         return fixed | {
             "state": state,
             "problem": state not in ("online", "finished"),
@@ -67,7 +115,16 @@ class SourceSummary:
             "rate": sum(run.rate for run in online) if online else None,
             "estimated_backlog": fixed["backlog"] + round(unreported),
             "backlog_age_s": max(_backlog_age_s(run, now_ms) for run in self._current),
+            "certificate_expiry_ms": expiry_ms,
+            "certificate_left_s": left_s,
+            "certificate_due": left_s is not None and left_s <= CERTIFICATE_WARNING_S,
         }
+
+    def _certificate_expiry_ms(self) -> int | None:
+        """A run that has ended does not notice a renewal, so it counts only if it is the latest."""
+        running = [run for run in self._current if run.heartbeat.state == "running"]
+        times = [run.heartbeat.certificate_expiry_ms for run in (*running, self._latest)]
+        return min((each for each in times if each is not None), default=None)
 
     def _state(self, online: list[Run], offline: list[Run]) -> str:
         if offline:
@@ -86,12 +143,6 @@ def _shared_pattern(name: str, run: Run) -> str | None:
         return None
     is_prefix = all(pattern.startswith(f"{name}/") for pattern in identity.patterns)
     return f"{name}/**" if is_prefix else identity.kafka_topic
-
-
-def _written(source: Source) -> int:
-    """The spool of a killed run can hold more samples than its last heartbeat has counted."""
-    announced = sum(stream.last for stream in source.streams().values())
-    return max(announced, sum(run.heartbeat.written for run in source.runs))
 
 
 def _mean_rate(run: Run) -> float:
@@ -121,29 +172,35 @@ def _backlog_age_s(run: Run, now_ms: int) -> float:
     return reported_s + _age_s(run.logged_ms, now_ms)
 
 
-def _losses(source: Source) -> Iterator[Row]:
-    """Yield the reported drops, and the intervals between two runs."""
+def _losses(source: Source) -> Iterator[tuple[Run, Row]]:
+    """Yield the reported drops, and the intervals between two runs, each with its run."""
     for run in source.runs:
         for drop in run.drops():
-            yield {
-                "source": source.name,
-                "topic": drop.topic,
-                "reason": drop.reason,
-                "count": drop.count,
-                "start_ms": _log_ms(run, drop.start_ns),
-                "end_ms": _log_ms(run, drop.end_ns),
-            }
+            yield (
+                run,
+                {
+                    "source": source.name,
+                    "topic": drop.topic,
+                    "reason": drop.reason,
+                    "count": drop.count,
+                    "start_ms": _log_ms(run, drop.start_ns),
+                    "end_ms": _log_ms(run, drop.end_ns),
+                },
+            )
     for interval in source.uncovered():
         if interval.end_ns is not None:
             run, successor = interval.run, source.successors[interval.run.id]
             while run.identity.kind and not successor.identity.kind:  # it only uploaded the spool
                 successor = source.successors[successor.id]
             start_ms = _log_ms(run, run.covered_ns)
-            yield {
-                "source": source.name,
-                "topic": "",
-                "reason": interval.reason,
-                "count": None,
-                "start_ms": start_ms,
-                "end_ms": max(start_ms, _log_ms(successor, successor.heartbeat.started_ns)),
-            }
+            yield (
+                run,
+                {
+                    "source": source.name,
+                    "topic": "",
+                    "reason": interval.reason,
+                    "count": None,
+                    "start_ms": start_ms,
+                    "end_ms": max(start_ms, _log_ms(successor, successor.heartbeat.started_ns)),
+                },
+            )

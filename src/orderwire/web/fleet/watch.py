@@ -115,6 +115,7 @@ def _totals(sources: list[Row], ingests: list[Row]) -> Row:
         "backlog_age_s": max((row["backlog_age_s"] for row in sources), default=0),
         "lost": sum(row["lost"] for row in sources),
         "unknown_gaps": sum(row["unknown_gaps"] for row in sources),
+        "certificates_due": sum(row["certificate_due"] for row in sources),
         "ingests": len(ingests),
         "ingests_down": sum(row["problem"] for row in ingests),
         "lag": sum(lags) if lags and None not in lags else None,

@@ -27,6 +27,10 @@ const lost = (total, row) => [
   row.last_loss_ms != null && line(link("fleet", { source: row.source }, time(row.last_loss_ms))),
 ];
 const offset = (ms) => (ms == null ? "–" : alarming(`${ms < 0 ? "−" : ms > 0 ? "+" : ""}${duration(Math.abs(ms) / 1000)}`, Math.abs(ms) > CLOCK_ALARM_MS));
+const certificate = (ms, { certificate_left_s: left, certificate_due: due }) =>
+  (ms == null ? "–" : [alarming(left > 0 ? `${duration(left)} left` : "expired", due), line(time(ms).slice(0, 10))]);
+const renewal = (n) => h("p", { class: "banner", role: "status" },
+  `${count(n)} ${n === 1 ? "source has" : "sources have"} a certificate that has expired, or expires within 30 days. Renew with `, code("orderwire certs DIR --renew"), ".");
 
 function ingestRemark({ ingests, ingests_down }) {
   if (!ingests) return "no ingest has reported";
@@ -35,6 +39,7 @@ function ingestRemark({ ingests, ingests_down }) {
 
 const headline = () => summary("fleet", (all) => [
   ...all.warnings.map((text) => h("p", { class: "banner", role: "status" }, text)),
+  ...(all.certificates_due ? [renewal(all.certificates_due)] : []),
   tiles([
     ["Sources online", `${count(all.online)} of ${count(all.sources)}`, "", all.online < all.sources && "bad"],
     ["Samples per second", rate(all.rate), "of the sources that report"],
@@ -62,6 +67,7 @@ export function fleet({ source }) {
       ["Backlog age", "backlog_age_s", (seconds) => (seconds ? duration(seconds) : "–"), "number"],
       ["Lost", "lost", lost, "number"],
       ["Clock offset", "clock_offset_ms", offset, "number"],
+      ["Certificate", "certificate_expiry_ms", certificate, "number"],
     ],
   });
   const ingests = table({

@@ -33,6 +33,7 @@ class StatusReporter:
 
     def __init__(self, run: RunStatus, brokers: Brokers, appender: Appender) -> None:
         self.run = run
+        run.use_login(brokers.security_for(brokers.servers or "").get("sasl.username"))
         self._brokers, self._appender = brokers, appender
         self._producer = StatusProducer(brokers, run.now_ns)
         self._delivery = Delivery(brokers, self._producer, lambda: appender.accepts_log)
@@ -94,8 +95,12 @@ class StatusReporter:
 
     async def _report(self, interval_s: float | None, wait_s: float) -> None:
         delivery = self._delivery
-        backlog_bytes = self._appender.backlog_bytes
-        snapshot = self.run.snapshot(interval_s, backlog_bytes, self._producer.log_origin_ns)
+        snapshot = self.run.snapshot(
+            interval_s,
+            self._appender.backlog_bytes,
+            self._producer.log_origin_ns,
+            self._brokers.certificate_expiry(),
+        )
         delivery.offer(snapshot)
         was_current = delivery.serial == snapshot.heartbeat.serial - 1 > 0
         doubt_s = DOUBT_S if was_current and self._appender.accepts_log else 0

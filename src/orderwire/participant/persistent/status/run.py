@@ -61,6 +61,15 @@ class RunStatus:
         self._kafka_topic = status_topic(self._source) if is_stable else COMMON_TOPIC
         self._pages = {0: Page(self._id, 1, 0, identity=identity)}
 
+    def use_login(self, login: str | None) -> None:
+        """Make `fleet/r1@CERTIFICATE` report as the enrolled robot `fleet/r1`, if that is its user.
+
+        A certificate's name has no slash, so a participant with one cannot have the robot's name.
+        """
+        name, _, _ = self._source.rpartition("@")
+        if name == login and "/" in name and self._kafka_topic != COMMON_TOPIC:
+            self._source, self._kafka_topic = name, status_topic(name)
+
     def monotonic_ns(self, record_ns: int) -> int:
         """Convert a record time."""
         return record_ns - self._present_origin_ns()
@@ -82,7 +91,11 @@ class RunStatus:
         return totals != self._totals or any(page.serial == serial for page in pages.values())
 
     def snapshot(
-        self, interval_s: float | None, backlog_bytes: int, log_origin_ns: int | None
+        self,
+        interval_s: float | None,
+        backlog_bytes: int,
+        log_origin_ns: int | None,
+        certificate_expiry_s: float | None,
     ) -> Snapshot:
         """Return the status as of `update`. Without `interval_s`, it is the run's last."""
         self._serial += 1
@@ -92,6 +105,7 @@ class RunStatus:
         offset_ms = None
         if log_origin_ns is not None:
             offset_ms = (self._origin_ns - log_origin_ns) // NS_PER_MS
+        expiry_ms = None if certificate_expiry_s is None else round(1_000 * certificate_expiry_s)
         pages = tuple(self._pages.values())
         heartbeat = Heartbeat(
             run=self._id,
@@ -106,6 +120,7 @@ class RunStatus:
             backlog=Backlog(totals.waiting, backlog_bytes, totals.oldest_waiting_ns),
             clock_offset_ms=offset_ms,
             source=self._source if self._kafka_topic == COMMON_TOPIC else "",
+            certificate_expiry_ms=expiry_ms,
         )
         boot = self._wall.clock.boot_id
         return Snapshot(self._kafka_topic, heartbeat, pages, boot, self._origin_ns)
