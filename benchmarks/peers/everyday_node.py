@@ -55,6 +55,9 @@ CASES = {
     "typed": Case("A dataclass", "zenoh", 200_000, typed=True),
     "keyed": Case("With a key and a header", "zenoh", 200_000, keyed=True),
     "blocking": Case("Blocking API, callback", "zenoh", 200_000, blocking=True),
+    "blocking-typed": Case(
+        "Blocking API, a dataclass", "zenoh", 200_000, typed=True, blocking=True
+    ),
     "blocking-take": Case("Blocking API, `take`", "zenoh", 200_000, blocking=True, pull=True),
     "blocking-take-4k": Case(
         "Blocking API, `take`, 4 KiB", "zenoh", 60_000, size=4_096, blocking=True, pull=True

@@ -358,7 +358,8 @@ class Domain(TopicDomain):
         """Order and send a burst; see `Carrier`."""
         messages, samples, data_bytes = counts
         audiences = self._bursts.audiences
-        if data_bytes > LARGE_BYTES and self._gathers and self._coalesces and audiences is None:
+        size = data_bytes if samples > 1 else sum(map(len, parts))
+        if size > LARGE_BYTES and self._gathers and self._coalesces and audiences is None:
             payload: bytes = self._gather(parts, destinations, samples)
         else:
             payload = b"".join(parts)

@@ -15,6 +15,7 @@ import asyncio
 import socket
 import struct
 from collections.abc import Callable
+from typing import Any
 
 from orderwire.aio.net.turn import Turn
 from orderwire.aio.pubsub import frames
@@ -41,6 +42,9 @@ POLL_COST = WINDOW_BYTES >> 2
 _NUMBER = struct.Struct("<Q")
 _SHARED = struct.Struct("<QII")
 _RELEASE = struct.Struct("<Q?")
+_pack_shared, _unpack_shared, _SHARED_BYTES = _SHARED.pack, _SHARED.unpack_from, _SHARED.size
+_DATA_DATAGRAM, _LONG, _HEAD_BYTES = frames.DATA, frames.LONG, frames.HEAD_BYTES
+_LARGE_BYTES = LARGE_BYTES
 
 
 class LocalLink:
@@ -68,7 +72,7 @@ class LocalLink:
         self.unblocked = unblocked
         self.take_data, self._drained, self._closed = received, drained, closed
         self._acknowledge, self._turn = acknowledge, turn
-        self._pool, self._mappings = pool, Mappings()
+        self.pool, self._mappings = pool, Mappings()
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self.socket = LocalSocket(connected, self, turn)
@@ -85,7 +89,7 @@ class LocalLink:
         cost = packet.cost = packet.size + OVERHEAD_BYTES * (packet.last - packet.first + 1)
         out.on_packet_sent(packet, now)
         out.steady_pause_ns = HEARTBEAT_PAUSE_NS
-        if not self._send_shared(packet.data, packet.body):  # those are acknowledged unprompted
+        if not self._send_shared(packet.data, packet.body):  # those are acknowledged with a release
             # Without a sole PDU's header, whose form differs if it is predicted.
             out.unpolled_cost += cost - len(packet.data) if packet.body else cost
             if poll := packet.large or out.unpolled_cost > POLL_COST or now > out.poll_at:
@@ -108,10 +112,17 @@ class LocalLink:
             if not self.socket.send_descriptor(SLOT, _NUMBER.pack(slot.number), slot.descriptor):
                 return False
             slot.audience.add(self)
+        if not self.lend(head, body):
+            self.socket.watch()
+        return True
+
+    def lend(self, head: bytes, body: Any) -> bool:
+        """Refer to a view of a slot that the member has mapped. Returns as `LocalSocket.write`."""
+        slot = body.obj
+        is_sent = self.socket.write(SHARED, _pack_shared(slot.number, slot.offset, len(body)), head)
         slot.borrowers.add(self)
         self.borrowed[slot.number] = slot
-        self.socket.send(SHARED, _SHARED.pack(slot.number, slot.offset, len(body)) + head)
-        return True
+        return is_sent
 
     def send_signals(self, datagrams: list[bytes]) -> None:
         """Send datagrams that may be lost."""
@@ -126,15 +137,14 @@ class LocalLink:
 
     # Receiving: the socket's callbacks.
 
-    def take_frame(self, kind: int, content: memoryview) -> None:
-        """Take a frame. Raises RemoteProtocolError."""
+    def take_frame(self, kind: int, content: memoryview) -> bool:
+        """Take a frame; return whether it needs no `end_read`. Raises RemoteProtocolError."""
         if kind == DATA:
-            self.take_data(content)
-            return
+            return self.take_data(content) is True
         try:
             if kind == SHARED:
-                self._take_shared(content)
-            elif kind == RELEASE:
+                return self._take_shared(content)
+            if kind == RELEASE:
                 self._released(*_RELEASE.unpack(content))
             elif kind == RETIRE:
                 self._mappings.remove(*_NUMBER.unpack(content))
@@ -145,28 +155,33 @@ class LocalLink:
                 raise RemoteProtocolError(f"unexpected local frame of kind {kind}")
         except struct.error:
             raise RemoteProtocolError(f"frame of kind {kind} has {len(content)} bytes") from None
+        return False
 
-    def _take_shared(self, content: memoryview) -> None:
-        head = content[_SHARED.size :]
-        kind, flags, *_ = frames.HEAD.unpack_from(head)
-        if kind != frames.DATA or not flags & frames.LONG or len(head) > LARGE_BYTES:
-            raise RemoteProtocolError(f"shared payload with a datagram of kind {kind:#x}")
-        payload = self._mappings.view(*_SHARED.unpack_from(content))
-        self.take_data(memoryview(Gathered(bytes(head), payload)))
+    def _take_shared(self, content: memoryview) -> bool:
+        number, offset, size = _unpack_shared(content)
+        head = content[_SHARED_BYTES:].tobytes()
+        if not _HEAD_BYTES <= len(head) <= _LARGE_BYTES:
+            raise RemoteProtocolError(f"shared payload with a datagram of {len(head)} bytes")
+        if head[0] != _DATA_DATAGRAM or not head[1] & _LONG:
+            raise RemoteProtocolError(f"shared payload with a datagram of kind {head[0]:#x}")
+        payload = self._mappings.view(number, offset, size)
+        is_done = self.take_data(memoryview(Gathered(head, payload))) is True
+        return is_done and not self._mappings.is_release_due()
 
     def _released(self, number: int, reusable: bool) -> None:
         if (slot := self.borrowed.pop(number, None)) is not None:
             slot.borrowers.remove(self)
             if not reusable:
-                self._pool.discard(number)
+                self.pool.discard(number)
 
     def end_read(self) -> None:
         """End the batch, and return the slots whose payloads have been copied or dropped."""
         self._drained()
         if self._mappings.borrowed:
-            self._turn.after_reader(self._release)
+            self._turn.after_reader(self.release)
 
-    def _release(self) -> None:
+    def release(self) -> None:
+        """Return the slots that have no views."""
         if self._mappings.borrowed:
             self._acknowledge()  # until then, the writer keeps the payloads for retransmission
         for released in self._mappings.release():
@@ -176,12 +191,12 @@ class LocalLink:
 
     def _check_views(self) -> None:
         self._timer = None
-        self._release()
+        self.release()
 
     def closed(self, error: RemoteProtocolError | None) -> None:
         """Free both sides' slots. Views that the application has stay valid."""
         if self._timer is not None:
             self._timer.cancel()
         self._mappings = Mappings()
-        self._pool.forget(self)
+        self.pool.forget(self)
         self._closed(error)

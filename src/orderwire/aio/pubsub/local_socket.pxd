@@ -7,13 +7,13 @@ cdef object _ANCILLARY_BYTES, _NO_SIGNAL, _CLOSE_ON_EXEC, _unpack_header
 cdef Py_ssize_t _HEADER_BYTES, _LARGE_BYTES, _JOINED_BYTES_MAX
 cdef int _TRUNCATED
 
-@cython.locals(length=cython.longlong)
-cdef bint _is_one_datagram(space, Py_ssize_t size) except -1
+@cython.locals(length=cython.longlong, kind=int)
+cdef int _sole_kind(space, Py_ssize_t size) except -2
 
 @cython.final
 cdef class LocalSocket:
     cdef readonly object unsent, descriptors, _socket
-    cdef object _owner, _buffer, _empty, _loop, _take_data, _send, _receive_into, _read_once
+    cdef object _owner, _buffer, _empty, _loop, _take_frame, _send, _receive_into, _read_once
     cdef Turn _turn
     cdef Encoder _encoder
     cdef bint _open, _reading, _watched, _is_done
@@ -23,5 +23,5 @@ cdef class LocalSocket:
 
     cdef _write(self, list parts)
 
-    @cython.locals(size=Py_ssize_t, flags=int)
+    @cython.locals(size=Py_ssize_t, flags=int, kind=int)
     cpdef bint _read(self) except -1

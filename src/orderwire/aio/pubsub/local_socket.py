@@ -9,7 +9,6 @@ import os
 import socket
 import struct
 from collections import deque
-from collections.abc import Callable
 from itertools import islice
 from typing import Protocol
 
@@ -42,24 +41,24 @@ _CLOSE_ON_EXEC = int(getattr(socket, "MSG_CMSG_CLOEXEC", 0))
 _TRUNCATED = int(socket.MSG_CTRUNC)
 
 
-def _is_one_datagram(space: memoryview, size: int) -> bool:
-    """Whether a read of `size` bytes has returned exactly one small DATA frame."""
+def _sole_kind(space: memoryview, size: int) -> int:
+    """Return the kind of frame if a read of `size` bytes holds exactly one small one, or -1."""
     if not _HEADER_BYTES <= size <= _LARGE_BYTES:
-        return False
+        return -1
     length: int
     kind: int
     length, kind = _unpack_header(space)
-    return length == size - 4 and kind == DATA
+    return kind if length == size - 4 else -1
 
 
 class SocketOwner(Protocol):
     """What a socket reports to."""
 
-    take_data: Callable[[memoryview], bool | None]
-    """Takes a read's only frame if that is DATA. It returns True if `end_read` is not needed."""
+    def take_frame(self, kind: int, content: memoryview) -> bool | None:
+        """Take a frame. Only a read-only `content` stays valid. Raises RemoteProtocolError.
 
-    def take_frame(self, kind: int, content: memoryview) -> None:
-        """Take a frame. Only a read-only `content` stays valid. Raises RemoteProtocolError."""
+        If it returns True for a read's only frame, `end_read` is not called.
+        """
 
     def end_read(self) -> None:
         """All frames of one read have been passed on."""
@@ -90,7 +89,7 @@ class LocalSocket:
         self._loop = asyncio.get_running_loop()
         self._open = True
         self._encoder = Encoder()
-        self._take_data = owner.take_data
+        self._take_frame = owner.take_frame
         self._send, self._receive_into = connected.send, connected.recvmsg_into
         self._read_once = self._read
         self._reading = self._watched = self._is_done = False
@@ -207,12 +206,12 @@ class LocalSocket:
         try:
             if rights or flags & _TRUNCATED:
                 self._keep_descriptors(rights, flags)
-            elif space is self._empty and _is_one_datagram(space, size):
-                self._is_done = self._take_data(space[_HEADER_BYTES:size]) is True
+            elif space is self._empty and (kind := _sole_kind(space, size)) >= 0:
+                self._is_done = self._take_frame(kind, space[_HEADER_BYTES:size]) is True
                 return False
             self._empty = None
             for kind, content in self._buffer.frames(size):
-                self._owner.take_frame(kind, content)
+                self._take_frame(kind, content)
         except RemoteProtocolError as error:
             self.close(error)
         if not size:

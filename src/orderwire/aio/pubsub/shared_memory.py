@@ -24,6 +24,9 @@ SLOTS_MAX = 64
 HELD_BYTES_MAX = POOL_BYTES_MAX // 4
 HELD_SLOTS_MAX = SLOTS_MAX // 4
 """A reader that holds more gets copies, so that it cannot take the pool from other readers."""
+RELEASE_BYTES = 2 << 20
+RELEASE_SLOTS = 4
+"""A reader returns slots unprompted once it has borrowed this much. That wakes the writer."""
 SLOT_BYTES_MAX = 80 << 20
 IDLE_S = 5.0
 """A slot that is not used during one such period is freed."""
@@ -88,16 +91,22 @@ class Pool:
         addressees = frozenset([each for each in readers if _may_borrow(each)])
         if not addressees:
             return None
-        offset = -len(front) % ALIGNMENT
-        start = offset + len(front)
-        end = start + len(data)
-        slot = self._reuse(end, addressees) or self._create(end)
-        if slot is None:
+        size = _space_for(front, data)
+        slot = self._reuse(size, addressees) or self._create(size)
+        return None if slot is None else _fill(slot, front, data, addressees)
+
+    def refill(
+        self, front: bytes, data: bytes | memoryview, readers: list[Borrower]
+    ) -> memoryview | None:
+        """Like `place`, but only into a slot that all these readers have mapped and may borrow."""
+        for each in readers:
+            if not _may_borrow(each):
+                return None
+        addressees = frozenset(readers)
+        slot = self._reuse(_space_for(front, data), addressees)
+        if slot is None or slot.audience != addressees:
             return None
-        slot.addressees, slot.offset, slot.used = addressees, offset, True
-        view = memoryview(slot)
-        view[offset:start], view[start:end] = front, data
-        return view[offset:end].toreadonly()
+        return _fill(slot, front, data, addressees)
 
     def _is_free(self, number: int) -> bool:
         return not self._slots[number].borrowers and not is_viewed(self._slots, number, 1)
@@ -158,6 +167,22 @@ class Pool:
             else:
                 self.discard(number)
         self._timer = self._loop.call_later(IDLE_S, self._free_idle) if self._slots else None
+
+
+def _space_for(front: bytes, data: bytes | memoryview) -> int:
+    return -len(front) % ALIGNMENT + len(front) + len(data)
+
+
+def _fill(
+    slot: Slot, front: bytes, data: bytes | memoryview, addressees: frozenset[Borrower]
+) -> memoryview:
+    end = _space_for(front, data)
+    start = end - len(data)
+    offset = start - len(front)
+    slot.addressees, slot.offset, slot.used = addressees, offset, True
+    view = memoryview(slot)
+    view[offset:start], view[start:end] = front, data
+    return view[offset:end].toreadonly()
 
 
 def _may_borrow(member: Borrower) -> bool:
@@ -231,6 +256,13 @@ class Mappings:
             raise RemoteProtocolError(f"{size} bytes at {offset} are outside of slot {number}")
         self.borrowed.setdefault(number, _forks)
         return memoryview(mapping)[offset : offset + size]
+
+    def is_release_due(self) -> bool:
+        """Whether enough is borrowed to call `release` before the writer asks for a report."""
+        size = 0
+        for number in self.borrowed:
+            size += len(self._mappings[number])
+        return size >= RELEASE_BYTES or len(self.borrowed) >= RELEASE_SLOTS
 
     def remove(self, number: int) -> None:
         """Unmap a slot when its last view is dropped."""

@@ -27,10 +27,15 @@ cdef class LoneSender:
     @cython.locals(parts=list, index=Py_ssize_t, flags=int, flag=int, sizes=bytes)
     cdef send_directly(self, tuple fields, Addressees to, int64_t now)
 
+    cdef _share(self, list parts, Addressees to)
+
     @cython.locals(before=int64_t, control=bytes, pdu=bytes, index=Py_ssize_t, control_bytes=Py_ssize_t)
-    cdef Py_ssize_t _send(self, list parts, Addressees to, int64_t samples, int64_t data_bytes, int64_t now, bint direct) except -1
+    cdef Py_ssize_t _send(self, list parts, shared, Addressees to, int64_t samples, int64_t data_bytes, int64_t now, bint direct) except -1
 
     cpdef send(self, list parts, destinations, int64_t samples, int64_t data_bytes, int64_t now)
+
+@cython.locals(size=Py_ssize_t)
+cdef Py_ssize_t _size_of(list parts) except -1
 
 @cython.final
 cdef class LoneReceiver:
@@ -49,5 +54,5 @@ cdef class LoneReceiver:
     @cython.locals(routes=dict)
     cdef _route(self, source, bytes field)
 
-    @cython.locals(cursor=BurstCursor, lane=LaneState)
+    @cython.locals(cursor=BurstCursor, lane=LaneState, viewed=bint)
     cdef bint _deliver(self, source, int64_t number, int64_t stamp, now, payload) except -1

@@ -12,7 +12,7 @@ from orderwire.kernel import Destinations, Instant, ProcessId, RemoteProtocolErr
 from orderwire.ordering.bursts import FIELD_FLAGS, BurstCursor
 from orderwire.ordering.pdu import Delivered, Sent
 from orderwire.ordering.prediction.base import Addressees, Encoder, Predictor
-from orderwire.participant.bursts.receiving import ByName, headers_of, route_of
+from orderwire.participant.bursts.receiving import ByName, headers_of, route_of, take_views
 from orderwire.participant.routing.declared_schemas import UndeclaredError
 from orderwire.participant.samples import NO_HEADERS, Counters, Sample, Written
 
@@ -47,11 +47,16 @@ class LoneSender:
     ) -> Sent | None:
         """Do the work of `Carrier.submit`, or nothing and return None."""
         to = self._predictor.addressees(destinations)
-        if data_bytes > _LARGE_BYTES or not to.peers or self._host.applying:
+        if not to.peers or self._host.applying:
             return None
         if self.trace is not None and to.remote != destinations:
             return None  # the core's delivery to this member must be traced too
-        control_bytes = self._send(parts, to, samples, data_bytes, now, False)
+        shared = None
+        if _size_of(parts) > _LARGE_BYTES:
+            shared = self._share(parts, to) if samples == 1 and self.trace is None else None
+            if shared is None:
+                return None
+        control_bytes = self._send(parts, shared, to, samples, data_bytes, now, False)
         predictor = self._predictor
         stamp: Any = predictor.stamp * predictor.tick_ns
         sent = Sent(predictor.number, stamp, destinations, control_bytes)
@@ -69,15 +74,21 @@ class LoneSender:
         if to is None or to.remote != destinations or self._channel.full or self._host.applying:
             return None
         control_bytes = self._predictor.plain_bytes(to, now)
-        size += control_bytes + 2 + _ENTRY_BYTES_MAX
+        if size <= _LARGE_BYTES:
+            size += control_bytes + 2 + _ENTRY_BYTES_MAX
+        elif to.count > 1 and self._channel.lifetime_ns is None:
+            return None  # `Backpressure` may have to measure the writer's pace
+        else:
+            size = control_bytes  # the rest will be in shared memory
         return (
             to if control_bytes and self.lanes.can_send_directly(to.peers, size, elapsed) else None
         )
 
-    def send_directly(self, fields: tuple[Any, ...], to: Addressees, now: int) -> Written:
+    def send_directly(self, fields: tuple[Any, ...], to: Addressees, now: int) -> Written | None:
         """Send one sample without calling interpreted code; see `SendPredictor`.
 
         `fields` are its topic, key, headers, metadata and data, in the order of a burst.
+        Returns None if it is large and no slot of shared memory is ready.
         """
         parts: list[bytes | memoryview] = [b"", b""]
         flags = 0
@@ -92,20 +103,27 @@ class LoneSender:
         self._table.varint(0)  # the age
         self._table.varint(flags)
         parts[0] = self._table.take()
-        self._send(parts, to, 1, len(fields[-1]), now, True)
+        shared = None
+        if _size_of(parts) > _LARGE_BYTES and (shared := self._share(parts, to)) is None:
+            return None
+        self._send(parts, shared, to, 1, len(fields[-1]), now, True)
         stamp: Any = self._predictor.stamp * self._predictor.tick_ns
         return Written(self._predictor.number, stamp, to.count)
+
+    def _share(self, parts: list[bytes | memoryview], to: Addressees) -> memoryview | None:
+        return self.lanes.share(to.peers, b"".join(parts[:-1]), parts[-1])
 
     def _send(
         self,
         parts: list[bytes | memoryview],
+        shared: memoryview | None,
         to: Addressees,
         samples: int,
         data_bytes: int,
         now: int,
         direct: bool,
     ) -> int:
-        """Return the control bytes of all copies."""
+        """Send `parts`, or their copy in shared memory; return the control bytes of all copies."""
         predictor, host = self._predictor, self._host
         before = host.now
         if now > before:
@@ -116,9 +134,11 @@ class LoneSender:
         for index, peer in enumerate(to.peers):
             if controls[index] is not control:
                 control = controls[index]
-                pdu = b"".join([control, *parts])
+                pdu = b"".join([control, *parts]) if shared is None else b""
             control_bytes += len(control)
-            if direct:
+            if shared is not None:
+                self.lanes.lend(peer, control, shared, direct)
+            elif direct:
                 self.lanes.send_directly(peer, pdu)
             elif not self.lanes.send(peer, pdu, samples):
                 self._channel.send(peer, pdu, samples=samples, at_once=True)
@@ -129,6 +149,13 @@ class LoneSender:
         counters.payload_bytes += data_bytes
         counters.control_bytes += control_bytes
         return control_bytes
+
+
+def _size_of(parts: list[bytes | memoryview]) -> int:
+    size = 0
+    for part in parts:
+        size += len(part)
+    return size
 
 
 class LoneReceiver:
@@ -170,7 +197,7 @@ class LoneReceiver:
         """Take a PDU; return whether it was predicted, so that the core needs no timer for it."""
         predictor, host = self._predictor, self._host
         size = len(data)
-        if size > _LARGE_BYTES or type(data.obj) is Gathered or host.applying:
+        if size > _LARGE_BYTES or host.applying:
             host.on_pdu(source, data, arrived)
             return False
         self._before_input()
@@ -182,11 +209,17 @@ class LoneReceiver:
         host.now = now
         self.predicted += 1
         at = predictor.control_bytes
-        payload = front[at:] if size <= _FRONT_BYTES else data[at:]
+        whole = data.obj
+        payload: Any
+        if type(whole) is Gathered:  # one that has a payload of its own too counts as malformed
+            payload = whole.body if at == size else b""
+        else:
+            payload = front[at:] if size <= _FRONT_BYTES else data[at:]
         number, stamp = predictor.number, predictor.stamp * predictor.tick_ns
         if not self._deliver(source, number, stamp, now, payload):
+            kept = payload if type(whole) is Gathered else bytes(payload)
             to = predictor.destinations
-            host.indicate(Delivered(source, number, Instant(stamp), now, bytes(payload), to, at))
+            host.indicate(Delivered(source, number, Instant(stamp), now, kept, to, at))
         return True
 
     def _route(self, source: ProcessId, field: bytes) -> Any:
@@ -215,10 +248,11 @@ class LoneReceiver:
             return False
         topic, readers, schema = route
         lane = self._lanes[source]
+        viewed = cursor.data_bytes() > _LARGE_BYTES and take_views(readers)
         make: Any = Sample
         sample = make(
             topic,
-            cursor.data(),
+            cursor.view() if viewed else cursor.data(),
             self._names[source],
             number + cursor.index,
             stamp,

@@ -81,7 +81,7 @@ class Delivery:
                 continue
             if cursor.headers is not None and (cursor.headers != encoded or not encoded):
                 encoded, headers = cursor.headers, headers_of(cursor.headers)  # read-only: shared
-            viewed = cursor.data_bytes() > _LARGE_BYTES and _take_views(readers)
+            viewed = cursor.data_bytes() > _LARGE_BYTES and take_views(readers)
             sample = make(
                 topic,
                 cursor.view() if viewed else cursor.data(),
@@ -113,7 +113,8 @@ class Delivery:
         return name, [self.samples.setdefault(reader, []) for reader in readers], schema, readers
 
 
-def _take_views(readers: Sequence[Any]) -> bool:
+def take_views(readers: Sequence[Any]) -> bool:
+    """Whether all these readers accept a large payload as a view."""
     return all(getattr(reader, "_takes_views", False) for reader in readers)
 
 

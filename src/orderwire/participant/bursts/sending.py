@@ -172,6 +172,8 @@ class Coalescer:
         if to is None:
             return None
         written = sender.send_directly((outlet.prefix, key, headers, meta, data), to, now)
+        if written is None:
+            return None
         outlet.samples += 1
         self._answering = False
         self._lone_at = self._monotonic_ns()

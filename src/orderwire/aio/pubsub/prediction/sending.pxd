@@ -1,6 +1,7 @@
 cimport cython
 from libc.stdint cimport int64_t
 
+from orderwire.aio.pubsub.local_link cimport LocalLink
 from orderwire.aio.pubsub.local_socket cimport LocalSocket
 from orderwire.aio.pubsub.packet cimport Packet
 from orderwire.aio.pubsub.prediction.state cimport LaneState, OutboundState
@@ -26,6 +27,12 @@ cdef class SendPredictor:
 
     @cython.locals(lane=LaneState)
     cdef send_directly(self, to, bytes pdu)
+
+    @cython.locals(lane=LaneState, links=list, local=LocalLink)
+    cdef share(self, tuple peers, bytes front, data)
+
+    @cython.locals(lane=LaneState, local=LocalLink, head=bytes)
+    cdef lend(self, to, bytes control, payload, bint direct)
 
     cpdef watch_blocked(self)
 

@@ -5,6 +5,7 @@ from typing import Any
 from orderwire.aio.pubsub import frames, local_link
 from orderwire.aio.pubsub.congestion import NEVER
 from orderwire.aio.pubsub.link import _SMALL_BYTES, NOTICE_BYTES_MAX, Lane
+from orderwire.aio.pubsub.local_link import LocalLink
 from orderwire.aio.pubsub.local_socket import DATA, LocalSocket
 from orderwire.aio.pubsub.outbound import Outbound
 from orderwire.aio.pubsub.packet import LARGE_BYTES, OVERHEAD_BYTES, Packet
@@ -73,6 +74,34 @@ class SendPredictor:
             self._send_local(lane, pdu, 1)
         else:
             self._send_datagram(lane, pdu, 1, True)
+
+    def share(
+        self, peers: tuple[ProcessId, ...], front: bytes, data: bytes | memoryview
+    ) -> memoryview | None:
+        """Copy a large payload into a slot for `lend`, if all peers have mapped a free one."""
+        links: list[Any] = []
+        for peer in peers:
+            lane = self._lanes.get(peer)
+            if lane is None or lane.link.local is None or not self._is_clear(lane, 0):
+                return None
+            links.append(lane.link.local)
+        local: LocalLink = links[0]
+        return local.pool.refill(front, data, links)
+
+    def lend(self, to: ProcessId, control: bytes, payload: memoryview, direct: bool) -> None:
+        """Send a PDU of one sample, whose payload `share` has just returned."""
+        lane: Any = self._lanes[to]
+        if not direct:
+            self._set_time(self._monotonic_ns())
+        local: LocalLink = lane.link.local
+        head = self._header(lane, _LONG | _COUNTED, 1, 0) + control
+        if not local.lend(head, payload):
+            self.blocked.append(local.socket)
+        lane.outbound.steady_pause_ns = self._local_pause_ns
+        self._keep(lane, head, payload, 1)
+        if not direct:
+            self.watch_blocked()
+            self._endpoint.watch(lane.link, self._now)
 
     def watch_blocked(self) -> None:
         """Let the event loop send what the sockets have not taken."""
@@ -194,7 +223,7 @@ class SendPredictor:
         if lane.notice_credit < NOTICE_BYTES_MAX:
             lane.notice_credit += size >> 3
 
-    def _keep(self, lane: Any, header: bytes, pdu: bytes, samples: int) -> None:
+    def _keep(self, lane: Any, header: bytes, pdu: bytes | memoryview, samples: int) -> None:
         """Keep a PDU for retransmission, as `Outbound.pop` and `on_packet_sent` would."""
         out = lane.outbound
         number = out.next_to_send

@@ -1,0 +1,23 @@
+cimport cython
+
+from orderwire.aio.pubsub.local_socket cimport LocalSocket
+from orderwire.aio.pubsub.shared_memory cimport Mappings, Pool
+
+cdef object _pack_shared, _unpack_shared
+cdef Py_ssize_t _SHARED_BYTES, _HEAD_BYTES, _LARGE_BYTES
+cdef int _DATA_DATAGRAM, _LONG
+
+@cython.final
+cdef class LocalLink:
+    cdef readonly dict borrowed
+    cdef readonly LocalSocket socket
+    cdef readonly Mappings _mappings
+    cdef readonly Pool pool
+    cdef public object unblocked, take_data
+    cdef object _drained, _closed, _acknowledge, _turn, _loop, _timer
+
+    cpdef bint lend(self, bytes head, body) except -1
+    cpdef bint take_frame(self, int kind, content) except -1
+
+    @cython.locals(head=bytes, is_done=bint)
+    cdef bint _take_shared(self, content) except -1
