@@ -25,6 +25,7 @@ from orderwire.participant import (
     Written,
 )
 from orderwire.participant.bursts.queue import BlockingIterator
+from orderwire.participant.bursts.writing import BlockingWriter, blocked_by
 from orderwire.participant.discovery.backbone import GatewayState
 from orderwire.participant.envelopes import HeaderValues, Key
 from orderwire.participant.loop_thread import LoopThread
@@ -258,40 +259,14 @@ class Participant:
         self._background.close(linger_s)
 
 
-class Writer:
+class Writer(BlockingWriter):
     """Publishes to one topic. Create it with `Participant.writer`."""
 
     def __init__(self, owner: LoopThread, inner: aio.Writer) -> None:
+        super().__init__(inner, cast(SharedLoop, owner.loop))
         self._owner = owner
         self._inner = inner
-        self._loop = cast(SharedLoop, owner.loop)
         self.topic = inner.topic
-
-    def write(
-        self,
-        data: Any,
-        *,
-        key: Key = None,
-        headers: HeaderValues = None,
-        lifetime_ms: float | None = None,
-        timeout_s: float | None = None,
-    ) -> Written | None:
-        """Send a message, waiting up to `timeout_s` if the send buffer is full.
-
-        Returns:
-            The message's sequence number and timestamp, or `None` if no reader is matched. Also
-            `None` if the write was queued, because the event loop is blocked or is the caller.
-
-        Raises:
-            TimeoutError: The buffer stayed full. Nothing was sent.
-        """
-        try:
-            return self._inner._write(data, key, headers, lifetime_ms, self._loop)
-        except (BufferFullError, LoopBlockedError) as error:
-            blocked = _blocked(error)
-        envelopes = self._inner._batch((data,), key, headers, None)
-        written = self._inner._send_from_thread(envelopes, lifetime_ms, timeout_s, blocked)
-        return written[0] if written else None
 
     def write_many(
         self,
@@ -311,7 +286,7 @@ class Writer:
         try:
             return inner._timed(self._loop.visit, inner._send_batch, envelopes, lifetime_ms)
         except (BufferFullError, LoopBlockedError) as error:
-            blocked = _blocked(error)
+            blocked = blocked_by(error)
         return inner._send_from_thread(envelopes, lifetime_ms, timeout_s, blocked)
 
     @property
@@ -481,11 +456,6 @@ class Responder:
     def close(self) -> None:
         """Stop accepting requests. Those already accepted are still answered."""
         _close(self._owner, self._inner.close)
-
-
-def _blocked(error: Exception) -> LoopBlockedError | None:
-    error.__traceback__ = None  # its frames would keep the caller's buffer in a reference cycle
-    return error if isinstance(error, LoopBlockedError) else None
 
 
 def _close(owner: LoopThread, close: Callable[[], None]) -> None:

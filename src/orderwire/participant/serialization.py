@@ -70,6 +70,13 @@ def direct(decode: Callable[[bytes], Any] | None) -> Callable[[bytes], Any] | No
     return _decoder_of(decode.kind) if isinstance(decode, _JsonDecoder) else decode
 
 
+def direct_encoder(encode: Callable[[Any], bytes] | None) -> Callable[[Any], bytes] | None:
+    """Return an equivalent of a topic's encoder that is faster, but cannot be pickled."""
+    if not isinstance(encode, _JsonEncoder):
+        return encode
+    return _json_encoder(encode.kind, encode.base)
+
+
 def decoder_of_views(decode: Callable[[Any], Any] | None) -> Callable[[Any], Any] | None:
     """Return the decoder of a zero-copy reader, or None if the type's values are always copies."""
     if isinstance(decode, _JsonDecoder | _ProtobufDecoder):
@@ -84,18 +91,26 @@ class _JsonEncoder(msgspec.Struct, frozen=True):
     base: type
 
     def __call__(self, value: Any) -> bytes:
-        if not isinstance(value, self.base):
-            raise PayloadTypeError(
-                f"the topic takes {self.base.__name__}, got {type(value).__name__}"
-            )
+        return _json_encoder(self.kind, self.base)(value)
+
+
+@lru_cache(4_096)
+def _json_encoder(kind: Any, base: type) -> Callable[[Any], bytes]:
+    decode = _decoder_of(kind)
+
+    def encode(value: Any) -> bytes:
+        if not isinstance(value, base):
+            raise PayloadTypeError(f"the topic takes {base.__name__}, got {type(value).__name__}")
         try:
             data = _encode_json(value)
             # Constructors do not check field types. Fail here rather than at every reader.
-            _decoder_of(self.kind)(data)
+            decode(data)
         except (TypeError, ValueError, *UNREADABLE) as error:
             hint = " (JSON writes NaN and infinity as null)" if "got `null`" in str(error) else ""
-            raise PayloadTypeError(f"invalid {self.base.__name__}: {error}{hint}") from None
+            raise PayloadTypeError(f"invalid {base.__name__}: {error}{hint}") from None
         return data
+
+    return encode
 
 
 class _JsonDecoder(msgspec.Struct, frozen=True):

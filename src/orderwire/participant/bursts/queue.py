@@ -187,7 +187,11 @@ class ReaderBase:
                 return self._take(0)
         if not len(self._queue):
             return None
-        if self._decode is None and (sample := self._take_atomically()) is not None:
+        sample = self._take_atomically()
+        if sample is not None and self._decode is not None:
+            sample = self._decoded(sample)
+        if sample is not None:
+            self.counters.handed_over += 1
             return sample
         self._acquire()
         self._takers += 1
@@ -207,19 +211,18 @@ class ReaderBase:
             self._queue.appendleft(sample)
             return None
         self._bytes_out += len(sample.data)
-        self.counters.handed_over += 1
         return sample
 
     def _is_expired(self, sample: Sample, elapsed: int) -> bool:
         """`elapsed` is the monotonic clock, or 0 if it has not been read."""
-        if self._lifetime_ns is None or sample.replayed:
+        if self._lifetime_ns is None:
             return False
         own_ns = sample.lifetime_ns
         lifetime_ns = self._lifetime_ns if own_ns is None else own_ns
         stamp, origin = sample.stamp, self._clock.origin_ns
         if not elapsed:
             elapsed = self._monotonic_ns()
-        return stamp < origin + elapsed - lifetime_ns
+        return stamp < origin + elapsed - lifetime_ns and not sample.replayed
 
     def _take(self, elapsed: int) -> Any:
         while len(self._queue):

@@ -12,12 +12,18 @@ cdef class WriterBase:
     cdef OutletState _state
     cdef set _inside
 
+    cpdef _write(self, data, key, headers, lifetime_ms, loop)
     cdef _pass_on(self, data, bytes key, bytes headers, lifetime_ns)
     cdef _send_directly(self, Coalescer coalescer, data, bytes key, bytes headers)
     cdef _write_payload(self, payload, key, headers, lifetime_ms, loop)
     cdef bytes _payload(self, data)
     cdef bytes _checked(self, data)
 
+cdef class BlockingWriter:
+    cdef WriterBase _writer
+    cdef readonly object _loop
+
+cdef _large_view(data)
 cdef _envelope(data, bytes key, bytes headers)
 
 cpdef bytes checked_key(key)

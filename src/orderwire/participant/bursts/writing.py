@@ -5,7 +5,12 @@ from threading import get_ident
 from typing import Any
 
 from orderwire.aio.pubsub.packet import LARGE_BYTES
-from orderwire.kernel import LocalProtocolError, MessageTooLargeError, PayloadTypeError
+from orderwire.kernel import (
+    BufferFullError,
+    LocalProtocolError,
+    MessageTooLargeError,
+    PayloadTypeError,
+)
 from orderwire.participant.bursts.sending import Coalescer, OutletState
 from orderwire.participant.envelopes import (
     HEADERS_BYTES_MAX,
@@ -18,7 +23,9 @@ from orderwire.participant.envelopes import (
 )
 from orderwire.participant.loop_thread import LoopThread
 from orderwire.participant.process.shared_loop import SharedLoop
+from orderwire.participant.process.stalls import LoopBlockedError
 from orderwire.participant.samples import Written
+from orderwire.participant.serialization import direct_encoder
 
 DATA_BYTES_MAX = _DATA_BYTES_MAX = 64 << 20
 """Maximum payload size, 64 MiB."""
@@ -38,7 +45,7 @@ class WriterBase:
         coalescer: Coalescer | None,
     ) -> None:
         self._owner = LoopThread()
-        self._name, self._encode, self._state = name, encode, outlet
+        self._name, self._encode, self._state = name, direct_encoder(encode), outlet
         self._coalescer = coalescer
         """None if `_send` must see every sample."""
         self._tap: Callable[[Sequence[Envelope]], None] | None = None
@@ -67,6 +74,15 @@ class WriterBase:
     ) -> list[tuple[Written, int]]:
         raise NotImplementedError
 
+    def _send_from_thread(
+        self,
+        envelopes: list[Envelope],
+        lifetime_ms: float | None,
+        timeout_s: float | None,
+        blocked: LoopBlockedError | None = None,
+    ) -> list[Written]:
+        raise NotImplementedError
+
     def _write(
         self, data: Any, key: Any, headers: Any, lifetime_ms: Any, loop: SharedLoop | None
     ) -> Written | None:
@@ -75,14 +91,12 @@ class WriterBase:
             self._prepare()
         if self._encode is not None:
             data = self._encode(data)
-        if type(data) is bytearray and len(data) <= _LARGE_BYTES:
-            data = bytes(data)
-        elif type(data) is bytearray or type(data) is memoryview:
-            with memoryview(data) as view:
-                if _LARGE_BYTES < view.nbytes <= _DATA_BYTES_MAX and view.c_contiguous:
-                    with view.cast("B") as flat:  # it is copied once, before the write returns
-                        return self._write_payload(flat, key, headers, lifetime_ms, loop)
-        return self._write_payload(self._checked(data), key, headers, lifetime_ms, loop)
+        if type(data) is bytes or (view := _large_view(data)) is None:
+            return self._write_payload(self._checked(data), key, headers, lifetime_ms, loop)
+        try:
+            return self._write_payload(view, key, headers, lifetime_ms, loop)
+        finally:
+            view.release()  # it has been copied
 
     def _write_payload(
         self, payload: Data, key: Any, headers: Any, lifetime_ms: Any, loop: SharedLoop | None
@@ -155,7 +169,9 @@ class WriterBase:
         return self._checked(data if self._encode is None else self._encode(data))
 
     def _checked(self, data: Any) -> bytes:
-        if type(data) is not bytes:
+        if type(data) is bytearray:
+            data = bytes(data)
+        elif type(data) is not bytes:
             if not isinstance(data, bytes | bytearray | memoryview):
                 raise PayloadTypeError(
                     f"topic {self._name!r} takes bytes, got {type(data).__name__}: encode it,"
@@ -182,8 +198,56 @@ class WriterBase:
         return wrap(payloads, key, headers, keys)
 
 
+class BlockingWriter:
+    """The per-message part of `sync.Writer`."""
+
+    def __init__(self, writer: WriterBase, loop: SharedLoop) -> None:
+        self._writer, self._loop = writer, loop
+
+    def write(
+        self,
+        data: Any,
+        *,
+        key: Key = None,
+        headers: HeaderValues = None,
+        lifetime_ms: float | None = None,
+        timeout_s: float | None = None,
+    ) -> Written | None:
+        """Send a message, waiting up to `timeout_s` if the send buffer is full.
+
+        Returns:
+            The message's sequence number and timestamp, or `None` if no reader is matched. Also
+            `None` if the write was queued, because the event loop is blocked or is the caller.
+
+        Raises:
+            TimeoutError: The buffer stayed full. Nothing was sent.
+        """
+        try:
+            return self._writer._write(data, key, headers, lifetime_ms, self._loop)
+        except (BufferFullError, LoopBlockedError) as error:
+            blocked = blocked_by(error)
+        envelopes = self._writer._batch((data,), key, headers, None)
+        written = self._writer._send_from_thread(envelopes, lifetime_ms, timeout_s, blocked)
+        return written[0] if written else None
+
+
+def blocked_by(error: Exception) -> LoopBlockedError | None:
+    """Return the error of a refused write if the loop was blocked, and None for a full buffer."""
+    error.__traceback__ = None  # its frames would keep the caller's buffer in a reference cycle
+    return error if isinstance(error, LoopBlockedError) else None
+
+
 def _envelope(data: Data, key: bytes | None, headers: bytes | None) -> Envelope:
     return Envelope(bytes(data), key, None if headers is None else decode_headers(headers))
+
+
+def _large_view(data: Any) -> memoryview | None:
+    """Return the bytes of a contiguous buffer that is worth copying only once."""
+    if type(data) is bytearray:
+        return memoryview(data) if _LARGE_BYTES <= len(data) <= _DATA_BYTES_MAX else None
+    if type(data) is memoryview and _LARGE_BYTES <= data.nbytes <= _DATA_BYTES_MAX:
+        return data.cast("B") if data.c_contiguous else None
+    return None
 
 
 def wrap(
