@@ -46,8 +46,6 @@ CASES = {
     "apart": Case("600 B at 1 kHz on two topics, one reader each", 600, 1000, 2, 2, apart=True),
     "scan": Case("30 kB at 200 Hz, two readers", 30_000, 200, subscribers=2),
     "chain": Case("320 B at 500 Hz through a chain of three nodes", 320, 500, hops=3),
-    "x1": Case("x", 320, 100),
-    "x2": Case("x", 60000, 100),
     "frame-64k": Case("64 KiB at 100 Hz", 64 << 10, 100),
     "frame-100k": Case("100 kB at 100 Hz", 100_000, 100),
     "frame-250k": Case("250 kB at 100 Hz", 250_000, 100),
