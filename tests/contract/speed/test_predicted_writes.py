@@ -6,10 +6,12 @@ import threading
 
 import pytest
 from loopback import free_members
+from polling import Poller
 
 from orderwire import DeltaCausal, EndpointSettings, Fifo, Topic, Unordered, sync
 from orderwire._compiled import why_interpreted
 from orderwire.aio.net.clock import GroupClock
+from orderwire.aio.pubsub.shared_memory import HELD_SLOTS_MAX
 
 pytestmark = pytest.mark.network
 
@@ -59,7 +61,7 @@ def test_a_direct_send_runs_no_bytecode_in_which_a_signal_handler_could_run(orde
                 written = writer.write(b"x", key=b"k")
             finally:
                 sys.setprofile(None)
-            direct += calls == ["Writer.write"] and counters.written == number + 1
+            direct += not calls and counters.written == number + 1
             sample = reader.take(30)
             assert (sample.number, sample.stamp, sample.key) == (number, written.stamp, b"k")
             if direct == DIRECT_WRITES:
@@ -93,11 +95,46 @@ def test_topics_with_different_readers_are_sent_directly():
         for writer in writers:
             writer.wait_matched(1, 30)
         for number in range(WRITES_MAX):
-            direct += interpreted_calls(writers[number % 2].write, b"x") == ["Writer.write"]
+            direct += not interpreted_calls(writers[number % 2].write, b"x")
             assert readers[number % 2].take(30).number == number
             if direct == DIRECT_WRITES:
                 break
         assert direct == DIRECT_WRITES
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="local links need Linux")
+@pytest.mark.parametrize(
+    ("order", "size", "zero_copy"),
+    [(CAUSAL, 64 << 10, False), (Fifo(), 300_000, True), (Unordered(), 3 << 20, False)],
+)
+def test_frames_in_shared_memory_are_predicted_and_their_slots_are_returned(
+    order, size, zero_copy, monkeypatch
+):
+    monkeypatch.delenv("ORDERWIRE_LOCAL_LINK", raising=False)
+    ana, ben = group()
+    with ana, ben:
+        topic, buffer, direct = Topic("t", order), bytearray(size), 0
+        writer, reader = ana.writer(topic), ben.reader(topic, zero_copy=zero_copy)
+        writer.wait_matched(1, 30)
+        link = ana._inner._endpoint.link(ben.id)
+        while link.local is None:
+            writer.write(b"")
+            reader.take(30)
+        for number in range(WRITES_MAX):
+            buffer[:] = bytes([number % 256]) * size
+            sent, received = predicted(ana), predicted(ben)
+            calls = interpreted_calls(writer.write, buffer)
+            data = reader.take(30).data
+            assert data == buffer and type(data) is (memoryview if zero_copy else bytes)
+            del data
+            if (predicted(ana), predicted(ben)) == (sent + 1, received + 1):
+                direct += not calls or bool(why_interpreted())
+            if direct == 10:
+                break
+        assert direct == 10
+        assert writer.flush(30, strict=True) == {}
+        Poller(seconds=30).blocking(lambda: not link.local.borrowed)
+        assert len(ana._inner._endpoint.pool._slots) <= HELD_SLOTS_MAX
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="local links need Linux")

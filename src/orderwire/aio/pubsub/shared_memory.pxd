@@ -8,7 +8,7 @@ cdef class Pool:
     cdef object _numbers, _loop, _timer
 
     cpdef refill(self, bytes front, data, list readers)
-    cdef bint _is_free(self, number) except -1
+    cpdef bint _is_free(self, number) except -1
 
     @cython.locals(slots=dict)
     cdef _reuse(self, Py_ssize_t size, frozenset addressees)
