@@ -117,6 +117,11 @@ class Coalescer:
         """On the monotonic clock, unlike the times above."""
         self._scheduled = self._answering = self._lone = self._active = False
 
+    def use_core(self, upcoming: Callable[[Instant], tuple[int, Instant]] | None, me: int) -> None:
+        """Replace these two arguments of the constructor, while no burst is open."""
+        self._upcoming, self._me_bit = upcoming, 1 << me
+        self._address(Destinations(0))
+
     def append(
         self,
         outlet: OutletState,
