@@ -125,7 +125,7 @@ def test_frames_in_shared_memory_are_predicted_and_their_slots_are_returned(
             sent, received = predicted(ana), predicted(ben)
             calls = interpreted_calls(writer.write, buffer)
             data = reader.take(30).data
-            assert data == buffer and type(data) is (memoryview if zero_copy else bytes)
+            assert (data == buffer, type(data)) == (True, memoryview if zero_copy else bytes)
             del data
             if (predicted(ana), predicted(ben)) == (sent + 1, received + 1):
                 direct += not calls or bool(why_interpreted())
