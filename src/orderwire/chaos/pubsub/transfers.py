@@ -109,7 +109,7 @@ class Transfers:
 
     async def watch(self, group: str, order: str | None) -> None:
         """Read a group of topics with a pattern. Without `order`, follow the writers."""
-        chosen = None if order is None else self._order(order, group)
+        chosen = None if order is None else self._order(order, group.partition("/")[0])
         pattern = f"{self._prefix}-{group}/*"
         await self._call(self._participant.reader, pattern, order=chosen, callback=self._taken)
         self._journal.record("watching", transfer=group)
