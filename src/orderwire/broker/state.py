@@ -44,6 +44,7 @@ from orderwire.broker.replica_manager.replicas import DoAside, OpenReplica, Repl
 from orderwire.broker.replication.effects import Effects
 from orderwire.broker.replication.replica import Replica
 from orderwire.broker.replication.settings import Mode
+from orderwire.broker.retention_clock import RetentionClock
 from orderwire.broker.scrub import Scrub
 from orderwire.broker.security.guard import Guard
 from orderwire.broker.settings import BrokerSettings
@@ -89,6 +90,7 @@ class BrokerState:
         """By API key, without the produce requests of the fast paths."""
         self.space = space
         self._clock_offset_ms = 0
+        self.retention_clock = RetentionClock()
         self.refused = RefusedProducers()
         self.gate = FlushGate()
         self.guard = guard
@@ -370,6 +372,7 @@ class BrokerState:
         config = msgspec.structs.replace(
             config,
             clock_offset_ms=offset_ms,
+            retention_clock=self.retention_clock,
             timestamp_after_max_ms=config.timestamp_after_max_ms + offset_ms,
             timestamp_before_max_ms=config.timestamp_before_max_ms - offset_ms,
         )

@@ -35,6 +35,7 @@ from orderwire.aio.server.request_latency import RequestLatency
 from orderwire.aio.server.users import apply_users
 from orderwire.aio.storage.files import BrokerFiles
 from orderwire.aio.storage.private import PrivateStorage
+from orderwire.aio.storage.restores import StoredUptime
 from orderwire.broker.coordination.directory import MetadataMismatch
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import Storage, StorageError, StorageFull, descriptors
@@ -154,6 +155,7 @@ class BrokerServer:
         self.host = host
         """The connection to the cluster; None for a standalone broker."""
         self.next_token: Callable[[], int] = count(1).__next__
+        self._uptime = StoredUptime(files.space.directory, files.storage)
         self.broker = Broker(
             settings,
             files.storage,
@@ -168,6 +170,7 @@ class BrokerServer:
             space=files.space,
             remove_replica=partial(files.remove_replica, node_id=settings.node_id),
         )
+        self._warn(self._uptime.start(self.broker.retention_clock, self.clock.now()))
         self.broker.compress_aside = partial(self._run_in_worker, worker=self._compressor)
         self.broker.loggers = ProcessLoggers()
         self._timer = DeadlineTimer(self.broker.next_deadline, self.clock.now, self._wake)
@@ -394,6 +397,8 @@ class BrokerServer:
                 worker.shutdown(wait=False, cancel_futures=True)
         if not self.failed.done():
             self.broker.close(self.clock.now())
+            self._uptime.observe(self.clock.now())
+            self._uptime.save()
         self._files.close()
 
     # -- connections ------------------------------------------------------------------------
@@ -631,6 +636,8 @@ class BrokerServer:
         self.broker.follow_wall_clock(time.time_ns(), self.clock.now())
         if self.failed.done():
             return
+        if self._uptime.observe(now):
+            self._worker.submit(self._uptime.save)
         try:
             self.broker.check_space(now)
         except StorageError as error:

@@ -72,9 +72,13 @@ class Compaction:
 
     def _expired(self) -> int:
         """Return the end of the last recorded pass that is `delete.retention.ms` old, or 0."""
-        before_ms = self._now_ms - self._log.config.delete_retention_ms
-        passes = self._log.compaction.state.passes
-        return max((end for time_ms, end in passes if time_ms <= before_ms), default=0)
+        config, now_ms = self._log.config, self._now_ms
+        expired = (
+            end
+            for time_ms, end in self._log.compaction.state.passes
+            if config.retention_clock.elapsed_ms(time_ms, now_ms) >= config.delete_retention_ms
+        )
+        return max(expired, default=0)
 
     @property
     def is_valid(self) -> bool:

@@ -3,6 +3,7 @@
 import msgspec
 
 from orderwire.broker.error_codes import ErrorCode
+from orderwire.broker.retention_clock import RetentionClock
 from orderwire.broker.wire.compression import Compression
 from orderwire.kernel.errors import LocalProtocolError
 
@@ -65,6 +66,8 @@ class LogConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """The log's owner starts a sync this long after an append."""
     retains_from_arrival: bool = False
     """Whether a record's age counts from its append, whatever its timestamp."""
+    retention_clock: RetentionClock = RetentionClock()
+    """Measures ages. The default is never started, so that all time counts."""
 
     def __post_init__(self) -> None:
         if self.cleanup_policy not in ("delete", "compact", "compact,delete"):

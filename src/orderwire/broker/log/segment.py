@@ -180,8 +180,8 @@ class Segment:
         is_valid = 0 <= self.newest_ms <= now_ms + config.timestamp_after_max_ms
         system_ms = now_ms + config.clock_offset_ms
         if config.retains_from_arrival or not is_valid:
-            return system_ms - self._arrival_ms(now_ms, config)
-        return system_ms - self.newest_ms
+            return config.retention_clock.age_ms(self._arrival_ms(now_ms, config), system_ms)
+        return config.retention_clock.age_ms(self.newest_ms, system_ms)
 
     def _arrival_ms(self, now_ms: int, config: LogConfig) -> int:
         if self.modified_ms is not None and self.modified_ms <= now_ms + config.clock_offset_ms:
