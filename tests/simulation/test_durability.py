@@ -21,6 +21,7 @@ CASES = {
     "rewound": EVERYTHING,
     "partitions": replace(EVERYTHING, partitions=3),
     "compaction": Faults(partitions=3, compaction=True, writer_crashes=True, reader_crashes=True),
+    "forgotten": replace(EVERYTHING, retention=False, partitions=3, crowded=True),
 }
 
 

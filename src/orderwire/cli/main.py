@@ -31,6 +31,7 @@ COMMANDS: Mapping[str, str] = {
     "log": "Check and repair the logs of a stopped broker.",
     "metrics": "Compute latency, overhead and loss from a trace with Spark.",
     "participant": "Publish and subscribe in one process, with every option of a member.",
+    "position": "List or delete the positions of persistent readers.",
     "pub": "Publish messages to a topic.",
     "record": "Record the messages of topics to a file.",
     "replay": "Publish the messages of a recording.",
@@ -45,7 +46,7 @@ COMMANDS: Mapping[str, str] = {
 GROUPS: Mapping[str, tuple[str, ...]] = {
     "Get started": ("demo", "up", "doctor"),
     "Connect devices and programs": ("bridge", "pub", "sub", "participant"),
-    "Log and replay": ("topic", "record", "replay"),
+    "Log and replay": ("topic", "position", "record", "replay"),
     "Load and query Spark tables": ("ingest", "lake", "audit", "metrics", "count"),
     "Operate": ("web", "fleet", "certs", "cluster", "log"),
     "Run single services": ("broker", "bootstrap", "channel", "zookeeper"),
@@ -53,7 +54,7 @@ GROUPS: Mapping[str, tuple[str, ...]] = {
 }
 """The sections of --help and of the reference. They follow a message from a device to a table."""
 EXTRA_OF: Mapping[str, str] = {
-    **dict.fromkeys(("broker", "fleet", "log", "topic", "up"), "broker"),
+    **dict.fromkeys(("broker", "fleet", "log", "position", "topic", "up"), "broker"),
     **dict.fromkeys(("audit", "count", "ingest", "lake", "metrics"), "spark"),
     **dict.fromkeys(("chaos", "demo", "lab", "zookeeper"), "spark"),
     "web": "web",
@@ -65,7 +66,7 @@ _WORDS = "orderwire.words"
 
 def module_of(command: str) -> str:
     """Return the name of the module that defines a command."""
-    package = "orderwire.cli.shell" if command in ("pub", "sub") else "orderwire.cli"
+    package = "orderwire.cli.shell" if command in ("position", "pub", "sub") else "orderwire.cli"
     return f"{package}.{command.replace('-', '_')}"
 
 

@@ -109,7 +109,8 @@ class Persistent(Durability, frozen=True, kw_only=True):
 class Position(msgspec.Struct, frozen=True):
     """A named position in the log, for `Participant.reader(start=...)` and `Reader.commit`.
 
-    A position that was never committed is the earliest record.
+    A position that was never committed is the earliest record. Orderwire's broker keeps it until
+    `orderwire position delete`; other brokers expire it if no reader runs for their retention.
     """
 
     name: str

@@ -136,8 +136,10 @@ class PersistentReader(Reader):
                 continue
             stream, sequence, previous, causes = meta
             offset = 0
-            if issued is not None and (home := merge.homes.get(sample.topic)) is not None:
-                offset = merge.low_water(home)
+            if issued is not None:
+                self._tail.sightings.live.add(stream)
+                if (home := merge.homes.get(sample.topic)) is not None:
+                    offset = merge.low_water(home)
             room = not queue or (
                 len(queue) < self._limit and self._bytes_in - self._bytes_out < self._bytes_max
             )
@@ -222,6 +224,7 @@ class PersistentReader(Reader):
 
     async def _run(self) -> None:
         maintaining = self._loop.create_task(self._tail.maintain())
+        renewing = self._loop.create_task(self._tail.renew_position())
         pause_s, now, check_at = POLL_MIN_S, self._loop.time, 0.0
         try:
             while not self.closed:
@@ -251,7 +254,8 @@ class PersistentReader(Reader):
         finally:
             self._released = True
             maintaining.cancel()
-            await asyncio.gather(maintaining, self._tail.close(), return_exceptions=True)
+            renewing.cancel()
+            await asyncio.gather(maintaining, renewing, self._tail.close(), return_exceptions=True)
 
     def _require_log(self) -> None:
         self._owner.check()

@@ -15,15 +15,23 @@ from orderwire.participant.persistent.decoding import entries_of
 from orderwire.participant.persistent.fetching import FETCH_RECORDS as FETCH_RECORDS
 from orderwire.participant.persistent.fetching import Fetcher, are_consecutive, by_key
 from orderwire.participant.persistent.fetching import Key as _Key
+from orderwire.participant.persistent.positions import Commit, PositionStore
 from orderwire.participant.persistent.runs import decode_runs
 from orderwire.participant.persistent.schemas import SchemaResolver
 from orderwire.participant.persistent.worker import Worker
 from orderwire.persistence.epochs import Verdict
 from orderwire.persistence.lost_offsets import RepairPendingError
-from orderwire.persistence.marks import decode_log, decode_marks, encode_marks, has_all_marks
+from orderwire.persistence.marks import (
+    decode_log,
+    decode_marks,
+    decode_needed,
+    encode_marks,
+    has_all_marks,
+)
 from orderwire.persistence.merge import Checkpoint, Entry, Merge, Partition
 from orderwire.persistence.names import ALIASES_TOPIC, parse_shared, topic_name
 from orderwire.persistence.records import PARTITION
+from orderwire.persistence.sightings import Sightings
 
 _LOG = logging.getLogger(__name__)
 
@@ -40,8 +48,8 @@ CREATION_SEARCHES = 10
 
 _DECODES_RUNS = why_interpreted() is None
 """Interpreted, comparing a header costs more than parsing it."""
-_RETRIED = ("COORD", "TIMED", "TRANSPORT", "UNKNOWN_TOPIC")
-"""Parts of the names of temporary commit errors."""
+_EXPIRY_MIN_MS = 86_400_000
+"""No broker expires offsets sooner by default."""
 
 
 class Tail:
@@ -117,10 +125,13 @@ class Tail:
         self._worker = Worker()
         self._call = self._worker.call
         self.schemas = SchemaResolver(brokers, self._call)
+        self.sightings = Sightings()
+        self._positions = PositionStore(brokers, group or "", self._consumer, self._call)
 
     def close(self) -> "asyncio.Future[Any]":
         """Release the consumer after any request in progress."""
         self._admin = None
+        self._positions.close()
         closing = self._call(self._consumer.close)
         self._worker.close()
         return asyncio.gather(closing, self._fetcher.close())
@@ -157,6 +168,8 @@ class Tail:
             if (partition := self._partitions.get(key)) is not None:
                 records, fetched = self._records(key, run)
                 entries = self._decode(key, records, now)
+                if self.group:
+                    self.sightings.add(partition, entries, fetched)
                 partition.extend(entries, fetched)
                 if key[0] == self._only:  # shared names are otherwise known from the aliases
                     for topic in {entry.topic for entry in entries}:
@@ -317,6 +330,11 @@ class Tail:
         if is_denied(error) or error.name() in ("_BAD_MSG", "_BAD_COMPRESSION", "_NOT_IMPLEMENTED"):
             raise PersistenceError(f"cannot read from {self.brokers}: {error.str()}")
         self.brokers.report(error)
+
+    async def renew_position(self) -> None:
+        """Keep the position, if there is one, from expiring, until cancelled."""
+        if self.group:
+            await self._positions.renew()
 
     async def maintain(self) -> None:
         """Find partitions, follow retention and probe for lost causes, until cancelled."""
@@ -482,15 +500,17 @@ class Tail:
         starts = {key: start if start >= 0 else ends[key] for key, start in starts.items()}
         if since is not None and self._merge.replays:
             await self._include_losses(starts)
-        committed = await self._ask(self._consumer.committed, keys, 0) if self.group else {}
+        committed = await self._positions.load(keys) if self.group else {}
+        if self.group and not self._merge.attached:
+            await self._warn_if_expired(committed, starts, ends)
         resumed: dict[str, dict[Partition, dict[int, int]]] = {}
         for key in keys:
             start = starts[key]
             low = start if since is None else 0
-            plain, marks = decode_marks(None)
+            metadata, is_recreated = None, False
             partial, epochs = start > 0, dict[int, int]()
-            if (position := committed.get(key)) is not None and position.offset >= 0:
-                plain, marks = decode_marks(position.metadata)
+            if (position := committed.get(key)) is not None:
+                metadata = position.metadata
                 topic_id, epochs = decode_log(position.metadata)
                 if topic_id and self._topic_ids.setdefault(key[0], topic_id) != topic_id:
                     _LOG.warning(
@@ -499,11 +519,11 @@ class Tail:
                         key[0],
                         self.group,
                     )
-                    plain, epochs = 0, {}
+                    is_recreated, epochs = True, {}
                 else:
                     start = position.offset
                     partial = start > 0 and not has_all_marks(position.metadata)
-                    if not epochs and position.leader_epoch is not None:
+                    if not epochs and position.leader_epoch >= 0:
                         epochs = {position.leader_epoch: start}
             partition = self._partitions[key] = self._merge.add_partition(
                 start, start if new else ends[key], self._partitions.get((key[0], PARTITION))
@@ -512,12 +532,30 @@ class Tail:
             partition.epochs.low = low
             partition.epochs.restore(epochs, start)
             self._paused.add(key)
-            if plain:
+            plain, marks = decode_marks(metadata)
+            self.sightings.restore(partition, decode_needed(metadata))
+            if plain and not is_recreated:
                 self._merge.delivered[partition.plain] = plain
             resumed.setdefault(key[0], {})[partition] = marks
         for log, found in resumed.items():
             self._merge.restore(found, self._names[log])
         self._steer()
+
+    async def _warn_if_expired(
+        self, committed: dict[_Key, Commit], starts: dict[_Key, int], ends: dict[_Key, int]
+    ) -> None:
+        """Report a start at old records: brokers do not distinguish expired from new positions."""
+        known = {log for log, _ in committed}
+        keys = [key for key in starts if key[0] not in known and starts[key] < ends[key]]
+        since_ms = max(0, time.time_ns() // NS_PER_MS - _EXPIRY_MIN_MS)
+        recent = await self._offsets(keys, since_ms) if keys else {}
+        if logs := sorted({key[0] for key, offset in recent.items() if offset != starts[key]}):
+            _LOG.warning(
+                "position %r has no commit for %s, and starts at records that are over a day old; "
+                "unless it is new, it was deleted or has expired",
+                self.group,
+                ", ".join(logs[:3]) + ", ..." * (len(logs) > 3),
+            )
 
     async def _include_losses(self, starts: dict[_Key, int]) -> None:
         """Start before the lost records that precede a start: their times are unknown."""
@@ -557,27 +595,32 @@ class Tail:
         for topic in set(checkpoint.topics.values()) - {"", *self._merge.homes}:
             if self._searches < self._awaited.setdefault(topic, self._searches + CREATION_SEARCHES):
                 return False
-        offsets = []
+        logs: dict[str, dict[_Key, Partition]] = {}
         for key, partition in self._partitions.items():
-            if key in self._deleted:
-                continue
-            first = partition.siblings[0]
-            topics = {topic for topic, home in self._merge.homes.items() if home is first}
-            offset, plain, marks = checkpoint.of(partition, topics)
+            if key not in self._deleted:
+                logs.setdefault(key[0], {})[key] = partition
+        commits: dict[_Key, Commit] = {}
+        for partitions in logs.values():
+            commits |= self._commits(checkpoint, partitions)
+        return not commits or await self._positions.store(commits)
+
+    def _commits(
+        self, checkpoint: Checkpoint, partitions: dict[_Key, Partition]
+    ) -> dict[_Key, Commit]:
+        """Return what to commit for the partitions of one Kafka topic."""
+        first = next(iter(partitions.values())).siblings[0]
+        topics = {topic for topic, home in self._merge.homes.items() if home is first}
+        found = {each: checkpoint.of(each, topics) for each in first.siblings}
+        offsets = {partition: offset for partition, (offset, _, _) in found.items()}
+        needed = self.sightings.needed(found[first][2], offsets)
+        commits = {}
+        for key, partition in partitions.items():
+            offset, plain, marks = found[partition]
             epochs = checkpoint.epochs.get(partition, {})
-            metadata = encode_marks(plain, marks, self._topic_ids.get(key[0], ""), epochs)
+            metadata = encode_marks(plain, marks, self._topic_ids.get(key[0], ""), epochs, needed)
             epoch = next((e for e, end in epochs.items() if end >= offset), max(epochs, default=-1))
-            offsets.append(self._at(*key, offset, metadata, epoch))
-        if not offsets:
-            return True
-        try:
-            done = await self._call(self._consumer.commit, offsets=offsets, asynchronous=False)
-            error = next((each.error for each in done if each.error is not None), None)
-        except kafka().KafkaException as failure:
-            error = failure.args[0]
-        if error is None or any(word in error.name() for word in _RETRIED):
-            return error is None
-        raise PersistenceError(f"cannot commit position {self.group!r}: {error.str()}")
+            commits[key] = Commit(offset, metadata, epoch)
+        return commits
 
 
 def _epoch_of(message: Any) -> int:

@@ -8,9 +8,11 @@ from functools import partial
 import msgspec
 
 from orderwire.kernel import NS_PER_MS, stream
+from orderwire.persistence.marks import Needed
 from orderwire.persistence.merge import Entry, Merge, MergeLimits, Partition
 from orderwire.persistence.past import STREAMS_MAX, Past
 from orderwire.persistence.routing import Router
+from orderwire.persistence.sightings import Sightings
 from orderwire.research.sim.engine.world import ARRIVAL, COMMAND, World
 from orderwire.verify.oracles.durability import violations
 
@@ -33,6 +35,8 @@ class Faults(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     partitions: int = 1
     """Topics grow from one partition to this many, which writers append to independently."""
     compaction: bool = False
+    crowded: bool = False
+    """A position has space only for the marks that it needs, as with many more writers."""
 
 
 class _Writer:
@@ -60,6 +64,8 @@ class _Reader:
         self.partitions: dict[tuple[str, int], Partition] = {}
         self.bounds: dict[int, int] | None = None
         self.committed_count = 0
+        self.sightings = Sightings()
+        self.needed: dict[str, Needed] = {}
 
 
 class DurabilityRun:
@@ -185,6 +191,7 @@ class DurabilityRun:
         if (merge := reader.merge) is not None:
             entry.offset = merge.low_water(reader.partitions[entry.topic, 0])
             entry.bounds = reader.bounds
+            reader.sightings.live.add(entry.stream)
             if len(reader.queue) < QUEUE_MAX and merge.advance(
                 entry.stream, entry.sequence, entry.causes, entry.offset
             ):
@@ -202,6 +209,8 @@ class DurabilityRun:
                     home = reader.partitions.get((topic, 0))
                     reader.partitions[key] = merge.add_partition(offset, len(self._log[key]), home)
                     marks[reader.partitions[key]] = found
+                    needed = reader.needed.get(topic, Needed())
+                    reader.sightings.restore(reader.partitions[key], needed)
             merge.restore(marks, topic)
         merge.attached = True
 
@@ -211,6 +220,7 @@ class DurabilityRun:
             del reader.consumed[reader.committed_count :]
             reader.queue.clear()
             reader.merge, reader.partitions, reader.bounds = None, {}, None
+            reader.sightings = Sightings()
         merge = reader.merge or self._merge(lambda cause: cause.topic in reader.topics, LIMITS)
         if reader.merge is None or merge.blocked or self._world.now_ns // NS_PER_MS % 10 == 0:
             self._attach(reader, merge)
@@ -227,6 +237,7 @@ class DurabilityRun:
                 fetched = log[first : first + self._random.randrange(30)]
                 kept = [copy(each) for each in fetched if each.sample not in self._compacted]
                 self.seen["compaction"] += len(kept) < len(fetched)
+                reader.sightings.add(partition, kept, first + len(fetched))
                 partition.extend(kept, first + len(fetched))
         if merge.blocked:
             ends = {each: len(self._log[key]) for key, each in reader.partitions.items()}
@@ -243,3 +254,14 @@ class DurabilityRun:
                 key: checkpoint.of(p, key[:1]) for key, p in reader.partitions.items()
             }
             reader.committed_count = len(reader.consumed)
+            for topic in reader.topics if self._faults.crowded else ():
+                self._keep_needed_marks(reader, topic)
+
+    def _keep_needed_marks(self, reader: _Reader, topic: str) -> None:
+        committed = {key: it for key, it in reader.committed.items() if key[0] == topic}
+        offsets = {reader.partitions[key]: offset for key, (offset, _, _) in committed.items()}
+        needed = reader.needed[topic] = reader.sightings.needed(committed[topic, 0][2], offsets)
+        for _, _, marks in committed.values():
+            for each in marks.keys() - {*needed.unlogged, *needed.ahead}:
+                self.seen["forgotten"] += 1
+                del marks[each]

@@ -1,0 +1,237 @@
+"""Stores a reader's `Position` as the offsets of a consumer group, and keeps them from expiring.
+
+Marks that do not fit in an offset's metadata go to pages in further groups. A commit writes the
+pages, then the offsets that refer to them, and then empties the previous pages, which lets those
+expire.
+"""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from orderwire.kernel import PersistenceError
+from orderwire.participant.persistent.brokers import REQUEST_S, RETRY_S, Brokers, is_denied, kafka
+from orderwire.participant.persistent.fetching import Key, by_key
+from orderwire.persistence.marks import BYTES_MAX, PAGE_GROUP, Pages, shortened
+
+_LOG = logging.getLogger(__name__)
+
+RENEW_S = 30.0
+"""An idle position is committed again at this interval: half of Kafka's shortest retention."""
+_RETRIED = ("COORD", "TIMED", "TRANSPORT", "UNKNOWN_TOPIC")
+"""Parts of the names of temporary commit errors."""
+
+
+class Commit(NamedTuple):
+    """The position in one partition."""
+
+    offset: int
+    metadata: str
+    leader_epoch: int = -1
+
+
+_Groups = dict[str, dict[Key, Commit]]
+"""Commits by group id and partition."""
+
+
+class PositionStore:
+    """The commits of one reader."""
+
+    def __init__(
+        self, brokers: Brokers, name: str, consumer: Any, call: Callable[..., Awaitable[Any]]
+    ) -> None:
+        """`consumer` has the position's name as its group id, and `call` runs its requests."""
+        self._brokers = brokers
+        self._name = name
+        self._consumer = consumer
+        self._call = call
+        self._admin: Any = None
+        self._stored: _Groups = {name: {}}
+        """What this reader last read or wrote."""
+        self._writing = asyncio.Lock()
+        self._is_idle = True
+        self._may_use_pages = True
+
+    def close(self) -> None:
+        """Release the admin client."""
+        self._admin = None
+
+    async def load(self, keys: Sequence[Key]) -> dict[Key, Commit]:
+        """Return the commits that exist, with their whole metadata. Raises KafkaException."""
+        async with self._writing:
+            own = await self._committed(keys)
+            while True:
+                pages = await self._read(self._pages_of(own))
+                whole = {key: self._joined(key, commit, pages) for key, commit in own.items()}
+                if None not in whole.values():
+                    break
+                before, own = own, await self._committed(keys)  # a predecessor may be committing
+                if own == before:
+                    raise PersistenceError(
+                        f"position {self._name!r} is incomplete: its groups "
+                        f"'{self._name}{PAGE_GROUP}*' were deleted or have expired; set the "
+                        f"offsets of consumer group {self._name!r}, or start again with "
+                        "`orderwire position delete`"
+                    )
+            for group, commits in (pages | {self._name: own}).items():
+                self._stored.setdefault(group, {}).update(commits)
+            return {key: commit for key, commit in whole.items() if commit is not None}
+
+    async def store(self, commits: Mapping[Key, Commit]) -> bool:
+        """Commit; return `False` if that must be retried. Raises PersistenceError."""
+        async with self._writing:
+            try:
+                await self._store(commits)
+            except kafka().KafkaException as failure:
+                error = failure.args[0]
+                if any(word in error.name() for word in _RETRIED):
+                    return False
+                raise PersistenceError(
+                    f"cannot commit position {self._name!r}: {error.str()}"
+                ) from None
+            self._is_idle = False
+            return True
+
+    async def renew(self) -> None:
+        """Repeat the last commit while there is no new one, until cancelled.
+
+        Apache Kafka, and Orderwire's broker up to 0.5.0, delete offsets that are not renewed.
+        """
+        while True:
+            await asyncio.sleep(RENEW_S)
+            async with self._writing:
+                if self._is_idle and self._stored[self._name]:
+                    try:
+                        await self._renew()
+                    except kafka().KafkaException as error:
+                        _LOG.debug("cannot renew position %r: %s", self._name, error)
+                self._is_idle = True
+
+    async def _renew(self) -> None:
+        own = self._stored[self._name]
+        current = (await self._read({self._name: own}))[self._name]
+        # Another reader or an operator may have moved it meanwhile.
+        unchanged = {key: it for key, it in own.items() if current.get(key, it)[:2] == it[:2]}
+        await self._write(
+            {
+                group: {key: self._stored[group][key] for key in keys}
+                for group, keys in self._pages_of(unchanged).items()
+            }
+        )
+        if unchanged:
+            await self._write({self._name: unchanged})
+
+    async def _store(self, commits: Mapping[Key, Commit]) -> None:
+        before = self._stored[self._name]
+        own = {key: it._replace(metadata=shortened(it.metadata)) for key, it in commits.items()}
+        long = {key: it for key, it in commits.items() if len(it.metadata) > BYTES_MAX}
+        pages: _Groups = {}
+        if long and self._may_use_pages:
+            before = await self._committed(list(commits))  # one that timed out may have succeeded
+            references, pages = self._split(long, before)
+            if await self._write_pages(pages):
+                own |= references
+        request = _partitions(own)
+        by_key(await self._call(self._consumer.commit, offsets=request, asynchronous=False))
+        self._stored = pages | {self._name: own}
+        emptied = {
+            group: {key: Commit(own[key].offset, "") for key in keys}
+            for group, keys in self._pages_of({k: before[k] for k in own if k in before}).items()
+        }
+        with contextlib.suppress(kafka().KafkaException):  # they only take space
+            await self._write(emptied)
+
+    def _split(
+        self, long: Mapping[Key, Commit], before: Mapping[Key, Commit]
+    ) -> tuple[dict[Key, Commit], _Groups]:
+        references: dict[Key, Commit] = {}
+        pages: _Groups = {}
+        for key, commit in long.items():
+            in_use = Pages.decode(before[key].metadata) if key in before else None
+            reference, parts = Pages.split(commit.metadata, in_use)
+            references[key] = commit._replace(metadata=reference.encode())
+            for group, part in zip(reference.groups(self._name), parts, strict=True):
+                pages.setdefault(group, {})[key] = Commit(commit.offset, part)
+        return references, pages
+
+    async def _write_pages(self, pages: _Groups) -> bool:
+        """Return whether the brokers allow that."""
+        try:
+            await self._write(pages)
+        except kafka().KafkaException as failure:
+            if not is_denied(failure.args[0]):
+                raise
+            self._may_use_pages = False
+            _LOG.warning(
+                "position %r has too many active writers for one consumer group, so a restarted "
+                "reader may repeat samples; allow Read on the groups with the prefix %r, and "
+                "restart the reader",
+                self._name,
+                self._name + PAGE_GROUP,
+            )
+        return self._may_use_pages
+
+    def _pages_of(self, commits: Mapping[Key, Commit]) -> dict[str, list[Key]]:
+        """Return the partitions for which each group has a page of these commits."""
+        groups: dict[str, list[Key]] = {}
+        for key, commit in commits.items():
+            if (reference := Pages.decode(commit.metadata)) is not None:
+                for group in reference.groups(self._name):
+                    groups.setdefault(group, []).append(key)
+        return groups
+
+    def _joined(self, key: Key, commit: Commit, pages: _Groups) -> Commit | None:
+        if (reference := Pages.decode(commit.metadata)) is None:
+            return commit
+        found = (pages[group].get(key) for group in reference.groups(self._name))
+        text = reference.join([page.metadata for page in found if page is not None])
+        return None if text is None else commit._replace(metadata=text)
+
+    async def _committed(self, keys: Iterable[Key]) -> dict[Key, Commit]:
+        request = [kafka().TopicPartition(*key) for key in keys]
+        return _commits(await self._call(self._consumer.committed, request, REQUEST_S))
+
+    async def _read(self, groups: Mapping[str, Iterable[Key]]) -> _Groups:
+        requests = {
+            group: [kafka().TopicPartition(*key) for key in keys] for group, keys in groups.items()
+        }
+        found = await self._ask("list_consumer_group_offsets", requests)
+        return {group: _commits(partitions) for group, partitions in found.items()}
+
+    async def _write(self, groups: _Groups) -> None:
+        requests = {group: _partitions(commits) for group, commits in groups.items()}
+        for partitions in (await self._ask("alter_consumer_group_offsets", requests)).values():
+            by_key(partitions)
+
+    async def _ask(self, method: str, requests: Mapping[str, list[Any]]) -> dict[str, list[Any]]:
+        """Send one admin request per group, all at once."""
+        if not requests:
+            return {}
+        if self._admin is None:
+            self._admin = self._brokers.client(kafka().admin.AdminClient, {})
+        admin = self._admin
+        futures = {}
+        for group, partitions in requests.items():
+            request = kafka().ConsumerGroupTopicPartitions(group, partitions)
+            futures |= getattr(admin, method)([request], request_timeout=5 * REQUEST_S)
+        while not all(each.done() for each in futures.values()):
+            admin.poll(0)  # a callback could outlive the event loop
+            await asyncio.sleep(RETRY_S / 100)
+        return {group: future.result().topic_partitions for group, future in futures.items()}
+
+
+def _partitions(commits: Mapping[Key, Commit]) -> list[Any]:
+    return [kafka().TopicPartition(*key, *commit) for key, commit in commits.items()]
+
+
+def _commits(partitions: list[Any]) -> dict[Key, Commit]:
+    """Return the commits in a response. Raises KafkaException if a partition has an error."""
+    return {
+        key: Commit(
+            it.offset, it.metadata or "", -1 if it.leader_epoch is None else it.leader_epoch
+        )
+        for key, it in by_key(partitions).items()
+        if it.offset >= 0
+    }
