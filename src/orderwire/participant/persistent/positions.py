@@ -212,7 +212,7 @@ class PositionStore:
         if self._admin is None:
             self._admin = self._brokers.client(kafka().admin.AdminClient, {})
         admin = self._admin
-        futures = {}
+        futures: dict[str, Any] = {}
         for group, partitions in requests.items():
             request = kafka().ConsumerGroupTopicPartitions(group, partitions)
             futures |= getattr(admin, method)([request], request_timeout=5 * REQUEST_S)
