@@ -47,6 +47,8 @@ class Adapter(ABC):
     def __init__(self, topics_in: Selection, topics_out: Selection) -> None:
         self.topics_in, self.topics_out = topics_in, topics_out
         self.report = Report()
+        self.holds_writers = True
+        """Whether writers wait when `send` falls behind. If not, the oldest samples are dropped."""
 
     @abstractmethod
     async def run(self, inbound: Inbound) -> None:

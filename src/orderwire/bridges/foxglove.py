@@ -45,6 +45,7 @@ class FoxgloveAdapter(Adapter):
         from foxglove.websocket import ServerListener
 
         super().__init__(Selection(()), topics_out)
+        self.holds_writers = False
         self._sdk: Any = foxglove
         self._context = foxglove.Context()
         self._channels: dict[tuple[str, Schema], Any] = {}

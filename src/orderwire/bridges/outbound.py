@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 from msgspec.structs import replace
 
@@ -12,11 +12,17 @@ from orderwire.participant import Reader, Sample
 from orderwire.participant.reader import QUEUE_BYTES_MAX, QUEUE_SAMPLES_MAX
 
 COMMIT_INTERVAL_S = 1.0
+HOLD_S = 10.0
+"""Writers stop waiting for a full queue once the other system has taken nothing for this long."""
 _TURN_SAMPLES = 256
 
 
 class Outbound:
-    """Queues live samples while the other system is slow or away, dropping the oldest if full."""
+    """Queues live samples while the other system is slow or away.
+
+    A full queue blocks its readers, and so their writers, as long as the other system takes
+    samples. Otherwise it drops the oldest, until it is half empty again.
+    """
 
     def __init__(self, adapter: Adapter, prefix: str = "") -> None:
         """The adapter gets the names without `prefix`."""
@@ -27,14 +33,17 @@ class Outbound:
         self._current: Sample | None = None
         self._filled, self._idle = asyncio.Event(), asyncio.Event()
         self._idle.set()
+        self._has_space = asyncio.Event()
+        self._is_stuck = False
+        self._taken = 0
 
     @property
     def pending(self) -> int:
         """Samples that the adapter has not taken."""
         return len(self.queue) + (self._current is not None)
 
-    def put(self, sample: Sample) -> None:
-        """Queue a sample."""
+    def put(self, sample: Sample) -> Awaitable[None] | None:
+        """Queue a sample, as a reader's callback. Return what to await before the next one."""
         queue = self.queue
         if not queue:
             self._filled.set()
@@ -43,8 +52,31 @@ class Outbound:
             sample = replace(sample, topic=sample.topic.removeprefix(self._prefix))
         queue.append(sample)
         self._bytes += len(sample.data)
-        while len(queue) > QUEUE_SAMPLES_MAX or self._bytes > QUEUE_BYTES_MAX:
-            self._bytes -= len(queue.popleft().data)
+        if not self._exceeds(1):
+            return None
+        if self._adapter.holds_writers and not self._is_stuck:
+            return self._wait_for_space()
+        self._drop_oldest()
+        return None
+
+    def _exceeds(self, share: float) -> bool:
+        """Whether the queue is over this fraction of a limit."""
+        return len(self.queue) > share * QUEUE_SAMPLES_MAX or self._bytes > share * QUEUE_BYTES_MAX
+
+    async def _wait_for_space(self) -> None:
+        with self._adapter.report.waiting("writers of the --out topics wait for the other system"):
+            while not self._is_stuck and self._exceeds(0.5):
+                taken = self._taken
+                self._has_space.clear()
+                try:
+                    await asyncio.wait_for(self._has_space.wait(), HOLD_S)
+                except TimeoutError:
+                    self._is_stuck = self._taken == taken
+        self._drop_oldest()
+
+    def _drop_oldest(self) -> None:
+        while self._exceeds(1):
+            self._bytes -= len(self.queue.popleft().data)
             self._adapter.report.drop(
                 "out", "overflow", "the other system is slow or away; dropping the oldest samples"
             )
@@ -61,6 +93,10 @@ class Outbound:
                         await self._filled.wait()
                     self._current = queue.popleft()
                     self._bytes -= len(self._current.data)
+                    self._taken += 1
+                    if not self._exceeds(0.5):
+                        self._is_stuck = False
+                        self._has_space.set()
                 await send(self._current)
                 self._current = None
             await asyncio.sleep(0)

@@ -70,6 +70,7 @@ class Recorder(Closing):
         self._rows: list[Sample] = []
         self._orders: list[bytes | None] = []
         self._bytes = 0
+        self._failure: OSError | None = None
         metadata = {_VERSION_KEY: RECORDING_VERSION, _ORDER_KEY: msgspec.json.encode(order)}
         self._schema = pa.schema(_FIELDS, metadata=metadata)
         self._file = self.path.open("wb" if overwrite else "xb")
@@ -88,9 +89,11 @@ class Recorder(Closing):
             self.flush()
 
     def flush(self) -> None:
-        """Write the buffered samples."""
+        """Write the buffered samples. After a failed write, every call raises its OSError."""
         rows, self._rows, self._bytes = self._rows, [], 0
         orders, self._orders = self._orders, []
+        if self._failure is not None:
+            raise self._failure
         if rows:
             columns: list[Sequence[object]] = [
                 [row.topic for row in rows],
@@ -109,15 +112,19 @@ class Recorder(Closing):
             arrays = [
                 pa.array(column, field.type) for column, field in zip(columns, _FIELDS, strict=True)
             ]
-            self._writer.write_batch(pa.record_batch(arrays, schema=self._schema))
-            self._file.flush()
+            try:
+                self._writer.write_batch(pa.record_batch(arrays, schema=self._schema))
+                self._file.flush()
+            except OSError as error:
+                self._failure = error
+                raise
 
     def close(self) -> None:
         """Write the buffered samples and the footer."""
         if not self._file.closed:
-            self.flush()
-            self._writer.close()
-            self._file.close()
+            with self._file:
+                self.flush()
+                self._writer.close()
 
 
 class Recording:

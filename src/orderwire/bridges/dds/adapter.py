@@ -72,6 +72,7 @@ class DdsAdapter(Adapter):
         self._progress = Progress(self.report)
         self._known = KnownTopics(self.report)
         self._max_age_s = max_age_s
+        self.holds_writers = not max_age_s
         self._held: deque[Sample] = deque()
         self._draining: asyncio.Task[None] | None = None
         self._stopping = False

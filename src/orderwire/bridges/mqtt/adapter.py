@@ -132,6 +132,7 @@ class MqttAdapter(Adapter):
         """All names of the server, including those that it has without `origin`."""
         self._retained, self._sessions = retained, sessions
         self._max_age_s = max_age_s
+        self.holds_writers = not max_age_s
         self._subscription = Subscription(topics_in, self.report, lasts=bool(server.session_s))
         self._sequences = Sequences(self.report, self._subscription.receives_all)
         self._served_until_ns = time.monotonic_ns()
