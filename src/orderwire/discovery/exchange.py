@@ -213,6 +213,8 @@ class Exchange:
 
     def arm(self) -> None:
         """Set the timer to the next pull, or cancel it if there is none or pulls are deferred."""
+        if not self._pulls:
+            self._deadlines.clear()  # a pull that ends at once never reaches `_first_due`
         if self._pulls and not self.joining and self._roster.me is not None:
             self._timers.set(FETCH, self._first_due())
         else:

@@ -37,7 +37,8 @@ class FrameBuffer:
         self._size_bytes = size_bytes
         self._preallocate_max = preallocate_bytes_max
         self._lent_min, self._lent = lent_bytes_min, False
-        self._view = memoryview(bytearray(size_bytes))
+        self._view = memoryview(b"")
+        """Allocated for the first read, so that a connection that sends nothing costs little."""
         self._start = self._end = 0
         self._needed = header.size
 
@@ -58,7 +59,7 @@ class FrameBuffer:
                 self._start, self._end, size = 0, held, len(self._view)
         if not held:
             self._start = self._end = 0
-            if size > self._preallocate_max:
+            if not 0 < size <= self._preallocate_max:
                 self._view = memoryview(bytearray(self._size_bytes))
         elif self._start + self._needed > size:
             partial = self._view[self._start : self._end]

@@ -172,7 +172,7 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
                 self._inner.buffer_updated(filled)
 
     def _flush(self) -> None:
-        if self._outgoing.pending and not self.is_closing():
+        if not self.is_closing() and self._outgoing.pending:
             self._socket.write(self._outgoing.read())
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -182,7 +182,10 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
                 "the peer did not complete the TLS handshake, so it may have no credentials or "
                 f"run Orderwire 0.1.0; {_REMEDY}"
             )
-        self._inner.connection_lost(self._error or exc)
+        # Reference cycles keep this object until a full collection, but need not keep the buffers.
+        inner, self._inner, self._secured = self._inner, asyncio.BufferedProtocol(), None
+        del self._tls, self._incoming, self._outgoing
+        inner.connection_lost(self._error or exc)
 
     def pause_writing(self) -> None:
         """Notify the inner protocol."""
@@ -228,6 +231,8 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
 
     def close(self) -> None:
         """Close after the buffered data has been sent."""
+        if self.is_closing():
+            return
         with contextlib.suppress(ssl.SSLError):
             self._tls.unwrap()
         self._flush()
