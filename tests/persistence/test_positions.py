@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from broker_harness.persistent_topics import (
+    FIFO,
     WAIT_S,
     administer,
     asynchronous,
@@ -171,3 +172,28 @@ def test_the_stored_formats_are_read_and_written_unchanged():
     assert needed == ({7}, set(range(FIRST, FIRST + 220)))
     assert marks.encode_marks(plain, found, *marks.decode_log(text), needed) == text
     assert marks.decode_needed("orderwire1 10 7:2 5:3") == ((), {5, 7})
+
+
+@pytest.mark.extended
+@pytest.mark.ci_cases("1")
+@pytest.mark.parametrize("partitions", [1, 3])
+@asynchronous
+async def test_live_samples_of_many_writers_are_not_repeated(orderwire_broker, name, partitions):
+    """Each topic is a stream in one Kafka topic. The reader commits before the log has them."""
+    options = {"kafka_topic": name, "partitions": partitions}
+    start = {"order": FIFO, "start": Position(name)}
+    async with Participant("ana", brokers=orderwire_broker) as ana:
+        writers = [ana.writer(persistent(f"{name}/{each}", **options)) for each in range(250)]
+        for writer in writers:
+            writer.write(b"first")
+        await ana.flush(WAIT_S)
+        reader = ana.reader(f"{name}/*", **start)
+        await data(reader, len(writers))
+        await reader.wait_replayed(WAIT_S)
+        for writer, payload in zip(writers * 2, numbers(500), strict=True):
+            writer.write(payload, key=payload)
+        taken = await data(reader, 400)
+        await reader.commit(WAIT_S)
+        reader.close()
+        taken += await data(ana.reader(f"{name}/*", **start), 100)
+    assert sorted(taken) == sorted(numbers(500))

@@ -76,7 +76,7 @@ class Shard(StateShard):
         respond: Respond,
     ) -> None:
         super().__init__(broker, partition)
-        self._groups = GroupCoordinator(settings, chance, broker.topics)
+        self._groups = GroupCoordinator(settings, chance, broker.topics, broker.retention_clock)
         self._respond = respond
         self._expected: dict[int, Request] = {}
         self._deleted_while_loading: list[Topic] = []

@@ -29,6 +29,7 @@ from orderwire.broker.partitions import LEADER_EPOCH, Partition
 from orderwire.broker.ports import PartitionOwner
 from orderwire.broker.replica_manager.replicas import Replicas
 from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, reply
+from orderwire.broker.retention_clock import RetentionClock
 from orderwire.broker.standalone_logs import StandaloneLogs
 from orderwire.broker.wire.batch import walk
 from orderwire.broker.wire.records import Record, build_batch
@@ -59,6 +60,7 @@ class ShardHost(PartitionOwner, Protocol):
 
     opening: StandaloneLogs
     parked: ParkedRequests
+    retention_clock: RetentionClock
     space: DiskSpace | None
     warnings: OperatorWarnings
 

@@ -6,7 +6,7 @@ from contextlib import ExitStack
 import click
 import msgspec
 
-from orderwire.cli.options.joining import Joining, joins_group
+from orderwire.cli.options.joining import Joining, joins_group, tell_drop
 from orderwire.cli.options.paths import OVERWRITE, check_output
 from orderwire.cli.options.times import TIME_HELP, time_ns
 from orderwire.cli.output import EXIT_GOOD, emit_json, progress
@@ -17,11 +17,13 @@ from orderwire.cli.shell.mcap_files import McapRecorder
 from orderwire.cli.shell.names import WILDCARDS_HELP, bridged_name, reader_pattern
 from orderwire.kernel.extras import optional_imports
 from orderwire.kernel.paths import local_path
-from orderwire.participant import Fifo, Order, Sample
+from orderwire.participant import Dropped, Fifo, Order, Sample
 from orderwire.participant.recording import Recorder, RecordingError
 
 FLUSH_INTERVAL_S = 1.0
 """A crash costs at most what was read in this time."""
+_NOT_MISSED = ("unclaimed", "unsent", "unconfirmed")
+"""Reasons of `Dropped` that follow from a reader leaving."""
 _RECORDERS: dict[str, type[Recorder] | type[McapRecorder]] = {
     ".arrow": Recorder,
     ".mcap": McapRecorder,
@@ -77,7 +79,8 @@ def command(
     """Record received samples in FILE, which ends in .mcap or .arrow. Only MCAP keeps schemas.
 
     Stops on Ctrl-C, after --count samples or after --seconds. Use `orderwire replay` to publish
-    the recording again. Without --order it adopts, and records, each writer's order.
+    the recording again. Without --order it adopts, and records, each writer's order. Writers
+    whose order has no lifetime wait if the recording falls behind.
 
     With --start or --end it saves that window of the persistent topics from the log instead, in
     replay order, and ends. It exits with status 1 if part of the window has expired or is missing.
@@ -97,7 +100,15 @@ def command(
 
     async def work(stop: asyncio.Event) -> int:
         order = joining.chosen_order()
-        participant = joining.participant()
+        dropped = 0
+
+        def on_drop(drop: Dropped) -> None:
+            nonlocal dropped
+            tell_drop(drop)
+            if drop.reason not in _NOT_MISSED:
+                dropped += drop.count
+
+        participant = joining.participant(on_drop=on_drop)
         path = local_path(file)
         if path.suffix not in _RECORDERS:
             raise RecordingError(
@@ -127,15 +138,20 @@ def command(
                         await asyncio.sleep(FLUSH_INTERVAL_S)
                         recorder.flush()
 
-                fixed = [] if order is None else subscribe(participant, patterns, order, on_sample)
-                readers = fixed or adopt_writers(participant, patterns, on_sample)
+                fixed = []
+                if order is not None:
+                    fixed = subscribe(participant, patterns, order, on_sample, hold=True)
+                readers = fixed or adopt_writers(participant, patterns, on_sample, hold=True)
                 progress(f"recording to {file}; press Ctrl-C to stop")
                 waits = [flush(), report_incompatible(fixed), participant.lost(), stop.wait()]
                 if seconds is not None:
                     waits.append(asyncio.sleep(seconds))
                 await first_of(*waits)
+                for reader in readers:
+                    reader.close()
+                for reader in readers:  # however long the queued samples take
+                    await reader.stopped()
                 counters = participant.counters
-                dropped = sum(r.counters.dropped + r.counters.expired for r in readers)
         if not recorder.samples and order is not None:
             progress(f"nothing was recorded; only writers with order {order.label} match (--order)")
         summary = {

@@ -48,7 +48,8 @@ from orderwire.broker.consumer_groups.positions import after_reset, is_permanent
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import MemoryStorage
 from orderwire.broker.metadata.topics import Topic, TopicSettings, TopicStore
-from orderwire.kernel import Instant
+from orderwire.broker.retention_clock import RetentionClock
+from orderwire.kernel import NS_PER_MS, Instant
 
 TopicPartition = tuple[str, int]
 Group = ClassicGroup | MigratingGroup
@@ -107,11 +108,16 @@ class GroupCoordinator:
     """The groups in one partition of `__consumer_offsets`."""
 
     def __init__(
-        self, settings: GroupSettings, chance: Random, topics: TopicStore | None = None
+        self,
+        settings: GroupSettings,
+        chance: Random,
+        topics: TopicStore | None = None,
+        clock: RetentionClock | None = None,
     ) -> None:
         """Groups of the consumer protocol are assigned the partitions of `topics`."""
         self._settings = settings
         self._chance = chance
+        self._clock = clock or RetentionClock()
         self._topics = topics or TopicStore(MemoryStorage(), TopicSettings(), chance)
         self._groups: dict[str, Group] = {}
         self._pending = PendingOffsets()
@@ -576,9 +582,12 @@ class GroupCoordinator:
         if is_permanent(kept):
             return False
         if kept.expires_at is not None:
-            return kept.expires_at <= now
+            return self._age_ns(kept.committed_at, now) >= kept.expires_at - kept.committed_at
         last_use = max(kept.committed_at, group.since) if group.generation else kept.committed_at
-        return last_use + self._settings.offsets_retention_ns <= now
+        return self._age_ns(last_use, now) >= self._settings.offsets_retention_ns
+
+    def _age_ns(self, since: Instant, now: Instant) -> int:
+        return self._clock.elapsed_ms(since // NS_PER_MS, now // NS_PER_MS) * NS_PER_MS
 
     def _drop_offsets(self, group: Group, keys: Iterable[TopicPartition]) -> GroupEffects:
         effects = _delete_offsets(group, keys)

@@ -436,7 +436,10 @@ class _Bridge:
             ]
             return self._readers
         put, history = self._outbound.put, TransientLocal()
-        self._readers = subscribe(participant, patterns, None, put, own=False, durability=history)
+        hold = self._adapter.holds_writers
+        self._readers = subscribe(
+            participant, patterns, None, put, own=False, durability=history, hold=hold
+        )
         return []
 
     async def _run_until_finished(self, inbound: Inbound, logs: list[Reader]) -> None:

@@ -1,6 +1,7 @@
 """`orderwire sub`: print samples, whatever the writers' quality of service."""
 
 import asyncio
+import sys
 from datetime import datetime
 
 import click
@@ -90,7 +91,8 @@ def command(
 
     Without --order it adopts each writer's order, and receives transient-local history. Protobuf
     and ROS 2 payloads are shown as JSON. On a terminal, control characters are escaped. Runs until
-    Ctrl-C or --count.
+    Ctrl-C or --count. If the output is a file or a pipe, writers whose order has no lifetime wait
+    for it.
     """
     if raw and as_json:
         raise click.UsageError("give either --raw or --json")
@@ -110,9 +112,11 @@ def command(
                 reader = participant.reader(names[0], order=order, start=begin)
                 await _print_log(reader, printer, stop, commit=position is not None)
                 return EXIT_GOOD
-            fixed = [] if order is None else subscribe(participant, names, order, printer)
+            fixed, hold = [], not sys.stdout.isatty()
             if order is None:
-                adopt_writers(participant, names, lambda sample, _: printer(sample))
+                adopt_writers(participant, names, lambda sample, _: printer(sample), hold=hold)
+            else:
+                fixed = subscribe(participant, names, order, printer, hold=hold)
             progress(f"subscribed to {' '.join(names)}")
             await first_of(report_incompatible(fixed), participant.lost(), stop.wait())
         return EXIT_GOOD

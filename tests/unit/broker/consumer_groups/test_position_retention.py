@@ -9,7 +9,8 @@ import pytest
 from orderwire.broker.consumer_groups.coordinator import GroupCoordinator
 from orderwire.broker.consumer_groups.group_model import CommittedOffset, GroupSettings
 from orderwire.broker.consumer_groups.log_records import decode_record, encode_records
-from orderwire.kernel import NS_PER_S, Instant
+from orderwire.broker.retention_clock import RetentionClock, Uptime
+from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 
 START = Instant(1_700_000_000 * NS_PER_S)
 YEAR_LATER = Instant(START + 365 * 86_400 * NS_PER_S)
@@ -17,9 +18,9 @@ FIXTURES = Path(__file__).parents[3] / "persistence"
 RELEASED = [json.loads((FIXTURES / f"format-{n}.json").read_bytes())["position"] for n in (1, 2)]
 
 
-def after_a_year(*metadata: str, member: str = "") -> GroupCoordinator:
+def after_a_year(*metadata: str, member: str = "", clock=None) -> GroupCoordinator:
     """Commit offsets 0, 1, ... with this metadata, and restart the coordinator a year later."""
-    before, after = (GroupCoordinator(GroupSettings(), Random(1)) for _ in range(2))
+    before, after = (GroupCoordinator(GroupSettings(), Random(1), clock=clock) for _ in range(2))
     for offset, text in enumerate(metadata):
         offsets = {("t", 0): CommittedOffset(offset, -1, text, START)}
         for effect in before.commit("g", member, offsets, START)[1]:
@@ -49,3 +50,9 @@ def test_other_offsets_expire(metadata):
 
 def test_a_position_that_a_consumer_group_has_taken_over_expires():
     assert after_a_year(RELEASED[1], "", member="consumer-1").group_count == 0
+
+
+def test_a_long_shutdown_does_not_count_towards_the_retention():
+    clock, stop_ms, start_ms = RetentionClock(), START // NS_PER_MS, YEAR_LATER // NS_PER_MS
+    clock.start(Uptime(seen_ms=stop_ms, latest_ms=stop_ms), start_ms, start_ms, is_restored=False)
+    assert after_a_year("", clock=clock).group_count == 1
