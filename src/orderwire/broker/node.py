@@ -206,9 +206,8 @@ class Broker(BrokerState):
             for partition in self.all_partitions():
                 self._maintain(partition, now)
         self.space.refresh(self._partition_count)
+        self.disk_usage.check(now)
         full = self.space.full
-        if full is not None:
-            self.warnings.add("disk full", f"refusing new records: {full.message}", now)
         if self.replicas is not None:
             self.replicas.check_space(now, full=full is not None)
         elif full is None:

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator
 from typing import Any, Protocol, TypeAlias
 
+from orderwire.broker.disk_usage import DiskUsage
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import (
     LogConfig,
@@ -134,6 +135,7 @@ class ReplicaHost(PartitionOwner, Protocol):
     dynamic: DynamicConfig
     remove_replica: Callable[[Topic, int], None]
     space: DiskSpace | None
+    disk_usage: DiskUsage
     warnings: OperatorWarnings
 
     def add(self, partition: Partition) -> None:

@@ -21,6 +21,17 @@ _PLAIN = Struct(">ii")
 _FLEXIBLE = Struct(">iiB")
 
 
+class Endpoint(msgspec.Struct, frozen=True):
+    """A listener for clients."""
+
+    name: str
+    """Empty for the main one."""
+    protocol: str
+    """Kafka's name, such as `SASL_SSL`."""
+    bound: tuple[str, int]
+    advertised: tuple[str, int]
+
+
 class Client(msgspec.Struct, frozen=True):
     """A client connection, and the address of this broker that is advertised to it."""
 

@@ -9,10 +9,12 @@ from typing import Any
 import msgspec
 
 from orderwire.broker.compaction.cleaner import Cleaner
+from orderwire.broker.compaction.trimming import is_trimmable
 from orderwire.broker.consumer_groups.group_model import GroupEffects
 from orderwire.broker.consumer_groups.journal import Journal
 from orderwire.broker.consumer_groups.responses import group_response
 from orderwire.broker.coordinators import Coordinator, Shards
+from orderwire.broker.disk_usage import DiskUsage
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.flush import Flush
 from orderwire.broker.internal_topics import StateShards, free_reserved_names
@@ -44,6 +46,7 @@ from orderwire.broker.replica_manager.replicas import DoAside, OpenReplica, Repl
 from orderwire.broker.replication.effects import Effects
 from orderwire.broker.replication.replica import Replica
 from orderwire.broker.replication.settings import Mode
+from orderwire.broker.replies import Endpoint
 from orderwire.broker.retention_clock import RetentionClock
 from orderwire.broker.scrub import Scrub
 from orderwire.broker.security.guard import Guard
@@ -58,6 +61,8 @@ from orderwire.kernel import NS_PER_MS, Instant
 _CODECS = {each.name.lower(): each for each in Compression} | {"uncompressed": Compression.NONE}
 _INDEX_INTERVAL_BYTES_MAX = 64 << 10
 """Bounds the scan that finds an offset, which runs on the event loop."""
+_HURRY_NS = 500 * NS_PER_MS
+"""Space is freed this soon after a deletion or a change of retention."""
 
 
 RemoveLogs = Callable[[Topic], None]
@@ -89,6 +94,9 @@ class BrokerState:
         self.requests: Counter[int] = Counter()
         """By API key, without the produce requests of the fast paths."""
         self.space = space
+        self.disk_usage = DiskUsage(self)
+        self.endpoints: list[Endpoint] = []
+        """The runtime's listeners for clients."""
         self._clock_offset_ms = 0
         self.retention_clock = RetentionClock()
         self.refused = RefusedProducers()
@@ -173,7 +181,7 @@ class BrokerState:
         return self.replicas is None or self.replicas.cluster.is_current()
 
     def space_refusal(self, size: int) -> Refused | None:
-        """Account for `size` bytes of new records, or return the reason to refuse them."""
+        """Account for `size` bytes of new records, or return why the disk takes none at all."""
         return None if self.space is None else self.space.refusal(size)
 
     # -- for the handlers -------------------------------------------------------------------
@@ -367,6 +375,9 @@ class BrokerState:
     def log_config(self, topic: Topic) -> LogConfig:
         """Return the configuration of a topic's logs, with the clock offset and flush policy."""
         config = log_config(self.topics, topic)
+        if self.space is not None:
+            segment_bytes = min(config.segment_bytes, self.space.segment_bytes_max())
+            config = msgspec.structs.replace(config, segment_bytes=segment_bytes)
         # Group records take their timestamps from the broker's monotonic clock.
         offset_ms = 0 if topic.is_internal else self._clock_offset_ms
         config = msgspec.structs.replace(
@@ -457,8 +468,17 @@ class BrokerState:
     def _start_moved(self, partition: Partition, now: Instant) -> None:
         if partition.log.obsolete:
             self._removing[partition] = None
+        log = partition.log
+        if log.has_deleted_prefix and not partition.of.is_internal:
+            if log.start_offset == log.end_offset:
+                self._hurry_retention(now)
+            elif is_trimmable(log):
+                self.cleaner.hurry(Instant(now + _HURRY_NS))
         if self.replicas is not None and partition.replica is not None:
             self.replicas.have(partition, lambda replica: replica.start_moved(now), now)
+
+    def _hurry_retention(self, now: Instant) -> None:
+        self._next_retention = min(self._next_retention, Instant(now + _HURRY_NS))
 
     def _dynamic_changed(self, now: Instant) -> None:
         self.quotas.configure(self.dynamic.document.quotas)
@@ -471,6 +491,8 @@ class BrokerState:
         config = self.log_config(topic)
         for partition in self._partitions[topic.name]:
             if partition is not None:
+                if _retention(partition.log.config) != _retention(config):
+                    self._hurry_retention(now)
                 partition.log.config = config
                 partition.of = topic
                 self._flush_due.pop(partition, None)
@@ -507,6 +529,10 @@ class BrokerState:
             partition.high_watermark = end
             if partition.waiting:
                 self.parked.look_again(partition.waiting)
+
+
+def _retention(config: LogConfig) -> tuple[int, int]:
+    return config.retention_bytes, config.retention_ms
 
 
 def _storage_error(work: Callable[[], None]) -> StorageError | None:

@@ -12,6 +12,7 @@ from msgspec.structs import asdict
 from orderwire.aio.monitoring.families import Family, Labels, by, counter, gauge
 from orderwire.aio.server.disk_watch import HUNG_S, SLOW_S
 from orderwire.aio.server.server import BrokerServer
+from orderwire.broker.disk_usage import Level
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.health import lagging_replicas, live_brokers, offline_partitions
 from orderwire.broker.log import Refused
@@ -134,8 +135,10 @@ class BrokerMetrics:
             yield gauge("disk_size_bytes", "Size of the data file system.", usage.total)
             yield gauge("disk_free_bytes", "Space available on it.", usage.free)
         space, scrub = self._broker.space, self._broker.scrub
-        full = space is not None and space.full is not None
-        yield gauge("disk_full", "Whether new records are refused.", full)
+        level = self._broker.disk_usage.level
+        full = level >= Level.RATIONED or (space is not None and space.full is not None)
+        yield gauge("disk_low", "Whether the disk will soon be full.", full or level >= Level.LOW)
+        yield gauge("disk_full", "Whether new records of any topic are refused.", full)
         corrupt = sum(not one.log.is_readable for one in self._broker.all_partitions())
         yield gauge("corrupt_partitions", "Logs with offsets that consumers cannot pass.", corrupt)
         yield counter("scrub_bytes", "Bytes checked for corruption.", scrub.bytes_read)

@@ -1,12 +1,14 @@
-"""Schedules compaction: one log of each size class at a time, in other threads."""
+"""Schedules compaction and trimming: one log of each size class at a time, in other threads."""
 
 from bisect import bisect_left
 from collections import Counter, deque
 from contextlib import suppress
 from functools import partial
-from typing import Protocol
+from typing import Protocol, TypeAlias
 
-from orderwire.broker.compaction.job import Compaction, Work
+from orderwire.broker.compaction.job import Compaction
+from orderwire.broker.compaction.rewriting import Work
+from orderwire.broker.compaction.trimming import Trimming, is_trimmable
 from orderwire.broker.log import LogDamaged, StorageError
 from orderwire.broker.log.model import UNLIMITED
 from orderwire.broker.partitions import Partition
@@ -20,6 +22,8 @@ _PLANS_PER_WAKE = 100
 _SMALL_BYTES = 32 << 20
 _MEDIUM_BYTES = 1 << 30
 """Each size class has its own queue, so that no log waits for the pass of a much larger one."""
+
+_Job: TypeAlias = Compaction | Trimming
 
 
 class CleanerHost(ReplicaHost, Protocol):
@@ -53,6 +57,11 @@ class Cleaner:
         small, medium, large = self._queues
         return earliest(small.due, medium.due, large.due)
 
+    def hurry(self, due: Instant) -> None:
+        """Look for work by this time."""
+        for queue in self._queues:
+            queue.hurry(due)
+
     def wake(self, now: Instant) -> None:
         """Start the next steps, when it is time."""
         for queue in self._queues:
@@ -78,8 +87,16 @@ class _Queue:
         self.due: Instant | None = Instant(now + broker.settings.cleaner_interval_ns)
         """None while the worker is busy."""
         self._queue: deque[Partition] = deque()
-        self._running: tuple[Partition, Compaction] | None = None
-        self._paused: dict[Partition, Compaction] = {}
+        self._running: tuple[Partition, _Job] | None = None
+        self._paused: dict[Partition, _Job] = {}
+        self._next_round: Instant | None = None
+        """Set by `hurry`, until a round begins."""
+
+    def hurry(self, due: Instant) -> None:
+        """Begin the next round by this time, or as soon as the current one has ended."""
+        self._next_round = earliest(self._next_round, due)
+        if self.due is not None:
+            self.due = min(self.due, due)
 
     def wake(self, now: Instant) -> None:
         """Start the next step, when it is time."""
@@ -94,8 +111,9 @@ class _Queue:
     def _choose(self, now: Instant) -> None:
         broker = self._broker
         if not self._queue:
-            compacted = (each for each in broker.all_partitions() if each.log.config.compacts)
-            self._queue.extend(each for each in compacted if each not in self._paused)
+            self._next_round = None
+            wanted = filter(_may_have_work, broker.all_partitions())
+            self._queue.extend(each for each in wanted if each not in self._paused)
             self._queue.extend(self._paused)
         for _ in range(min(len(self._queue), _PLANS_PER_WAKE)):
             partition = self._queue.popleft()
@@ -111,27 +129,36 @@ class _Queue:
             ):
                 continue
             try:
-                job = Compaction(
-                    log,
-                    (partition.replica or partition).high_watermark,
-                    now // NS_PER_MS,
-                    keys_max=broker.settings.cleaner_keys_max,
-                    spare_bytes=broker.space.spare_bytes if broker.space else lambda: UNLIMITED,
-                )
+                job = self._plan(partition, now)
             except StorageError as error:
                 self._failed(partition, error, now)
                 continue
-            if job.is_due and job.is_valid:
+            if job is not None and job.is_due and job.is_valid:
                 self._running = partition, job
                 self._taken.add(partition)
                 return
         self._rest(now)
 
+    def _plan(self, partition: Partition, now: Instant) -> _Job | None:
+        """Raises StorageError."""
+        broker, log = self._broker, partition.log
+        high_watermark = (partition.replica or partition).high_watermark
+        spare_bytes = broker.space.spare_bytes if broker.space else lambda: UNLIMITED
+        if log.compaction.state.swap is None and is_trimmable(log):
+            return Trimming(log, high_watermark, spare_bytes)
+        if not (log.config.compacts or log.compaction.state.swap is not None):
+            return None
+        keys_max = broker.settings.cleaner_keys_max
+        return Compaction(
+            log, high_watermark, now // NS_PER_MS, keys_max=keys_max, spare_bytes=spare_bytes
+        )
+
     def _rest(self, now: Instant) -> None:
         has_more = self._queue or self._paused
         self.due = Instant(now + (0 if has_more else self._broker.settings.cleaner_interval_ns))
+        self.due = earliest(self.due, self._next_round)
 
-    def _step(self, partition: Partition, job: Compaction, now: Instant) -> None:
+    def _step(self, partition: Partition, job: _Job, now: Instant) -> None:
         broker = self._broker
         if not (broker.has(partition) and job.is_valid):
             self._end(partition, job, None, now)
@@ -155,7 +182,7 @@ class _Queue:
         broker.aside(partial(_attempt, work), partial(self._worked, partition, job), now)
 
     def _worked(
-        self, partition: Partition, job: Compaction, error: Exception | None, now: Instant
+        self, partition: Partition, job: _Job, error: Exception | None, now: Instant
     ) -> None:
         self.due = now
         if error is not None:
@@ -165,9 +192,7 @@ class _Queue:
         if self._broker.replicas is not None:
             self._broker.replicas.lost.synced(partition, now)
 
-    def _end(
-        self, partition: Partition, job: Compaction, error: Exception | None, now: Instant
-    ) -> None:
+    def _end(self, partition: Partition, job: _Job, error: Exception | None, now: Instant) -> None:
         self._running = None
         self._taken.discard(partition)
         self._rest(now)
@@ -191,6 +216,12 @@ class _Queue:
                 f"compaction of {partition.topic}-{partition.index} will be retried: {error!r}"
             )
             self._broker.warnings.add("compaction", message, now)
+
+
+def _may_have_work(partition: Partition) -> bool:
+    """Coordinators keep their own logs short."""
+    log = partition.log
+    return log.config.compacts or (log.has_deleted_prefix and not partition.of.is_internal)
 
 
 def _attempt(work: Work) -> Exception | None:

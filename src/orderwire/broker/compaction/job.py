@@ -2,15 +2,20 @@
 
 from collections.abc import Callable, Generator, Iterator
 from functools import partial
-from typing import TypeAlias
 
-from orderwire.broker.compaction.rewriting import Pass, SegmentWriter, read_chunks
+from orderwire.broker.compaction.rewriting import (
+    Pass,
+    SegmentWriter,
+    Work,
+    discard_output,
+    output_segment,
+    read_chunks,
+    swap_steps,
+)
 from orderwire.broker.log import PartitionLog
 from orderwire.broker.log.arrival import store_arrival
-from orderwire.broker.log.compaction_state import COMPACTING
 from orderwire.broker.log.cutting import keep_producers
 from orderwire.broker.log.epochs import EpochHistory
-from orderwire.broker.log.index import SparseIndex
 from orderwire.broker.log.model import UNLIMITED
 from orderwire.broker.log.segment import Segment
 
@@ -19,9 +24,6 @@ KEYS_MAX = 12_000_000
 _GROUP_SEGMENTS_MAX = 256
 _EXPIRY_STEPS = 16
 """Passes within this fraction of `delete.retention.ms` share one expiry time."""
-
-Work: TypeAlias = Callable[[], object]
-"""Blocks, and may run in another thread. Raises StorageError."""
 
 
 class Compaction:
@@ -98,14 +100,11 @@ class Compaction:
     def close(self) -> None:
         """Delete unfinished output. No work may be running. Raises StorageError."""
         self._steps.close()
-        log = self._log
-        if log.is_usable and log.compaction.state.swap is None:
-            log.compaction.save()  # the file must not name a swap whose segment is gone
-            log.storage.remove(COMPACTING)
+        discard_output(self._log)
 
     def _run(self) -> Generator[Work, None, None]:
         log, file = self._log, self._log.compaction
-        yield from self._swap()
+        yield from swap_steps(log)
         while True:
             expired = max(file.state.expired, self._expired())
             current = Pass(log, self._limit, self._keys_max, expired)
@@ -194,16 +193,8 @@ class Compaction:
     ) -> Generator[Work, None, bool]:
         """Replace a group of segments. Return False if retention took a part of it meanwhile."""
         log, storage = self._log, self._log.storage
-        base, end = group[0].base_offset, group[-1].next_offset
-        new = Segment(
-            storage,
-            base,
-            storage.create(COMPACTING),
-            next_offset=base,
-            index=SparseIndex(),
-            began_ms=group[0].began_ms,
-        )
-        new.written_ms, new.modified_ms = group[-1].written_ms, group[-1].modified_ms
+        end = group[-1].next_offset
+        new = output_segment(log, group)
         writer = SegmentWriter(new, log.config.index_interval_bytes, self._spare_bytes())
 
         def finish() -> None:
@@ -225,19 +216,9 @@ class Compaction:
             return False
         self.removed_bytes += sum(each.size for each in group) - new.size
         del segment
-        yield from self._swap()
+        yield from swap_steps(log)
         yield group.clear  # closing a deleted file frees its blocks, which takes time
         return True
-
-    def _swap(self) -> Iterator[Work]:
-        """Perform `PartitionLog.finish_swap` with the syncs in the worker."""
-        log = self._log
-        if log.compaction.state.swap is not None:
-            yield log.compaction.save
-            log.install_swap()
-            yield log.storage.sync_directory
-            log.end_swap()
-        yield log.compaction.save
 
     def _record(self, current: Pass, expired: int) -> None:
         """Advance the cleaned offset, and start the clock of the tombstones that were kept."""

@@ -1,18 +1,22 @@
 """The blocking part of a compaction pass: map keys to offsets, then copy what survives.
 
-This code runs in a worker thread. It reads closed segments and changes nothing that a log uses.
+The reading and writing run in a worker thread, on closed segments, and change nothing that a log
+uses. `output_segment`, `swap_steps` and `discard_output` are for the log's thread.
 """
 
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from typing import TypeAlias
 
 import msgspec
 
 from orderwire.broker.compaction.offset_map import OffsetMap, Records
 from orderwire.broker.log import PartitionLog
 from orderwire.broker.log.checking import checked
+from orderwire.broker.log.compaction_state import COMPACTING
 from orderwire.broker.log.empty import SPAN_MAX, empty_batch, is_placeholder
 from orderwire.broker.log.epochs import EpochHistory
+from orderwire.broker.log.index import SparseIndex
 from orderwire.broker.log.segment import LOG, Segment, segment_name
 from orderwire.broker.log.storage import LogDamaged, StorageFull
 from orderwire.broker.log.transactions import Aborted
@@ -37,12 +41,53 @@ CHUNK_BYTES = 1 << 20
 _SYNC_BYTES = 32 << 20
 """The output is synced this often, so that no long sync delays a group commit."""
 
+Work: TypeAlias = Callable[[], object]
+"""Blocks, and may run in another thread. Raises StorageError."""
 
-def read_chunks(segment: Segment, epochs: EpochHistory) -> Iterator[bytes]:
-    """Yield a closed segment as runs of whole, verified batches. Raises LogDamaged."""
+
+def output_segment(log: PartitionLog, group: list[Segment]) -> Segment:
+    """Create the empty segment that will replace adjacent ones. Raises StorageError."""
+    storage, base = log.storage, group[0].base_offset
+    new = Segment(
+        storage,
+        base,
+        storage.create(COMPACTING),
+        next_offset=base,
+        index=SparseIndex(),
+        began_ms=group[0].began_ms,
+    )
+    new.written_ms, new.modified_ms = group[-1].written_ms, group[-1].modified_ms
+    return new
+
+
+def swap_steps(log: PartitionLog) -> Iterator[Work]:
+    """Perform `PartitionLog.finish_swap` with the syncs in the worker."""
+    if log.compaction.state.swap is not None:
+        yield log.compaction.save
+        log.install_swap()
+        yield log.storage.sync_directory
+        log.end_swap()
+    yield log.compaction.save
+
+
+def discard_output(log: PartitionLog) -> None:
+    """Delete an unfinished segment. Raises StorageError."""
+    if log.is_usable and log.compaction.state.swap is None:
+        log.compaction.save()  # the file must not name a swap whose segment is gone
+        log.storage.remove(COMPACTING)
+
+
+def read_chunks(
+    segment: Segment, epochs: EpochHistory, start: tuple[int, int] | None = None
+) -> Iterator[bytes]:
+    """Yield a closed segment as runs of whole, verified batches. Raises LogDamaged.
+
+    `start` is the offset and the position of the first batch to read.
+    """
     file, size = segment.file, segment.size
     name = segment_name(segment.base_offset, LOG)
-    position, offset, wanted = 0, segment.base_offset, CHUNK_BYTES
+    offset, position = start or (segment.base_offset, 0)
+    wanted = CHUNK_BYTES
     while position < size:
         end = min(position + wanted, size)
         found = checked(file, position, end, offset, epochs)

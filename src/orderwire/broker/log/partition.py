@@ -36,6 +36,7 @@ from orderwire.broker.log.holes import Hole, Holes, clipped
 from orderwire.broker.log.index import SparseIndex
 from orderwire.broker.log.model import (
     DAMAGED,
+    UNLIMITED,
     Appended,
     LogConfig,
     Recovery,
@@ -70,6 +71,8 @@ _SKIPPED_BATCHES_MAX = 1_000
 RECOVERY_BATCHES = 100_000
 REMOVED_SEGMENTS_MAX = 32
 """Per step of `remove_obsolete`."""
+FREED_BYTES_MIN = 64 << 10
+"""No segment is closed early or rewritten in order to free less."""
 
 
 class PartitionLog:
@@ -160,6 +163,22 @@ class PartitionLog:
         """The base offset of the batch that holds the start, where a copy of this log begins."""
         first = next(self.batches(self.start_offset), None)
         return self.end_offset if first is None else first.base_offset
+
+    @property
+    def has_deleted_prefix(self) -> bool:
+        """Whether the start lies inside the first segment."""
+        return self._bases[0] < self.start_offset
+
+    def deleted_prefix(self) -> tuple[int, int]:
+        """Return the offset and position of a batch at or just before the start.
+
+        Raises StorageError.
+        """
+        first = self._segments[0]
+        if not self.has_deleted_prefix or self.start_offset >= first.next_offset:
+            return first.base_offset, 0  # retention removes a segment that is deleted as a whole
+        index = first.index(self.epochs, self.config.index_interval_bytes)
+        return index.before_offset(self.start_offset)
 
     @property
     def damaged_ranges(self) -> list[Hole]:
@@ -737,7 +756,7 @@ class PartitionLog:
         return before - len(self._segments)
 
     def plan_retention(self, now_ms: int, upper: int | None = None) -> int | None:
-        """Return the new start, if retention deletes closed segments below `upper`.
+        """Return the new start, if retention deletes records below `upper`.
 
         Also forgets idle producers and the indexes of closed segments, and removes the files of
         segments that were deleted `delete_delay_ms` ago.
@@ -754,17 +773,33 @@ class PartitionLog:
             age_ms = segment.age_ms(now_ms, config)
             return 0 <= config.retention_ms < age_ms or segment.next_offset <= self.start_offset
 
-        if self._active.size and expired(self._active):
+        # A size limit needs segments that are small compared with it, whatever `segment.bytes` is.
+        step_bytes = UNLIMITED
+        if config.retention_bytes >= 0:
+            step_bytes = max(config.retention_bytes // 4, FREED_BYTES_MIN)
+        if self._active.size and (expired(self._active) or self._active.size > step_bytes):
             self._roll()
         total = self.size_bytes
         start = self.start_offset
         for segment in self._segments[:-1]:
             too_long = 0 <= config.retention_bytes <= total - segment.size
             if segment.next_offset > limit or not (expired(segment) or too_long):
+                if segment.size > 2 * step_bytes and total > config.retention_bytes:
+                    excess_end = self._offset_before(segment, total - config.retention_bytes)
+                    start = max(start, min(excess_end, limit))
                 break
             start = max(start, segment.next_offset)
             total -= segment.size
-        return start if len(self._bases) > 1 and start >= self._bases[1] else None
+        frees_segment = len(self._bases) > 1 and start >= self._bases[1]
+        return start if frees_segment or start > self.start_offset else None
+
+    def _offset_before(self, segment: Segment, position: int) -> int:
+        """Return the offset of a batch at or just before a position."""
+        try:
+            index = segment.index(self.epochs, self.config.index_interval_bytes)
+        except LogDamaged:  # the read that meets it reports it
+            return segment.base_offset
+        return index.offsets[bisect_right(index.positions, position) - 1]
 
     # -- compaction -------------------------------------------------------------------------
 
@@ -914,9 +949,7 @@ class PartitionLog:
         base = self._segment_of(offset).base_offset
         gone = self._segments[: self._bases.index(base)]
         if gone and base != self._stored_start.snapshot and not keep_producers(self._storage, base):
-            interval = self.config.index_interval_bytes
-            table = producers_of(self._storage, gone, self.epochs, interval, now_ms)
-            self._storage.replace_file(segment_name(base, PRODUCERS), table.to_bytes(base))
+            self.rebuild_snapshot(base, now_ms)
         if offset > self._stored_start.offset:
             self._stored_start.raise_to(offset)
         self.start_offset = offset
@@ -927,6 +960,15 @@ class PartitionLog:
         self.epochs.forget(self._bases[0])
         self.producers.transactions.forget_before(offset)
         self.remove_obsolete(now_ms)
+
+    def rebuild_snapshot(self, base: int, now_ms: int) -> None:
+        """Store the producers' state at a segment's base offset durably. Raises StorageError."""
+        before, interval = (
+            self._segments[: self._bases.index(base)],
+            self.config.index_interval_bytes,
+        )
+        table = producers_of(self._storage, before, self.epochs, interval, now_ms)
+        self._storage.replace_file(segment_name(base, PRODUCERS), table.to_bytes(base))
 
     def remove_obsolete(self, now_ms: int) -> None:
         """Remove the files of some segments below the start. Raises StorageError."""

@@ -9,6 +9,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 from threading import Lock
+from typing import NamedTuple
 
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log.model import Refused
@@ -21,8 +22,30 @@ PARTITION_BYTES = 16 << 10
 _FREE_MIN_BYTES = 128 << 20
 _FREE_MIN_INODES = 64
 _RESERVE_BYTES = 4 << 20
+_SEGMENTS_PER_DISK = 32
+_SEGMENT_BYTES_MIN = 1 << 20
 _UNMEASURED_BYTES_MAX = 1 << 20
 """Free space is measured again after this many bytes."""
+
+
+class Headroom(NamedTuple):
+    """One measurement of a file system, in bytes."""
+
+    free: int
+    minimum: int
+    """With less free space, the disk counts as full."""
+    total: int
+    lacks_inodes: bool = False
+    """`free` is then 0."""
+
+    @property
+    def left(self) -> int:
+        """What new records may still take."""
+        return self.free - self.minimum
+
+
+_UNKNOWN = Headroom(1 << 62, 0, 1 << 62)
+"""Without a size, only a failed write shows a full disk."""
 
 
 class DiskSpace:
@@ -33,6 +56,8 @@ class DiskSpace:
         """None selects 128 MiB or an eighth of the file system, whichever is less."""
         self.full: Refused | None = None
         """The error for clients while the disk is full."""
+        self.headroom = _UNKNOWN
+        """As of the last `refresh`, or of the last measurement for new records."""
         self.directory = directory
         self.operations: dict[object, str] = {}
         """The action of each unfinished file operation, in any thread."""
@@ -48,7 +73,7 @@ class DiskSpace:
         """Account for `size` bytes of new records, or return the reason to refuse them."""
         self._credit -= size
         if self._credit < 0 and self.full is None:
-            free, minimum, _ = self._measure()
+            free, minimum, _, _ = self.headroom = self._measure()
             self._credit = min((free - size - minimum) // 8, _UNMEASURED_BYTES_MAX)
             if self._credit < 0:
                 self._set_full(free, minimum + size)
@@ -63,26 +88,28 @@ class DiskSpace:
 
     def partitions_refusal(self, count: int) -> Refused | None:
         """Return the reason to refuse `count` new partitions, if any."""
-        free, minimum, _ = self._measure()
+        free, minimum, _, _ = self._measure()
         needed = minimum + count * PARTITION_BYTES
         return _no_space(free, needed) if free < needed else None
 
     def spare_bytes(self) -> int:
         """Return the space for a temporary file: the excess over the minimum, else half."""
-        free, minimum, _ = self._measure()
+        free, minimum, _, _ = self._measure()
         return free // 2 if self.full is not None else max(free - minimum, 0)
+
+    def segment_bytes_max(self) -> int:
+        """Return the largest segment that suits this disk, since space is freed by the segment."""
+        return max(self._measure().total // _SEGMENTS_PER_DISK, _SEGMENT_BYTES_MIN)
 
     @property
     def exhausted(self) -> bool:
         """Whether the remaining space is needed for deleting data and restarting."""
-        return (
-            self.full is not None
-            and self._measure()[0] + self._reserved() < self._reserve_target // 2 + PARTITION_BYTES
-        )
+        needed = self._reserve_target // 2 + PARTITION_BYTES
+        return self.full is not None and self._measure().free + self._reserved() < needed
 
     def refresh(self, partitions: int) -> None:
         """Measure the free space, refill the reserve and update `full`. Call it periodically."""
-        free, minimum, total = self._measure()
+        free, minimum, total, _ = self.headroom = self._measure()
         self._reserve_target = min(_RESERVE_BYTES + partitions * PARTITION_BYTES, total // 16)
         missing = max(self._reserve_target - self._reserved(), 0)
         needed = minimum + missing
@@ -102,7 +129,7 @@ class DiskSpace:
         files that the broker can do without.
         """
         with self._lock, suppress(OSError):
-            self._set_full(0, self._measure()[1])
+            self._set_full(0, self._measure().minimum)
             reserved = self._reserved()
             left = reserved - max(size, PARTITION_BYTES)
             if left >= (1 if essential else self._reserve_target // 2):
@@ -122,21 +149,20 @@ class DiskSpace:
 
     def usage(self) -> tuple[str, int, int]:
         """Return the directory's absolute path, and its file system's total and free bytes."""
-        free, _, total = self._measure()
+        free, _, total, _ = self._measure()
         return str(self.directory.absolute()), total, free
 
-    def _measure(self) -> tuple[int, int, int]:
-        """Return the free bytes, their minimum and the size of the file system."""
+    def _measure(self) -> Headroom:
         with suppress(OSError):
             status = os.statvfs(self.directory)
             if total := status.f_blocks * status.f_frsize:
-                free = status.f_bavail * status.f_frsize
-                if status.f_files and status.f_favail < _FREE_MIN_INODES:
-                    free = 0
-                if self.free_min_bytes is not None:
-                    return free, self.free_min_bytes, total
-                return free, min(_FREE_MIN_BYTES, total // 8), total
-        return 1 << 62, 0, 1 << 62  # the size is unknown: only a failed write shows a full disk
+                lacks_inodes = status.f_files > 0 and status.f_favail < _FREE_MIN_INODES
+                free = 0 if lacks_inodes else status.f_bavail * status.f_frsize
+                minimum = self.free_min_bytes
+                if minimum is None:
+                    minimum = min(_FREE_MIN_BYTES, total // 8)
+                return Headroom(free, minimum, total, lacks_inodes)
+        return _UNKNOWN
 
     def _reserved(self) -> int:
         try:
@@ -162,5 +188,5 @@ def _no_space(free: int, needed: int) -> Refused:
     return Refused(
         ErrorCode.KAFKA_STORAGE_ERROR,
         f"the broker's disk is full ({free} bytes available, {needed} needed);"
-        " delete topics or records, shorten retention, or add disk space",
+        " add disk space, or free some with `orderwire topic alter`, `delete-records` or `delete`",
     )

@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from enum import IntEnum
 from functools import partial
+from itertools import chain
 from typing import TypeAlias
 
 import msgspec
@@ -27,6 +28,7 @@ from orderwire.broker.metadata.topics import Topic, name_error
 from orderwire.broker.ports import LOG_LEVELS, ROOT_LOGGER
 from orderwire.broker.replies import Outcome, Reply, Request, reply
 from orderwire.broker.requests.admin import entries
+from orderwire.broker.requests.admin.listeners import listener_entries
 from orderwire.broker.requests.changes import Part, carried_out, of_the_cluster
 from orderwire.broker.requests.permission import Operation as Permitted
 from orderwire.broker.requests.permission import may_cluster, may_topic
@@ -137,8 +139,11 @@ def _described(
         found = entries.topic_entries(broker, _topic(broker, name))
     elif kind == Resource.BROKER_LOGGER:
         found = entries.logger_entries(broker)
+    elif name:
+        listeners = listener_entries(broker.endpoints, request.client)
+        found = chain(entries.broker_entries(broker), listeners)
     else:
-        found = entries.broker_entries(broker) if name else entries.default_entries(broker)
+        found = entries.default_entries(broker)
     wanted = set(ask.configuration_keys or ())
     configs = [
         DescribeConfigsResourceResult(

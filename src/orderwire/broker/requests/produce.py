@@ -274,7 +274,7 @@ def _store(
     ):
         return _TOO_EARLY
     try:
-        done = broker.space_refusal(len(records)) or log.append(
+        done = broker.disk_usage.refusal(len(records), partition.of) or log.append(
             records, LEADER_EPOCH, now // NS_PER_MS
         )
     except StorageError as error:

@@ -169,7 +169,7 @@ def produce_run(
         offset += count
         written += records_bytes
         at = end
-    if not stored or broker.space_refusal(written) is not None:
+    if not stored or broker.disk_usage.refusal(written, partition.of) is not None:
         return None
     try:
         log.append_admitted(b"".join(parts), Admitted(batches, offset, sequenced), now_ms)
