@@ -4,6 +4,7 @@ import functools
 import importlib
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Container, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
@@ -17,9 +18,12 @@ from orderwire.broker.coordination.layout import REPLICAS_MAX
 from orderwire.cli.options.address import address_option
 from orderwire.cli.options.client_config import CLIENT_CONFIG
 from orderwire.cli.options.paths import OVERWRITE, check_output
+from orderwire.cli.options.times import TIME_HELP, time_ns
 from orderwire.cli.output import EXIT_FAILED, emit, emit_json, escape_controls, progress
 from orderwire.cli.shell.decoding import Decoder
 from orderwire.cli.shell.help import OWN, SectionedCommand
+from orderwire.kernel import NS_PER_MS, OrderwireError
+from orderwire.kernel.sizes import size_text
 from orderwire.persistence.names import ALIASES_TOPIC, any_name, kafka_name
 from orderwire.persistence.schemas import LogSchemas
 from orderwire.persistence.shared_topics import SharedName
@@ -117,9 +121,42 @@ def _topic(admin: Any, servers: Servers, topic: str) -> Any:
     return found
 
 
+def _settings(configs: tuple[str, ...]) -> dict[str, str]:
+    settings = {}
+    for text in configs:
+        key, equals, value = text.partition("=")
+        if not equals:
+            raise click.UsageError(f"--config is {text!r}; expected KEY=VALUE")
+        settings[key] = value
+    return settings
+
+
+def _sizes(admin: Any, servers: Servers) -> dict[tuple[str, int], int]:
+    """Return the bytes of each partition's largest replica, as far as the brokers report them."""
+    from confluent_kafka import KafkaException
+
+    from orderwire.web.direct_requests import log_sizes
+
+    sizes: dict[tuple[str, int], int] = {}
+    with suppress(KafkaException):
+        for broker in admin.list_topics(timeout=REQUEST_SECONDS).brokers.values():
+            try:
+                found = log_sizes(servers.more, broker.host, broker.port)
+            except (OrderwireError, OSError, ValueError) as error:
+                progress(f"broker {broker.id} reports no sizes: {error}")
+                continue
+            for partition, size in found.items():
+                sizes[partition] = max(size, sizes.get(partition, 0))
+    return sizes
+
+
+def _size_suffix(size: int | None) -> str:
+    return "" if size is None else f", {size_text(size)}"
+
+
 @click.group()
 def command() -> None:
-    """Create, list, describe, write, read and delete topics.
+    """Create, list, describe, alter, write, read and delete topics, and delete old records.
 
     Example:  orderwire topic write chapters --file alice29.txt --message-bytes 100
     """
@@ -161,12 +198,7 @@ def create(
     as_json: bool,
 ) -> None:
     """Create a topic."""
-    settings = {}
-    for text in configs:
-        key, equals, value = text.partition("=")
-        if not equals:
-            raise click.UsageError(f"--config is {text!r}; expected KEY=VALUE")
-        settings[key] = value
+    settings = _settings(configs)
     copies = _BROKERS_DEFAULT if replication is None else replication
     new = _api().NewTopic(topic, partitions, copies, config=settings)
     admin = _admin(servers)
@@ -178,18 +210,33 @@ def create(
         emit(f"{topic}: {partitions} partitions")
 
 
-@command.command("list", epilog="Example:  orderwire topic list", cls=SectionedCommand)
+@command.command("list", epilog="Example:  orderwire topic list --sizes", cls=SectionedCommand)
+@click.option(
+    "--sizes",
+    "with_sizes",
+    is_flag=True,
+    help="Show the disk space of one replica of each topic, and list the largest first.",
+)
 @_servers
 @_json
-def list_(servers: Servers, as_json: bool) -> None:
+def list_(servers: Servers, as_json: bool, with_sizes: bool = False) -> None:
     """List all topics."""
-    found = _topics(_admin(servers), servers)
-    rows = [{"topic": name, "partitions": len(found[name].partitions)} for name in sorted(found)]
+    admin = _admin(servers)
+    found = _topics(admin, servers)
+    rows: list[dict[str, Any]] = [
+        {"topic": name, "partitions": len(found[name].partitions)} for name in sorted(found)
+    ]
+    if with_sizes:
+        totals: Counter[str] = Counter()
+        for (name, _), size in _sizes(admin, servers).items():
+            totals[name] += size
+        rows = [row | {"bytes": totals.get(row["topic"])} for row in rows]
+        rows.sort(key=lambda row: -totals[row["topic"]])
     if as_json:
         emit_json({"topics": rows})
         return
     for row in rows:
-        emit(f"{row['topic']}: {row['partitions']} partitions")
+        emit(f"{row['topic']}: {row['partitions']} partitions{_size_suffix(row.get('bytes'))}")
 
 
 @command.command(epilog="Example:  orderwire topic describe frames", cls=SectionedCommand)
@@ -197,7 +244,7 @@ def list_(servers: Servers, as_json: bool) -> None:
 @_servers
 @_json
 def describe(topic: str, servers: Servers, as_json: bool) -> None:
-    """Show a topic's partitions, offsets and configuration."""
+    """Show a topic's partitions, offsets, sizes and configuration."""
     topic = _existing(servers, topic)
     from confluent_kafka import TopicPartition
 
@@ -207,13 +254,15 @@ def describe(topic: str, servers: Servers, as_json: bool) -> None:
     places = [TopicPartition(topic, index) for index in sorted(found.partitions)]
     first = admin.list_offsets({place: api.OffsetSpec.earliest() for place in places})
     last = admin.list_offsets({place: api.OffsetSpec.latest() for place in places})
+    sizes = _sizes(admin, servers)
     rows = []
     for place in places:
         begin = _result(first[place], topic).offset
         end = _result(last[place], topic).offset
         told = found.partitions[place.partition]
         where = {"leader": told.leader, "replicas": told.replicas, "in_sync": told.isrs}
-        rows.append({"partition": place.partition, **where, "start": begin, "end": end})
+        held = {"start": begin, "end": end, "bytes": sizes.get((topic, place.partition))}
+        rows.append({"partition": place.partition, **where, **held})
     resource = api.ConfigResource(api.ResourceType.TOPIC, topic)
     configs = _result(admin.describe_configs([resource])[resource], topic)
     values = {name: configs[name].value for name in sorted(configs)}
@@ -225,10 +274,130 @@ def describe(topic: str, servers: Servers, as_json: bool) -> None:
         in_sync = ", ".join(map(str, row["in_sync"]))
         emit(
             f"{topic}-{row['partition']}: leader {row['leader']}, replicas {copies} (ISR: "
-            f"{in_sync}), offsets {row['start']} … {row['end']}"
+            f"{in_sync}), offsets {row['start']} … {row['end']}{_size_suffix(row['bytes'])}"
         )
     for name, value in values.items():
         emit(f"  {name} = {value}")
+
+
+@command.command(
+    epilog="Example:  orderwire topic alter frames --config retention.bytes=10000000000",
+    cls=SectionedCommand,
+)
+@_topic_argument
+@click.option(
+    "--config", "configs", multiple=True, metavar="KEY=VALUE", help="Setting to change. Repeatable."
+)
+@click.option(
+    "--reset", multiple=True, metavar="KEY", help="Setting to return to its default. Repeatable."
+)
+@_servers
+@_json
+def alter(
+    topic: str, configs: tuple[str, ...], reset: tuple[str, ...], servers: Servers, as_json: bool
+) -> None:
+    """Change some of a topic's settings.
+
+    A lower retention.bytes (per partition) or retention.ms deletes the oldest records within
+    seconds, even if nothing has read them.
+    """
+    settings = _settings(configs)
+    if not (settings or reset):
+        raise click.UsageError("nothing to change; pass --config KEY=VALUE or --reset KEY")
+    if both := sorted(settings.keys() & reset):
+        raise click.UsageError(f"{both[0]} is in both --config and --reset; choose one")
+    api, admin, topic = _api(), _admin(servers), _existing(servers, topic)
+    operations = api.AlterConfigOpType
+    entries = [
+        api.ConfigEntry(key, value, incremental_operation=operations.SET)
+        for key, value in settings.items()
+    ]
+    entries += [
+        api.ConfigEntry(key, "", incremental_operation=operations.DELETE) for key in {*reset}
+    ]
+    resource = api.ConfigResource(api.ResourceType.TOPIC, topic, incremental_configs=entries)
+    _result(admin.incremental_alter_configs([resource])[resource], topic)
+    if as_json:
+        emit_json({"topic": topic, "configs": settings, "reset": reset})
+        return
+    for key, value in (settings | dict.fromkeys(reset, "(default)")).items():
+        emit(f"{topic}: {key} = {value}")
+
+
+@command.command(
+    "delete-records",
+    epilog="Example:  orderwire topic delete-records frames --before 2026-03-01",
+    cls=SectionedCommand,
+)
+@_topic_argument
+@click.option(
+    "--before",
+    "before_ns",
+    metavar="TIME",
+    callback=time_ns,
+    help=f"Delete up to the first record with this or a later timestamp. {TIME_HELP}",
+)
+@click.option(
+    "--before-offset",
+    type=click.IntRange(0, (1 << 63) - 1),
+    help="Delete the records below this offset. With several partitions, it needs --partition.",
+)
+@click.option("--all", "everything", is_flag=True, help="Delete all records.")
+@click.option("--partition", type=int, help="Delete from this partition only.")
+@_servers
+@_json
+def delete_records(
+    topic: str,
+    before_ns: int | None,
+    before_offset: int | None,
+    everything: bool,
+    partition: int | None,
+    servers: Servers,
+    as_json: bool,
+) -> None:
+    """Delete a topic's oldest records, even if nothing has read them.
+
+    The topic keeps its settings and its offsets. This also works on a full disk.
+    """
+    if (before_ns is not None) + (before_offset is not None) + everything != 1:
+        raise click.UsageError("pass exactly one of --before, --before-offset and --all")
+    from confluent_kafka import OFFSET_END, TopicPartition
+
+    admin, topic = _admin(servers), _existing(servers, topic)
+    indexes = sorted(_topic(admin, servers, topic).partitions)
+    if partition is not None:
+        if partition not in indexes:
+            raise click.ClickException(f"{topic} has no partition {partition}")
+        indexes = [partition]
+    if before_offset is not None and len(indexes) > 1:
+        raise click.UsageError(f"{topic} has {len(indexes)} partitions; pass --partition too")
+    spec = _api().OffsetSpec
+    starts = _offsets(admin, topic, indexes, spec.earliest())
+    if before_ns is None:
+        limits = dict.fromkeys(indexes, OFFSET_END if before_offset is None else before_offset)
+    else:
+        # The ends come first, so that a record that arrives meanwhile is not deleted.
+        ends = _offsets(admin, topic, indexes, spec.latest())
+        found = _offsets(admin, topic, indexes, spec.for_timestamp(before_ns // NS_PER_MS))
+        limits = {index: ends[index] if found[index] < 0 else found[index] for index in indexes}
+    asked = [TopicPartition(topic, index, limit) for index, limit in limits.items()]
+    futures = admin.delete_records(asked, operation_timeout=REQUEST_SECONDS)
+    rows = []
+    for place, future in sorted(futures.items(), key=lambda item: item[0].partition):
+        index = place.partition
+        start = _result(future, f"{topic}-{index}").low_watermark
+        rows.append({"partition": index, "deleted": start - starts[index], "start": start})
+        if not as_json:
+            emit(f"{topic}-{index}: deleted {start - starts[index]} offsets; it starts at {start}")
+    if as_json:
+        emit_json({"topic": topic, "partitions": rows})
+
+
+def _offsets(admin: Any, topic: str, indexes: list[int], spec: Any) -> dict[int, int]:
+    from confluent_kafka import TopicPartition
+
+    futures = admin.list_offsets({TopicPartition(topic, index): spec for index in indexes})
+    return {place.partition: _result(future, topic).offset for place, future in futures.items()}
 
 
 @command.command(epilog="Example:  orderwire topic delete frames", cls=SectionedCommand)
