@@ -12,6 +12,7 @@ from orderwire.aio.cluster.health import summary
 from orderwire.aio.launch.console import CONSOLE_LISTEN, start_console
 from orderwire.aio.launch.host_list import find_own_host
 from orderwire.aio.launch.hosts import HostSupervisor
+from orderwire.aio.launch.reserve import explaining_full_disk
 from orderwire.aio.launch.supervisor import Supervisor, SupervisorSettings
 from orderwire.aio.net.addresses import (
     is_loopback,
@@ -234,12 +235,14 @@ def command(
             await stop.wait()
 
         async with AsyncExitStack() as stack:
-            supervisor = (
-                HostSupervisor(settings, stack, listed, own, may_change=change_hosts)
-                if listed
-                else Supervisor(settings, stack)
-            )
-            await first_of(serve(supervisor), supervisor.watch(), stop.wait())
+            with explaining_full_disk(settings.data):
+                supervisor = (
+                    HostSupervisor(settings, stack, listed, own, may_change=change_hosts)
+                    if listed
+                    else Supervisor(settings, stack)
+                )
+                background = supervisor.watch(), supervisor.reserve.keep()
+                await first_of(serve(supervisor), *background, stop.wait())
         return EXIT_GOOD
 
     run_until_stopped(work)

@@ -6,7 +6,7 @@ import os
 import shutil
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
@@ -56,11 +56,25 @@ class Launch:
         return f"{name} did not start ({reason and f'{reason}; '}see {self._log}): {tail}"
 
 
+class _Warning(msgspec.Struct):
+    warning: str
+
+
 class Service:
     """A supervised server. It also exits if this process is killed."""
 
-    def __init__(self, name: str, arguments: Sequence[str], directory: Path, lock: int) -> None:
-        """The child inherits the descriptor `lock`, and logs to `directory`."""
+    def __init__(
+        self,
+        name: str,
+        arguments: Sequence[str],
+        directory: Path,
+        lock: int,
+        prepare: Callable[[], None] = lambda: None,
+    ) -> None:
+        """The child inherits the descriptor `lock`, and logs to `directory`.
+
+        `prepare` runs in a thread before each start.
+        """
         self.name = name
         self.listening: dict[str, Any] = {}
         """The JSON line that it printed at its latest start."""
@@ -68,6 +82,8 @@ class Service:
         self._arguments = [*arguments]
         self._log = directory / f"{name}.log"
         self._lock = lock
+        self._prepare = prepare
+        self._relaying: asyncio.Task[None] | None = None
         self._process: asyncio.subprocess.Process | None = None
         self._supervising: asyncio.Task[None] | None = None
 
@@ -98,6 +114,7 @@ class Service:
         await self._reap()
 
     async def _launch(self) -> None:
+        await asyncio.to_thread(self._prepare)
         rotate(self._log)
         launch = Launch(self._arguments, self._log)
         self.listening = {}
@@ -115,6 +132,16 @@ class Service:
         _LOG.info("%s %s (pid %d)", self.name, state, process.pid)
         for warning in self.listening.get("warnings", ()):
             _LOG.warning("%s: %s", self.name, warning)
+        self._relaying = asyncio.create_task(self._relay_warnings(process.stdout))
+
+    async def _relay_warnings(self, output: asyncio.StreamReader) -> None:
+        """Log each later line of the form `{"warning": TEXT}`, until the process exits."""
+        while True:
+            with suppress(ValueError):  # another kind of line, or a very long one
+                if not (line := await output.readline()):
+                    return
+                warning = msgspec.json.decode(line, type=_Warning).warning
+                _LOG.warning("%s: %s", self.name, warning)
 
     async def _keep_running(self) -> None:
         backoff = Backoff(BACKOFF_MIN_S, BACKOFF_MAX_S)
@@ -148,3 +175,5 @@ class Service:
                 process.terminate()  # it does not watch its input yet
         await reap_async(process, STOP_SECONDS_MAX)
         self._process = None
+        if self._relaying is not None:
+            self._relaying.cancel()

@@ -21,6 +21,7 @@ from orderwire.aio.cluster.status import ask_status
 from orderwire.aio.discovery.local import registered_deployment
 from orderwire.aio.launch.host_record import read_host_record
 from orderwire.aio.launch.relays import run_relays
+from orderwire.aio.launch.reserve import Reserve
 from orderwire.aio.launch.restored import check_not_restored
 from orderwire.aio.launch.service import ORDERWIRE, START_S, Service
 from orderwire.aio.monitoring.children import CHILD_OPTION, Children
@@ -88,7 +89,11 @@ class Supervisor:
             raise LocalProtocolError(
                 f"{data} is the directory of one broker; move it to DIR/broker-0 and use --data DIR"
             )
+        self.reserve = Reserve(data)
+        """Its `keep` must run next to the services."""
         make_private_directory(data)
+        if not (data / "lock").exists():
+            self.reserve.prepare_start()
         try:
             self._lock = lock_directory(data)
         except DataDirectoryInUse:
@@ -96,6 +101,8 @@ class Supervisor:
                 f"{data} is in use by another `orderwire up`; stop it, or choose another --data"
             ) from None
         stack.callback(os.close, self._lock)
+        stack.callback(self.reserve.close)
+        self.reserve.prepare_start()
 
     async def start(self) -> Ports:
         """Return once all services listen. Raises OrderwireError, OSError."""
@@ -115,6 +122,9 @@ class Supervisor:
             )
         clustered = bool(members) or replicas > 1
         has_java = await asyncio.to_thread(can_run_zookeeper, required=clustered)
+        if has_java and not clustered and self.reserve.is_exhausted():
+            _LOG.warning("the disk is full, so SelectiveTotal is unavailable until the next start")
+            has_java = False
         responder = PortResponder()
         ports = await self._assign_ports(responder, replicas, has_java, clustered)
         address = join_address(settings.local_host, ports.brokers[0])
@@ -244,7 +254,11 @@ class Supervisor:
         if clustered:
             shared = self._is_private
             ports.metadata = ports.zookeeper if shared else reserve(before.metadata, LOOPBACK)
-        write_atomically(path, msgspec.json.encode(ports), sync=True)
+        if ports != before:
+            try:
+                write_atomically(path, msgspec.json.encode(ports), sync=True)
+            except OSError as error:
+                _LOG.warning("the next start may use other ports: %s: %s", path, error.strerror)
         return ports
 
     async def _listen(self, responder: PortResponder, previous: int) -> int:
@@ -277,8 +291,9 @@ class Supervisor:
     def _service(self, name: str, command: str, *options: str, has_http: bool = False) -> Service:
         needs_http = self._settings.monitored and not has_http
         arguments = [command, *[CHILD_OPTION] * needs_http, *options]
-        self._services[name] = Service(name, arguments, self._data, self._lock)
-        return self._services[name]
+        service = Service(name, arguments, self._data, self._lock, self.reserve.prepare_start)
+        self._services[name] = service
+        return service
 
     def _discovery(self, ports: Ports) -> Service:
         state = f"--state={self._data / 'bootstrap.json'}"
