@@ -38,6 +38,7 @@ MODULES = (
     "orderwire.ordering.total.st_codec",
     "orderwire.ordering.total.st_transfer",
     "orderwire.ordering.total.streams",
+    "orderwire.participant.bursts.holes",
     "orderwire.participant.bursts.lone",
     "orderwire.participant.bursts.queue",
     "orderwire.participant.bursts.receiving",

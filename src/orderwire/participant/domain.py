@@ -43,6 +43,7 @@ from orderwire.ordering.prediction.base import Predictor
 from orderwire.ordering.prediction.cores import predictor_for
 from orderwire.ordering.recovery import Recovering, create_core
 from orderwire.ordering.unordered import Unordered
+from orderwire.participant.bursts.holes import NUMBER_MASK, HoleCheck
 from orderwire.participant.bursts.lone import LoneReceiver, LoneSender
 from orderwire.participant.bursts.receiving import ByName, ByNumber, Delivery, route_of, samples_of
 from orderwire.participant.bursts.sending import Coalescer
@@ -134,13 +135,14 @@ class Domain(TopicDomain):
         matching.absences[self.key] = self._backpressure
         matching.starts.skips[self.key] = Skips(lambda: self.counters.written)
         self._skip_totals = SkipTotals()
+        self.holes = HoleCheck(self.channel.lanes, self.call_soon, self._is_idle, self._hole_found)
         self._unsent: dict[ProcessId, tuple[int, int]] = {}
         """The links' `dropped` and `unconfirmed` when `excused` last looked."""
         self.channel.on_missed, self.channel.on_skipped = self._lost_in_transit, self._skipped_by
         self.channel.is_in_use, self.channel.on_failed = matching.shares_topics, self._peer_failed
         if order.delivery_ns is None and order.algorithm != "unordered":
             self.channel.limit_lead(settings.waiting_messages_max // 8)
-        core = create_core(entry, me, settings)
+        self._core = core = create_core(entry, me, settings)
         self._unordered = core if isinstance(core, Unordered) else None
         self._recovers = isinstance(core, Recovering)
         if isinstance(core, Recovering):
@@ -300,6 +302,7 @@ class Domain(TopicDomain):
         counters = self._counters
         links = [self.channel.counters(peer) for peer in self.channel.peers]
         counters.lost = sum(link.lost_samples for link in links) + self._skip_totals.samples
+        counters.lost += self.holes.samples
         counters.unsent = sum(link.dropped for link in links) + self._backpressure.skipped
         counters.unconfirmed = sum(link.unconfirmed for link in links) + self._backpressure.failed
         counters.retransmitted = sum(link.retransmitted for link in links)
@@ -567,6 +570,12 @@ class Domain(TopicDomain):
         self._counters.unclaimed += delivery.unclaimed
         if delivery.labelled and self.causal:
             observe(self.past, delivery.labelled)
+        if source != self._me:
+            if delivery.unrouted:
+                self._account_unrouted(source, delivery.unrouted, is_former=former is not None)
+            if entering := delivery.entering:
+                number = burst.number & NUMBER_MASK
+                self.holes.enter(source, entering, number, delivery.numbers, burst.stamp)
         cost_ns = 0
         for reader, samples in delivery.samples.items():
             if samples:
@@ -576,6 +585,25 @@ class Domain(TopicDomain):
                 crowded = len(samples) > 1 and getattr(reader, "crowded", False)
                 cost_ns += len(samples) * (CROWDED_SAMPLE_NS if crowded else SAMPLE_NS)
         self._shorten_drain(cost_ns)
+
+    def _account_unrouted(
+        self, source: ProcessId, unrouted: Mapping[bytes, int], *, is_former: bool
+    ) -> None:
+        """Samples without a route are a hole, unless no reader wants them."""
+        for field, samples in unrouted.items():
+            if is_former or not self.matching.table.is_wanted(source, self.key, field):
+                self.holes.account(source, samples)
+
+    def _is_idle(self) -> bool:
+        """Return whether all that the transport has passed on is delivered or discarded."""
+        is_held = self._host.applying or self._core.next_deadline() is not None
+        return not (is_held or self._postponed.bursts or self._host.closed)
+
+    def _hole_found(self, source: ProcessId, samples: int, stamp: int) -> None:
+        self._log_hole(self.members[source], samples)
+        routes = self._routes.get(source, {})
+        if self._mark_gap(source, self._source(source), routes, samples, stamp):
+            self._excused["lost"] += samples
 
     def _route_by_name(self, source: int, name: str, durability: int, number: int) -> Route | None:
         patient = self._postponed.patient and source != self._me
@@ -651,6 +679,8 @@ class Domain(TopicDomain):
             self._excused["lost"] += samples
 
     def _missed(self, source: ProcessId, samples: int, former: Former | None = None) -> bool:
+        if source != self._me:
+            self.holes.account(source, samples)
         if former is None:
             routes = self._routes.get(source, {})
             return self._mark_gap(source, self._source(source), routes, samples, 0)

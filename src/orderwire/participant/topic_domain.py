@@ -1,6 +1,7 @@
 """The base class of a participant's ordering domains, independent of their transport."""
 
 import asyncio
+import logging
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -24,6 +25,8 @@ from orderwire.trace.log_progress import LogProgress
 
 if TYPE_CHECKING:
     from orderwire.trace.sinks import Sink
+
+_LOG = logging.getLogger(__name__)
 
 
 class TopicDomain(ABC):
@@ -67,6 +70,7 @@ class TopicDomain(ABC):
         self._me = me
         self._excused: Counter[str] = Counter()
         self._counters = Counters()
+        self._holes_found = 0
 
     @property
     def counters(self) -> Counters:
@@ -158,6 +162,18 @@ class TopicDomain(ABC):
     def has_ended(self, incarnation: int) -> bool:
         """Return whether the member with this `Sample.incarnation` has left or restarted."""
         return incarnation not in self.matching.incarnations.values()
+
+    def _log_hole(self, name: str, samples: int) -> None:
+        """Log the first hole that no layer has explained, and ever fewer of the following ones."""
+        self._holes_found += 1
+        if self._holes_found.bit_count() == 1:
+            _LOG.warning(
+                "%d samples from %s are missing in %s; the next sample reports them in "
+                "dropped_before",
+                samples,
+                name,
+                self.order.label,
+            )
 
     def overtaking_stamps(self) -> dict[int, int]:
         """Return each incarnation's newest delivered timestamp, if older samples may follow."""

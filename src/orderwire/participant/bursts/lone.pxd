@@ -2,9 +2,10 @@ cimport cython
 from libc.stdint cimport int64_t
 
 from orderwire.aio.pubsub.prediction.sending cimport SendPredictor
-from orderwire.aio.pubsub.prediction.state cimport HostState, LaneState
+from orderwire.aio.pubsub.prediction.state cimport HostState
 from orderwire.ordering.bursts cimport BurstCursor
 from orderwire.ordering.prediction.base cimport Addressees, Encoder, Predictor
+from orderwire.participant.bursts.holes cimport HoleCheck, Tally
 
 cdef Py_ssize_t _LARGE_BYTES, _FRONT_BYTES, _ENTRY_BYTES_MAX
 cdef dict _NO_ROUTES
@@ -42,7 +43,8 @@ cdef class LoneReceiver:
     cdef readonly int64_t predicted
     cdef public object direct_after
     cdef Predictor _predictor
-    cdef dict _routes, _lanes
+    cdef dict _routes
+    cdef HoleCheck _holes
     cdef set _holders
     cdef HostState _host
     cdef object _clock, _names, _counters, _before_input, _postponed, _holding
@@ -54,5 +56,5 @@ cdef class LoneReceiver:
     @cython.locals(routes=dict)
     cdef _route(self, source, bytes field)
 
-    @cython.locals(cursor=BurstCursor, lane=LaneState, viewed=bint)
+    @cython.locals(cursor=BurstCursor, tally=Tally, viewed=bint)
     cdef bint _deliver(self, source, int64_t number, int64_t stamp, now, payload) except -1

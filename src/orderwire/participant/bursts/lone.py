@@ -164,7 +164,7 @@ class LoneReceiver:
     Args:
         predictor: Of the domain's core.
         host: Gets the PDUs that are not predicted.
-        domain: Has the names, the channel, the clock, the counters and the coalescer.
+        domain: Has the names, the clock, the counters, the hole check and the coalescer.
         routes: The domain's routes.
         postponed: The bursts that wait for a declaration.
         holding: The readers with `Overflow.HOLD`.
@@ -188,7 +188,7 @@ class LoneReceiver:
         """A burst that arrives until then is delivered by the domain, even if it is predicted."""
         self._predictor, self._host, self._routes = predictor, host, routes
         self._clock, self._names, self._counters = domain.clock, domain.members, domain._counters
-        self._lanes = domain.channel.lanes
+        self._holes = domain.holes
         self._before_input = domain.coalescer.before_input
         self._postponed, self._holding, self._holders = postponed, holding, holding.readers
         self._by_name, self._observe = by_name, observe
@@ -247,8 +247,8 @@ class LoneReceiver:
         if route is None or not route[1]:
             return False
         topic, readers, schema = route
-        lane = self._lanes[source]
         viewed = cursor.data_bytes() > _LARGE_BYTES and take_views(readers)
+        tally = self._holes.enter(source, 1, number, cursor.index + 1, stamp)
         make: Any = Sample
         sample = make(
             topic,
@@ -266,7 +266,7 @@ class LoneReceiver:
             False,
             cursor.meta,
             schema,
-            lane.link.peer_session,
+            tally.lane.link.peer_session,
         )
         self._counters.delivered += 1
         if cursor.meta is not None and self._observe is not None:

@@ -7,9 +7,9 @@ cdef Py_ssize_t _LARGE_BYTES
 
 @cython.final
 cdef class Delivery:
-    cdef readonly dict samples
+    cdef readonly dict samples, unrouted
     cdef readonly list labelled
-    cdef readonly int64_t delivered, unclaimed, late
+    cdef readonly int64_t delivered, unclaimed, late, entering, numbers
     cdef object _burst, _by_number, _by_name, _incarnation
 
     @cython.locals(targets=dict, lists=list, samples=list, encoded=bytes, field=object, topic=object, viewed=bint)

@@ -51,6 +51,12 @@ class Delivery:
         """The samples that have metadata."""
         self.delivered = self.unclaimed = self.late = 0
         """Numbers of messages."""
+        self.entering = 0
+        """The number of samples that have a reader."""
+        self.unrouted: dict[bytes, int] = {}
+        """The number of the others by topic field, without late ones."""
+        self.numbers = 0
+        """The message numbers that the burst takes."""
         self._burst, self._by_number, self._by_name = burst, by_number, by_name
         self._incarnation = incarnation
         self._read(BurstCursor(burst.payload, burst.stamp), source, now, lifetime_ns, not_before)
@@ -78,7 +84,9 @@ class Delivery:
                 self.delivered += 1
                 self.unclaimed += len(lists) == 0
             if not len(lists):
+                self.unrouted[cursor.topic] = self.unrouted.get(cursor.topic, 0) + 1
                 continue
+            self.entering += 1
             if cursor.headers is not None and (cursor.headers != encoded or not encoded):
                 encoded, headers = cursor.headers, headers_of(cursor.headers)  # read-only: shared
             viewed = cursor.data_bytes() > _LARGE_BYTES and take_views(readers)
@@ -104,6 +112,7 @@ class Delivery:
                 samples.append(sample)
             if cursor.meta is not None:
                 self.labelled.append(sample)
+        self.numbers = cursor.index + 1
 
     def _target(self, field: bytes) -> _Target:
         route = route_of(field, self._burst.source, self._by_number, self._by_name)

@@ -4,7 +4,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Literal, Protocol, cast
 
-from orderwire.kernel import LocalProtocolError, ProcessId, RemoteProtocolError
+from orderwire.kernel import LocalProtocolError, ProcessId, RemoteProtocolError, read_varint
 from orderwire.participant.control import (
     DURABILITIES,
     READERS_MAX,
@@ -17,7 +17,13 @@ from orderwire.participant.routing.declared_schemas import UndeclaredError, reso
 from orderwire.participant.routing.mismatches import Mismatches
 from orderwire.participant.routing.topic_index import NameIndex, PatternIndex
 from orderwire.participant.samples import Sample
-from orderwire.participant.subscriptions import HAS_SCHEMA, Subscriptions
+from orderwire.participant.subscriptions import (
+    ANY_DOMAIN,
+    HAS_SCHEMA,
+    NAMED,
+    Subscriptions,
+    read_name,
+)
 from orderwire.participant.topics import Pattern
 from orderwire.schemas import Schema
 
@@ -190,6 +196,22 @@ class RouteTable:
             elif patient:
                 raise UndeclaredError
         return _route_to(declared, readers) if readers else None
+
+    def is_wanted(self, member: ProcessId, domain: str, field: bytes) -> bool:
+        """Return whether an open reader accepts a burst's topic field, whatever the routes are."""
+        if field.startswith(NAMED):
+            name, durability, _ = read_name(field)
+        elif declared := self.declared.get(member, {}).get(read_varint(field, 0)[0] >> 1):
+            name, durability = declared.name, declared.durability
+        else:
+            return False
+        return any(
+            self._is_match(
+                each, member, Declare(0, name, each.domain_key, durability & ~HAS_SCHEMA)
+            )
+            for each in self._readers_by_topic.matching(name)
+            if each.domain_key in (domain, ANY_DOMAIN)
+        )
 
     def is_durable(self, member: ProcessId, number: int) -> bool:
         """Return whether a member's present or withdrawn topic is known to be durable."""

@@ -38,6 +38,7 @@ from orderwire.participant.bursts.receiving import Delivery, samples_of
 from orderwire.participant.bursts.sending import count_written
 from orderwire.participant.control import PERSISTENT, TRANSIENT_LOCAL, VOLATILE, Subscribe
 from orderwire.participant.envelopes import Envelope, pack_envelopes
+from orderwire.participant.flow.gaps import Source
 from orderwire.participant.matching import Matching
 from orderwire.participant.permissions import allows
 from orderwire.participant.persistent.agreed import HANDOVER_TOPIC, AgreedOrder
@@ -57,6 +58,7 @@ from orderwire.participant.total.payload import (
     BURST,
     REPORTS_STARTS,
     STARTS,
+    Entry,
     Greeting,
     decode,
     decode_burst,
@@ -68,7 +70,7 @@ from orderwire.participant.total.payload import (
     head,
 )
 from orderwire.participant.total.schemas import ANNOUNCED, GroupSchemas
-from orderwire.participant.total.seats import Seats
+from orderwire.participant.total.seats import Seat, Seats
 from orderwire.participant.total.settings import TotalGroupSettings
 from orderwire.participant.total.starts import GroupStarts
 from orderwire.participant.tracing import Trace
@@ -254,7 +256,8 @@ class TotalDomain(TopicDomain):
         turn_ends = self._loop.time() + TURN_S
         async for event in group.events():
             if isinstance(event, TotalMessage):
-                self._take(group, event)
+                position = group._tallies[event.source].unpacked - len(group._ready) - 1
+                self._take(group, event, position)
             else:
                 self._position = event.number, 0
                 self._install(group, event.members)
@@ -593,24 +596,48 @@ class TotalDomain(TopicDomain):
             self._unannounced[subscribe.token] = None
             self._loop.call_later(ANNOUNCE_CLOSED_S, self._announce)
 
-    def _take(self, group: TotalGroup, message: TotalMessage) -> None:
-        source = message.source
+    def _take(self, group: TotalGroup, message: TotalMessage, position: int) -> None:
+        """Process a message. One that is malformed becomes a hole before its successor."""
+        tally = group._tallies[message.source]
+        if position > tally.entered:
+            missing = tally.close_hole(position, message.number)
+            if (seat := self._seats.at(message.source)) is not None:
+                self._hole_found(seat, missing)
         try:
-            payload = self._defragmenter.add(source, message.payload)
-            if payload is None:
-                return
-            if payload.startswith(ANNOUNCED):
-                payload = self._schemas.learn(source, payload)
-            if payload.startswith(BURST):
-                self._take_burst(message, source == group.me, *decode_burst(payload))
-                return
-            if payload.startswith(STARTS):
-                self._starts.receive(source, decode_starts(payload))
-                return
-            decoded = decode(payload)
+            numbers = self._deliver(group, message)
         except RemoteProtocolError:
             self._counters.malformed += 1
-            return
+        else:
+            tally.entered, tally.next_number = position + 1, message.number + numbers
+
+    def _hole_found(self, seat: Seat, samples: int) -> None:
+        """Report a hole to all readers but those that find their own gaps."""
+        self._log_hole(seat.name, samples)
+        self._counters.lost += samples
+        for reader in self.readers:
+            if reader.durability == VOLATILE or reader in self.matching.table.accepts_volatile:
+                reader.missed(Source(seat.name, seat.incarnation), samples, 0, self.clock.now())
+
+    def _deliver(self, group: TotalGroup, message: TotalMessage) -> int:
+        """Return how many numbers the message takes. Raises RemoteProtocolError."""
+        source = message.source
+        payload = self._defragmenter.add(source, message.payload)
+        if payload is None:
+            return 1
+        if payload.startswith(ANNOUNCED):
+            payload = self._schemas.learn(source, payload)
+        if payload.startswith(BURST):
+            return self._take_burst(message, source == group.me, *decode_burst(payload))
+        if payload.startswith(STARTS):
+            self._starts.receive(source, decode_starts(payload))
+        else:
+            self._take_single(group, message, decode(payload))
+        return 1
+
+    def _take_single(
+        self, group: TotalGroup, message: TotalMessage, decoded: Greeting | Entry
+    ) -> None:
+        source = message.source
         if isinstance(decoded, Greeting):
             if self._authenticate(group, source, decoded.name):
                 self._greeted_by(group, source, decoded)
@@ -652,8 +679,8 @@ class TotalDomain(TopicDomain):
         for reader in readers:
             self._put(reader, samples, offered)
 
-    def _take_burst(self, message: TotalMessage, own: bool, stamp: Instant, burst: bytes) -> None:
-        """Deliver the writes of an `OpenBurst`.  Raises RemoteProtocolError."""
+    def _take_burst(self, message: TotalMessage, own: bool, stamp: Instant, burst: bytes) -> int:
+        """Deliver an `OpenBurst` and return how many writes it has. Raises RemoteProtocolError."""
         source, counters = message.source, self._counters
         seat = self._seats.at(source)
 
@@ -673,6 +700,7 @@ class TotalDomain(TopicDomain):
         counters.unclaimed += delivery.unclaimed
         for reader, samples in delivery.samples.items():
             self._put(reader, samples, VOLATILE)
+        return delivery.numbers
 
     def _put(self, reader: Reader, samples: Sequence[Sample], offered: int) -> None:
         if reader.durability == PERSISTENT and not self.agreed.complete:

@@ -11,7 +11,7 @@ Membership is fixed (`join`), or is kept in ZooKeeper so that members may join a
 
 import asyncio
 import contextlib
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Iterable
 from threading import get_ident
 from types import TracebackType
@@ -59,6 +59,7 @@ from orderwire.ordering.total.st_codec import TachikawaSTCodec
 from orderwire.ordering.total.tachikawa_st import TachikawaST
 from orderwire.ordering.total.view_rules import StoredView
 from orderwire.participant.loop_thread import LoopThread
+from orderwire.participant.total.holes import MemberTally
 from orderwire.participant.total.settings import HEARTBEAT_MAX_NS, TotalGroupSettings
 from orderwire.participant.tracing import Trace
 from orderwire.trace.errors import TraceError
@@ -95,6 +96,7 @@ class TotalGroup:
         self._inbox: deque[Told] = deque()
         self._inbox_packs = 0
         self._ready: deque[TotalMessage] = deque()
+        self._tallies: defaultdict[ProcessId, MemberTally] = defaultdict(MemberTally)
         self._arrived = asyncio.Event()
         self._state_changed = asyncio.Event()
         self._closed = False
@@ -583,9 +585,12 @@ class TotalGroup:
                 self._inbox_packs -= 1
                 self._member.unread(self._inbox_packs)
                 try:
-                    self._ready.extend(unpack(told))
+                    ready.extend(unpack(told))
                 except RemoteProtocolError:
                     self.malformed_packs += 1
+                tally = self._tallies[told.source]
+                first = ready[0].number if ready else tally.next_number
+                tally.add_pack(told.number, first, len(ready) or 1)
 
     def _on_indication(self, told: Told) -> None:
         if isinstance(told, Delivered):

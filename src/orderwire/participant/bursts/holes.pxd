@@ -1,0 +1,34 @@
+cimport cython
+from libc.stdint cimport int64_t
+
+from orderwire.aio.pubsub.prediction.state cimport InboundState, LaneState
+
+@cython.final
+cdef class Tally:
+    cdef LaneState lane
+    cdef InboundState inbound
+    cdef int64_t accounted, next_number, last_stamp, after_jump
+
+    @cython.locals(expected=int64_t, extra_samples=int64_t)
+    cdef int64_t missing(self) except? -1
+
+@cython.final
+cdef class HoleCheck:
+    cdef readonly int64_t samples
+    cdef dict _tallies
+    cdef set _suspects
+    cdef object _lanes, _call_soon, _is_idle, _report
+
+    @cython.locals(tally=Tally)
+    cpdef Tally enter(self, source, int64_t samples, int64_t first, int64_t messages, int64_t stamp)
+
+    @cython.locals(tally=Tally)
+    cpdef account(self, source, int64_t samples)
+
+    @cython.locals(tally=Tally)
+    cdef Tally _tally(self, source)
+
+    cdef _suspect(self, source)
+
+    @cython.locals(tally=Tally, missing=int64_t)
+    cpdef _confirm(self)
