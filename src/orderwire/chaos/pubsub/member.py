@@ -13,6 +13,7 @@ import logging
 import math
 import multiprocessing
 import os
+import re
 import sys
 import time
 import traceback
@@ -58,6 +59,7 @@ _IN_FLIGHT_BYTES = 1_500_000
 _HELD_SAMPLES = 4
 _TOTAL_BYTES_MAX = 40_000
 """Larger persistent samples may be replayed out of order around a view change."""
+_HOLE_WARNING = re.compile(r"samples from .* are missing in")
 _Receive = Callable[[ow.Sample, int], None]
 
 
@@ -649,11 +651,24 @@ def _child(spec: Spec, channel: Channel, source: _Source, warned: Any) -> None:
         source.writers[topic].write(source.sample(topic, 0, None, None))
 
 
+class _Holes(logging.Handler):
+    """Records an error if a reader finds a hole that no layer had reported."""
+
+    def __init__(self, journal: Journal) -> None:
+        super().__init__(logging.WARNING)
+        self._journal = journal
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if _HOLE_WARNING.search(text := record.getMessage()):
+            self._journal.record("error", text=text)
+
+
 def main() -> None:
     """Run one member."""
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     spec = msgspec.json.decode(sys.argv[1], type=Spec)
     journal = Journal(Path(spec.folder), f"{spec.name}.{spec.incarnation}")
+    logging.getLogger().addHandler(_Holes(journal))
 
     async def run() -> None:
         try:
