@@ -35,6 +35,7 @@ from orderwire.aio.server.request_latency import RequestLatency
 from orderwire.aio.server.users import apply_users
 from orderwire.aio.storage.files import BrokerFiles
 from orderwire.aio.storage.private import PrivateStorage
+from orderwire.aio.storage.restored_logins import RestoredLogins
 from orderwire.aio.storage.restores import StoredUptime
 from orderwire.broker.coordination.directory import MetadataMismatch
 from orderwire.broker.flush import Flush
@@ -69,6 +70,8 @@ _DRAIN_S = 2.0
 _LATE_NS = 20 * NS_PER_MS
 """A timer this late shows that the event loop stalled, so pending input is read first."""
 _READ_FIRST_S = 0.001
+_REFUSALS_RECORDED_MS = 30 * 86_400_000
+"""For this long after a restore, a refused login may be one that the backup lacks."""
 _POLL_S = 0.002
 """Polling interval while a broker recovers its logs or stops."""
 
@@ -133,6 +136,7 @@ class BrokerServer:
         self._guard = guard
         if guard is not None:
             guard.on_deletion = self._disconnect_user
+            guard.accounts.on_refusal = self._login_refused
         self.security_warnings: list[str] = []
         """Each is logged once."""
         self._tls = tls
@@ -156,6 +160,7 @@ class BrokerServer:
         """The connection to the cluster; None for a standalone broker."""
         self.next_token: Callable[[], int] = count(1).__next__
         self._uptime = StoredUptime(files.space.directory, files.storage)
+        self._restored_logins = self._open_restored_logins()
         self.broker = Broker(
             settings,
             files.storage,
@@ -181,6 +186,28 @@ class BrokerServer:
             changed=self._disk_changed,
             checked=self._disk_checked,
         )
+
+    def _open_restored_logins(self) -> RestoredLogins | None:
+        """Call before the restore is stored as recognised, and before any user changes."""
+        directory, backup_ms = self._files.space.directory, self._uptime.backup_ms
+        try:
+            if self._uptime.is_restored and backup_ms is not None:
+                return RestoredLogins.begin(directory, backup_ms)
+            return RestoredLogins.read(directory)
+        except (OrderwireError, OSError) as error:
+            _LOG.warning("cannot list the logins that changed since the backup: %s", error)
+            return None
+
+    def _login_refused(self, name: str) -> None:
+        uptime = self.broker.retention_clock.uptime
+        since_ms = None if uptime is None else uptime.since_restore_ms
+        if self._restored_logins and since_ms is not None and since_ms < _REFUSALS_RECORDED_MS:
+            self._restored_logins.refused(name)
+
+    def _save_refused_logins(self) -> None:
+        if (logins := self._restored_logins) is not None and logins.is_unsaved:
+            logins.is_unsaved = False
+            self._worker.submit(logins.save)
 
     def _disk_changed(self) -> None:
         state = self.disk.state
@@ -389,6 +416,7 @@ class BrokerServer:
         await turns()
         self._servers = []
         self.disk.close()
+        self._save_refused_logins()
         self._worker.shutdown(wait=True)
         if self._opener is not None:
             self._opener.shutdown(wait=True, cancel_futures=True)
@@ -420,6 +448,13 @@ class BrokerServer:
             for warning in await apply_users(self._guard, passwords):
                 self._warn(warning)
             self._warn(self._guard.warning())
+        self._warn_of_restored_logins()  # only now, because `passwords` brings some back
+
+    def _warn_of_restored_logins(self) -> None:
+        logins, users = self._restored_logins, self.broker.users
+        if logins is not None and users is not None and self.broker.retention_clock.is_held:
+            for warning in logins.warnings(users.accounts.stored):
+                self._warn(warning)
 
     def _warn(self, warning: str | None) -> None:
         if warning is not None and warning not in self.security_warnings:
@@ -638,6 +673,7 @@ class BrokerServer:
             return
         if self._uptime.observe(now):
             self._worker.submit(self._uptime.save)
+        self._save_refused_logins()
         try:
             self.broker.check_space(now)
         except StorageError as error:

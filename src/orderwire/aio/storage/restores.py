@@ -55,6 +55,14 @@ def read_uptime(directory: Path) -> UptimeRecord | None:
     return record
 
 
+def last_run_ms(directory: Path) -> int:
+    """Return when a broker last ran in a directory, or 0. Raises OSError."""
+    with suppress(ValueError):
+        if (record := read_uptime(directory)) is not None:
+            return record.uptime.seen_ms
+    return _last_write_ns(directory) // NS_PER_MS
+
+
 def format_date(time_ms: int) -> str:
     """Return a wall clock time for a message."""
     seconds = min(max(time_ms, 0), _DATE_MS_MAX) // 1_000
@@ -80,13 +88,13 @@ class StoredUptime:
         self.backup_ms = None if record is None else record.backup_ms
         if record is not None:
             self._stored = record.uptime
-            self._is_restored = record.lock != _identify(lock)
+            self.is_restored = record.lock != _identify(lock)
         else:  # a new directory, or one of release 0.5.0 or earlier
             written_ns = _last_write_ns(directory)
             seen_ms = (written_ns or time.time_ns()) // NS_PER_MS
             self._stored = Uptime(seen_ms=seen_ms, latest_ms=seen_ms)
-            self._is_restored = 0 < written_ns < lock.stat().st_ctime_ns
-        if self._is_restored:
+            self.is_restored = 0 < written_ns < lock.stat().st_ctime_ns
+        if self.is_restored:
             self.backup_ms = self._stored.seen_ms
             with suppress(OSError):  # the next archive must lose a fraction of a second too
                 os.utime(lock)
@@ -100,7 +108,7 @@ class StoredUptime:
             time.time_ns() // NS_PER_MS,
             now // NS_PER_MS,
             # An unreadable file may have recorded a restore.
-            is_restored=self._is_restored or self._is_unreadable,
+            is_restored=self.is_restored or self._is_unreadable,
         )
         self.save()
         if self._is_unreadable:

@@ -31,6 +31,8 @@ class Accounts:
         self._users: dict[str, dict[Mechanism, Credential]] = {}
         self.stored: dict[str, Mapping[str, str]] = {}
         """The store's entries, including those of revoked users."""
+        self.on_refusal: Callable[[str], None] = lambda name: None
+        """Called with the untrusted name of a login that has failed."""
         self._verified: OrderedDict[bytes, None] = OrderedDict()
 
     @property
@@ -176,6 +178,8 @@ class Login:
             return self._done(self._scram.user, self._scram.final(data))
         except (LoginRefused, RemoteProtocolError) as error:
             self._is_over = True
+            if isinstance(error, LoginRefused) and self._user is not None:
+                self._accounts.on_refusal(self._user)
             return Refusal(ErrorCode.SASL_AUTHENTICATION_FAILED, str(error))
 
     def _plain(self, login: PlainLogin) -> LoggedIn | CheckAside:
@@ -191,6 +195,7 @@ class Login:
         assert login is not None
         if not is_right:
             self._is_over = True
+            self._accounts.on_refusal(login.user)
             return Refusal(ErrorCode.SASL_AUTHENTICATION_FAILED, NO_SUCH_LOGIN)
         self._accounts.note_right(login)
         return self._done(login.user, b"")
