@@ -342,15 +342,19 @@ class BrokerServer:
         return guard
 
     async def _listen(self, host: str, port: int, listeners: Sequence[Listener]) -> None:
-        main = Listener(name="", host=host, port=port, tls=self._tls)
+        main = Listener(name="", host=host, port=port, advertise=self._advertise, tls=self._tls)
         server, self.address = await main.bind(partial(Connection, self), self._may_enter)
         self._servers.append(server)
+        self.broker.endpoints = [main.endpoint(self.address, has_login=self.login() is not None)]
         advertised = {}
         for listener in listeners:
             accept = partial(Connection, self, listener)
             server, self.addresses[listener.name] = await listener.bind(accept, self._may_enter)
             self._servers.append(server)
-            advertised[listener.name] = listener.advertised_to(*self.addresses[listener.name])
+            bound = self.addresses[listener.name]
+            endpoint = listener.endpoint(bound, has_login=bool(listener.mechanisms))
+            self.broker.endpoints.append(endpoint)
+            advertised[listener.name] = endpoint.advertised
         if self.host is not None:
             await self.host.start(self, self.advertised_to(*self.address), advertised)
         topics = {topic.topic_id.hex() for topic in self.broker.topics}
