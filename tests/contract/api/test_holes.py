@@ -8,6 +8,7 @@ from discovered import in_a_loop, until
 from every_order import WAIT_S, every_order, group, take
 
 from orderwire import EndpointSettings, Topic
+from orderwire.aio.pubsub.congestion import NEVER
 from orderwire.participant.total.domain import TotalDomain
 
 pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
@@ -32,6 +33,7 @@ def dropping(owner, method, is_dropped):
 def dropping_after_the_core(domain):
     if isinstance(domain, TotalDomain):
         return dropping(domain, "_take", lambda _, message, __: LOST in message.payload)
+    domain._deliver_fully_until(NEVER)
     return dropping(domain, "_delivered", lambda burst: LOST in bytes(burst.payload))
 
 
@@ -59,7 +61,7 @@ async def test_a_burst_that_is_dropped_after_the_core(kind, caplog):
         reader, writer, domain = await matched(order, ana, ben)
         with dropping_after_the_core(domain) as dropped:
             for _ in range(3):
-                writer.write(LOST * 5_000 if kind != "total" else LOST)  # too large to predict
+                writer.write(LOST)
             await writer.flush(WAIT_S)
             await until(lambda: dropped)
             assert await gaps_of_next(reader, writer, 2) == [3, 0]
@@ -100,7 +102,6 @@ async def test_samples_whose_route_is_missing(kind):
 async def test_a_hole_between_messages_that_arrive_together_is_marked_at_its_place(kind):
     async with group(kind) as (order, ana, ben):
         reader, writer, domain = await matched(order, ana, ben)
-        domain._deliver_fully_until(1 << 62)
         with dropping_after_the_core(domain):
             domain.channel.pause(-1)
             for data in (b"before", LOST, b"after", b"last"):
