@@ -3,6 +3,9 @@
 Like every ordering, it has timestamps, lifetimes and at-most-once delivery. Late messages are
 discarded, so that the same traffic can be compared with and without order. Cost: control
 information O(1), no waiting.
+
+The memory of delivered messages is bounded, and any number of messages may overtake a large one.
+So a message that is too old to check is delivered. A participant's transport never duplicates one.
 """
 
 import msgspec
@@ -34,7 +37,7 @@ from orderwire.ordering.stamps import StampClock
 from orderwire.ordering.wire import HeadedCodec, decode_head, encode_head, payload_of
 
 STAMPS_REMEMBERED = 8_192
-"""Per sender, a copy that is older than this many others may be treated as a duplicate."""
+"""Per sender, duplicates of at least this many of the newest messages are recognised."""
 
 
 class UnorderedPdu(msgspec.Struct, frozen=True, gc=False):
@@ -64,9 +67,8 @@ class Unordered:
         self._me = me
         self._clock = StampClock(me, settings)
         self.upcoming = self._clock.upcoming
-        self._seen: list[set[int]] = [set() for _ in range(settings.members)]
-        self._forgotten = [-1] * settings.members
-        """Per sender, the largest timestamp that `_seen` no longer remembers."""
+        self._seen: list[dict[int, int]] = [{} for _ in range(settings.members)]
+        """Per sender, the numbers of the newest messages by timestamp."""
 
     def submit(self, command: OrderingCommand, now: Instant) -> Effects:
         """Send a message.  Raises LocalProtocolError for an impossible destination set."""
@@ -117,7 +119,7 @@ class Unordered:
             reason = DiscardReason.LATE
         elif clock.is_future(pdu.stamp):
             reason = DiscardReason.FUTURE
-        elif self._is_duplicate(source, pdu.stamp):
+        elif self._is_duplicate(source, pdu.stamp, pdu.number):
             reason = DiscardReason.DUPLICATE
         instant = clock.instant(pdu.stamp)
         if reason is not None:
@@ -149,19 +151,17 @@ class Unordered:
             )
         ]
 
-    def _is_duplicate(self, source: ProcessId, stamp: int) -> bool:
-        """Record a timestamp; return whether it was seen before, or is too old to check.
+    def _is_duplicate(self, source: ProcessId, stamp: int, number: int) -> bool:
+        """Record a message; return whether it is known to have been delivered.
 
-        A restarted sender numbers its messages from 0 again, but its timestamps keep increasing.
+        A restarted sender numbers its messages from 0 again, and its clock may repeat a timestamp.
         """
         seen = self._seen[source]
-        if stamp in seen or stamp <= self._forgotten[source]:
+        if seen.get(stamp) == number:
             return True
-        seen.add(stamp)
+        seen[stamp] = number
         if len(seen) > 2 * STAMPS_REMEMBERED:
-            kept = sorted(seen)[STAMPS_REMEMBERED:]
-            self._forgotten[source] = kept[0] - 1
-            self._seen[source] = set(kept)
+            self._seen[source] = {each: seen[each] for each in sorted(seen)[STAMPS_REMEMBERED:]}
         return False
 
     def newest_stamps(self) -> dict[int, Instant]:

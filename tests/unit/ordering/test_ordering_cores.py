@@ -188,9 +188,24 @@ def test_unordered_remembers_a_bounded_number_of_messages(
     for pdu in pdus:
         (told,) = indications(receiver.receive(ProcessId(0), pdu, Instant(ms(1))))
         assert isinstance(told, Delivered)
-    for pdu in (pdus[0], pdus[29]):
+    assert len(receiver._seen[0]) <= 8
+    for pdu in pdus[-4:]:
         (told,) = indications(receiver.receive(ProcessId(0), pdu, Instant(ms(1))))
         assert told.reason is DiscardReason.DUPLICATE
+
+
+def test_unordered_delivers_a_message_however_many_have_overtaken_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("orderwire.ordering.unordered.STAMPS_REMEMBERED", 4)
+    sender, receiver = pair(ALGORITHMS["unordered"])
+    overtaken, *others = [
+        first_pdu(sender.submit(Multicast(b"m", destinations([1])), Instant(index)))
+        for index in range(30)
+    ]
+    for pdu in (*others, overtaken):
+        (told,) = indications(receiver.receive(ProcessId(0), pdu, Instant(ms(1))))
+        assert isinstance(told, Delivered)
 
 
 def test_the_catalog_names_what_there_is() -> None:

@@ -59,7 +59,7 @@ class UnorderedPredictor(ClockedPredictor):
         return [self._control.take()] * len(to.peers)
 
     def _accept(self, source: ProcessId, now: int) -> bool:
-        if self._is_duplicate(source, self.stamp):
+        if self._is_duplicate(source, self.stamp, self.number):
             return False
         self._stamp_delivery(now)
         return True
