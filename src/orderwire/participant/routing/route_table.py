@@ -136,7 +136,11 @@ class RouteTable:
         self.report_writers(reader)
 
     def follow(self, reader: Subscriber, found: Callable[[ProcessId, Declare], None]) -> None:
-        """Report each present and future topic of a reader's pattern, before it is matched."""
+        """Report each present and future topic of a reader's pattern, before it is matched.
+
+        A topic may be reported repeatedly. If a message overtakes its declaration, the report has
+        only the name, the domain and the durability.
+        """
         self._followers[reader] = found
         for member, declared in list(self.declared_by_name.matching(reader.pattern.text)):
             if self.may_write(member, declared.name):
@@ -185,6 +189,7 @@ class RouteTable:
         if (inbox := self.inboxes.get(domain)) is not None:
             return name, (inbox,), None
         declared = Declare(0, name, domain, durability & ~HAS_SCHEMA)
+        self._notify_followers(member, declared)  # the declaration may still be in flight
         readers = tuple(
             each for each in self.local_readers(name) if self._is_match(each, member, declared)
         )
@@ -257,10 +262,7 @@ class RouteTable:
 
     def learn(self, member: ProcessId, declared: Declare) -> None:
         """Add or replace a declared topic, and match it. Raises RemoteProtocolError."""
-        if self._followers and self.may_write(member, declared.name):
-            for reader in self.local_readers(declared.name):
-                if (found := self._followers.get(reader)) is not None:
-                    found(member, declared)
+        self._notify_followers(member, declared)
         topics = self.declared.setdefault(member, {})
         declared = resolved(declared, topics)
         self.drop_retired(member, declared.number)
@@ -288,6 +290,12 @@ class RouteTable:
             if (watcher := self.watchers.get(reader)) is not None:
                 state = self._state_of(member, declared) if reader in readers else "closed"
                 watcher(member, declared, state)
+
+    def _notify_followers(self, member: ProcessId, declared: Declare) -> None:
+        if self._followers and self.may_write(member, declared.name):
+            for reader in self.local_readers(declared.name):
+                if (found := self._followers.get(reader)) is not None:
+                    found(member, declared)
 
     def _forget(self, member: ProcessId, number: int) -> None:
         declared = self.declared[member].pop(number)

@@ -5,6 +5,11 @@ that a joining writer sent to its whole group. The writer may have skipped the m
 Such a reader sets `Subscribe.asks_start`. Each writer then keeps the member as a destination, and
 responds with a `Start` from its `Skips`. The reader's `Gate` applies the responses.
 
+A reader without an order subscribes in an ordering domain only when it meets a topic of it. Its own
+advertisement asks for a `Start` too: a member's response follows all its earlier declarations, so
+its later topics never skip this member, and a later part of the reader need not ask it again. It
+must if the response is not 0, which means that topics have skipped this member and then closed.
+
 Writers before release 0.5.0 do not respond. Their samples count from a time between the closing of
 the last reader and the opening of the new one.
 """
@@ -56,6 +61,8 @@ class Starts:
         """By ordering domain and the reader's token."""
         self.withdrawn_ns: dict[str, int] = {}
         """By ordering domain: the monotonic time of the last reason to skip this member."""
+        self.unaware: dict[int, set[ProcessId]] = {}
+        """By the token of a reader without an order: the members that its parts must ask."""
         self._older: set[ProcessId] = set()
         """Members of releases that do not respond."""
 
@@ -64,12 +71,19 @@ class Starts:
         keys = {domain, ANY_DOMAIN} & self.withdrawn_ns.keys()
         return max((self.withdrawn_ns[key] for key in keys), default=None)
 
-    def watch(self, token: int, pattern: str, domain: str, gate: Gate) -> None:
-        """Pass the responses for a new reader to its gate."""
+    def follow(self, token: int) -> None:
+        """Collect the responses for a new reader without an order. It removes its `unaware`."""
+        self.unaware[token] = set(self._connected)
+
+    def watch(
+        self, token: int, pattern: str, domain: str, gate: Gate, parent: int | None = None
+    ) -> None:
+        """Pass the responses for a new reader to its gate. A part gives its `parent`'s token."""
         self.gates.setdefault(domain, {})[token] = gate
         group = self.groups.get(domain)
         if group is None:
-            sources = self._ask(self._connected, domain)
+            asked = self._connected if parent is None else self.unaware[parent]
+            sources = self._ask([each for each in asked if each in self._connected], domain)
         elif group.is_fixed:
             sources = self._ask([ProcessId(each) for each in range(len(self._members))], domain)
         else:
@@ -96,13 +110,20 @@ class Starts:
                 self._send(member, encode(Start(reader.token, number)))
 
     def _first_number(self, member: ProcessId, pattern: str, domain: str) -> int | None:
+        declared = set()
         for outlet in self._outlets.matching(pattern):
             outlet.record_skips()
+            declared.add(outlet.domain)
+        if domain == ANY_DOMAIN:
+            closed = (skips for key, skips in self.skips.items() if key not in declared)
+            return max((skips.first_number(member, pattern) for skips in closed), default=0)
         skips = self.groups.get(domain) or self.skips.get(domain)
         return 0 if skips is None else skips.first_number(member, pattern)
 
     def receive(self, member: ProcessId, start: Start) -> None:
         """Take a response."""
+        if start.token in self.unaware and not start.number:
+            self.unaware[start.token].discard(member)
         for domain, gates in self.gates.items():
             if (gate := gates.get(start.token)) is not None:
                 gate.confirm(self._incarnation_of(member, domain), start.number)

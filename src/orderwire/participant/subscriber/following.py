@@ -57,12 +57,18 @@ class Following:
         self.call_soon: Callable[[Callable[[], None]], object] = self._loop.call_soon
         self._keys: set[str] = set()
         self._timer: asyncio.TimerHandle | None = None
+        self.token = 0
+        self.is_opening = True
+        """False once the reader follows all topics that were declared before it."""
 
     def add_reader(self, reader: Reader) -> None:
         """Advertise the reader, and follow the present and future writers."""
         self._reader = reader
-        self.matching.add_reader(reader, reader.durability)
+        self.matching.add_reader(reader, reader.durability, asks_start=True)
+        self.token = self.matching.table.token_of(reader)
+        self.matching.starts.follow(self.token)
         self.matching.table.follow(reader, self._declared)
+        self.is_opening = False
 
     def forget_reader(self, reader: Reader) -> None:
         """Close the parts of the closed reader."""
@@ -71,7 +77,7 @@ class Following:
         for part in reader._parts:
             part.close()
             part._parent = None
-        del self._reader
+        del self._reader, self.matching.starts.unaware[self.token]
 
     def incarnation_of(self, member: ProcessId) -> int:
         """Return 0: only the parts receive samples."""

@@ -3,7 +3,7 @@
 import logging
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, cast
 from weakref import WeakKeyDictionary
 
 from orderwire.aio.net.identity import Identity
@@ -201,8 +201,11 @@ class Subscribing(Finding):
 
     def _add_live_reader(self, domain: TopicDomain, reader: Reader) -> None:
         """Add a reader, with a gate if samples from before a gap may still arrive."""
-        starts = self.matching.starts
-        withdrawn_ns, newest = starts.last_withdrawn_ns(domain.key), domain.overtaking_stamps()
+        starts, parent = self.matching.starts, reader._parent
+        following = None if parent is None else cast(Following, parent._domain)
+        withdrawn_ns, newest = starts.last_withdrawn_ns(domain.key), {}
+        if following is None or following.is_opening:  # a later part's topics are new
+            newest = domain.overtaking_stamps()
         if withdrawn_ns is None and not newest and "*" not in reader.pattern.text:
             domain.add_reader(reader)
             return
@@ -210,7 +213,9 @@ class Subscribing(Finding):
         for source, stamp in newest.items():
             gate.start_at(source, stamp)
         domain.add_reader(reader)
-        starts.watch(self.matching.table.token_of(reader), reader.pattern.text, domain.key, gate)
+        token = self.matching.table.token_of(reader)
+        parent_token = None if following is None else following.token
+        starts.watch(token, reader.pattern.text, domain.key, gate, parent_token)
 
     def _open_part(
         self, create: Callable[..., Reader], overflow: Overflow | None, parent: Reader, key: str
