@@ -35,13 +35,6 @@ def recover(*options: str) -> Any:
     return json.loads(result.stdout or "null")
 
 
-def high_watermarks(zookeeper: str, topic: str) -> list[int]:
-    """Return each replica's own high watermark."""
-    options = ["status", "--json", f"--zookeeper={zookeeper}", f"--topic={topic}"]
-    brokers = json.loads(CliRunner().invoke(command, options).stdout)["brokers"]
-    return [each["high_watermark"] for broker in brokers for each in broker["partitions"]]
-
-
 def produce(address: str, topic: str, count: int, **settings: Any) -> dict[int, bytes]:
     # With several batches in flight, librdkafka may report no offset for one that it retries.
     settings |= {"enable.idempotence": True, "max.in.flight": 1}
@@ -212,10 +205,6 @@ def test_a_restored_directory_does_not_truncate_other_replicas(
         for topic in topics:
             written[topic] |= produce(cluster.bootstrap, topic, 5)
         if last_in_sync:
-            until(  # An unclean leader keeps only the records that it knows to be committed.
-                lambda: all(min(high_watermarks(ensemble, t)) > max(written[t]) for t in topics),
-                "a follower has not received the high watermark",
-            )
             cluster.brokers[2].stop()
             cluster.brokers[1].stop()
             # Lanes shrink the ISR only on a write. The restore loses this record's only replica.

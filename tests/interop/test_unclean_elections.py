@@ -46,7 +46,7 @@ def ruined(cluster: ClusterProcess, folder: Path, **config: str) -> dict[int, by
     every = Acked(cluster.bootstrap, "t")
     every.send(20)
     every.flush()
-    until(  # An unclean leader keeps only the records that it knows to be committed.
+    until(  # The reported range starts at the winner's high watermark.
         lambda: [one["high_watermark"] for one in told(cluster)] == [20] * 3,
         "a follower has not received the high watermark",
     )

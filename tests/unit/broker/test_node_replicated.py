@@ -1312,11 +1312,8 @@ def test_an_unclean_election_waits_for_the_log_of_the_broker_that_holds_it() -> 
     assert held(world.late[token]) == [(0, ErrorCode.ELIGIBLE_LEADERS_NOT_AVAILABLE)]
 
 
-@pytest.mark.xfail(
-    strict=True, raises=AssertionError, reason="candidates are not asked for their high watermarks"
-)
 def test_an_unclean_election_prefers_the_higher_watermark_of_equal_logs() -> None:
-    """The winner truncates its log to its own high watermark."""
+    """The winner reports a possible loss from its own high watermark on."""
     holder, peer = bereft(2), bereft(2)
     for world, high_watermark in ((holder, 2), (peer, 5)):
         world.replica.fill(5)

@@ -87,3 +87,28 @@ def test_a_lost_broker_must_be_named() -> None:
 def test_conflicting_directories_are_refused(other: DirectorySummary, message: str) -> None:
     with pytest.raises(RecoveryRefused, match=message):
         plan(directory(0), other)
+
+
+@pytest.mark.parametrize(
+    ("state", "logs"),
+    [
+        pytest.param({"isr": (0, 1)}, [{}, {"end": 9, "committed": 9}], id="known commits"),
+        pytest.param({"isr": (0, 1)}, [{}, {"end": 9}], id="an outdated high watermark"),
+        pytest.param(
+            {"isr": (0, 1)},
+            [{}, {"end": 9, "committed": 9, "complete": False}],
+            id="a replica that is catching up",
+        ),
+        pytest.param(
+            {"isr": (0,), "unclean": True},
+            [{}, {"end": 9, "committed": 9}],
+            id="an unfinished unclean election",
+        ),
+    ],
+)
+def test_a_replica_that_lacks_records_of_another_does_not_stay_in_sync(
+    state: dict[str, Any], logs: list[dict[str, Any]]
+) -> None:
+    record = replace(RECORD, partitions={KEY: {0: replace(RECORD.partitions[KEY][0], **state)}})
+    found = plan(*(directory(node, record, **log) for node, log in enumerate(logs)))
+    assert found.metadata.partitions[KEY][0].isr == (1,)

@@ -111,21 +111,26 @@ def rebuild_partition(
     """Return the state to write to ZooKeeper. Raises RecoveryRefused if the logs conflict.
 
     A leader saves a state before acting on it, so the newest saved ISR holds every committed
-    record. Without `trust_isr`, the replicas with the most recent log become the ISR.
+    record. One of its directories may be an old copy, though, so only its members with the most
+    recent log stay. Without `trust_isr`, or during an unclean election, all replicas are compared.
     """
     isr, losses = recorded.isr, recorded.losses
-    if replicas and not trust_isr:
-        rank = {
-            broker: (
-                all(log.covers(other, losses) for other in replicas.values()),
-                log.complete,
-                log.epoch_before(log.end),
-                log.end,
-            )
-            for broker, log in replicas.items()
-        }
-        isr = tuple(sorted(broker for broker in rank if rank[broker] == max(rank.values())))
+    rank = {
+        broker: (
+            all(log.covers(other, losses) for other in replicas.values()),
+            log.complete,
+            log.epoch_before(log.end),
+            log.end,
+        )
+        for broker, log in replicas.items()
+    }
+    compared = rank.keys() & isr if trust_isr and not recorded.unclean else rank.keys()
+    if compared:
+        best = max(rank[broker] for broker in compared)
+        isr = tuple(sorted(broker for broker in compared if rank[broker] == best))
     unclean = recorded.unclean and trust_isr
+    if unclean:
+        isr = isr[:1]
     members = [replicas[broker] for broker in isr if broker in replicas]
     if any(member.complete for member in members) and not unclean:
         for broker, log in sorted(replicas.items()):

@@ -11,6 +11,7 @@ from zlib import crc32
 
 import msgspec
 
+from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Refused
 from orderwire.broker.metadata.racks import Racks, alternated, next_replica
 from orderwire.broker.metadata.topic_config import Refusal
@@ -42,9 +43,12 @@ class Question(IntEnum):
     """The leader: transfer leadership to the preferred replica, and respond once that has begun."""
     EPOCH = 4
     """Any replica: return the epoch of its last batch, or −1 if it has none. A blank replica, which
-    does not stand for election, returns −3 minus that value."""
+    does not stand for election, returns −3 minus that value. With a positive value: return the
+    epoch of the record before that offset. Release 0.5.0 ignores the value."""
     LOG_END = 5
-    """Any replica: return its log end offset, including uncommitted records."""
+    """Any replica: return its log end offset, including uncommitted records. With a positive
+    value: return −1 minus its high watermark. Release 0.5.0 ignores the value, which shows in the
+    sign of its response."""
     KNOWN_RANK = 6
     """Any broker: the rank of this client among a topic's clients, or −1."""
     ALLOCATE_RANK = 7
@@ -63,6 +67,8 @@ class Question(IntEnum):
 
 Told: TypeAlias = Callable[[int | Refused], None]
 """Called once with a broker's response."""
+UNREACHABLE = Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "the remote broker is unreachable")
+"""The response in place of a broker to which there is no connection."""
 
 
 class BrokerAddress(msgspec.Struct, frozen=True):

@@ -75,7 +75,7 @@ class Questions:
             done(find(topic_id, value))
             return
         if question in (Question.EPOCH, Question.LOG_END):
-            done(log_state(self._replicas, topic_id, index, question))
+            done(log_state(self._replicas, topic_id, index, question, value))
             return
         if question in _LEADER_REQUESTS:
 

@@ -10,7 +10,14 @@ from collections.abc import Callable
 from orderwire.broker.log import Appended, Refused
 from orderwire.broker.log.faulty import FaultyStorage, PowerFailure
 from orderwire.broker.log.storage import LogDamaged
+from orderwire.broker.replica_manager.unclean_election import (
+    LogState,
+    contenders,
+    epoch_before,
+    winner,
+)
 from orderwire.broker.replication.effects import Replace
+from orderwire.broker.replication.replica import Replica
 from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.replication.view import BrokerId
 from orderwire.kernel import NS_PER_MS
@@ -238,24 +245,28 @@ class ReplicationWorld(DamagedCluster):
             self.offer("start", who)
 
     def successor(self) -> Replace | None:
-        """Choose the running replica with the latest log for an operator's unclean election.
+        """Choose the running replica that wins an operator's unclean election.
 
         Return None if there is a leader, an ISR member is electable, or no replica is available.
         """
         znodes = self.znodes
-        best: tuple[tuple[int, int], BrokerId] | None = None
+        running: dict[BrokerId, Replica] = {}
         for broker in self.brokers:
             replica = broker.replica
             if replica is None or replica.view is None or broker.session not in znodes.sessions:
                 continue
             if broker.number in znodes.isr and not replica.is_blank:
                 return None
-            log = replica.log.epochs.latest, replica.log.end_offset
-            if best is None or log > best[0]:
-                best = log, broker.number
-        if best is None or znodes.original is not None:
+            running[broker.number] = replica
+        if not running or znodes.original is not None:
             return None
-        return Replace(best[1], znodes.version, znodes.epoch)
+        logs = {
+            number: LogState(each.log.epochs.latest, each.log.end_offset, each.high_watermark)
+            for number, each in running.items()
+        }
+        committed = max(each.high_watermark for each in logs.values())
+        epochs = {each: epoch_before(running[each].log, committed) for each in contenders(logs)}
+        return Replace(winner(epochs), znodes.version, znodes.epoch)
 
     def put_in_place(self, wish: Replace) -> bool:
         """Replace the ISR. Return False if the znodes have changed since `successor`."""
