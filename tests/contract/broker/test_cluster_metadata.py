@@ -1,6 +1,7 @@
 """Deletion records and directory checks, against a real ZooKeeper."""
 
 import asyncio
+import shutil
 from collections.abc import Callable, Coroutine, Iterator
 from functools import wraps
 from pathlib import Path
@@ -11,6 +12,7 @@ from broker_harness.logs import batch
 from cluster_member import Told, joined, topic_of, until
 from msgspec.structs import replace
 
+from orderwire.aio.cluster import metadata as local_metadata
 from orderwire.aio.cluster.metadata import LocalMetadata
 from orderwire.aio.cluster.recovery import recover
 from orderwire.aio.cluster.zookeeper import ClusterZookeeper
@@ -171,6 +173,97 @@ async def test_a_restored_directory_needs_recovery_to_lead(address: str, tmp_pat
     assert await may_lead()
     write_record(tmp_path, backup)
     assert not await may_lead()
+
+
+async def with_replica(address: str, data: Path) -> DiskStorage:
+    """Make a member's directory, with an in-sync replica of a partition that has two."""
+    storage = DiskStorage(data / "topics" / KEY / "0")
+    async with joined(address, 2)[0] as cluster:
+        await cluster.topics.create(topic_of("t", 1, (1, 2)))
+    Kept(storage).clear_blank()
+    (data / "lock").touch()
+    await start_and_stop(address, data)
+    return storage
+
+
+async def start_and_stop(address: str, data: Path) -> None:
+    data.mkdir(exist_ok=True)
+    async with member(address, data)[0]:
+        pass
+
+
+@pytest.mark.parametrize("is_recovered", [False, True])
+@in_loop
+async def test_a_replaced_disk_must_catch_up_when_it_returns(
+    address: str, tmp_path: Path, is_recovered: bool
+) -> None:
+    storage = await with_replica(address, tmp_path / "old")
+    await start_and_stop(address, tmp_path / "new")
+    if is_recovered:
+        record = read_record(tmp_path / "new")
+        assert record is not None
+        summary = DirectorySummary(path="", node_id=BrokerId(1), record=record, replicas={})
+        async with ZookeeperClient(address) as client:
+            await recover(client, [], [summary], lost_brokers=[2])
+    await start_and_stop(address, tmp_path / "old")
+    assert Kept(storage).is_blank
+    Kept(storage).clear_blank()
+    await start_and_stop(address, tmp_path / "old")
+    assert not Kept(storage).is_blank
+
+
+@in_loop
+async def test_the_last_in_sync_replica_survives_a_start_without_its_disk(
+    address: str, tmp_path: Path
+) -> None:
+    storage = await with_replica(address, tmp_path / "disk")
+    async with ZookeeperClient(address) as client:
+        isr = layout.encode(layout.IsrData(-1, (BrokerId(1),)))
+        await client.set(layout.PartitionPaths("t", 0).isr, isr)
+    await start_and_stop(address, tmp_path / "mount point")
+    await start_and_stop(address, tmp_path / "disk")
+    assert not Kept(storage).is_blank
+
+
+@pytest.mark.parametrize("since", ["a stop", "some time", "nothing"])
+@in_loop
+async def test_a_copy_of_a_running_brokers_directory_is_recognised(
+    address: str, tmp_path: Path, since: str
+) -> None:
+    data, copy = tmp_path / "data", tmp_path / "copy"
+    await with_replica(address, data)
+    cluster, _, metadata = member(address, data)
+    with pytest.MonkeyPatch.context() as patch:
+        if since == "some time":
+            patch.setattr(local_metadata, "CHECKPOINT_S", 0.01)
+        async with cluster:
+            await metadata.save(cluster.client)
+            async with metadata._saving:
+                shutil.copytree(data, copy)
+                checkpoint = metadata.record.checkpoint
+            if since == "some time":
+                await until(lambda: metadata.record.checkpoint > checkpoint + 1)
+            async with metadata._saving:
+                metadata._joined = since == "a stop"  # A killed broker saves nothing.
+    await start_and_stop(address, copy)
+    state = Kept(DiskStorage(copy / "topics" / KEY / "0"))
+    assert state.is_unconfirmed if since == "nothing" else state.is_blank
+
+
+@in_loop
+async def test_a_crashed_or_a_moved_directory_may_lead_at_once(
+    address: str, tmp_path: Path
+) -> None:
+    data = tmp_path / "data"
+    await with_replica(address, data)
+    cluster, _, metadata = member(address, data)
+    async with cluster, metadata._saving:
+        metadata._joined = False  # A killed broker saves nothing.
+    await start_and_stop(address, data)
+    shutil.copytree(data, tmp_path / "moved")
+    await start_and_stop(address, tmp_path / "moved")
+    state = Kept(DiskStorage(tmp_path / "moved" / "topics" / KEY / "0"))
+    assert (state.is_blank, state.is_unconfirmed) == (False, False)
 
 
 def test_a_directory_used_in_both_ways_can_return_to_standalone(tmp_path: Path) -> None:

@@ -2,6 +2,14 @@
 
 Each save increments a checkpoint in ZooKeeper first and on disk second. A ZooKeeper whose
 checkpoint is below the directory's has therefore lost data, and the broker must not act on it.
+
+The directory can be the outdated one, too. As leaders, its replicas would truncate newer records:
+
+- It is an old copy if ZooKeeper has confirmed a later checkpoint of it. The checkpoint also
+  advances periodically and at a clean stop, because records change without any metadata change.
+- It was replaced if another directory has since confirmed a checkpoint under the same node id.
+- It may be a recent copy if it was not stopped cleanly, and its files are not the ones in which the
+  broker ran. Moving a crashed broker looks the same, so its replicas are only marked unconfirmed.
 """
 
 import asyncio
@@ -21,6 +29,7 @@ from orderwire.aio.storage.files import (
     recover_command,
     write_record,
 )
+from orderwire.aio.storage.identity import file_identity
 from orderwire.aio.zookeeper.client import ZookeeperClient
 from orderwire.aio.zookeeper.errors import (
     MultiRefused,
@@ -39,17 +48,21 @@ from orderwire.broker.coordination.directory import (
     PartitionState,
 )
 from orderwire.broker.coordination.recovery import known_epoch
-from orderwire.broker.log import DiskStorage, StorageError
+from orderwire.broker.log import DiskStorage, Storage, StorageError
 from orderwire.broker.log.space import DiskSpace
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.replication.durable_state import DurableState
 from orderwire.broker.replication.view import PartitionView
 
 _LOG = logging.getLogger(__name__)
+CHECKPOINT_S = 30.0
+"""The longest interval between two checkpoints."""
 _RETRY_S = 1.0
 _LEADER_SAVE_S = 6.0
 _REMOVAL_DELAY_S = 1.0
 """Removed users and ACLs are saved late, in case the whole tree is being deleted znode by znode."""
+_StoredLog = tuple[Topic, int, int]
+"""A topic, a partition, and the highest leader epoch in its directory."""
 
 
 async def read_znode(client: ZookeeperClient, path: str) -> bytes | None:
@@ -84,6 +97,9 @@ class LocalMetadata:
             )
         record.version, record.node_id = RECORD_VERSION, node_id
         record.directory_id = record.directory_id or secrets.token_hex(16)
+        identity = file_identity(directory / "lock")
+        self._may_be_copy = record.running_in not in ("", identity)
+        record.running_in = identity
         self.record = record
         self.on_mismatch: Callable[[MetadataMismatch], None] | None = None
         self.mismatch: MetadataMismatch | None = None
@@ -155,25 +171,65 @@ class LocalMetadata:
                 if reason is not None:
                     return reason
         if not self._restore_checked:
-            if await read_number(client, self._confirmed_path) > self._on_disk:
-                me = self.record.node_id
-                shared = [(t, index) for t, index, _ in logs if t.replicas[index] != (me,)]
-                await asyncio.to_thread(self._mark_incomplete, shared)
+            me = self.record.node_id
+            shared = [log for log in logs if log[0].replicas[log[1]] != (me,)]
+            await self._check_age(client, shared)
             self._restore_checked = True
         return None
 
-    def _mark_incomplete(self, partitions: list[tuple[Topic, int]]) -> None:
-        """Keep restored replicas from leading, which would truncate the other replicas."""
-        paths = partition_directories(self._directory)
-        for topic, index in partitions:
-            DurableState.make_blank(DiskStorage(paths[topic.topic_id.hex()][index], self.space))
+    async def _check_age(self, client: ZookeeperClient, logs: list[_StoredLog]) -> None:
+        """Keep the replicas of an outdated directory from truncating the other replicas."""
+        if await read_number(client, self._confirmed_path) > self._on_disk:
+            await self._make_blank(logs, "was restored from a backup")
+            return
+        is_replaced = await self._is_replaced(client)
+        if is_replaced and self._on_disk:
+            stale = [log for log in logs if not await self._is_still_only_member(client, *log)]
+            await self._make_blank(stale, "has been replaced by another directory meanwhile")
+        elif logs and (is_replaced or self._may_be_copy):  # Without a record, its id is new.
+            await asyncio.to_thread(self._mark, logs, DurableState.make_unconfirmed)
+            _LOG.warning(
+                "%s may be an outdated copy. Its %d replicated partitions lead only after all their"
+                " in-sync replicas have responded, so start or replace the other brokers too",
+                self._directory,
+                len(logs),
+            )
+
+    async def _is_replaced(self, client: ZookeeperClient) -> bool:
+        """Whether another directory has been the last to run under this node id."""
+        written: dict[str, int] = {}
+        with contextlib.suppress(NoZnode):
+            for name in await client.children(layout.CHECKPOINTS):
+                path = f"{layout.CHECKPOINTS}/{name}/{self.record.node_id}"
+                with contextlib.suppress(NoZnode):
+                    written[path] = (await client.get(path)).modified_zxid
+        return max(written.values(), default=0) > written.get(self._confirmed_path, 0)
+
+    async def _is_still_only_member(
+        self, client: ZookeeperClient, topic: Topic, index: int, epoch: int
+    ) -> bool:
+        """Whether the partition has waited for this log, as when its disk was not mounted."""
+        paths = layout.PartitionPaths(topic.name, index)
+        with contextlib.suppress(NoZnode, layout.Malformed):
+            isr = layout.decode_isr(paths.isr, (await client.get(paths.isr)).data).isr
+            return isr == (self.record.node_id,) and await read_number(client, paths.epoch) == epoch
+        return False
+
+    async def _make_blank(self, logs: list[_StoredLog], reason: str) -> None:
+        await asyncio.to_thread(self._mark, logs, DurableState.make_blank)
         _LOG.warning(
-            "%s was restored from a backup, so its %d replicated partitions must catch up before"
-            " they can lead. Those with no other in-sync replica stay offline: start all brokers,"
-            " then request an unclean leader election",
+            "%s %s, so its %d replicated partitions must catch up before they can lead. Those with"
+            " no other in-sync replica stay offline: start all brokers, then request an unclean"
+            " leader election",
             self._directory,
-            len(partitions),
+            reason,
+            len(logs),
         )
+
+    def _mark(self, logs: list[_StoredLog], mark: Callable[[Storage], None]) -> None:
+        paths = partition_directories(self._directory)
+        for topic, index, _ in logs:
+            mark(DiskStorage(paths[topic.topic_id.hex()][index], self.space))
 
     def _stored_epochs(self) -> dict[str, dict[int, int]]:
         return {
@@ -314,6 +370,12 @@ class LocalMetadata:
             with contextlib.suppress(NoZnode):  # A wipe is reported by the next save.
                 await client.set(self._confirmed_path, b"%d" % self._on_disk)
 
+    async def leave(self, client: ZookeeperClient) -> None:
+        """Save the checkpoint of a clean stop, which outdates all copies taken before it."""
+        self.record.running_in = ""
+        self._changed()
+        await self.save(client)
+
     async def _write(self, record: DirectoryRecord, changes: int) -> None:
         try:
             await asyncio.to_thread(write_record, self._directory, record, self.space)
@@ -331,7 +393,11 @@ class LocalMetadata:
     async def run(self, client: ZookeeperClient) -> None:
         """Save changes in the background until cancelled."""
         while self.mismatch is None:
-            await self._due.wait()
+            try:
+                async with asyncio.timeout(CHECKPOINT_S):
+                    await self._due.wait()
+            except TimeoutError:
+                self._changed()
             self._due.clear()
             wanted = self._changes
             with contextlib.suppress(ZookeeperUnavailable, ZookeeperRefused):

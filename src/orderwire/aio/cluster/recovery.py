@@ -182,7 +182,7 @@ async def _write(
         Delete(path)
         for path in sorted(tree.keys() - znodes.keys(), reverse=True)
         if path.startswith((layout.TOPICS, layout.CONFIG))
-        # Without its confirmed checkpoint, a directory restored from a backup counts as current.
+        # The recovered directories are confirmed again below, even if restored from a backup.
         or path.rsplit("/", 2)[0] == layout.CHECKPOINTS
     ]
     if len(znodes.get(_ACLS, b"")) > BATCH_BYTES:  # A standalone broker's may not fit one znode.
@@ -191,13 +191,14 @@ async def _write(
         obsolete = [each for each in obsolete if not each.path.startswith(_ACLS)]
     for batch in in_batches([*(put(*each) for each in sorted(znodes.items())), *obsolete]):
         await client.multi(Check(RECOVERY_LOCK), *batch)
+    checkpoints: list[Operation] = []
+    for record in records:
+        if record.directory_id:
+            path, number = f"{layout.CHECKPOINTS}/{record.directory_id}", b"%d" % record.checkpoint
+            checkpoints += [put(path, number), Create(f"{path}/{record.node_id}", number)]
     await client.multi(
         put(layout.GENERATION, b"%d" % metadata.generation),
-        *(
-            put(f"{layout.CHECKPOINTS}/{record.directory_id}", b"%d" % record.checkpoint)
-            for record in records
-            if record.directory_id
-        ),
+        *checkpoints,
         Delete(RECOVERY_LOCK),
         Delete(layout.RECOVERING),
     )

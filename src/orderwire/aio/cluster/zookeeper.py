@@ -269,7 +269,7 @@ class ClusterZookeeper:
         if self._metadata is not None:
             if self.client.session is Session.CONNECTED:
                 with contextlib.suppress(ZookeeperUnavailable, ZookeeperRefused):
-                    await self._metadata.save(self.client)
+                    await self._metadata.leave(self.client)
             await self._metadata.drain()
         await self.client.close()
 

@@ -324,7 +324,9 @@ class ZookeeperClient:
     async def get(self, path: str, watch: Told | None = None) -> Znode:
         """Read a znode. Raises NoZnode, in which case no watch is set."""
         data, stat = await self._request("get", path, self._hint(watch))
-        return Znode(data or b"", stat.version, stat.czxid, stat.ctime, stat.ephemeralOwner)
+        return Znode(
+            data or b"", stat.version, stat.czxid, stat.ctime, stat.ephemeralOwner, stat.mzxid
+        )
 
     async def exists(self, path: str, watch: Told | None = None) -> bool:
         """Return whether a znode exists. `watch` also fires on its creation."""

@@ -102,6 +102,8 @@ class Znode(msgspec.Struct, frozen=True):
     """Its creation time by the clock of the ensemble's leader, in milliseconds since 1970."""
     owner: int = 0
     """The session of an ephemeral znode; 0 for a persistent one."""
+    modified_zxid: int = 0
+    """The transaction that last wrote it, which orders the writes to different znodes."""
 
 
 Made: TypeAlias = str | int | None

@@ -64,6 +64,8 @@ class DirectoryRecord(msgspec.Struct, kw_only=True):
     next_producer_id: int = 0
     foreign: tuple[str, ...] = ()
     """Preserved from version 1, whose brokers delete unknown topics that are not listed here."""
+    running_in: str = ""
+    """The `file_identity` of the directory's lock file; empty after a clean stop."""
 
     def mismatch(self, cluster_id: str | None, checkpoint: int) -> str | None:
         """Explain why an ensemble with this cluster id and checkpoint must not be used."""

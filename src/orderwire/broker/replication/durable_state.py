@@ -20,6 +20,7 @@ def batch_boundary(log: PartitionLog, offset: int) -> int:
 class _ReplicaFile(msgspec.Struct, array_like=True):
     known_epoch: int
     is_blank: bool = False
+    is_unconfirmed: bool = False
 
 
 class _CheckpointFile(msgspec.Struct, array_like=True):
@@ -48,6 +49,13 @@ class DurableState:
         epoch = max(file.known_epoch, checkpoint.known_epoch)  # ZooKeeper has it, too.
         storage.replace_file(REPLICA, seal(_ReplicaFile(epoch, True)))
 
+    @staticmethod
+    def make_unconfirmed(storage: Storage) -> None:
+        """Durably mark a closed replica whose files may be an old copy."""
+        file = unseal(storage.read_file(REPLICA), _ReplicaFile)
+        if file is not None:  # Otherwise it opens as a blank replica.
+            storage.replace_file(REPLICA, seal(_ReplicaFile(file.known_epoch, file.is_blank, True)))
+
     def become_blank(self) -> None:
         """Durably mark this replica as blank. Raises StorageError."""
         self._storage.replace_file(REPLICA, seal(_ReplicaFile(self.known_epoch, True)))
@@ -66,6 +74,9 @@ class DurableState:
         self.is_blank = file is None or file.is_blank
         """Whether the log may lack committed records, because the replica is new or has lost data.
         A blank replica does not stand for election, even if the ISR lists it."""
+        self.is_unconfirmed = file is not None and file.is_unconfirmed
+        """Whether the files may be an old copy. Such a replica can be elected, but it must compare
+        its log with those of all other ISR members before it leads."""
         self.high_watermark = checkpoint.high_watermark
         """The checkpointed high watermark."""
         self.lost_epoch = checkpoint.lost_epoch
@@ -80,10 +91,10 @@ class DurableState:
         self._checkpoint()
 
     def clear_blank(self) -> None:
-        """Durably clear the blank flag: no committed record is missing. Raises StorageError."""
-        if self.is_blank:
+        """Durably clear both flags: no committed record is missing. Raises StorageError."""
+        if self.is_blank or self.is_unconfirmed:
             self._storage.replace_file(REPLICA, seal(_ReplicaFile(self.known_epoch)))
-            self.is_blank = False
+            self.is_blank = self.is_unconfirmed = False
 
     settle = clear_blank  # a released name
 

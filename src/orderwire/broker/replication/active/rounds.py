@@ -357,11 +357,12 @@ class Rounds:
         """Whether committed records may be only on members that have not responded to recovery. No
         member is removed then, except with `flush=none`, which accepts such a loss."""
         running = self.round
+        if running is None or not running.recovery or running.planned:
+            return False
+        if self.files.state.is_unconfirmed and running.awaited:
+            return True
         return (
-            running is not None
-            and running.recovery
-            and not running.planned
-            and self.settings.flush is not Flush.NONE
+            self.settings.flush is not Flush.NONE
             and self._highest_watermark(running) > running.reach()
         )
 

@@ -316,6 +316,8 @@ class LaneLeader:
         member is removed then, except with `flush=none`, which accepts such a loss."""
         if self.phase not in (Phase.COLLECTING, Phase.COPYING):
             return False
+        if self._store.state.is_unconfirmed:
+            return True
         if self._replica.settings.flush is Flush.NONE:
             return False
         ends = [state.end_offset for state in self._states.values() if state.whole]

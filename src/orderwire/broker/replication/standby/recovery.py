@@ -36,7 +36,13 @@ class Recovery:
     def is_needed(own: LocalLog, view: PartitionView) -> bool:
         """Return whether a newly elected replica may lack committed records."""
         known = max(view.sync_start, own.state.high_watermark)
-        return view.epoch > 0 and (own.doubtful or known > own.log.end_offset)
+        may_be_short = own.doubtful or own.state.is_unconfirmed
+        return view.epoch > 0 and (may_be_short or known > own.log.end_offset)
+
+    @property
+    def _needs_all(self) -> bool:
+        """Whether no member may time out. With `flush=none`, a loss is otherwise accepted."""
+        return self._local.flush is not Flush.NONE or self._local.state.is_unconfirmed
 
     def go_on(self, now: Instant) -> tuple[bool, Effects]:
         """Advance recovery; return whether it is over, and the effects. It may end by resigning."""
@@ -53,7 +59,7 @@ class Recovery:
         known = [local.state.high_watermark, view.sync_start]
         highest = max(*known, *(each.known for each in found.values()), 0)
         if len(found) < len(members):
-            if local.flush is not Flush.NONE or now < self._until or leadership.changing:
+            if self._needs_all or now < self._until or leadership.changing:
                 return False, []
             self._until = Instant(now + self._timeout_ns)
             return False, leadership.change(tuple(sorted({leadership.me, *found})), now)
@@ -74,4 +80,4 @@ class Recovery:
             return self._leadership.loss_due
         if self._leadership.changing:
             return None
-        return self._until if self._local.flush is Flush.NONE else None
+        return None if self._needs_all else self._until

@@ -201,7 +201,8 @@ class ActiveStandby:
             if isinstance(effect, Elect) and effect.epoch < 0:
                 self._local.doubtful = False  # Nothing was ever committed.
             unclean = self._leadership.view is not None and self._leadership.view.unclean
-            waits = self._local.doubtful and not self._is_successor and not unclean
+            may_be_short = self._local.doubtful or self._state.is_unconfirmed
+            waits = may_be_short and not self._is_successor and not unclean
             if isinstance(effect, Elect) and waits:
                 due = Instant(now + self.settings.round_timeout_ns)
                 self._campaign_at = self._campaign_at or max(due, self._yield_until)
@@ -251,6 +252,7 @@ class ActiveStandby:
     def _recovered(self, view: PartitionView) -> Effects:
         """Make this log the reference for the followers."""
         self._local.doubtful = False
+        self._state.clear_blank()
         if view.losses:
             self.log.producers.may_lack()
         assert self._term is not None
