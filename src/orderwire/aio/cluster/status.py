@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from collections.abc import Mapping
 from typing import Any
 
 import msgspec
@@ -19,9 +20,12 @@ from orderwire.broker.coordination.layout import (
     decode,
     decode_broker_id,
 )
+from orderwire.broker.metadata.topics import Topic
 
 STATUS_WAIT_S = 5.0
 """Timeout for connecting and receiving the response."""
+_REPEATS_MAX = 20
+_REPEAT_S = 0.25
 
 
 async def ask_status(address: str, tls: Credentials | None = None) -> dict[str, Any]:
@@ -60,6 +64,29 @@ async def ask_status(address: str, tls: Credentials | None = None) -> dict[str, 
             return await answer
         finally:
             link.close("asked")
+
+
+async def ask_current_status(
+    address: str, topics: Mapping[str, Topic], tls: Credentials | None = None
+) -> dict[str, Any]:
+    """Like `ask_status`, but give the broker some time to learn that a move has finished.
+
+    `topics` are those in ZooKeeper, by name. A broker learns of their changes through a watch.
+    """
+
+    def is_outdated(partition: Mapping[str, Any]) -> bool:
+        topic, index = topics.get(partition["topic"]), partition["partition"]
+        if topic is None or index >= topic.partitions or index in topic.moves:
+            return False
+        return not set(topic.removed.get(index, ())).isdisjoint(partition["replicas"])
+
+    status = await ask_status(address, tls)
+    for _ in range(_REPEATS_MAX):
+        if not any(map(is_outdated, status["partitions"])):
+            break
+        await asyncio.sleep(_REPEAT_S)
+        status = await ask_status(address, tls)
+    return status
 
 
 async def find_brokers(client: ZookeeperClient) -> dict[int, BrokerData]:

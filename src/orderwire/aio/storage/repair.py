@@ -22,7 +22,6 @@ from orderwire.broker.log.model import DAMAGED, UNLIMITED
 from orderwire.broker.log.segment import LOG
 from orderwire.broker.metadata.topics import TopicsDamaged, TopicSettings, TopicStore
 from orderwire.broker.repair.extents import SegmentReader
-from orderwire.broker.repair.markers import Fragment
 from orderwire.broker.repair.opening import (
     accept_losses,
     needs_whole_copy,
@@ -39,6 +38,7 @@ from orderwire.broker.repair.quarantine import (
 from orderwire.broker.repair.salvage import Survey, salvage, unreadable_state
 from orderwire.broker.repair.snapshots import bases_of
 from orderwire.broker.replication.durable_state import DurableState
+from orderwire.broker.transactions.doubts import read_doubts, write_doubts
 from orderwire.broker.transactions.model import TRANSACTIONS_TOPIC, decode_record
 from orderwire.broker.wire.records import read_records
 from orderwire.kernel import NS_PER_MS, RemoteProtocolError
@@ -118,6 +118,7 @@ def _repair(
                 if path not in missing or _recreate(report, decisions, apply=apply):
                     log = _Log(report, decisions, only_copy=only_copy, apply=apply)
                     log.repair(lost_epoch, aside=aside)
+                    log.decide_doubts()
             except StorageError as error:
                 report.error = str(error)
             for transaction in report.undecided:
@@ -203,6 +204,28 @@ class _Log:
             replace(each, lost=each.lost or self._only_copy).status() for each in holes
         ]
 
+    def decide_doubts(self) -> None:
+        """Store the decisions on transactions whose coordinator has lost the outcome."""
+        report, doubts = self.report, read_doubts(self._storage)
+        decided = list(doubts)
+        for position, doubt in enumerate(doubts):
+            if doubt.commit is not None:
+                continue
+            key, report.needs_repair = (self._name, doubt.start), True
+            commit = self._decisions.commits.get(key)
+            if commit is None:
+                report.undecided.append(self._describe(doubt.producer_id, doubt.start, doubt.end))
+                report.error = report.error or "the outcome of a transaction is lost"
+                continue
+            self._decisions.used.add(key)
+            decided[position] = replace(doubt, commit=commit)
+            report.notes.append(
+                f"the broker {'will' if self._apply else 'would'} {'commit' if commit else 'abort'}"
+                f" the transaction of producer {doubt.producer_id} in all its partitions"
+            )
+        if self._apply and decided != doubts:
+            write_doubts(self._storage, decided)
+
     def _decide(self, survey: Survey, suspects: str) -> list[Outcome]:
         """Return the operator's decisions for this log, and report the markers and what is open."""
         report, plan, outcomes = self.report, survey.transactions, []
@@ -222,7 +245,9 @@ class _Log:
                 report.error = "decide all transactions of this partition in one command"
             else:
                 plan = decided
-        report.undecided = [self._describe(fragment) for fragment in plan.undecided]
+        report.undecided = [
+            self._describe(it.last.producer_id, it.start, it.last.end) for it in plan.undecided
+        ]
         if plan.undecided:
             return []
         for offset, (marker, _) in sorted(plan.markers.items()):
@@ -233,13 +258,9 @@ class _Log:
             )
         return outcomes
 
-    def _describe(self, fragment: Fragment) -> dict[str, Any]:
-        return {
-            "name": f"{self._name}:{fragment.start}",
-            "producer_id": fragment.last.producer_id,
-            "from": fragment.start,
-            "to": fragment.last.end,
-        }
+    def _describe(self, producer_id: int, start: int, end: int) -> dict[str, Any]:
+        name = f"{self._name}:{start}"
+        return {"name": name, "producer_id": producer_id, "from": start, "to": end}
 
     def _restore(self, survey: Survey, lost_epoch: int, *, wanted: bool) -> bool:
         """Bring back a quarantined log that has not been copied again."""

@@ -41,7 +41,10 @@ class TransactionalProducer(msgspec.Struct, gc=False, array_like=True):
     first_offset: int = -1
     """Of its open transaction; -1 if there is none."""
     coordinator_epoch: int = -1
-    """Of its last marker."""
+    """Of its last marker, like the next two fields."""
+    marker_ms: int = -1
+    """The time of the decision; -1 if unknown, as in a snapshot of release 0.5.0."""
+    committed: bool = False
 
 
 class TransactionSnapshot(msgspec.Struct, array_like=True):
@@ -60,6 +63,8 @@ class TransactionIndex:
         """Least recently seen first."""
         self.open: dict[int, int] = {}
         """The first offset of each producer's open transaction, ascending."""
+        self.in_doubt: set[int] = set()
+        """The producers in `open` whose outcome an operator must decide. Not saved."""
         self.verdict: tuple[int, int] | Refused = UNVERIFIED
         """The producer id and epoch verified for the next append, or the reason to refuse it."""
         self._ending: deque[tuple[int, int]] = deque(maxlen=_UNCOMMITTED_MARKERS_MAX)
@@ -116,6 +121,8 @@ class TransactionIndex:
             return
         end = header.last_offset
         known.coordinator_epoch = marker.coordinator_epoch
+        known.marker_ms, known.committed = header.base_timestamp, marker.commit
+        self.in_doubt.discard(producer_id)
         known.first_offset = -1
         first = self.open.pop(producer_id, None)
         if first is None:

@@ -1,19 +1,31 @@
 """Keeps the responses about a log with holes from looking right when they may be wrong."""
 
+from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import PartitionLog, Refused
 from orderwire.broker.log.holes import Hole
 from orderwire.broker.wire.batch import CONTROL
 
+_IN_DOUBT = Refused(ErrorCode.CORRUPT_MESSAGE, "the outcome of a transaction is lost")
 
-def _stalling_hole(log: PartitionLog) -> Hole | None:
-    """Return a hole that may have held the marker of the oldest open transaction."""
-    oldest = next(iter(log.producers.transactions.open.values()), log.end_offset)
-    return next((hole for hole in log.holes.all if not hole.settled and oldest < hole.start), None)
+
+def has_doubts(log: PartitionLog) -> bool:
+    """Return whether `committed_limit` may differ from the last stable offset."""
+    return bool(log.holes.all or log.producers.transactions.in_doubt)
+
+
+def _stall(log: PartitionLog) -> Refused | None:
+    """Return an error if the outcome or the marker of the oldest open transaction may be lost."""
+    transactions = log.producers.transactions
+    producer_id, oldest = next(iter(transactions.open.items()), (-1, log.end_offset))
+    if producer_id in transactions.in_doubt:
+        return _IN_DOUBT
+    holes = (hole for hole in log.holes.all if not hole.settled and oldest < hole.start)
+    return next((hole.refusal() for hole in holes), None)
 
 
 def committed_end(log: PartitionLog, high_watermark: int) -> int:
     """Return the end that a read_committed consumer must reach before it has everything."""
-    if log.holes.all and _stalling_hole(log) is not None:
+    if has_doubts(log) and _stall(log) is not None:
         return high_watermark
     return log.last_stable_offset(high_watermark)
 
@@ -21,8 +33,8 @@ def committed_end(log: PartitionLog, high_watermark: int) -> int:
 def committed_limit(log: PartitionLog, offset: int, high_watermark: int) -> int | Refused:
     """Return how far the outcomes of transactions are certain from `offset` on, or an error."""
     limit = log.last_stable_offset(high_watermark)
-    if limit <= offset < high_watermark and (stalling := _stalling_hole(log)) is not None:
-        return stalling.refusal()
+    if limit <= offset < high_watermark and (stall := _stall(log)) is not None:
+        return stall
     for hole in log.holes.all:
         if hole.unsettled_from is not None and offset < hole.end:
             if hole.unsettled_from <= offset:

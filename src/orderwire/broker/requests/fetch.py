@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from orderwire.broker.error_codes import RETRIED_AT_ONCE, ErrorCode
 from orderwire.broker.log import LogDamaged, PartitionLog, Refused, StorageError
 from orderwire.broker.partitions import Partition
-from orderwire.broker.repair.reading import committed_end, committed_limit
+from orderwire.broker.repair.reading import committed_end, committed_limit, has_doubts
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, reply, reply_of_parts
 from orderwire.broker.requests.permission import Operation, may_topic, unseen_topic
@@ -272,7 +272,7 @@ class FetchPlan:
         stable = committed_end(log, high)
         committed = self.request.body.isolation_level == READ_COMMITTED
         upper = stable if committed else high
-        if committed and log.holes.all:
+        if committed and has_doubts(log):
             certain = committed_limit(log, ask.fetch_offset, high)
             if isinstance(certain, Refused):
                 return PartitionData(ask.partition, certain.error, -1, records=b"")

@@ -103,7 +103,8 @@ class TransactionCoordinator:
             if not self._idle:
                 return ErrorCode.CONCURRENT_TRANSACTIONS
             self._change(next(iter(self._idle)), None)
-        self._change(key, Transaction(1, producer, timeout_ms, now // NS_PER_MS, previous=held))
+        updated_ms = now // NS_PER_MS if known is None else known.next_update_ms(now // NS_PER_MS)
+        self._change(key, Transaction(1, producer, timeout_ms, updated_ms, previous=held))
         return producer
 
     def add_partitions(
@@ -119,8 +120,9 @@ class TransactionCoordinator:
         if merged != known.partitions:
             now_ms = now // NS_PER_MS
             started_ms = known.started_ms if known.state is State.ONGOING else now_ms
+            updated_ms = known.next_update_ms(now_ms)
             ongoing = Transaction(
-                1, producer, known.timeout_ms, now_ms, State.ONGOING, started_ms, merged
+                1, producer, known.timeout_ms, updated_ms, State.ONGOING, started_ms, merged
             )
             self._change(key, ongoing)
         return ErrorCode.NONE
@@ -143,7 +145,8 @@ class TransactionCoordinator:
             return known
         prepared = State.PREPARE_COMMIT if commit else State.PREPARE_ABORT
         if known.state is State.ONGOING:
-            self._change(key, replace(known, state=prepared, updated_ms=now // NS_PER_MS))
+            decided_ms = known.next_update_ms(now // NS_PER_MS, decides=True)
+            self._change(key, replace(known, state=prepared, updated_ms=decided_ms))
         elif known.state not in (prepared, _COMPLETED[prepared]):
             return ErrorCode.INVALID_TXN_STATE
         return ErrorCode.NONE
@@ -178,9 +181,12 @@ class TransactionCoordinator:
         else:  # the producer cannot know whether its first write is still on its way
             state = State.COMPLETE_ABORT
         following = producer[0], producer[1] + 1
+        decided_ms = owned.next_update_ms(now_ms, decides=True)
         self._change(
             key,
-            replace(owned, producer=following, state=state, updated_ms=now_ms, previous=producer),
+            replace(
+                owned, producer=following, state=state, updated_ms=decided_ms, previous=producer
+            ),
         )
         return ErrorCode.NONE
 
@@ -197,25 +203,28 @@ class TransactionCoordinator:
             self._counters.committed += 1
         else:
             self._counters.aborted += 1
-        state = _COMPLETED[known.state]
-        self._change(key, replace(known, state=state, partitions=(), updated_ms=now // NS_PER_MS))
+        state, updated_ms = _COMPLETED[known.state], known.next_update_ms(now // NS_PER_MS)
+        self._change(key, replace(known, state=state, partitions=(), updated_ms=updated_ms))
 
     def retire(self, key: str, now: Instant, *, abort: bool) -> None:
-        """Fence an id whose latest state may be lost. `abort` also overrides a decision to commit.
+        """Fence an id whose latest state may be lost, and leave its outcome to the partitions.
 
-        An active transaction must then be completed with `is_behind`.
+        Without `abort`, a decision still holds, and must be completed with `is_behind`.
         """
         known = self.get(key)
         assert known is not None
+        retired = replace(known, producer=(known.producer[0], EPOCH_MAX + 1), previous=None)
         if key not in self.active:
-            retired = known.producer[0], EPOCH_MAX + 1
-            self._change(key, replace(known, producer=retired, previous=None))
-        elif known.state is State.ONGOING:
+            self._change(key, retired)
+        elif known.state is State.ONGOING or abort:
             self._counters.fenced += 1
-            self._fence(key, known, None, now)
+            self._counters.aborted += 1
+            ended_ms = known.ended_ms
+            self._change(
+                key, replace(retired, state=State.EMPTY, partitions=(), updated_ms=ended_ms)
+            )
         else:
-            state = State.PREPARE_ABORT if abort else known.state
-            self._change(key, replace(known, state=state, previous=None))
+            self._change(key, replace(known, previous=None))
 
     def next_deadline(self) -> Instant | None:
         """When `wake` is next due."""
@@ -260,7 +269,7 @@ class TransactionCoordinator:
             known,
             producer=(known.producer[0], known.producer[1] + 1),
             state=State.PREPARE_ABORT,
-            updated_ms=now // NS_PER_MS,
+            updated_ms=known.next_update_ms(now // NS_PER_MS, decides=True),
             previous=held,
         )
         self._change(key, aborted)

@@ -33,6 +33,8 @@ class MarkerRequest(Marker, frozen=True):
 
     attempt: int = 0
     """Rises with each request of a broker. Release 0.4.0 ignores it and sends none."""
+    decided_ms: int = -1
+    """The marker's timestamp. Without it, and in release 0.5.0, the leader's clock sets that."""
 
 
 class TransactionHost(ShardHost, Protocol):
@@ -87,8 +89,9 @@ class MarkerWriter:
         elif view.original == replicas.me:
             self.write(marker, broker.partition(name, index), done, now)
         else:
-            fields = *msgspec.structs.astuple(marker), next(self._attempt_numbers)
-            detail = msgspec.msgpack.encode(MarkerRequest(*fields))
+            request = MarkerRequest(*msgspec.structs.astuple(marker))
+            attempt = msgspec.structs.replace(request, attempt=next(self._attempt_numbers))
+            detail = msgspec.msgpack.encode(attempt)
             self._router.ask(
                 view.original, Question.WRITE_MARKER, topic, index, view.epoch, done, detail, now
             )
@@ -122,17 +125,6 @@ class MarkerWriter:
         if not self.pending[producer_id]:
             del self.pending[producer_id]
 
-    def abort_orphan(self, marker: Marker, partition: Partition, now: Instant) -> None:
-        """Write and report the abort of a transaction that no coordinator will end."""
-        where = f"producer {marker.producer_id} in {partition.topic}-{partition.index}"
-        first = partition.log.producers.transactions.open.get(marker.producer_id)
-        if first is not None:  # a group's pending offsets have no position
-            where += f" from offset {first}"
-        self.write(marker, partition, lambda _: None, now)
-        message = f"aborted a transaction of {where}, whose outcome was lost"
-        # Each has its own kind, so that none is muted. Only a loss of data can cause one.
-        self._broker.warnings.add(f"orphaned transaction of {where}", message, now)
-
     def _confirm_deleted(self, name: str, index: int, done: Told) -> None:
         """A partition that this broker does not know may also be very new."""
         replicas = self._broker.replicas
@@ -157,7 +149,10 @@ class MarkerWriter:
         if partition.topic == GROUPS_TOPIC:
             self._end_offsets(marker, partition.index, done, now)
             return
-        batch, replicas = build_marker(marker, now // NS_PER_MS), self._broker.replicas
+        timestamp = now // NS_PER_MS
+        if isinstance(marker, MarkerRequest) and marker.decided_ms >= 0:
+            timestamp = marker.decided_ms
+        batch, replicas = build_marker(marker, timestamp), self._broker.replicas
         if replicas is not None:
             replicas.produce(partition, _Replicating(done), 0, MARKER_CONNECTION, batch, -1, now)
             return

@@ -13,6 +13,8 @@ TRANSACTIONS_TOPIC = "__transaction_state"
 ID_CHARACTERS_MAX = 1_024
 EPOCH_MAX = 32_766
 """The last epoch that a producer gets; the next one is reserved for fencing it."""
+CLOCK_STEP_MAX_MS = 60_000
+"""An id's timestamps follow a clock that goes back further than this."""
 
 TopicPartition: TypeAlias = tuple[str, int]
 Producer: TypeAlias = tuple[int, int]
@@ -52,12 +54,24 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
     producer: Producer
     timeout_ms: int
     updated_ms: int
+    """Never decreases, and rises with each decision. A decision's markers carry it."""
     state: State = State.EMPTY
     started_ms: int = -1
     partitions: tuple[TopicPartition, ...] = ()
     previous: Producer | None = None
     """The producer before its own request or a timeout raised the epoch. It may still learn the
     new epoch, until a transaction begins in it."""
+
+    @property
+    def ended_ms(self) -> int:
+        """The markers up to this time belong to transactions that are complete."""
+        return self.updated_ms - (self.state in PREPARED)
+
+    def next_update_ms(self, now_ms: int, *, decides: bool = False) -> int:
+        """Return `updated_ms` for the id's next record."""
+        if self.updated_ms > now_ms + CLOCK_STEP_MAX_MS:
+            return now_ms
+        return max(now_ms, self.updated_ms + decides)
 
 
 class TransactionCounters(msgspec.Struct):

@@ -10,7 +10,7 @@ from orderwire.broker.internal_topics import StateShards
 from orderwire.broker.log import Refused
 from orderwire.broker.log.transactions import UNVERIFIED, TransactionalProducer
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC, Question, Told
-from orderwire.broker.partitions import LEADER_EPOCH, Partition
+from orderwire.broker.partitions import Partition
 from orderwire.broker.transactions.calls import Calls
 from orderwire.broker.transactions.markers import (
     NOT_LEADER,
@@ -24,13 +24,19 @@ from orderwire.broker.transactions.model import (
     TopicPartition,
     TransactionCounters,
 )
-from orderwire.broker.transactions.orphans import Inquiry, Knowledge, Orphans
+from orderwire.broker.transactions.orphans import (
+    EvidenceRequest,
+    Inquiry,
+    Knowledge,
+    LossNotice,
+    Orphans,
+)
 from orderwire.broker.transactions.routing import Forwarded, Router
 from orderwire.broker.transactions.shard import TransactionShard
-from orderwire.broker.wire.marker import Marker
-from orderwire.kernel import NS_PER_MS, Instant
+from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 from orderwire.kernel.parsing import UNREADABLE
 
+_ORPHANS_RETRY_NS = NS_PER_S
 _RETRY = Refused(
     ErrorCode.COORDINATOR_LOAD_IN_PROGRESS, "the transaction coordinator is unavailable; retry"
 )
@@ -55,14 +61,15 @@ class _Verification(msgspec.Struct, frozen=True, array_like=True):
     """Whether to add the partitions. Release 0.2.0 ignores this field and only verifies."""
 
 
-_Request: TypeAlias = _Verification | MarkerRequest | Forwarded | Inquiry
+_Tagged: TypeAlias = Forwarded | Inquiry | EvidenceRequest | LossNotice
+_Request: TypeAlias = _Verification | MarkerRequest | _Tagged
 
 
 def _decode_request(question: Question, detail: bytes) -> _Request:
     """The details that release 0.4.0 knows are arrays, and the others are tagged maps."""
     content = msgspec.msgpack.decode(detail)
     if isinstance(content, dict):
-        tagged: Forwarded | Inquiry = msgspec.convert(content, Forwarded | Inquiry)
+        tagged: _Tagged = msgspec.convert(content, _Tagged)
         return tagged
     if question is Question.VERIFY:
         return msgspec.convert(content, _Verification)
@@ -76,13 +83,21 @@ class Transactions(StateShards[TransactionShard]):
         self.calls = Calls()
         self._router = Router(broker, self.calls)
         self.markers = MarkerWriter(broker, self._router)
-        self._orphans = Orphans(broker, self)
+        self._orphans = Orphans(broker, self, self._router)
         self.counters = TransactionCounters()
         self._host = broker
-        self._orphans_due = False
+        self._orphans_at: Instant | None = None
+        """When a standalone broker repeats `abort_orphans`, which was too early or has failed."""
 
         def make(partition: Partition) -> TransactionShard:
-            return TransactionShard(broker, partition, self.calls, self.markers, self.counters)
+            return TransactionShard(
+                broker,
+                partition,
+                self.calls,
+                self.markers,
+                self.counters,
+                self._orphans.announce_loss,
+            )
 
         super().__init__(broker, TRANSACTIONS_TOPIC, make)
 
@@ -157,7 +172,7 @@ class Transactions(StateShards[TransactionShard]):
             return _RETRY
         if any(it.producer[0] == inquiry.producer_id for it in shard.coordinator.active.values()):
             return Knowledge.ACTIVE
-        return Knowledge.POSSIBLY_LOST if shard.partition.log.holes.all else Knowledge.NONE
+        return Knowledge.POSSIBLY_LOST if shard.has_lost_records else Knowledge.NONE
 
     def _leadership(self, partitions: Sequence[TopicPartition]) -> list[object]:
         """Return a value that changes if another leader may have written to these partitions."""
@@ -184,7 +199,7 @@ class Transactions(StateShards[TransactionShard]):
         partition: Partition | None,
         leader_epoch: int,
         detail: bytes,
-        done: Told,
+        done: Callable[[int | bytes | Refused], None],
         now: Instant,
     ) -> None:
         """Serve another broker's VERIFY or WRITE_MARKER."""
@@ -201,6 +216,11 @@ class Transactions(StateShards[TransactionShard]):
             self._router.forward(asked, question, leader_epoch, done)
         elif isinstance(asked, Inquiry):
             done(self._knowledge(asked))
+        elif isinstance(asked, EvidenceRequest):
+            done(msgspec.msgpack.encode(self._orphans.evidence(asked.producer_id)))
+        elif isinstance(asked, LossNotice):
+            self._orphans.hurry(now)
+            done(0)
         elif isinstance(asked, _Verification):
             self._verify_here(asked, done, now)
         elif partition is not None and partition.leader_epoch == leader_epoch:
@@ -222,19 +242,27 @@ class Transactions(StateShards[TransactionShard]):
         }
 
     def abort_orphans(self, now: Instant, only: Partition | None = None) -> None:
-        """At a standalone start, abort open transactions that the coordinator has no record of.
+        """At a standalone start, end the open transactions that the coordinator has no record of.
 
         A power failure with `flush=none` can lose a marker, or the record of a transaction's start.
+        They are then aborted. After corruption, the markers of all partitions decide.
         """
         broker = self._host
-        if self._orphans_due:
+        if broker.replicas is not None:
+            return
+        if self._orphans_at is not None:
             only = None
-        self._orphans_due = self.is_replaying or broker.shards.is_replaying
-        if self._orphans_due:
-            return
+        retry_at = Instant(now + _ORPHANS_RETRY_NS)
+        self._orphans_at = retry_at if self.is_replaying or broker.shards.is_replaying else None
         shards = list(self)
-        if broker.replicas is not None or (not shards and broker.topics.get(self.topic)):
+        if self._orphans_at is not None or (not shards and broker.topics.get(self.topic)):
             return
+
+        def written(result: int | Refused) -> None:
+            if isinstance(result, Refused):
+                self._orphans_at = retry_at
+
+        is_lost = any(shard.has_lost_records for shard in shards)
         epochs = {
             (known.producer[0], target): known.producer[1]
             for shard in shards
@@ -244,16 +272,30 @@ class Transactions(StateShards[TransactionShard]):
         for partition in broker.all_partitions() if only is None else [only]:
             target = partition.topic, partition.index
             for producer_id, known in list(self.producers(partition).items()):
-                if known.first_offset >= 0 and epochs.get((producer_id, target), -1) < known.epoch:
-                    marker = Marker(producer_id, known.epoch, False, LEADER_EPOCH)
-                    self.markers.abort_orphan(marker, partition, now)
+                if known.first_offset < 0 or epochs.get((producer_id, target), -1) >= known.epoch:
+                    continue
+                evidence = self._orphans.evidence(producer_id)
+                if not (is_lost or evidence.doubts):
+                    self._orphans.end(partition, producer_id, written, now)
+                elif self._is_any_log_opening():
+                    self._orphans_at = retry_at
+                else:
+                    self._orphans.settle(partition, producer_id, [evidence], written, now)
+        if only is None and self._orphans_at is None:
+            self._orphans.forget_ended()
+
+    def _is_any_log_opening(self) -> bool:
+        places = (
+            (topic, index) for topic in self._host.topics for index in range(topic.partitions)
+        )
+        return any(self._host.opening.is_opening(*each) for each in places)
 
     def next_deadline(self) -> Instant | None:
         """When `wake` is next due."""
         if self.markers.has_synced:
             return Instant(1)
         soonest = super().next_deadline()
-        for due in (self.calls.next_deadline(), self._orphans.next_deadline()):
+        for due in (self.calls.next_deadline(), self._orphans.next_deadline(), self._orphans_at):
             if due is not None and (soonest is None or due < soonest):
                 soonest = due
         return soonest
@@ -261,7 +303,7 @@ class Transactions(StateShards[TransactionShard]):
     def wake(self, now: Instant) -> None:
         """Act on every deadline at or before `now`."""
         super().wake(now)
-        if self._orphans_due:
+        if self._orphans_at is not None:
             self.abort_orphans(now)
         self._orphans.wake(now)
         self.markers.report_synced()

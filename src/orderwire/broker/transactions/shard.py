@@ -1,17 +1,17 @@
 """One partition of `__transaction_state`: persists a coordinator and completes its decisions."""
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.internal_topics import StateShard
 from orderwire.broker.log import Refused
-from orderwire.broker.metadata.cluster import Told
+from orderwire.broker.metadata.cluster import GROUPS_TOPIC, Told
 from orderwire.broker.partitions import Partition
 from orderwire.broker.transactions.calls import Calls
 from orderwire.broker.transactions.coordinator import TransactionCoordinator
-from orderwire.broker.transactions.markers import MarkerWriter, TransactionHost
+from orderwire.broker.transactions.markers import MarkerRequest, MarkerWriter, TransactionHost
 from orderwire.broker.transactions.model import (
     PREPARED,
     State,
@@ -21,6 +21,7 @@ from orderwire.broker.transactions.model import (
     decode_record,
     encode_record,
 )
+from orderwire.broker.transactions.outcome import LastKnown
 from orderwire.broker.wire.marker import Marker
 from orderwire.broker.wire.records import Record
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
@@ -36,6 +37,10 @@ def _describe(key: str, transaction: Transaction) -> str:
     return f"{key!r} (producer {transaction.producer[0]}) in {partitions}"
 
 
+def _only_offsets(partitions: Iterable[TopicPartition]) -> bool:
+    return all(topic == GROUPS_TOPIC for topic, _ in partitions)
+
+
 class TransactionShard(StateShard):
     """Call `persist` after every change to `coordinator`."""
 
@@ -48,6 +53,7 @@ class TransactionShard(StateShard):
         calls: Calls,
         markers: MarkerWriter,
         counters: TransactionCounters,
+        on_loss: Callable[[Instant], None] = lambda now: None,
     ) -> None:
         super().__init__(broker, partition)
         self.coordinator = TransactionCoordinator(broker.settings.transactions, counters)
@@ -55,7 +61,10 @@ class TransactionShard(StateShard):
         self._calls = calls
         self._markers = markers
         self._counters = counters
+        self._on_loss = on_loss
         self._unmarked: dict[str, set[TopicPartition]] = {}
+        self._distrusted: dict[int, LastKnown] = {}
+        """By producer id: the last records of the ids that the replay has retired."""
         self._behind: set[str] = set()
         """Prepared ids whose producer may have reached a later epoch than is known here."""
         self._lost_since: Counter[str] = Counter()
@@ -82,11 +91,18 @@ class TransactionShard(StateShard):
             done(0)
 
     def _send_markers(self, key: str, prepared: Transaction, now: Instant) -> None:
-        marker = Marker(*prepared.producer, prepared.state is State.PREPARE_COMMIT, self._epoch)
+        commit = prepared.state is State.PREPARE_COMMIT
+        marker = MarkerRequest(
+            *prepared.producer, commit, self._epoch, decided_ms=prepared.updated_ms
+        )
         self._unmarked[key] = set(prepared.partitions)
 
         def send(_: int | Refused, then: Instant) -> None:
-            for target in prepared.partitions:
+            targets = prepared.partitions
+            if commit and not _only_offsets(targets):
+                # The offsets topic keeps no marker, so it could not prove a lost decision.
+                targets = tuple(each for each in targets if each[0] != GROUPS_TOPIC)
+            for target in targets:
                 self._send(key, marker, target, _RETRY_MIN_NS, then)
 
         self._calls.expect(send, now)(0)
@@ -101,7 +117,7 @@ class TransactionShard(StateShard):
             if isinstance(result, Refused) and result.error is ErrorCode.INVALID_PRODUCER_EPOCH:
                 self._behind.add(key)
             if not isinstance(result, Refused) or result.error in _SUPERSEDED:
-                self._marked(key, target, then)
+                self._marked(key, marker, target, then)
                 return
             self._counters.marker_retries += 1
             if backoff_ns == _RETRY_MAX_NS:
@@ -117,9 +133,13 @@ class TransactionShard(StateShard):
         else:
             done(Refused(ErrorCode.NOT_COORDINATOR, "the ZooKeeper session is in doubt"))
 
-    def _marked(self, key: str, target: TopicPartition, now: Instant) -> None:
-        self._unmarked[key].discard(target)
-        if self._unmarked[key] or self.failed:
+    def _marked(self, key: str, marker: Marker, target: TopicPartition, now: Instant) -> None:
+        unmarked = self._unmarked[key]
+        unmarked.discard(target)
+        if marker.commit and target[0] != GROUPS_TOPIC and _only_offsets(unmarked):
+            for each in sorted(unmarked):
+                self._send(key, marker, each, _RETRY_MIN_NS, now)
+        if unmarked or self.failed:
             return
         del self._unmarked[key]
         self.coordinator.complete(key, now, is_behind=key in self._behind)
@@ -150,26 +170,42 @@ class TransactionShard(StateShard):
                 self.when_durable(partial(self._send_markers, key, known), None, now)
         if self._lost_since:
             self._retire_distrusted(now)
+        if self.partition.log.holes.all:
+            self._on_loss(now)
+
+    def last_known(self, producer_id: int) -> LastKnown | None:
+        """Return the last record of a producer id that is not lost, if it is of this shard."""
+        records = (each for _, each in self.coordinator if each.producer[0] == producer_id)
+        return self._distrusted.get(producer_id) or next(map(LastKnown, records), None)
+
+    @property
+    def has_lost_records(self) -> bool:
+        """Whether an open transaction may be unknown here."""
+        return bool(self._distrusted or self.partition.log.holes.all)
 
     def _retire_distrusted(self, now: Instant) -> None:
         """Fence producers that could otherwise commit without the partitions of a lost record."""
-        active = self.coordinator.active
-        for key, lost in self._lost_since.items():
+        active, undecided = self.coordinator.active, []
+        for key, lost in sorted(self._lost_since.items()):
+            known = self.coordinator.get(key)
+            assert known is not None
+            self._distrusted[known.producer[0]] = LastKnown(known, lost)
             # Two records can hold a commit's completion and the start of the next transaction,
             # which a repeated marker would commit.
             self.coordinator.retire(key, now, abort=lost > 1)
-        self._behind.update(key for key in self._lost_since if key in active)
-        aborted = sorted(key for key in self._behind if active[key].state is State.PREPARE_ABORT)
+            if key in active:
+                self._behind.add(key)
+            elif known.partitions:
+                undecided.append(_describe(key, known))
         name = f"{self.partition.topic}-{self.partition.index}"
         message = (
             f"{name} may have lost the latest state of {len(self._lost_since)} transactional ids."
             " Their producers are fenced and must restart"
         )
-        if aborted:
-            named = "; ".join(_describe(key, active[key]) for key in aborted)
+        if undecided:
             message += (
-                ". These transactions are aborted in each partition that has no marker yet,"
-                f" although they may have been committed: {named}"
+                ". The markers in their partitions decide these transactions, which may have been"
+                f" committed: {'; '.join(undecided)}"
             )
         kind = f"lost transactions in {name} before offset {self.partition.log.end_offset}"
         self._broker.warnings.add(kind, message, now)

@@ -34,6 +34,8 @@ class Observed(NamedTuple):
     """The end of the partition, as the consumer and ListOffsets last reported it."""
     is_repaired: bool = False
     """Whether the operator has accepted the loss and decided the transactions in doubt."""
+    transactions: Sequence[Collection[bytes]] = ()
+    """The values of each transaction. If one of them is served, all count as committed."""
 
 
 class ObservedGroup(NamedTuple):
@@ -95,6 +97,7 @@ def check(observed: Observed) -> Iterator[tuple[str, str]]:
 def _expected(observed: Observed) -> set[int]:
     """Return the offsets of the committed records that compaction may not remove."""
     served = {value for _, value in observed.read}
+    served.update(*[each for each in observed.transactions if not served.isdisjoint(each)])
     latest: dict[bytes | int, int] = {}
     for offset, value in sorted([*observed.before, *observed.after]):
         outcome = observed.outcomes.get(value, True)

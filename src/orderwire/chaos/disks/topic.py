@@ -125,6 +125,7 @@ class Topic:
             refused_at=reading.refused_at,
             ends=reading.ends,
             is_repaired=is_repaired,
+            transactions=self.transactions.requested,
         )
         end = time.monotonic() + WAIT_SECONDS_MAX
         while dict(check(seen)).keys() == {"silent-loss"} and time.monotonic() < end:

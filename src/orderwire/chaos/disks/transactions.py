@@ -22,6 +22,8 @@ class Transactions:
     def __init__(self, clients: Clients, ids: Sequence[str], rng: Random) -> None:
         self.outcomes: dict[bytes, bool | None] = {}
         """See `checker.Observed`."""
+        self.requested: list[list[bytes]] = []
+        """The values of each transaction whose commit was requested."""
         self.open: dict[str, list[bytes]] = {}
         """The values of each id's open transaction."""
         self._clients = clients
@@ -87,5 +89,6 @@ class Transactions:
             producer.abort_transaction(WAIT_SECONDS_MAX)
             return
         self.outcomes |= dict.fromkeys(values, None)
+        self.requested.append(values)
         producer.commit_transaction(WAIT_SECONDS_MAX)
         self.outcomes |= dict.fromkeys(values, True)

@@ -219,16 +219,16 @@ def warnings_of(broker):
 
 
 @pytest.mark.parametrize("lost", [slice(6, 8), slice(8, 12)], ids=["decision", "later"])
-def test_an_abort_that_may_split_a_commit_is_named(monkeypatch, lost):
+def test_a_transaction_with_a_lost_outcome_is_named(monkeypatch, lost):
     broker, producer_id = half_committed(monkeypatch, lost)
     named = f"may have been committed: 'x' (producer {producer_id}) in t-0, t-1"
     assert named in warnings_of(broker)
 
 
-@pytest.mark.xfail(strict=True, reason="the coordinator aborts instead of waiting for a decision")
 def test_a_commit_whose_decision_is_lost_is_not_split(monkeypatch):
     broker, _ = half_committed(monkeypatch, slice(6, 8))
-    assert not broker.log("t", 1).aborted_transactions(0, 1)
+    assert broker.is_visible(0, 0)
+    assert broker.is_visible(1, 0)
 
 
 def test_every_partition_of_an_aborted_orphan_is_named():
