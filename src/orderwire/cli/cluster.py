@@ -5,6 +5,7 @@ import contextlib
 import tempfile
 import threading
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -13,7 +14,8 @@ from typing import Any
 import click
 
 from orderwire.aio.cluster.health import bad_disks, summary, unhealthy
-from orderwire.aio.cluster.status import STATUS_WAIT_S, ask_status, find_brokers
+from orderwire.aio.cluster.status import STATUS_WAIT_S, ask_current_status, find_brokers
+from orderwire.aio.cluster.zookeeper_assignments import Assignments
 from orderwire.aio.launch.broker import BrokerDidNotStart
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.aio.monitoring.children import CHILD_OPTION, Children
@@ -22,7 +24,7 @@ from orderwire.aio.net.addresses import is_bindable, split_address
 from orderwire.aio.server.history_options import HISTORY_TOPIC
 from orderwire.aio.zookeeper.client import ZookeeperClient
 from orderwire.aio.zookeeper.server import HEAP_MIB
-from orderwire.broker.coordination.layout import REPLICAS_MAX
+from orderwire.broker.coordination.layout import REPLICAS_MAX, Malformed
 from orderwire.broker.replication.settings import Mode
 from orderwire.cli.cluster_recover import command as recover
 from orderwire.cli.options.address import address_option
@@ -314,13 +316,16 @@ def status(
                 return EXIT_GOOD
             if not is_bindable(split_address(address)[0]):
                 raise click.UsageError(f"run this command on the host of {address}")
+        assigned = {}
         if ensemble is not None:
             granted = ZookeeperOptions(**access).access()
             async with ZookeeperClient(ensemble, access=granted) as client:
                 addresses = [one.internal for one in (await find_brokers(client)).values()]
+                with suppress(Malformed):  # The brokers report such a znode.
+                    assigned = {each.name: each for each in await Assignments(client).topics()}
             if not addresses:
                 raise click.ClickException(f"no live broker is registered at {ensemble}")
-        asked = [ask_status(address, tls) for address in addresses]
+        asked = [ask_current_status(address, assigned, tls) for address in addresses]
         answers = await asyncio.gather(*asked, return_exceptions=True)
         told: list[dict[str, Any]] = []
         for internal, answer in zip(addresses, answers, strict=True):

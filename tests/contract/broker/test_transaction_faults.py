@@ -11,21 +11,24 @@ from broker_harness import transactional
 from broker_harness.cluster_fake import FakeZookeeper, RealJoining
 from broker_harness.corruption import flip, original_of, partition, run, until
 from broker_harness.lost_markers import stored_batches
+from click.testing import CliRunner
 
 from orderwire.aio.server.server import BrokerServer
 from orderwire.broker.metadata.topics import INTERNAL_CONFIGS, Topic
 from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.transactions import orphans, routing
+from orderwire.broker.transactions.markers import MarkerWriter
 from orderwire.broker.transactions.model import TRANSACTIONS_TOPIC
+from orderwire.cli import log
 from orderwire.kernel import NS_PER_MS
 
 pytestmark = [pytest.mark.network, pytest.mark.extended]
 
 
 @asynccontextmanager
-async def cluster(data):
-    """Broker 0 has the topic t, broker 1 coordinates all transactions, and broker 2 has nothing."""
-    zookeeper, servers = FakeZookeeper(), []
+async def cluster(data, zookeeper=None):
+    """Broker 0 has the topic t, broker 1 coordinates all transactions, and broker 2 has u."""
+    zookeeper, servers = zookeeper or FakeZookeeper(), []
     async with AsyncExitStack() as stack:
         for node in range(3):
             settings = BrokerSettings(node_id=node, scrub_pause_ns=20 * NS_PER_MS)
@@ -36,6 +39,7 @@ async def cluster(data):
         await until(lambda: all(len(each.host.links.reached) == 2 for each in servers))
         for topic in (
             Topic("t", b"t" * 16, 1, {"orderwire.mode": "active-standby"}, ((0,),)),
+            Topic("u", b"u" * 16, 1, {"orderwire.mode": "active-standby"}, ((2,),)),
             Topic(TRANSACTIONS_TOPIC, b"s" * 16, 1, INTERNAL_CONFIGS, ((1,),)),
         ):
             servers[0].host.create(topic, lambda _: None)
@@ -101,3 +105,54 @@ def test_a_transaction_that_its_coordinator_has_lost_is_aborted(tmp_path, monkey
             assert await asyncio.to_thread(transactional.read, address, "t", 1) == [[b"intact"]]
 
     run(work)
+
+
+def test_a_commit_that_has_reached_another_broker_is_completed(tmp_path, monkeypatch):
+    async def work():
+        async with cluster(tmp_path) as (servers, address):
+            await commit_only_in_u(servers, address, tmp_path, monkeypatch, lost_records=1)
+            await until(lambda: not partition(servers[0]).log.producers.transactions.open)
+            assert await asyncio.to_thread(transactional.read, address, "t", 1) == [[b"both"]]
+
+    run(work)
+
+
+def test_a_transaction_in_doubt_waits_for_log_repair(tmp_path, monkeypatch):
+    zookeeper = FakeZookeeper()
+
+    async def lose_the_whole_transaction():
+        async with cluster(tmp_path, zookeeper) as (servers, address):
+            await commit_only_in_u(servers, address, tmp_path, monkeypatch, lost_records=3)
+            await until(lambda: partition(servers[0]).log.producers.transactions.in_doubt)
+
+    async def read_the_decision():
+        async with cluster(tmp_path, zookeeper) as (servers, address):
+            await until(lambda: not partition(servers[0]).log.producers.transactions.open)
+            assert await asyncio.to_thread(transactional.read, address, "t", 1) == [[b"both"]]
+
+    run(lose_the_whole_transaction)
+    repair, name = ["repair", f"--data={tmp_path / '0'}"], f"{(b't' * 16).hex()}-0:0"
+    listed = CliRunner().invoke(log.command, repair)
+    assert (listed.exit_code, f"--commit {name} or --abort {name}" in listed.output) == (1, True)
+    assert CliRunner().invoke(log.command, [*repair, f"--commit={name}"]).exit_code == 0
+    run(read_the_decision)
+
+
+async def commit_only_in_u(servers, address, data, monkeypatch, *, lost_records):
+    """Commit a transaction of t and u, and lose its last state records before t has a marker."""
+    monkeypatch.setattr(orphans, "CHECK_NS", 200 * NS_PER_MS)
+    send = MarkerWriter.send
+
+    def send_to_u(markers, marker, name, *more):
+        if name == "u":
+            send(markers, marker, name, *more)
+
+    monkeypatch.setattr(MarkerWriter, "send", send_to_u)
+    writer = await asyncio.to_thread(transactional.producer, address, "line")
+    await asyncio.to_thread(transactional.begin, writer, "t", b"both", 1)
+    writer.produce("u", b"both", partition=0)
+    await asyncio.to_thread(writer.commit_transaction, 30)
+    await until(lambda: not servers[2].broker.partition("u", 0).log.producers.transactions.open)
+    storage = servers[1].broker.partition(TRANSACTIONS_TOPIC, 0).log.storage
+    for name, at, _ in stored_batches(storage)[-2 * lost_records :]:
+        flip(next(data.glob(f"1/topics/*/0/{name}")), at + 70)

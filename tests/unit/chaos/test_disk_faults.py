@@ -41,6 +41,14 @@ MUTANTS = {
         {"outcomes": OUTCOMES, "read": [RECORDS[0], *RECORDS[7:]]},
         {"needless-loss": "2, 5", "silent-loss": "2, 5"},
     ),
+    "splits a transaction whose commit failed": (
+        {
+            "outcomes": {b"v5": None, b"v6": None},
+            "transactions": [[b"v5", b"v6"]],
+            "read": [each for each in SERVED if each[0] != 6],
+        },
+        {"needless-loss": "6", "silent-loss": "6"},
+    ),
     "claims to be empty": (
         {"read": [], "ends": [0]},
         {"false-end": "0-9", "needless-loss": "0-2, 5-9", "silent-loss": "0-2, 5-9"},

@@ -25,7 +25,13 @@ from orderwire.aio.server.limits import BrokerFailed
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.health import offline_partitions
 from orderwire.broker.log import Refused, StorageError
-from orderwire.broker.metadata.cluster import BrokerAddress, ClusterMember, Done, Question
+from orderwire.broker.metadata.cluster import (
+    UNREACHABLE,
+    BrokerAddress,
+    ClusterMember,
+    Done,
+    Question,
+)
 from orderwire.broker.metadata.cluster import Told as Answered
 from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.metadata.topics import Topic
@@ -58,7 +64,6 @@ Each orphan is still logged at INFO, with its old and new offset. [R8]
 """
 QUESTIONS_MAX = 10_000
 """Limit on inter-broker requests in flight."""
-_OUT_OF_REACH = Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "the remote broker is unreachable")
 
 
 class Driver(Protocol):
@@ -363,7 +368,7 @@ class ClusterHost:
         if self.links.send_control(to, FrameKind.REQUEST, request):
             self._requests[number] = (to, done)
         else:
-            done(_OUT_OF_REACH)
+            done(UNREACHABLE)
 
     def _requested(self, source: BrokerId, message: PeerRequest | PeerResponse) -> None:
         """Handle another broker's request or response. The link calls `settled` afterwards."""
@@ -621,7 +626,7 @@ class ClusterHost:
 
 
 def _unanswered(done: Answered, replicas: Any, now: Any) -> None:
-    done(_OUT_OF_REACH)
+    done(UNREACHABLE)
 
 
 def _describe_loss(event: LostRange) -> str:

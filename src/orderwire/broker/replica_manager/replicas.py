@@ -624,7 +624,9 @@ class Replicas:
         return True
 
     def will_open(self, topic_id: bytes, index: int) -> bool:
-        """Whether a replica is being opened, and no full or hung disk prevents that."""
+        """Whether a replica is being opened or repaired, and no full or hung disk prevents that."""
+        if self.lost.waits(topic_id, index):
+            return not self.disks.hung
         opening = self._opening.get((topic_id, index))
         if opening is None or self.disks.hung:
             return False

@@ -88,6 +88,13 @@ def test_a_registered_broker_without_a_connection_is_not_passed_over(request_val
     assert "broker 1" in refusal.message
 
 
+def test_a_log_that_is_being_repaired_is_not_passed_over():
+    repairing = survivor("00000", 5)
+    repairing.cluster.break_links = lambda: None
+    repairing.broker.replicas.lost.repair(repairing.partition, "a batch is corrupt")
+    assert "broker 1 is still opening" in elect(survivor("0", 1), repairing).message
+
+
 @pytest.mark.parametrize("mode", list(Mode))
 def test_the_winner_keeps_the_records_above_its_own_high_watermark(mode):
     group = ReplicaGroup(
