@@ -344,6 +344,9 @@ def status(
                 emit(line)
             for number, state in disks.items():
                 emit(f"broker {number}: the disk is {state}")
+            for report in told:
+                if warning := report.get("disk_warning"):
+                    progress(f"warning: broker {report['broker']}: {warning}")
         failed = len(told) < len(addresses) or (check and any((*found.values(), disks)))
         return EXIT_FAILED if failed else EXIT_GOOD
 

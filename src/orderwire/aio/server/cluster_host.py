@@ -618,6 +618,7 @@ class ClusterHost:
             "partitions": partitions,
             "offline": list(offline_partitions(broker)),
             "bad_disks": self._broker.replicas.disks.bad(),
+            "disk_warning": broker.disk_usage.warning,
         }
 
     def status_bytes(self) -> bytes:

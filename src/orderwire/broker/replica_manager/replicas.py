@@ -263,7 +263,7 @@ class Replicas:
         )
         if space is None or (is_needed and not space.exhausted):
             return None
-        refusal = space.refusal(size)
+        refusal = self._broker.disk_usage.refusal(size, partition.of)
         if refusal is not None and partition.replica and not partition.replica.takes_produce:
             return None  # the replica redirects the client to the leader
         return refusal
