@@ -209,6 +209,7 @@ def _as_kazoo(command, answer):
             stat = SimpleNamespace(
                 version=answer.version,
                 czxid=answer.created_zxid,
+                mzxid=answer.modified_zxid,
                 ctime=0,
                 ephemeralOwner=answer.owner,
             )

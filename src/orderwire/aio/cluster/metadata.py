@@ -78,6 +78,13 @@ async def read_number(client: ZookeeperClient, path: str) -> int:
     return layout.decode_number(path, await read_znode(client, path) or b"0")
 
 
+def _lock_identity(directory: Path) -> str:
+    try:
+        return file_identity(directory / "lock")
+    except FileNotFoundError:
+        return ""
+
+
 class LocalMetadata:
     """The directory record of a running cluster member."""
 
@@ -97,9 +104,7 @@ class LocalMetadata:
             )
         record.version, record.node_id = RECORD_VERSION, node_id
         record.directory_id = record.directory_id or secrets.token_hex(16)
-        identity = file_identity(directory / "lock")
-        self._may_be_copy = record.running_in not in ("", identity)
-        record.running_in = identity
+        self._may_be_copy = record.running_in not in ("", _lock_identity(directory))
         self.record = record
         self.on_mismatch: Callable[[MetadataMismatch], None] | None = None
         self.mismatch: MetadataMismatch | None = None
@@ -270,6 +275,7 @@ class LocalMetadata:
     async def join(self, client: ZookeeperClient, cluster_id: str) -> None:
         """Save the first checkpoint of a session, after registering and reading the metadata."""
         self.record.cluster_id = cluster_id
+        self.record.running_in = _lock_identity(self._directory)
         await client.ensure(self._confirmed_path)
         members = [path.rsplit("/", 2) for path in await descendants(client, layout.CHECKPOINTS)]
         self.has_peers = any(

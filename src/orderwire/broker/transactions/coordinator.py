@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 from msgspec.structs import replace
 
 from orderwire.broker.error_codes import ErrorCode
+from orderwire.broker.retention_clock import RetentionClock
 from orderwire.broker.transactions.model import (
     EPOCH_MAX,
     ID_CHARACTERS_MAX,
@@ -31,7 +32,13 @@ _EXPIRED_PER_CHECK_MAX = 1_000
 class TransactionCoordinator:
     """The transactional ids of one shard."""
 
-    def __init__(self, settings: TransactionSettings, counters: TransactionCounters) -> None:
+    def __init__(
+        self,
+        settings: TransactionSettings,
+        counters: TransactionCounters,
+        clock: RetentionClock | None = None,
+    ) -> None:
+        self._clock = clock or RetentionClock()
         self._settings = settings
         self._counters = counters
         self.active: dict[str, Transaction] = {}
@@ -239,16 +246,20 @@ class TransactionCoordinator:
             if known.state is State.ONGOING and self._due_ms(known) <= now_ms:
                 self._counters.timed_out += 1
                 self._fence(key, known, known.producer, now)
-        waiting = [each for each in self.active.values() if each.state is State.ONGOING]
+        due = [self._due_ms(it) for it in self.active.values() if it.state is State.ONGOING]
         for _ in range(min(len(self._idle), _EXPIRED_PER_CHECK_MAX)):
             key, known = next(iter(self._idle.items()))
-            if self._due_ms(known) > now_ms:
+            if self._expiry_ms(known, now_ms) > now_ms:
                 break
             self._change(key, None)
         if self._idle:
-            waiting.append(next(iter(self._idle.values())))
-        due = min(map(self._due_ms, waiting), default=None)
-        self._check_ms = None if due is None else max(due, now_ms + _CHECK_INTERVAL_MS)
+            due.append(self._expiry_ms(next(iter(self._idle.values())), now_ms))
+        self._check_ms = max(min(due), now_ms + _CHECK_INTERVAL_MS) if due else None
+
+    def _expiry_ms(self, idle: Transaction, now_ms: int) -> int:
+        """Like `_due_ms`, but a long stop or the time in a backup does not count."""
+        unused_ms = self._clock.elapsed_ms(idle.updated_ms, now_ms)
+        return now_ms + self._settings.id_expiration_ms - unused_ms
 
     def _due_ms(self, known: Transaction) -> int:
         if known.state is State.ONGOING:

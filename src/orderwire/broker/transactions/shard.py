@@ -56,7 +56,9 @@ class TransactionShard(StateShard):
         on_loss: Callable[[Instant], None] = lambda now: None,
     ) -> None:
         super().__init__(broker, partition)
-        self.coordinator = TransactionCoordinator(broker.settings.transactions, counters)
+        self.coordinator = TransactionCoordinator(
+            broker.settings.transactions, counters, broker.retention_clock
+        )
         self._epoch = partition.leader_epoch
         self._calls = calls
         self._markers = markers

@@ -46,6 +46,7 @@ class _Node(msgspec.Struct):
     data: bytes
     owner: int
     created_zxid: int
+    modified_zxid: int
     version: int = 0
     made: int = 0
     """The number of children ever created, which is the next sequence number."""
@@ -56,7 +57,7 @@ class ZookeeperTree:
     """The znodes, the sessions and their pending notifications."""
 
     def __init__(self) -> None:
-        self._nodes: dict[str, _Node] = {"/": _Node(b"", 0, 0)}
+        self._nodes: dict[str, _Node] = {"/": _Node(b"", 0, 0, 0)}
         self._sessions = 0
         self._zxid = 0
         self._hints: dict[int, list[Hint]] = {}
@@ -119,7 +120,7 @@ class ZookeeperTree:
             return Failure.NO_ZNODE
         if watch:
             self._watches[Hint(path, False)][session] = None
-        return Znode(node.data, node.version, node.created_zxid, 0, node.owner)
+        return Znode(node.data, node.version, node.created_zxid, 0, node.owner, node.modified_zxid)
 
     # -- changes ----------------------------------------------------------------------------
 
@@ -156,9 +157,10 @@ class ZookeeperTree:
             return Failure.BAD_VERSION
         match operation:
             case Set(path, data):
-                before = (node.data, node.version)
+                before = (node.data, node.version, node.modified_zxid)
                 undo.append(lambda: self._put_back(node, *before))
                 node.data, node.version = data, node.version + 1
+                node.modified_zxid = self._zxid
                 changed.append(Hint(path, False))
                 return node.version
             case Delete(path):
@@ -188,7 +190,7 @@ class ZookeeperTree:
         if parent.owner:
             return Failure.NO_CHILDREN
         owner = session if wish.ephemeral else 0
-        self._nodes[path] = _Node(wish.data, owner, self._zxid)
+        self._nodes[path] = _Node(wish.data, owner, self._zxid, self._zxid)
         parent.children[name] = None
         parent.made += 1
 
@@ -215,8 +217,8 @@ class ZookeeperTree:
         changed += [Hint(path, False), Hint(path, True), Hint(above or "/", True)]
 
     @staticmethod
-    def _put_back(node: _Node, data: bytes, version: int) -> None:
-        node.data, node.version = data, version
+    def _put_back(node: _Node, data: bytes, version: int, modified_zxid: int) -> None:
+        node.data, node.version, node.modified_zxid = data, version, modified_zxid
 
     def _tell(self, changed: list[Hint]) -> None:
         for hint in changed:
