@@ -9,6 +9,7 @@ DAY = 86_400 * SECOND
 EPOCH = 1_700_000_000 * SECOND
 SAMPLES = 10
 """Per stream and run."""
+_NEVER_OFFLINE_MS = 10**12
 
 
 class Restarts:
@@ -40,7 +41,7 @@ class Restarts:
         drops = (Drop("", "queue", began, began + SECOND, 7),) if day % 5 == 0 else ()
         first = Heartbeat(run, 1, "running", began, began, 1)
         last = Heartbeat(run, 2, "running" if is_killed else "stopped", began, began + DAY // 2, 3)
-        last = replace(last, written=SAMPLES * self.stream_count)
+        last = replace(last, written=SAMPLES * self.stream_count, interval_ms=_NEVER_OFFLINE_MS)
         return [Page(run, 1, 0, identity=identity), first, Page(run, 2, 1, streams, drops), last]
 
     def late_upload(self, day):
