@@ -74,7 +74,8 @@ class Run(msgspec.Struct):
         run = replace(later, pages=pages)
         if run.confirmed_ns is None:
             run.confirmed_ns = earlier.confirmed_ns
-        run.confirm()
+        if pages != later.pages:
+            run.confirm()
         return run
 
     def is_online(self, now_ms: int) -> bool:
