@@ -37,7 +37,6 @@ from web_harness.console import serving
 from orderwire import (
     Fifo,
     LocalProtocolError,
-    MembershipLostError,
     Participant,
     PersistenceError,
     SpoolFullError,
@@ -449,20 +448,18 @@ async def test_a_participant_starts_before_its_deployment_and_joins_later(
             writer.write(b"alone")
             await each.flush_spool(WAIT_S)
         with serving("up", f"--listen={nowhere}", f"--data={tmp_path / 'up'}", "--no-web"):
-            await until(lambda: ana._excluded or twin._excluded)
-            excluded, joined = (ana, twin) if ana._excluded else (twin, ana)
-            with pytest.raises(MembershipLostError, match="cannot give it the id 7"):
-                await excluded.lost()
+            await until(lambda: not ana.unready() and not twin.unready())
+            assert ana.id != twin.id
             async with Participant("ben", address=nowhere) as ben:
-                live = ben.reader(Topic(joined.name, Fifo()))
-                await writers[joined].wait_matched(1, WAIT_S)
                 for each, writer in writers.items():
+                    live = ben.reader(Topic(each.name, Fifo()))
+                    await writer.wait_matched(1, WAIT_S)
                     writer.write(b"later")
                     await each.flush(WAIT_S)
                     assert values(nowhere, each.name) == [b"alone", b"later"]
-                assert await data(live, 1) == [b"later"]
-                await until(lambda: not joined.unready())
-            await joined.close()
+                    assert await data(live, 1) == [b"later"]
+            for each in writers:
+                await each.close()
 
 
 @pytest.mark.extended

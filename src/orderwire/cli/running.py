@@ -9,8 +9,29 @@ from typing import Any
 
 import click
 
-from orderwire.cli.output import EXIT_FAILED
-from orderwire.kernel import OrderwireError
+from orderwire.cli.output import EXIT_FAILED, printable
+from orderwire.kernel.errors import (
+    BufferFullError,
+    ClosedError,
+    MembershipLostError,
+    MessagesDroppedError,
+    OrderwireError,
+    PersistenceError,
+    RemoteProtocolError,
+    ValidityPeriodError,
+)
+
+_FAILURES = (
+    OSError,
+    BufferFullError,
+    ClosedError,
+    MembershipLostError,
+    MessagesDroppedError,
+    PersistenceError,
+    RemoteProtocolError,
+    ValidityPeriodError,
+)
+"""Errors after which the same command may succeed. A service manager restarts their status."""
 
 END_WITH_INPUT = click.option(
     "--end-with-input", "tied", is_flag=True, hidden=True, help="Exit when standard input closes."
@@ -20,7 +41,8 @@ END_WITH_INPUT = click.option(
 def run_until_stopped(work: Callable[[asyncio.Event], Coroutine[Any, Any, int]]) -> None:
     """Run `work(stop)` and exit with its status. Ctrl-C or SIGTERM sets `stop`; a second kills.
 
-    An OrderwireError is reported as a usage error, and an OSError or a timeout as a failure.
+    An error that can pass with time is reported as a failure, and any other OrderwireError as a
+    usage error.
     """
 
     async def run() -> int:
@@ -38,11 +60,11 @@ def run_until_stopped(work: Callable[[asyncio.Event], Coroutine[Any, Any, int]])
 
     try:
         status = asyncio.run(run())
+    except _FAILURES as error:
+        click.echo(f"error: {printable(str(error))}", err=True)
+        status = EXIT_FAILED
     except OrderwireError as error:
         raise click.UsageError(str(error)) from None
-    except (OSError, TimeoutError) as error:
-        click.echo(f"error: {error}", err=True)
-        status = EXIT_FAILED
     except KeyboardInterrupt:
         status = 130
     raise SystemExit(status)

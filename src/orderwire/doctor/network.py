@@ -18,7 +18,7 @@ from orderwire.aio.net.deployment import (
     address_from_environment,
     resolve,
 )
-from orderwire.aio.net.tls import Credentials
+from orderwire.aio.net.tls import Credentials, require_valid
 from orderwire.doctor.clocks import check_group_time
 from orderwire.doctor.findings import Finding
 from orderwire.doctor.target import Target
@@ -162,7 +162,9 @@ async def check_network(
 
 def _credentials(joining: Target) -> Credentials | None:
     cert, key, ca = joining.tls_cert, joining.tls_key, joining.tls_ca
-    return Credentials.load(cert=cert, key=key, ca=ca) if cert and key and ca else None
+    loaded = Credentials.load(cert=cert, key=key, ca=ca) if cert and key and ca else None
+    require_valid(loaded)
+    return loaded
 
 
 async def _domain(joining: Target, add: Add, timeout_s: float) -> None:

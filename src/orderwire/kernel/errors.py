@@ -57,6 +57,10 @@ class PermissionDeniedError(LocalProtocolError):
     """This participant's certificate does not allow its name, or the use of a topic."""
 
 
+class ValidityPeriodError(LocalProtocolError):
+    """A certificate or revocation list has expired, or is not valid yet by this host's clock."""
+
+
 class ClosedError(LocalProtocolError):
     """The participant, writer, reader or group was closed, or has not been opened yet."""
 

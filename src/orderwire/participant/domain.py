@@ -127,8 +127,7 @@ class Domain(TopicDomain):
         self._senders = Senders(members, self._routes)
         self._postponed = Postponed(self._deliver, order.lifetime_ns)
         self._tracer: Tracer | None = None
-        entry = algorithm(order.algorithm)
-        settings = msgspec.structs.replace(order.settings(len(members)), recovery_ns=RECOVERY_NS)
+        self._inputs, self._predicts = inputs, endpoint.predicts and inputs is None
         self.channel: Channel = endpoint.channel(channel_number(self.key), order.delivery_ns)
         self._holding = holding = Holding(self.channel, me, members, self._routes, self.causal)
         self._backpressure = Backpressure(self.channel, me, members, clocks.clock.now, holding)
@@ -140,6 +139,19 @@ class Domain(TopicDomain):
         """The links' `dropped` and `unconfirmed` when `excused` last looked."""
         self.channel.on_missed, self.channel.on_skipped = self._lost_in_transit, self._skipped_by
         self.channel.is_in_use, self.channel.on_failed = matching.shares_topics, self._peer_failed
+        self.coalescer = self._bursts = Coalescer(
+            self, self.channel, None, clocks.clock, self._lifetime_ns, me
+        )
+        self._bursts.mixes = True
+        self._former_host: Host[OrderingCommand, Any, OrderingIndication] | None = None
+        matching.on_reset.append(self._end_sender)
+        self._start_core()
+
+    def _start_core(self) -> None:
+        order, me, inputs, clocks = self.order, self._me, self._inputs, self._clocks
+        entry = algorithm(order.algorithm)
+        settings = order.settings(len(self.members))
+        settings = msgspec.structs.replace(settings, recovery_ns=RECOVERY_NS)
         if order.delivery_ns is None and order.algorithm != "unordered":
             self.channel.limit_lead(settings.waiting_messages_max // 8)
         self._core = core = create_core(entry, me, settings)
@@ -150,15 +162,7 @@ class Domain(TopicDomain):
         # A bounded tag may hold a PDU until its deadline, which is that of a burst's last message.
         self._coalesces = entry.bursts and settings.tag_bytes_max is None
         self._gathers = entry.bursts and inputs is None
-        self.coalescer = self._bursts = Coalescer(
-            self,
-            self.channel,
-            cast(Bursting, core).upcoming if self._coalesces else None,
-            clocks.clock,
-            self._lifetime_ns,
-            me,
-        )
-        self._bursts.mixes = True
+        self._bursts.use_core(cast(Bursting, core).upcoming if self._coalesces else None, me)
         self._host: Host[OrderingCommand, Any, OrderingIndication] = Host(
             core,
             entry.codec(me, settings),
@@ -174,12 +178,39 @@ class Domain(TopicDomain):
             else inputs.open(order.label, order.algorithm, me, settings),
         )
         self._opened_at = self._traced_at = self._host.now
-        matching.on_reset.append(self._end_sender)
         self._lone_sender: LoneSender | None = None
         self._lone_receiver: LoneReceiver | None = None
         predictor = predictor_for(core, me, settings)
-        if predictor is not None and endpoint.predicts and inputs is None:
+        if predictor is not None and self._predicts:
             self._predict_with(predictor)
+
+    def seal(self) -> None:
+        """Submit the open burst, and report all gaps that are still open."""
+        self._bursts.seal()
+        self._backpressure.report()
+
+    def renumber(self, me: ProcessId) -> None:
+        """Continue with a new core for this id and the present `members`. Ends the trace.
+
+        Only for a sealed domain that has never had a peer. Message numbers start again.
+        """
+        if self._tracer is not None and self._tracer.events > 1:
+            self._tracer.close(max(self._traced_at, self.clock.now()))
+        self._tracer = self._bursts.lone_sender = None
+        if self._coalesces:
+            self._host.close()
+        else:  # its core may hold messages for local readers until their deadline
+            self._former_host = self._host
+            self._host._on_indication = lambda indication: self._on_indication(
+                msgspec.structs.replace(cast(Delivered, indication), source=me)
+            )
+        self._me = me
+        self._holding.renumber(me)
+        self._backpressure.renumber(me)
+        earlier = self.counters.written
+        self.matching.starts.skips[self.key].restart(lambda: self.counters.written - earlier)
+        self._senders = Senders(self.members, self._routes)
+        self._start_core()
 
     def _predict_with(self, predictor: Predictor) -> None:
         self._lone_sender = LoneSender(
@@ -506,6 +537,8 @@ class Domain(TopicDomain):
         self._bursts.seal()
         self._bursts.lone_sender = None
         self._host.close()
+        if self._former_host is not None:
+            self._former_host.close()
         self._holding.close()
         self._postponed.retry(wait=False)
         if self._tracer is not None:

@@ -74,6 +74,28 @@ class Domains:
         """Give later domains an ensemble that was unknown at first."""
         self._around = msgspec.structs.replace(self._around, zookeeper=zookeeper, access=access)
 
+    def seal(self) -> None:
+        """Submit the open bursts, and report the samples that local readers have missed."""
+        for domain in self.current():
+            if isinstance(domain, Domain):
+                domain.seal()
+
+    def renumber(self, me: ProcessId) -> None:
+        """Continue under another member id, before there is any peer and after `seal`."""
+        self._around = msgspec.structs.replace(self._around, me=me)
+        for domain in self.current():
+            if isinstance(domain, Domain):
+                domain.renumber(me)
+                self._trace(domain)
+            elif isinstance(domain, TotalDomain) and not domain.lost:
+                domain._me = me
+                if domain._group is not None:  # the group knows it by the old id
+                    domain._running.cancel()
+                    domain._fail(
+                        f"{self._around.name!r} has left group {domain.order.group!r}, because its "
+                        "discovery domain gave it another id; create new writers and readers"
+                    )
+
     def current(self) -> list[TopicDomain]:
         """Return the domains that have not been replaced."""
         return list(self._domains.values())

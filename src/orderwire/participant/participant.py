@@ -17,7 +17,7 @@ from orderwire.aio.net.clock import GroupClock, is_synchronised, shared_origin_n
 from orderwire.aio.net.deployment import DEFAULT_DOMAIN, Deployment, address_from_environment
 from orderwire.aio.net.identity import Identity
 from orderwire.aio.net.impairment import Fates, Impairment
-from orderwire.aio.net.tls import Credentials
+from orderwire.aio.net.tls import Credentials, require_valid, why_invalid
 from orderwire.aio.pubsub.endpoint import Endpoint, EndpointSettings
 from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.kernel import (
@@ -43,6 +43,7 @@ from orderwire.participant.discovery.locating import (
     zookeeper_access_of,
 )
 from orderwire.participant.discovery.peers import Peer
+from orderwire.participant.discovery.renumbering import Renumbering
 from orderwire.participant.domains import Domains, Surroundings
 from orderwire.participant.drops import Dropped, DropWatch
 from orderwire.participant.durability import Persistent, TransientLocal, spool_settings
@@ -84,7 +85,7 @@ CONNECT_S = 2.0
 """How long a new participant expects connections to the members that are already running."""
 
 
-class Participant(Subscribing, Requesting, Spooling):
+class Participant(Subscribing, Requesting, Spooling, Renumbering):
     """A member of a publish/subscribe group, which owns writers and readers.
 
     Use it as `async with Participant(...) as participant:`. A participant can be opened once. It,
@@ -125,7 +126,8 @@ class Participant(Subscribing, Requesting, Spooling):
         broker_config: librdkafka properties for those connections, such as TLS and SASL settings.
         spool: Directory that keeps unacknowledged `Persistent` samples on disk, for this
             participant or the next one with that directory. Opening then succeeds even if the
-            discovery server is unreachable, and the participant joins when it responds.
+            discovery server is unreachable or a certificate has expired, and the participant joins
+            when that has changed.
         spool_bytes_max: Size limit of the spool; 10 GiB by default.
         spool_sync_ms: Interval between the spool's writes to disk; 100 by default. A longer one
             wears flash less, and a kill or a power cut costs that much more.
@@ -147,7 +149,8 @@ class Participant(Subscribing, Requesting, Spooling):
             prometheus-client. The attribute `http` then holds the bound address.
 
     Raises:
-        LocalProtocolError: The arguments are invalid or conflict.
+        LocalProtocolError: The arguments are invalid or conflict, or without a spool, `credentials`
+            are outside their validity period.
         TimeoutError: On opening, the domain could not be joined within `join_s`, or refused this
             participant; then it is also a `ConnectionRefusedError`. The message gives the reason.
         OSError: On opening, an address could not be bound or a file could not be created, or
@@ -239,6 +242,8 @@ class Participant(Subscribing, Requesting, Spooling):
             self.name, self._brokers, None if trace is None else trace.run
         )
         self._spool_settings = spool_settings(spool, spool_bytes_max, spool_sync_ms)
+        if self._spool_settings is None:
+            require_valid(credentials)
         self._excluded = ""
         """Why a participant that started without its discovery domain cannot join it."""
         self._recorders = Recorders(trace, record)
@@ -322,21 +327,29 @@ class Participant(Subscribing, Requesting, Spooling):
         return self
 
     async def _join_or_defer(self, settings: DomainSettings) -> Discovering:
-        has_server = settings.address or settings.bootstrap or settings.zookeeper
-        if self._spool_settings is None or not has_server:
+        if self._spool_settings is None:
             return await self._join(settings)
-        try:
-            return await self._join(replace(settings, join_s=min(settings.join_s, FIRST_ATTEMPT_S)))
-        except OSError as error:
-            if isinstance(error, JoinRefusedError) or error.errno == errno.EADDRINUSE:
-                raise
-            _LOG.warning("%s. Starting alone, and joining later", error)
+        if not (obstacle := why_invalid(self._credentials)):
+            has_server = settings.address or settings.bootstrap or settings.zookeeper
+            join_s = min(settings.join_s, FIRST_ATTEMPT_S) if has_server else settings.join_s
+            try:
+                return await self._join(replace(settings, join_s=join_s))
+            except OSError as error:
+                if isinstance(error, JoinRefusedError):
+                    may_pass = self._credentials is not None  # with the other side's renewal
+                else:
+                    may_pass = bool(has_server) and error.errno != errno.EADDRINUSE
+                if not may_pass:
+                    raise
+                obstacle = str(error)
+        _LOG.warning("%s. Starting alone, and joining later", obstacle)
         self._brokers.servers = self._brokers.servers or settings.address
         late = self._members = LateJoin(
             self.name,
             await offline_settings(settings),
             located=partial(self._located_late, settings),
             excluded=self._exclude,
+            renumber=self._renumber,
             found=self._found,
             lost=self._lost,
             failed=self._failed,
@@ -716,7 +729,8 @@ class Participant(Subscribing, Requesting, Spooling):
             MembershipLostError: It was excluded from the discovery domain, for example because
                 another participant took its id; create a new participant. Or it could not join, or
                 was excluded from, a `SelectiveTotal` group; create new writers and readers.
-                Or it started alone with a spool and could not join later; its writers still work.
+                Or it started alone with a spool, and its settings do not fit the domain; its
+                writers still work.
             ClosedError: The participant was closed.
         """
         if self._excluded and not self._closed:

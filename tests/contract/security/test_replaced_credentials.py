@@ -17,11 +17,13 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import ExtendedKeyUsageOID
 from discovered import in_a_loop, until
 from loopback import free_members
+from polling import Poller
 
 from orderwire import Credentials, Fifo, LocalProtocolError, Participant, Topic
 from orderwire.aio.net import renewal
 from orderwire.aio.net.addresses import split_address
 from orderwire.aio.net.renewal import TlsFiles
+from orderwire.aio.net.tls import require_valid, why_invalid
 from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.aio.zookeeper.client import ZookeeperClient
 from orderwire.aio.zookeeper.server import ManagedZookeeper, ZookeeperServerSettings, ZookeeperTls
@@ -146,6 +148,7 @@ BAD = {
         "fails verification",
     ),
 }
+OUTSIDE_PERIOD = "expired on", "is not valid before"
 VALID_AT_STARTUP = {
     "second list missing",
     "certificate for clients only",
@@ -169,6 +172,11 @@ def write(folder, files):
 def install(folder, *chain, ca=BUNDLE, crl=LISTS):
     write(folder, {**own(*chain), "ca.pem": ca} | ({"ca.crl": crl} if crl else {}))
     return {"cert": folder / "own.pem", "key": folder / "own.key", "ca": folder / "ca.pem"}
+
+
+def lists_for(fault):
+    """The intermediate CA has no list, which would be a second fault."""
+    return None if fault == "intermediate expired" else LISTS
 
 
 def handshake(server, client):
@@ -217,11 +225,31 @@ def test_a_bad_file_does_not_replace_a_working_one(tmp_path, caplog, fault):
 
 @pytest.mark.parametrize("fault", [each for each in BAD if each not in VALID_AT_STARTUP])
 def test_a_bad_file_is_an_error_at_startup(tmp_path, fault):
-    paths, (changed, message) = install(tmp_path, ANA), BAD[fault]
+    paths, (changed, message) = install(tmp_path, ANA, crl=lists_for(fault)), BAD[fault]
     write(tmp_path, changed)
     with pytest.raises(LocalProtocolError, match=message) as error:
-        Credentials.load(**paths)
+        require_valid(Credentials.load(**paths))
     assert any(str(tmp_path / name) in str(error.value) for name in changed)
+
+
+@pytest.mark.parametrize("fault", [each for each in BAD if BAD[each][1] in OUTSIDE_PERIOD])
+def test_files_outside_their_period_are_loaded_and_used_once_renewed(tmp_path, fault):
+    paths = install(tmp_path, ANA, crl=lists_for(fault))
+    peer = TlsFiles(**install(tmp_path / "ben", BEN))
+    write(tmp_path, BAD[fault][0])
+    credentials = Credentials.load(**paths)
+    assert BAD[fault][1] in why_invalid(credentials)
+    assert credentials.server.files.problems() == [why_invalid(credentials)]
+    install(tmp_path, renewed := issue("ana", ROOT))
+    assert (why_invalid(credentials), credentials.server.files.problems()) == ("", [])
+    assert_connects(credentials, renewed, peer)
+
+
+def test_files_that_start_in_the_future_are_used_once_the_clock_reaches_them(tmp_path):
+    early = issue("ana", ROOT, valid=(2 / 3_600, FUTURE[1]))
+    credentials = Credentials.load(**install(tmp_path, early))
+    Poller(seconds=60).blocking(lambda: not why_invalid(credentials))
+    assert_connects(credentials, early, TlsFiles(**install(tmp_path / "ben", BEN)))
 
 
 def test_pinned_and_client_only_certificates_are_loaded_and_renewed(tmp_path):

@@ -104,7 +104,7 @@ class Monitor:
         if not self._attached[0].is_running():
             return ["stopping"]
         problems = (problem for files in self._certificates() for problem in files.problems())
-        return [*self._ask(lambda source: source.unready), *dict.fromkeys(problems)]
+        return list(dict.fromkeys([*self._ask(lambda source: source.unready), *problems]))
 
     def _certificates(self) -> Sequence[Watched]:
         found = self._tls()

@@ -9,11 +9,13 @@ from typing import NamedTuple
 
 from orderwire.aio.net.identity import Identity
 from orderwire.kernel import LocalProtocolError
+from orderwire.kernel.errors import ValidityPeriodError
 from orderwire.kernel.extras import optional_imports
 
 with optional_imports():
     from cryptography import x509
     from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+    from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 Serial = tuple[frozenset[str | bytes], int]
 """Identifies a certificate: the values in its issuer's name, and its serial number."""
@@ -41,16 +43,25 @@ class Contents(NamedTuple):
     """The certificates that may sign revocation lists."""
     listing: frozenset[x509.Certificate] = frozenset()
     """The authorities that have a list in the revocation file."""
+    pem: bytes = b""
+    """The certificate, without its chain."""
 
 
 def read_contents(
-    cert: Path, ca: Path | None, crl: Path | None, earlier: Contents | None = None
+    cert: Path,
+    ca: Path | None,
+    crl: Path | None,
+    earlier: Contents | None = None,
+    *,
+    dates: bool = True,
 ) -> Contents:
     """Read the files around a certificate that OpenSSL has loaded, to replace `earlier` if given.
 
     Raises OSError, and LocalProtocolError as `checked_identity` and `with_revocations` do.
+    Without `dates`, files outside their validity period are accepted.
     """
-    contents = Contents(Identity() if ca is None else checked_identity(cert, ca), None, {})
+    identity = Identity() if ca is None else checked_identity(cert, ca, dates=dates)
+    contents = Contents(identity, None, {})
     with suppress(*_UNPARSED):
         contents = _describe(cert, ca)._replace(identity=contents.identity)
     if earlier is not None:
@@ -59,7 +70,7 @@ def read_contents(
             with suppress(*_UNPARSED):
                 _require_current_chain(cert, None)
         _require_still_issued(cert, ca, contents, earlier)
-    return contents if crl is None else with_revocations(contents, crl, earlier)
+    return contents if crl is None else with_revocations(contents, crl, earlier, dates=dates)
 
 
 def read_client_contents(cert: Path | None, ca: Path, earlier: Contents | None) -> Contents:
@@ -83,10 +94,14 @@ def _read(path: Path | None) -> list[x509.Certificate]:
 
 def _describe(cert: Path, ca: Path | None) -> Contents:
     chain = _read(cert)
-    expiries = {cert: chain[0].not_valid_after_utc.timestamp()}
     trusted = []
     with suppress(*_UNPARSED):
         trusted = _read(ca)
+    path = _path(chain, trusted)
+    is_issued = any(each in trusted for each in path)
+    # Without a trusted end, peers may trust a CA in the middle of the chain.
+    needed = [each for each in (path[1:] if is_issued else path[1:2]) if each not in trusted]
+    expiries = {cert: min(each.not_valid_after_utc for each in (chain[0], *needed)).timestamp()}
     issuers = {each.issuer for each in chain}
     ends = [each.not_valid_after_utc for each in trusted if each.subject in issuers]
     if ca is not None and ends:
@@ -96,8 +111,9 @@ def _describe(cert: Path, ca: Path | None) -> Contents:
         _serial(chain[0].issuer, chain[0].serial_number),
         expiries,
         valid_from=chain[0].not_valid_before_utc.timestamp(),
-        is_issued=any(each in trusted for each in _path(chain, trusted)),
+        is_issued=is_issued,
         authorities=(*trusted, *chain[1:]),
+        pem=chain[0].public_bytes(Encoding.PEM),
     )
 
 
@@ -113,12 +129,14 @@ def _not_issued(cert: Path | None, ca: Path | None) -> LocalProtocolError:
     )
 
 
-def with_revocations(contents: Contents, crl: Path, earlier: Contents | None) -> Contents:
+def with_revocations(
+    contents: Contents, crl: Path, earlier: Contents | None, *, dates: bool = True
+) -> Contents:
     """Return `contents` with the lists in a file.
 
     Raises LocalProtocolError as `read_revocations` does, and if a list that was in use is missing.
     """
-    revoked, next_update, listing = _check_lists(crl, contents.serial, contents.authorities)
+    revoked, next_update, listing = _check_lists(crl, contents.serial, contents.authorities, dates)
     for each in () if earlier is None else earlier.listing - listing:
         if each in contents.authorities and _is_current(each):
             raise LocalProtocolError(
@@ -154,7 +172,7 @@ def read_revocations(path: Path, own: Serial | None) -> tuple[frozenset[Serial],
 
 
 def _check_lists(
-    path: Path, own: Serial | None, authorities: Sequence[x509.Certificate]
+    path: Path, own: Serial | None, authorities: Sequence[x509.Certificate], dates: bool = True
 ) -> tuple[frozenset[Serial], float | None, frozenset[x509.Certificate]]:
     """As `read_revocations`, but also verify signatures and return the authorities that signed."""
     lists = read_crls(path)
@@ -174,16 +192,16 @@ def _check_lists(
             raise LocalProtocolError(
                 f"{name} was not signed by that CA's key; copy it again from the CA"
             )
-        if signers and not any(map(_is_current, signers)):
+        if dates and signers and not any(map(_is_current, signers)):
             continue  # no peer of this CA is admitted, whatever its list states
         start, end = each.last_update_utc, each.next_update_utc
-        if now < start:
-            raise LocalProtocolError(
+        if dates and now < start:
+            raise ValidityPeriodError(
                 f"{name} is not valid before {start:%Y-%m-%d %H:%M} UTC; wait until then, or check "
                 "the clocks of this host and the CA"
             )
-        if end is not None and now > end:
-            raise LocalProtocolError(
+        if dates and end is not None and now > end:
+            raise ValidityPeriodError(
                 f"{name} expired on {end:%Y-%m-%d %H:%M} UTC; get a current list from the CA, or "
                 "remove this list if the CA is retired"
             )
@@ -197,6 +215,51 @@ def _serial(issuer: x509.Name, number: int) -> Serial:
     return frozenset(attribute.value for attribute in issuer), number
 
 
+class PeerRenewals:
+    """The certificates with which a CA has extended those of connected peers.
+
+    A renewal differs only in its dates and serial number. The peer has proved in the handshake that
+    it has the key, so it does not matter who presents the renewal.
+    """
+
+    def __init__(self) -> None:
+        self._latest: dict[object, x509.Certificate] = {}
+
+    def add(self, pem: bytes, authorities: Sequence[x509.Certificate]) -> None:
+        """Keep a certificate if it is valid. Anything else is ignored."""
+        with suppress(*_UNPARSED, UnsupportedAlgorithm, x509.UnsupportedGeneralNameType):
+            new = x509.load_pem_x509_certificate(pem)
+            if _valid_until(new, authorities):
+                known = self._latest.get(key := _unchanged_fields(new), new)
+                self._latest[key] = max(new, known, key=lambda each: each.not_valid_after_utc)
+
+    def find(
+        self, der: bytes, authorities: Sequence[x509.Certificate]
+    ) -> tuple[Serial, float] | None:
+        """Return the serial and expiry of a certificate's renewal, if it has a valid one."""
+        with suppress(*_UNPARSED, UnsupportedAlgorithm, x509.UnsupportedGeneralNameType):
+            new = self._latest.get(_unchanged_fields(x509.load_der_x509_certificate(der)))
+            if new is not None and (end := _valid_until(new, authorities)):
+                return _serial(new.issuer, new.serial_number), end
+        return None
+
+
+def _unchanged_fields(certificate: x509.Certificate) -> object:
+    key = certificate.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+    return certificate.issuer, certificate.subject, key, tuple(certificate.extensions)
+
+
+def _valid_until(certificate: x509.Certificate, authorities: Sequence[x509.Certificate]) -> float:
+    """Return when it or its CA expires; 0 unless both are valid now. A pinned peer is no CA."""
+    ends = [
+        min(certificate.not_valid_after_utc, by.not_valid_after_utc).timestamp()
+        for by in authorities
+        if _is_current(by) and _is_current(certificate) and _signed(certificate, by)
+        if any(isinstance(e.value, x509.BasicConstraints) and e.value.ca for e in by.extensions)
+    ]
+    return max(ends, default=0)
+
+
 def identity_of(certificate: x509.Certificate) -> Identity:
     """Return the name and permissions in a certificate."""
     return Identity.from_uris(
@@ -207,14 +270,15 @@ def identity_of(certificate: x509.Certificate) -> Identity:
     )
 
 
-def checked_identity(cert: Path, ca: Path) -> Identity:
+def checked_identity(cert: Path, ca: Path, *, dates: bool = True) -> Identity:
     """Return the identity in a certificate that OpenSSL has loaded. Raises LocalProtocolError."""
     try:
         chain, trusted = _read(cert), _read(ca)
         identity = identity_of(chain[0])
     except _UNPARSED:
         return Identity()
-    _require_current_chain(cert, ca)
+    if dates:
+        _require_current_chain(cert, ca)
     # Other certificates may be pinned by their peers instead of sharing a CA with them.
     if identity.name is not None and not any(_signed(c, by) for c in chain for by in trusted):
         raise _not_issued(cert, ca)
@@ -255,12 +319,12 @@ def _require_current_chain(cert: Path | None, ca: Path | None) -> None:
             f"CA certificate {each.subject.rfc4514_string()} in {ca if each in trusted else cert}"
         )
         if now > each.not_valid_after_utc:
-            raise LocalProtocolError(
+            raise ValidityPeriodError(
                 f"{name} expired on {each.not_valid_after_utc:%Y-%m-%d %H:%M} UTC; use a current "
                 "CA certificate and certificates issued by it"
             )
         if now < each.not_valid_before_utc:
-            raise LocalProtocolError(
+            raise ValidityPeriodError(
                 f"{name} is not valid before {each.not_valid_before_utc:%Y-%m-%d %H:%M} UTC; wait "
                 "until then, or check this host's clock"
             )
@@ -275,12 +339,12 @@ def require_current(certificate: x509.Certificate, path: Path) -> None:
     start, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
     now = datetime.now(UTC)
     if now > end:
-        raise LocalProtocolError(
-            f"certificate {path} expired on {end:%Y-%m-%d %H:%M} UTC; create a new one with "
-            "`orderwire certs --renew`"
+        raise ValidityPeriodError(
+            f"certificate {path} expired on {end:%Y-%m-%d %H:%M} UTC; renew it with "
+            "`orderwire certs --renew`, or check this host's clock"
         )
     if now < start:
-        raise LocalProtocolError(
+        raise ValidityPeriodError(
             f"certificate {path} is not valid before {start:%Y-%m-%d %H:%M} UTC; check this "
             "host's clock"
         )

@@ -6,6 +6,7 @@ this module reads the few fields that it needs from the certificates itself.
 
 import base64
 import logging
+import os
 import re
 import ssl
 import time
@@ -19,7 +20,7 @@ from orderwire.aio.net.renewal import CHECK_S, DailyLog, file_versions, validity
 
 _LOG = logging.getLogger(__name__)
 
-_CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----(.*?)-----END CERTIFICATE-----", re.DOTALL)
+_CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----(.*?)-----END CERTIFICATE-----", re.DOTALL)
 _LOCATIONS = ("certificate", "key", "ca", "crl", "keystore")
 _VERSION_TAG, _UTC_TIME_TAG = 0xA0, 0x17
 
@@ -38,13 +39,28 @@ class ClientFiles:
         uses_tls = str(config.get("security.protocol")).upper().endswith("SSL")
         self._config = dict(config) if uses_tls else {}
         named = {kind: self._config.get(f"ssl.{kind}.location") for kind in _LOCATIONS}
-        self._paths = {kind: Path(str(name)) for kind, name in named.items() if name}
+        paths = {kind: Path(str(name)) for kind, name in named.items() if name}
+        self._paths = {kind: path for kind, path in paths.items() if os.path.exists(path)}
+        """Without special values such as `ssl.ca.location=probe`."""
         self._versions = file_versions(self._paths.values())
         self._next_check = time.monotonic() + CHECK_S
         self._log = DailyLog(_LOG)
         self.version = 0
         """Increases when the files have been replaced by usable ones."""
-        self._periods = self._read()
+        self._load()
+
+    @property
+    def uses_tls(self) -> bool:
+        """Whether the configuration enables TLS."""
+        return bool(self._config)
+
+    def usable(self, config: dict[str, Any]) -> dict[str, Any]:
+        """Return a new client's properties, with the last good contents of changed files."""
+        if file_versions(self._paths.values()) == self._versions:
+            return config
+        replaced = {f"ssl.{kind}.location" for kind in self._texts}
+        inline = {f"ssl.{kind}.pem": text for kind, text in self._texts.items()}
+        return {name: value for name, value in config.items() if name not in replaced} | inline
 
     @property
     def expiries(self) -> dict[str, float]:
@@ -63,7 +79,8 @@ class ClientFiles:
         self._next_check = time.monotonic() + CHECK_S
         versions = file_versions(self._paths.values())
         if versions != self._versions and None not in versions and self._are_usable():
-            self._versions, self._periods = versions, self._read()
+            self._versions = versions
+            self._load()
             self.version += 1
         self._log.report(self.problems(), self.expiries)
 
@@ -81,23 +98,25 @@ class ClientFiles:
             return False
         return True
 
-    def _read(self) -> dict[str, _Validity]:
+    def _load(self) -> None:
+        self._texts: dict[str, str] = {}
+        for kind in self._paths.keys() & {"certificate", "key", "ca"}:
+            with suppress(OSError):  # a directory of CAs
+                self._texts[kind] = self._paths[kind].read_text(errors="replace")
         own_name, chain = self._certificates("certificate")
         ca_name, trusted = self._certificates("ca")
         periods = {own_name: chain[0]} if chain else {}
         issuers = {each.issuer for each in chain}
         if used := [each for each in trusted if each.subject in issuers] or trusted:
             periods[ca_name] = max(used, key=lambda each: each.end)
-        return periods
+        self._periods = periods
 
     def _certificates(self, kind: str) -> tuple[str, list[_Validity]]:
         """Return a name for the certificates of this kind, and those that can be parsed."""
         name = f"ssl.{kind}.pem"
-        data = str(self._config.get(name, "")).encode()
+        data = self._texts.get(kind, str(self._config.get(name, "")))
         if kind in self._paths:
             name = str(self._paths[kind].absolute())
-            with suppress(OSError):
-                data = self._paths[kind].read_bytes()
         found = []
         for text in _CERTIFICATE.findall(data):
             with suppress(ValueError):  # librdkafka reports it

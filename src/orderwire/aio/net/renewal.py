@@ -17,9 +17,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 from orderwire.kernel import LocalProtocolError
+from orderwire.kernel.errors import ValidityPeriodError
 
 if TYPE_CHECKING:
-    from orderwire.aio.net.certificates import Contents
+    from orderwire.aio.net.certificates import Contents, PeerRenewals, Serial
 
 _LOG = logging.getLogger(__name__)
 
@@ -128,8 +129,14 @@ class RenewingContext(ssl.SSLContext):
 class TlsFiles:
     """A certificate and its key. With a CA, peers are authenticated too."""
 
-    def __init__(self, cert: Path | str, key: Path | str, ca: Path | str | None = None) -> None:
-        """Raises LocalProtocolError if the files do not fit. With `ca`, also if they expired."""
+    def __init__(
+        self, cert: Path | str, key: Path | str, ca: Path | str | None = None, *, wait: bool = False
+    ) -> None:
+        """Raises LocalProtocolError if the files do not fit.
+
+        With `ca`, it also raises if one is outside its validity period, unless `wait` is set. Such
+        files are then checked again at each `refresh`, and OpenSSL refuses peers meanwhile.
+        """
         self.cert, self.key = Path(cert).absolute(), Path(key).absolute()
         self.ca = None if ca is None else Path(ca).absolute()
         self.crl = None if self.ca is None else self.ca.with_suffix(".crl")
@@ -138,12 +145,24 @@ class TlsFiles:
         self._versions = self._stat()
         self._rejection: str | None = None
         """Why the files on disk are not the ones in use."""
-        self.server, self.client, self.contents = self._load(None, None)
+        self.on_renewed: list[Callable[[], None]] = []
+        """Called when another certificate is in use, on the thread that has noticed it."""
+        self._peer_renewals: PeerRenewals | None = None
+        self.invalid = ""
+        """Why the files have not been valid at any time since they were first loaded."""
+        try:
+            self.server, self.client, self.contents = self._load(None, None)
+        except ValidityPeriodError as error:
+            if not wait:
+                raise
+            self.invalid = str(error)
+            self.server, self.client, self.contents = self._load(None, None)
         self.revoked = self.contents.revoked
         if self.contents.serial in self.revoked:
             raise LocalProtocolError(self._revocation())
         _loaded[id(self)] = self
-        self._report()
+        if not self.invalid:  # the caller may raise it
+            self._report()
 
     def refresh(self) -> None:
         """Load files that have changed, and log those that expire soon or cannot be loaded."""
@@ -151,11 +170,14 @@ class TlsFiles:
             return
         self._next_check = time.monotonic() + CHECK_S
         rejection = None
-        if (versions := self._stat()) != self._versions:
+        if (versions := self._stat()) != self._versions or self.invalid:
             try:
                 self._reload(versions)
             except LocalProtocolError as error:  # retried, because time alone can make files valid
-                rejection = f"{error}; continuing with the files loaded earlier"
+                if self.invalid and isinstance(error, ValidityPeriodError):
+                    self.invalid = str(error)
+                else:
+                    rejection = f"{error}; continuing with the files loaded earlier"
         if self._rejection not in (None, rejection):
             self._log.forget(self._rejection)
         self._rejection = rejection
@@ -169,11 +191,25 @@ class TlsFiles:
     def problems(self) -> list[str]:
         """Return the reasons why peers refuse new connections, or why new files are not in use."""
         found = validity_problems({str(self.cert): self.contents.valid_from}, self.expiries)
+        if self.invalid:
+            found = [self.invalid]
         if self.contents.serial in self.revoked:
             found.append(self._revocation())
         if (rejection := self._rejection) is not None:
             found.append(rejection)
         return found
+
+    def add_peer_renewal(self, pem: bytes) -> None:
+        """Let connections outlast a peer's certificate, if this one validly renews it."""
+        from orderwire.aio.net.certificates import PeerRenewals
+
+        self._peer_renewals = self._peer_renewals or PeerRenewals()
+        self._peer_renewals.add(pem, self.contents.authorities)
+
+    def peer_renewal(self, der: bytes) -> "tuple[Serial, float] | None":
+        """Return the serial and expiry of the renewal of a peer's certificate, if one is known."""
+        renewals = self._peer_renewals
+        return None if renewals is None else renewals.find(der, self.contents.authorities)
 
     def _revocation(self) -> str:
         return (
@@ -190,7 +226,7 @@ class TlsFiles:
     def _reload(self, versions: _Versions) -> None:
         if None in versions[:2]:  # some programs delete the key once it is loaded
             self._apply_revocations()
-            self._versions = versions
+            self._versions, self.invalid = versions, ""
             return
         try:
             self._replace(versions)
@@ -218,10 +254,13 @@ class TlsFiles:
                 f"certificate {self.cert} has another name or other permissions, which takes a "
                 "restart"
             )
+        is_renewed = contents.serial != self.contents.serial
         self.server.renewed, self.client.renewed = server, client
         self.contents, self.revoked = contents, contents.revoked
-        self._versions = versions
+        self._versions, self.invalid = versions, ""
         _LOG.info("reloaded the TLS files of %s", self.cert)
+        for notify in list(self.on_renewed) if is_renewed else ():
+            notify()
 
     def _load(
         self, password: Callable[[], str] | None, earlier: "Contents | None"
@@ -229,6 +268,7 @@ class TlsFiles:
         from orderwire.aio.net.certificates import read_contents  # imports cryptography
 
         crl = self.crl if self.crl is not None and self.crl.exists() else None
+        dates = earlier is not None or not self.invalid
         server = RenewingContext(ssl.PROTOCOL_TLS_SERVER)
         client = RenewingContext(ssl.PROTOCOL_TLS_CLIENT)
         server.num_tickets = 0  # a resumed session verifies no certificate
@@ -241,7 +281,7 @@ class TlsFiles:
                 context.load_cert_chain(self.cert, self.key, password)
                 if self.ca is not None:
                     _require_peer(context, self.ca)
-            contents = read_contents(self.cert, self.ca, crl, earlier)
+            contents = read_contents(self.cert, self.ca, crl, earlier, dates=dates)
             if crl is not None:
                 for context in (server, client):
                     context.load_verify_locations(crl)
@@ -254,7 +294,7 @@ class TlsFiles:
             raise LocalProtocolError(
                 f"cannot load TLS files {files}: {error}; expected {expected}, each in PEM format"
             ) from error
-        if self.ca is not None:
+        if self.ca is not None and dates:
             contents = contents._replace(
                 is_verified=self._verify(server, client, contents, earlier)
             )
@@ -305,22 +345,28 @@ def watch_peer(
 ) -> None:
     """End a connection once the peer's certificate is expired or revoked, which it may already be.
 
-    Call it after the handshake. `ending(reason)` is called before the transport is aborted.
+    A renewal of that certificate for the same key keeps the connection open. Call this after the
+    handshake. `ending(reason)` is called before the transport is aborted.
     """
     if tls is None or not (certificate := tls.getpeercert()):
         return
     peer: dict[str, Any] = certificate
-    expiry = ssl.cert_time_to_seconds(peer["notAfter"])
+    expiry: float = ssl.cert_time_to_seconds(peer["notAfter"])
     issuer = frozenset(value for part in peer["issuer"] for _, value in part)
-    serial = issuer, int(peer["serialNumber"], 16)
+    serials = {(issuer, int(peer["serialNumber"], 16))}
+    der = tls.getpeercert(binary_form=True) or b""
     files, loop = files_of(tls.context), asyncio.get_running_loop()
 
     def check() -> None:
+        nonlocal expiry
         if transport.is_closing():
             return
         if files is not None:
             files.refresh()
-        if files is not None and serial in files.revoked:
+            if time.time() > expiry and (renewal := files.peer_renewal(der)) is not None:
+                serials.add(renewal[0])
+                expiry = renewal[1]
+        if files is not None and not serials.isdisjoint(files.revoked):
             state = f"is revoked in {files.crl}"
         elif time.time() > expiry:
             state = f"expired on {_date(expiry)}"

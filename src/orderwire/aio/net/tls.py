@@ -6,7 +6,8 @@ from pathlib import Path
 import msgspec
 
 from orderwire.aio.net.identity import Identity
-from orderwire.aio.net.renewal import TlsFiles
+from orderwire.aio.net.renewal import TlsFiles, files_of
+from orderwire.kernel.errors import ValidityPeriodError
 
 
 class Credentials(msgspec.Struct, frozen=True):
@@ -32,16 +33,34 @@ class Credentials(msgspec.Struct, frozen=True):
         New connections use a renewed certificate as soon as its files replace these. Peers in the
         revocation list next to the CA certificate (`ca.crl` for `ca.pem`) are refused.
 
+        If the certificate, its CA or the revocation list is outside its validity period, only a
+        `Participant` with a spool accepts the credentials. It records, and connects once they are
+        renewed or the clock is corrected.
+
         Args:
             cert: This participant's certificate.
             key: The certificate's private key.
             ca: The CA certificate of the discovery domain.
 
         Raises:
-            LocalProtocolError: A file is unreadable or invalid, the key does not match, the
-                certificate is revoked or from another CA, or the certificate, its CA or the
-                revocation list is outside its validity period.
+            LocalProtocolError: A file is unreadable or invalid, the key does not match, or the
+                certificate is revoked or from another CA.
         """
-        loaded = TlsFiles(cert, key, ca)
+        loaded = TlsFiles(cert, key, ca, wait=True)
         files = tuple(Path(each).absolute() for each in (cert, key, ca))
         return cls(loaded.server, loaded.client, loaded.contents.identity, files=files)
+
+
+def why_invalid(credentials: Credentials | None) -> str:
+    """Return why credentials have been outside their validity period since they were loaded."""
+    files = None if credentials is None else files_of(credentials.server)
+    if files is None or not files.invalid:
+        return ""
+    files.refresh()
+    return files.invalid
+
+
+def require_valid(credentials: Credentials | None) -> None:
+    """Raise ValidityPeriodError for the result of `why_invalid`."""
+    if why := why_invalid(credentials):
+        raise ValidityPeriodError(why)

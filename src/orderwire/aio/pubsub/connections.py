@@ -6,11 +6,13 @@ import logging
 import secrets
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
 from orderwire.aio.net.addresses import is_assigned, is_loopback, join_address
 from orderwire.aio.net.datagram import Address
 from orderwire.aio.net.identity import Identity
+from orderwire.aio.net.renewal import TlsFiles, files_of
 from orderwire.aio.net.tls import Credentials
 from orderwire.aio.pubsub import version
 from orderwire.aio.pubsub.dialling import Dialler
@@ -80,7 +82,8 @@ class Connections:
         self.screen: Callable[[Stream, int, memoryview], bool] | None = None
         """Gets the first frame of each stream, and returns whether it has handled it."""
         self.name_of: Callable[[ProcessId], str] = str
-        self.credentials: Credentials | None = None
+        self._credentials: Credentials | None = None
+        self._files: TlsFiles | None = None
         self.keys = PeerKeys()
         self.identities: dict[ProcessId, Identity] = {}
         """From the certificate that last authenticated under each id."""
@@ -117,6 +120,31 @@ class Connections:
         self._unreachable: set[ProcessId] = set()
         """Members whose outage was logged, until they connect again."""
         self._closing = False
+
+    @property
+    def credentials(self) -> Credentials | None:
+        """Set it once, before the first connection."""
+        return self._credentials
+
+    @credentials.setter
+    def credentials(self, credentials: Credentials) -> None:
+        self._credentials, self._files = credentials, files_of(credentials.server)
+        if self._files is not None:
+            self._files.on_renewed.append(self._on_renewed)
+            offer = self.handshakes.offer
+            self.handshakes.offer = offer._replace(features=offer.features | version.RENEWAL)
+
+    def _on_renewed(self) -> None:
+        """Any thread may notice the new files."""
+        with suppress(RuntimeError):  # the loop has closed
+            self._loop.call_soon_threadsafe(lambda: self._send_certificate(list(self._streams)))
+
+    def _send_certificate(self, peers: list[ProcessId]) -> None:
+        """Send a certificate that may be newer than the one in these members' TLS handshakes."""
+        if self._files is not None and self._files.server.renewed is not None:
+            for peer in peers:
+                if self.handshakes.agreements[peer].features & version.RENEWAL:
+                    self._streams[peer].send(FrameKind.CERTIFICATE, self._files.contents.pem)
 
     def renumber(self, me: ProcessId) -> None:
         """Take another member id, before there is any peer."""
@@ -210,6 +238,8 @@ class Connections:
     async def close(self) -> None:
         """Stop dialling, and close each stream once its output is flushed."""
         self._closing = True
+        if self._files is not None and self._on_renewed in self._files.on_renewed:
+            self._files.on_renewed.remove(self._on_renewed)
         if self._address_timer is not None:
             self._address_timer.cancel()
         await self.dialler.close()
@@ -283,6 +313,8 @@ class Connections:
             self._on_data(peer, content)
         elif kind == FrameKind.KEY and self.keys.keyring is not None:
             self.keys.add_key(peer, content)
+        elif kind == FrameKind.CERTIFICATE and self._files is not None:
+            self._files.add_peer_renewal(bytes(content))
         elif kind == FrameKind.LOCAL and self._may_pair(peer):
             if self._streams.get(peer) is stream and stream.open:
                 self.on_invited(peer, content)
@@ -330,6 +362,7 @@ class Connections:
             assert identity is not None
             self.identities[peer] = identity
             self.keys.connect(peer, identity, partial(stream.send, FrameKind.KEY))
+            self._send_certificate([peer])
         self._on_handshake(peer, hello)
         if self._may_pair(peer) and self._me < peer:
             self.invite(peer, stream, self._addresses[peer][0])

@@ -61,6 +61,8 @@ class FrameKind(IntEnum):
     """An invitation to a local link. Only if both members have that feature."""
     KEY = 16
     """A key for the sender's datagrams. Only over TLS."""
+    CERTIFICATE = 17
+    """The sender's renewed certificate in PEM format. Only if both members have that feature."""
 
 
 class Hello(msgspec.Struct, frozen=True):

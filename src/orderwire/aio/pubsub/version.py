@@ -20,6 +20,8 @@ NEGOTIATING_VERSION = 4
 
 LOCAL_LINK = 1
 """Feature: a Unix socket and shared memory between members on one host."""
+RENEWAL = 2
+"""Feature: a member sends its renewed certificate, so that connections outlast the old one."""
 
 MAGIC = b"OWS%d" % WIRE_VERSION
 LEGACY_REFUSAL = msgspec.msgpack.encode((4, WIRE_VERSION, "", ()))

@@ -124,7 +124,7 @@ class Joining(msgspec.Struct, frozen=True, kw_only=True):
         Raises click.UsageError if the options conflict, and LocalProtocolError.
         """
         trace = Trace(run=self.run, path=self.trace_path) if self.trace_path is not None else None
-        secured = credentials(self.tls_cert, self.tls_key, self.tls_ca)
+        secured = credentials(self.tls_cert, self.tls_key, self.tls_ca, wait=True)
         me = self.me or f"cli-{os.getpid()}"
         if secured is not None and not self.me:
             me = secured.identity.qualify(me)

@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from orderwire.aio.net.addresses import is_loopback, split_address
-from orderwire.aio.net.tls import Credentials
+from orderwire.aio.net.tls import Credentials, why_invalid
 from orderwire.kernel import LocalProtocolError
 
 FILE = click.Path(path_type=Path, dir_okay=False, exists=True)
@@ -52,11 +52,18 @@ def check_listen(listen: str, *, is_protected: bool) -> None:
 
 
 def credentials(
-    cert: Path | None, key: Path | None, ca: Path | None, *, options: str = "--tls"
+    cert: Path | None,
+    key: Path | None,
+    ca: Path | None,
+    *,
+    options: str = "--tls",
+    wait: bool = False,
 ) -> Credentials | None:
     """Load the credentials, or return None if no file is given.
 
     Raises click.UsageError if only some are given, and LocalProtocolError if the files are invalid.
+    Unless `wait` is set, files outside their validity period end the command with status 1, after
+    which a service manager restarts it.
     """
     if cert is None and key is None and ca is None:
         return None
@@ -64,4 +71,7 @@ def credentials(
         raise click.UsageError(
             f"{options}-cert, {options}-key and {options}-ca must be given together"
         )
-    return Credentials.load(cert=cert, key=key, ca=ca)
+    loaded = Credentials.load(cert=cert, key=key, ca=ca)
+    if not wait and (why := why_invalid(loaded)):
+        raise click.ClickException(why)
+    return loaded

@@ -616,20 +616,26 @@ class Discovering:
             return
         size = self._core.roster.id_space
         if size > GROUP_SIZE_MAX:
-            if not self._joined.done():
-                self._joined.set_exception(
-                    LocalProtocolError(
-                        f"domain {self._settings.domain!r} has {size} ids; groups have at most"
-                        f" {GROUP_SIZE_MAX} members: start its server with --id-space"
-                    )
-                )
+            self._refuse_size(size)
             return
+        self._name_members(joined.id, size)
+        if not self._joined.done():
+            self._joined.set_result(None)
+
+    def _refuse_size(self, size: int) -> None:
+        if not self._joined.done():
+            self._joined.set_exception(
+                LocalProtocolError(
+                    f"domain {self._settings.domain!r} has {size} ids; groups have at most"
+                    f" {GROUP_SIZE_MAX} members: start its server with --id-space"
+                )
+            )
+
+    def _name_members(self, own: int, size: int) -> None:
         self.names[:] = [f"#{each}" for each in range(size)]
         for identity, peer in self.peers.items():  # peers found before an id conflict
             self.names[identity] = peer.name
-        self.names[joined.id] = self._name
-        if not self._joined.done():
-            self._joined.set_result(None)
+        self.names[own] = self._name
 
     def _fail(self, why: str) -> None:
         """Report a fatal condition once, and leave the domain."""

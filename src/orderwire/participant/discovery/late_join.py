@@ -1,7 +1,7 @@
 """Lets a participant with a spool start while the server of its discovery domain is unreachable.
 
-It picks a member id itself, and requests that id once the server responds. Its writers and readers
-therefore continue without interruption.
+The same holds while certificates are outside their validity period. The participant picks a member
+id itself and requests it later. If it gets another one, see `renumbering`.
 """
 
 import asyncio
@@ -10,6 +10,7 @@ import logging
 import math
 import secrets
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
@@ -21,13 +22,14 @@ from orderwire.aio.net.addresses import (
     split_address,
 )
 from orderwire.aio.net.deployment import Deployment, interface_to_any
+from orderwire.aio.net.tls import why_invalid
 from orderwire.aio.pubsub.endpoint import Address, Endpoint
 from orderwire.discovery.commands import Joined
-from orderwire.kernel import LocalProtocolError, ProcessId
+from orderwire.kernel import GROUP_SIZE_MAX, LocalProtocolError, ProcessId
 from orderwire.participant.discovery.discovering import Discovering
 from orderwire.participant.discovery.domain_settings import DEFAULT_LISTEN, DomainSettings
 from orderwire.participant.discovery.locating import locate
-from orderwire.participant.discovery.refusals import JoinRefusedError
+from orderwire.participant.discovery.refusals import JoinRefusedError, Refusals
 from orderwire.participant.samples import DiscoveryCounters
 
 _LOG = logging.getLogger(__name__)
@@ -36,6 +38,8 @@ FIRST_ATTEMPT_S = 3.0
 """How long opening waits for the server."""
 ATTEMPT_S = 1.5
 PAUSE_S = 0.5
+REFUSED_S = 2.0
+"""Pause after a refusal, which lasts until a certificate or a setting changes."""
 
 
 async def offline_settings(settings: DomainSettings) -> DomainSettings:
@@ -66,16 +70,21 @@ class LateJoin(Discovering):
         *,
         located: Callable[[Deployment], None],
         excluded: Callable[[str], None],
+        renumber: Callable[[ProcessId, Callable[[], None]], None],
         **callbacks: Any,
     ) -> None:
-        """`excluded(why)` is called if it can never join. `settings` are `offline_settings`."""
+        """`settings` are `offline_settings`.
+
+        `excluded(why)` is called if they do not fit the domain. `renumber(id, rename)` is called if
+        the domain has another id or size for this member; it calls `rename` to update `names`.
+        """
         super().__init__(name, settings, **callbacks)
         size, wish = settings.group_size, settings.wish
         self.id = ProcessId(secrets.randbelow(size) if wish is None else wish % size)
         self.names[:] = [name if each == self.id else f"#{each}" for each in range(size)]
-        self.problem = f"has not joined discovery domain {settings.domain!r} yet"
+        self.problem = self._alone = f"has not joined discovery domain {settings.domain!r} yet"
         """Empty once it has joined."""
-        self._on_located, self._on_excluded = located, excluded
+        self._on_located, self._on_excluded, self._renumber = located, excluded, renumber
         self._listen_host = split_address(settings.listen)[0]
         self._joining: asyncio.Task[None] | None = None
 
@@ -86,6 +95,8 @@ class LateJoin(Discovering):
     async def _join(self, endpoint: Endpoint) -> None:
         given = self._settings
         connects_all = given.is_automatic or given.credentials is not None
+        while why_invalid(given.credentials):
+            await asyncio.sleep(PAUSE_S)
         while True:
             try:
                 settings, deployment = await locate(replace(given, join_s=ATTEMPT_S))
@@ -94,32 +105,45 @@ class LateJoin(Discovering):
                     self._on_located(deployment)
                 await self.open(wait_for_peers=connects_all or self._announcer.connects_all)
                 break
-            except (OSError, LocalProtocolError) as error:
-                if self._host is not None or isinstance(error, LocalProtocolError):
-                    self._host, self.problem = None, str(error)
-                    self.peers.clear()
-                    self._on_excluded(self.problem)
-                    return
-            await asyncio.sleep(PAUSE_S)
+            except LocalProtocolError as error:
+                self._forget_attempt(endpoint)
+                self.problem = str(error)
+                self._on_excluded(self.problem)
+                return
+            except OSError as error:
+                self._forget_attempt(endpoint)
+                before, self.problem = self.problem, f"{self._alone}: {error}"
+                is_refused = isinstance(error, JoinRefusedError)
+                if is_refused and self.problem != before:
+                    _LOG.error("%s; retrying", error)
+            await asyncio.sleep(REFUSED_S if is_refused else PAUSE_S)
         self.problem = ""
         _LOG.warning("%s has joined discovery domain %r", self._name, given.domain)
         super().offer_tunnels(endpoint)
         super().tell_address(endpoint.address)
 
+    def _forget_attempt(self, endpoint: Endpoint) -> None:
+        """Undo a failed `open`, so that it can be called again."""
+        self._host = self._core = self._registry = self._mdns = self.backbones = None
+        self._joined = self._loop.create_future()
+        self._refusals = Refusals(self._name, self._settings.domain)
+        self.expiries.endpoint = endpoint
+        for peer in list(self.peers.values()):
+            self.table.remove(peer.id, peer.inc)
+
     def _on_joined(self, joined: Joined) -> None:
         assert self._core is not None
-        if not self.problem or self._joined.done():
+        own, size = ProcessId(joined.id), self._core.roster.id_space
+        if not self.problem:
             super()._on_joined(joined)
-        elif (joined.id, self._core.roster.id_space) == (self.id, len(self.names)):
-            self._joined.set_result(None)
+        elif size > GROUP_SIZE_MAX:
+            self._refuse_size(size)
         else:
-            self._joined.set_exception(
-                JoinRefusedError(
-                    f"{self._name!r} started without domain {self._settings.domain!r}, which "
-                    f"cannot give it the id {self.id} of {len(self.names)}. Its persistent samples "
-                    "still reach the log; create a new participant for live delivery"
-                )
-            )
+            if (own, size) != (self.id, len(self.names)):
+                self.id = own
+                self._renumber(own, partial(self._name_members, own, size))
+            if not self._joined.done():
+                self._joined.set_result(None)
 
     async def close(self) -> None:
         """Leave the domain, or stop trying to join it."""

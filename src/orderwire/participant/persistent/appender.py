@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from functools import partial
 from typing import Any
 
-from orderwire.kernel import PersistenceError
+from orderwire.kernel import LocalProtocolError, PersistenceError
 from orderwire.participant.durability import RECORD_BYTES_DEFAULT, Persistent
 from orderwire.participant.persistent.brokers import RETRY_S, Brokers, is_denied, kafka
 from orderwire.participant.persistent.kafka_topics import REFUSALS, KafkaTopics, request
@@ -42,6 +42,8 @@ REQUESTS_MAX = 32
 """Concurrent admin requests. Each is polled, so thousands would occupy the event loop."""
 PARTITIONS_S = 1.0
 """Interval at which a writer that spreads its samples looks for new partitions."""
+CERTIFICATES_S = 1.0
+"""Interval at which TLS files are checked."""
 _SHRUNK_CHECKS = 10
 """One broker may report an outdated partition count, but not this often in a row."""
 
@@ -160,6 +162,7 @@ class Appender:
         self.streams: list[Stream] = []
         self._brokers = brokers
         self._admin = brokers.client(kafka().admin.AdminClient, {})
+        self._files_version = brokers.files.version
         self._wall = wall
         self._topics = KafkaTopics(lambda: self._admin, self._request)
         self._log_clock = LogClock(brokers, self._topics, wall)
@@ -180,6 +183,8 @@ class Appender:
         self._latest: dict[str, Stream] = {}
         """By topic. A topic gets another stream when its schema changes."""
         self._stored_schemas: dict[tuple[str, Schema], asyncio.Task[str]] = {}
+        if brokers.files.uses_tls or len(brokers.certificates) > 1:
+            self._spawn(self._watch_certificates())
 
     def open(self, stream: Stream) -> None:
         """Prepare the stream's Kafka topic in the background."""
@@ -195,6 +200,26 @@ class Appender:
         task = self._loop.create_task(work)
         self._preparing.add(task)
         task.add_done_callback(self._preparing.discard)
+
+    async def _watch_certificates(self) -> None:
+        """Replace the clients once they fail with TLS files that have been renewed since."""
+        brokers = self._brokers
+        while True:
+            brokers.refresh_certificates()
+            if brokers.has_outdated(self._files_version):
+                self._files_version = brokers.files.version
+                _LOG.warning("connecting to brokers %s with renewed TLS files", brokers.servers)
+                try:
+                    self._admin = brokers.client(kafka().admin.AdminClient, {})
+                except LocalProtocolError as error:
+                    _LOG.error("%s; continuing with the files loaded earlier", error)
+                else:
+                    self._replace_producers()
+            await asyncio.sleep(CERTIFICATES_S)
+
+    def _replace_producers(self) -> None:
+        for producer in self._producers:
+            producer.stopped = True
 
     def fail(self, stream: Stream, reason: str) -> None:
         """Stop a stream. Its writers raise from now on."""

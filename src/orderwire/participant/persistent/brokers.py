@@ -73,9 +73,9 @@ class Brokers:
         for name in sorted(_IGNORED & self._config.keys()):
             _LOG.warning("ignoring %s in broker_config: appends are retried indefinitely", name)
             del self._config[name]
-        self._files = ClientFiles(self._config)
+        self.files = ClientFiles(self._config)
         own = None if credentials is None else files_of(credentials.server)
-        self.certificates: list[Watched] = [self._files] if own is None else [own, self._files]
+        self.certificates: list[Watched] = [self.files] if own is None else [own, self.files]
         """The participant's TLS files, including those in `broker_config`."""
         self.rejection: Any = None
         """The last error, if it was a failed login."""
@@ -109,11 +109,23 @@ class Brokers:
 
     def certificate_expiry(self) -> float | None:
         """Return the Unix time at which the first of `certificates` stops being valid, if any."""
+        self.refresh_certificates()
+        ends = (end for each in self.certificates for end in each.expiries.values())
+        return min(ends, default=None)
+
+    def certificate_problems(self) -> list[str]:
+        """Return the problems of `certificates`, as of the last refresh."""
+        return [problem for each in self.certificates for problem in each.problems()]
+
+    def refresh_certificates(self) -> None:
+        """Notice renewed files, and log those that expire soon."""
         for files in self.certificates:
             files.refresh()
-        return min(
-            (end for each in self.certificates for end in each.expiries.values()), default=None
-        )
+
+    def has_outdated(self, files_version: int) -> bool:
+        """Whether connections fail, and `files` have been renewed since this version."""
+        self.files.refresh()
+        return self.failing and self.files.version != files_version
 
     def security_for(self, servers: str) -> dict[str, Any]:
         """Return the TLS and SASL properties, unless they are meant for other brokers."""
@@ -148,7 +160,7 @@ class Brokers:
                     "log_level": 0,
                     "error_cb": self.report,
                     **defaults,
-                    **self._config,
+                    **self.files.usable(self._config),
                     **(fixed or {}),
                 }
             )
@@ -159,6 +171,8 @@ class Brokers:
         """Log a temporary `KafkaError`, once per kind and outage."""
         if error.name() not in ("_ALL_BROKERS_DOWN", "_UNKNOWN_PARTITION"):
             self._problem = error.str()
+            if "certificate verify failed" in self._problem:
+                self._problem += "; also check its validity period, and this host's clock"
             self.rejection = error if "SASL authentication error" in self._problem else None
             if error.code() not in self._warned:
                 self._warned.add(error.code())

@@ -105,6 +105,11 @@ class PersistentEndpoints:
         for stream in self._streams.values():
             stream.timeline.group_stepped(stream.written + 1, self._wall.group_origin_ns)
 
+    def renumber(self, process: int) -> None:
+        """Put another member id into later records."""
+        for stream in self._streams.values():
+            stream.header.process = process
+
     def _require_brokers(self, subject: str) -> None:
         if self.brokers.servers is None:
             raise LocalProtocolError(
@@ -232,7 +237,7 @@ class PersistentEndpoints:
         def matches(topic: str) -> bool:
             if (shared := parse_shared(topic)) is not None:
                 return overlap(pattern.text, shared[0])
-            return pattern.matches(topic) and domain.matching.table.may_read(me, topic)
+            return pattern.matches(topic) and domain.matching.table.may_read(domain._me, topic)
 
         def reads(cause: Cause) -> bool:
             return matches(cause.topic) and cause.stream not in ignored and tail.finds(cause.topic)

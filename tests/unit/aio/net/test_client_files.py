@@ -3,6 +3,7 @@
 import time
 
 import pytest
+from confluent_kafka import Producer
 from cryptography import x509
 
 from orderwire import Credentials
@@ -42,11 +43,12 @@ def test_the_earliest_expiry_covers_credentials_and_broker_config(ca):
 
 def test_replaced_files_count_only_once_they_are_complete(ca):
     cert, key = ca.issue("r1", days=-0.5)
-    files = ClientFiles(config(ca, cert, key))
+    files = ClientFiles(properties := config(ca, cert, key))
     assert [f"{cert} expired on" in each for each in files.problems()] == [True]
     for old, new in zip((cert, key), ca.issue("r2"), strict=True):
         files.refresh()
         assert files.version == 0
+        Producer(files.usable(properties) | {"log_level": 0}).flush(0)  # fails for a wrong key
         new.replace(old)
     files.refresh()
     assert (files.version, files.problems()) == (1, [])

@@ -6,7 +6,7 @@ import pytest
 from certificates import Authority
 from click.testing import CliRunner
 
-from orderwire import Credentials, LocalProtocolError
+from orderwire import Credentials, LocalProtocolError, Participant
 from orderwire.aio.net.identity import Identity
 from orderwire.cli.main import main
 from orderwire.participant.permissions import allows, overlap
@@ -48,14 +48,14 @@ def test_a_bad_request_changes_no_file(tmp_path):
     assert {path: path.read_bytes() for path in tmp_path.iterdir()} == before
 
 
-def test_an_expired_or_foreign_certificate_is_not_loaded(tmp_path):
+def test_an_expired_or_foreign_certificate_is_refused(tmp_path):
     ours, other = Authority(tmp_path, "ours"), Authority(tmp_path, "other")
     for (cert, key), message in (
         (ours.issue("old", days=-0.5), "old.pem expired on"),
         (other.issue("eve"), "eve.pem was not issued by the CA"),
     ):
         with pytest.raises(LocalProtocolError, match=message):
-            Credentials.load(cert=cert, key=key, ca=ours.ca)
+            Participant("old", credentials=Credentials.load(cert=cert, key=key, ca=ours.ca))
 
 
 def test_a_misspelt_permission_denies():

@@ -7,6 +7,7 @@ import time
 import pytest
 from click.testing import CliRunner
 from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
 
 from orderwire import Credentials
 from orderwire.aio.net import renewal
@@ -115,6 +116,30 @@ def test_an_expired_ca_is_extended(tmp_path, monkeypatch):
     assert "ca.pem expired on" in certs(tmp_path, "ben").output
     assert certs(tmp_path, "--renew").exit_code == 0
     assert days_left(load(tmp_path, "ana")) == 365
+
+
+def test_only_a_renewal_by_the_ca_for_the_same_key_extends_a_connection(tmp_path):
+    ca, other = Authority.create(tmp_path / "keys"), Authority.create(tmp_path / "other")
+    ca.issue("ben")
+    cert, _ = ca.issue("ana", days=2)
+    first, files = read(cert), load(ca.ca.parent, "ben").server.files
+    key, names = first.public_key(), authority._alternative_names(first)
+    wider = x509.SubjectAlternativeName([*names, x509.DNSName("more")])
+    other._certificate = ca._certificate  # the same issuer's name, with another key
+    for wrong in (
+        other._sign("ana", key, names, 9),
+        ca._sign("ana", key, wider, 9),
+        ca._sign("ana", key, names, -0.5),
+        ca._sign_new_key("ana", names, 9)[0],
+    ):
+        files.add_peer_renewal(wrong.public_bytes(Encoding.PEM))
+    files.add_peer_renewal(b"not a certificate")
+    assert files.peer_renewal(first.public_bytes(Encoding.DER)) is None
+    ca.renew_all()
+    for each in (read(cert), first):
+        files.add_peer_renewal(each.public_bytes(Encoding.PEM))
+    _, end = files.peer_renewal(first.public_bytes(Encoding.DER))
+    assert end == read(cert).not_valid_after_utc.timestamp()
 
 
 @pytest.mark.parametrize("arguments", [(), ("--revoke",), ("--revoke", "--renew")])

@@ -54,7 +54,8 @@ REFUSED_MIN_S, REFUSED_MAX_S = 1.0, 30.0
 _DELETED = "it was deleted; creating it again"
 _CLOCK_SET = "the clock was set during an outage; sending its records again with the new time"
 _TIMED_OUT = "a request was still being transmitted at its time limit; retrying"
-_RESTARTS = {_DELETED, _CLOCK_SET, _TIMED_OUT}
+_RENEWED = "the TLS files were renewed; connecting again"
+_RESTARTS = {_DELETED, _CLOCK_SET, _TIMED_OUT, _RENEWED}
 """Reasons for a new upload that are no refusal by the log."""
 
 
@@ -325,6 +326,7 @@ class SpoolAppender(Appender):
         store = self._disk.store
         problems = [self._log_problem(), *self._refusals.values(), *self._too_slow.values()]
         problems += [self._disk.deletion, self._disk.shortage]
+        problems += self._brokers.certificate_problems()
         failed = sum(each.written - each.acknowledged for each in self._backlogs if each.failure)
         return SpoolStatus(
             directory=store.directory,
@@ -579,7 +581,7 @@ class SpoolAppender(Appender):
 
     async def _watch(self) -> None:
         while True:
-            await self._log.probe(self._admin)
+            await self._log.probe(lambda: self._admin)
             self._narrow_searches()
             samples = sum(each.end - each.acknowledged for each in self._pending)
             self._pacing.observe(samples, self._disk.store.used_bytes, is_behind=self._is_behind)
@@ -626,6 +628,9 @@ class SpoolAppender(Appender):
                     producer.client.purge(blocking=False)
             size_class.disconnect()
         self._poll()
+
+    def _replace_producers(self) -> None:
+        self._restart_uploads(_RENEWED, self._uplink.classes)
 
     async def _watch_clock(self) -> None:
         """Store a correction of the wall clock, which cannot be reconstructed after a reboot."""

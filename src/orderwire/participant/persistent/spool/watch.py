@@ -43,8 +43,8 @@ class LogWatch:
         self._loop = asyncio.get_running_loop()
         self._cluster: str | None = None
 
-    async def probe(self, admin: Any) -> None:
-        """Wait for one response."""
+    async def probe(self, admin: Callable[[], Any]) -> None:
+        """Wait for one response. `admin` returns the present admin client."""
         cluster = await self._cluster_id(admin)
         had_outage, self.outage = self.outage, ""
         if cluster != self._cluster:
@@ -61,10 +61,13 @@ class LogWatch:
             self._brokers.recovered()
             self.is_verified.set()
 
-    async def _cluster_id(self, admin: Any) -> str:
+    async def _cluster_id(self, admin: Callable[[], Any]) -> str:
         brokers, began, response = self._brokers, self._loop.time(), None
+        client = admin()
         while not (response and response.done() and response.exception() is None):
-            admin.poll(0)
+            if client is not admin():
+                client, response = admin(), None
+            client.poll(0)
             if brokers.rejection is not None:
                 self._reject(f"cannot log in to {brokers}")
             elif self._loop.time() > began + (PROBE_S if brokers.failing else SILENT_S):
@@ -73,7 +76,7 @@ class LogWatch:
                 self.outage = f"no response from {brokers}"
                 self.is_verified.clear()
             if response is None or (response.done() and response.exception() is not None):
-                response = admin.describe_cluster(request_timeout=5 * REQUEST_S)
+                response = client.describe_cluster(request_timeout=5 * REQUEST_S)
             await asyncio.sleep(_OUTAGE_POLL_S if self.outage or self.rejection else _POLL_S)
         return str(response.result().cluster_id or "")
 
