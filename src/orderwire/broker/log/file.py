@@ -12,7 +12,7 @@ from typing import TypeVar
 from orderwire.broker.log import descriptors
 from orderwire.broker.log.descriptors import Descriptor, cached
 from orderwire.broker.log.segment import INDEX
-from orderwire.broker.log.space import NO_SPACE, DiskSpace
+from orderwire.broker.log.space import NO_SPACE, PARTITION_BYTES, DiskSpace
 from orderwire.broker.log.storage import LogFile, StorageError, StorageFull
 from orderwire.broker.wire.parts import Buffer, FileSlice, Part
 from orderwire.kernel.files import make_directories, replacing, sync_data, sync_directory
@@ -52,6 +52,11 @@ def _mapped(action: str, path: Path, space: DiskSpace | None) -> Iterator[None]:
         raise _error(action, path, error) from error
 
 
+def _next_release(size: int) -> int:
+    """Double what a retry frees, so that a disk that stays full does not block the broker."""
+    return 2 * max(size, PARTITION_BYTES)
+
+
 def _retrying(operation: Callable[[], T], space: DiskSpace | None = None, size: int = 0) -> T:
     """Run a repeatable operation, freeing descriptors or disk space if it lacks them."""
     waits = iter(_DESCRIPTOR_WAITS_S)
@@ -64,6 +69,8 @@ def _retrying(operation: Callable[[], T], space: DiskSpace | None = None, size: 
                 descriptors.release()
             elif not (error.errno in NO_SPACE and space and space.release(size, essential=True)):
                 raise
+            else:
+                size = _next_release(size)
 
 
 class DiskFile:
@@ -102,6 +109,7 @@ class DiskFile:
 
     def append(self, data: Buffer) -> None:
         """Write all of it at the end."""
+        needed = len(data)
         while True:
             self._operations[token := object()] = "write"
             try:
@@ -109,8 +117,9 @@ class DiskFile:
                 written = os.pwrite(descriptor.number, data, self.size)
             except OSError as error:
                 space = self._space if error.errno in NO_SPACE else None
-                if space is None or not space.release(len(data), essential=False):
+                if space is None or not space.release(needed, essential=False):
                     raise _error("append to", self._path, error) from error
+                needed = _next_release(needed)
                 continue
             finally:
                 del self._operations[token]
