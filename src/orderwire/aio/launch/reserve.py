@@ -46,25 +46,32 @@ class _Space(NamedTuple):
 
 
 class Reserve:
-    """The reserve of a locked data directory. Its methods block, and raise nothing."""
+    """The reserve of one data directory. Its methods block, and raise nothing."""
 
     def __init__(self, data: Path) -> None:
         self._data = data
         self._folder = data / RESERVE
         self._lock = Lock()
 
-    def prepare_start(self) -> None:
-        """Free the working space before a service starts, by all means that lose no records."""
+    def prepare_start(self) -> bool:
+        """Free space before a service starts, by all means that lose no records.
+
+        Returns False if the reserves gave less than half of the working space.
+        """
+        suffices = True
         with self._lock, suppress(OSError):
             size = self._working_bytes()
             self._release(size, kept=0.0)
             for reserve in self._data.glob(f"broker-*/{RESERVE}"):
                 self._shrink(reserve, 0, until_free=size)
+            free = self._free()
+            suffices = 2 * free.size >= size and 2 * free.files >= _WORKING_FILES
             if self.is_exhausted():
                 self._give_up_files()
+        return suffices
 
     def is_exhausted(self) -> bool:
-        """Whether the disk lacks even the space that ZooKeeper needs for a small database."""
+        """Whether the disk lacks even the space for the services' small files."""
         with suppress(OSError):
             free = self._free()
             return free.size < _SCANT_BYTES or free.files < _SCANT_FILES

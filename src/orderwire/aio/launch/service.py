@@ -69,7 +69,7 @@ class Service:
         arguments: Sequence[str],
         directory: Path,
         lock: int,
-        prepare: Callable[[], None] = lambda: None,
+        prepare: Callable[[], object] = lambda: None,
     ) -> None:
         """The child inherits the descriptor `lock`, and logs to `directory`.
 

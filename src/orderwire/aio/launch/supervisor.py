@@ -92,8 +92,7 @@ class Supervisor:
         self.reserve = Reserve(data)
         """Its `keep` must run next to the services."""
         make_private_directory(data)
-        if not (data / "lock").exists():
-            self.reserve.prepare_start()
+        self._has_space = self.reserve.prepare_start()  # even the lock may need an inode
         try:
             self._lock = lock_directory(data)
         except DataDirectoryInUse:
@@ -102,7 +101,6 @@ class Supervisor:
             ) from None
         stack.callback(os.close, self._lock)
         stack.callback(self.reserve.close)
-        self.reserve.prepare_start()
 
     async def start(self) -> Ports:
         """Return once all services listen. Raises OrderwireError, OSError."""
@@ -122,7 +120,7 @@ class Supervisor:
             )
         clustered = bool(members) or replicas > 1
         has_java = await asyncio.to_thread(can_run_zookeeper, required=clustered)
-        if has_java and not clustered and self.reserve.is_exhausted():
+        if has_java and not clustered and not self._has_space:
             _LOG.warning("the disk is full, so SelectiveTotal is unavailable until the next start")
             has_java = False
         responder = PortResponder()
