@@ -54,6 +54,11 @@ class RetentionClock:
         self._started_ms = now_ms
         return self._advance(wall_ms, now_ms, counts=not self.is_held)
 
+    def limit_ages(self) -> None:
+        """Limit every age as if the hold of a restore had just ended."""
+        assert self.uptime is not None
+        self.uptime = replace(self.uptime, since_restore_ms=HOLD_MS)
+
     def observe(self, wall_ms: int, now_ms: int) -> int:
         """Take a reading of both clocks. Returns the length of a new pause, or 0."""
         return self._advance(wall_ms, now_ms, counts=True)

@@ -36,6 +36,7 @@ from orderwire.cli.options.zookeeper import ZookeeperOptions, zookeeper_options
 from orderwire.cli.output import EXIT_FAILED, EXIT_GOOD, EXIT_USAGE, emit, emit_json, progress
 from orderwire.cli.running import run_until_stopped
 from orderwire.cli.scaling.commands import decommission, rebalance
+from orderwire.cli.scaling.rotation import rotate_credentials
 from orderwire.cli.shell.help import OWN, SectionedCommand
 from orderwire.cli.zookeeper import heap_option
 from orderwire.kernel import OrderwireError
@@ -69,6 +70,7 @@ def command() -> None:
 command.add_command(recover)
 command.add_command(rebalance)
 command.add_command(decommission)
+command.add_command(rotate_credentials)
 
 
 @server_command(

@@ -4,16 +4,19 @@ import asyncio
 import shutil
 import subprocess
 import time
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
+import msgspec
 import pytest
+from broker_harness.cluster_fake import FakeJoining, FakeZookeeper
 from broker_harness.corruption import create, partition, until
 from broker_harness.logs import batch
 
 from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.server import server as server_module
 from orderwire.aio.server.server import BrokerServer
+from orderwire.aio.storage.restores import read_uptime
 from orderwire.broker.metadata.topics import TopicSettings
 from orderwire.broker.settings import BrokerSettings
 
@@ -142,3 +145,32 @@ def test_a_rename_and_a_change_of_mode_are_no_restore(site):
     site.data = site.folder / "moved"
     assert not site.keeps(after_ms=HOUR)
     assert not site.warnings
+
+
+def test_an_empty_broker_that_joins_later_counts_ages_from_then(tmp_path):
+    async def work():
+        shared, ages = FakeZookeeper(), []
+        async with AsyncExitStack() as stack:
+            for node in range(2):
+                server = await BrokerServer.start(
+                    tmp_path / str(node),
+                    settings=BrokerSettings(node_id=node, allow_single_member=True),
+                    cluster=FakeJoining(shared, node),
+                )
+                stack.push_async_callback(server.close)
+                if node == 0:
+                    await create(server, 1)
+                now_ms = time.time_ns() // 1_000_000
+                ages.append(server.broker.retention_clock.age_ms(now_ms - 8 * DAY, now_ms))
+        assert ages[0] == 8 * DAY
+        assert 0 < ages[1] < DAY
+
+    asyncio.run(work())
+
+
+def test_version_1_of_the_file_is_read_and_written(tmp_path):
+    fixture = Path(__file__).parents[2] / "compat/uptime-1.json"
+    shutil.copy(fixture, tmp_path / "uptime.json")
+    record = read_uptime(tmp_path)
+    assert record.uptime.pauses == ((1_800_000_000_000, 1_801_814_400_000),)
+    assert msgspec.json.encode(record) == fixture.read_bytes().strip()

@@ -4,13 +4,14 @@ import asyncio
 import json
 import shutil
 import subprocess
+from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
 from orderwire.aio.server.server import BrokerServer
 from orderwire.aio.storage.files import write_record
-from orderwire.aio.storage.restored_logins import REFUSED_MAX, RestoredLogins
+from orderwire.aio.storage.restored_logins import LOGINS_FILE, REFUSED_MAX, Change, RestoredLogins
 from orderwire.broker.coordination.directory import DirectoryRecord
 from orderwire.broker.coordination.layout import USERS
 from orderwire.broker.security.credentials import Credential, Mechanism
@@ -134,3 +135,9 @@ def test_a_cluster_member_is_compared_with_its_own_earlier_directory(tmp_path):
     member("broker.old", 1, ["fleet%2Fr7"])
     member("broker-2", 2, ["other"])
     assert changes(restored) == {"revoked": ["stolen"], "enrolled": ["fleet/r7"]}
+
+
+def test_version_1_of_the_file_is_read(tmp_path):
+    shutil.copy(Path(__file__).parents[2] / "compat/restored-logins-1.json", tmp_path / LOGINS_FILE)
+    found = RestoredLogins.read(tmp_path).changes({"stolen": entry("1")}, [{}])
+    assert found == {Change.REVOKED: ["stolen"], Change.REFUSED: ["fleet/r7"]}

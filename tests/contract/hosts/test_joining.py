@@ -196,7 +196,7 @@ def test_a_wrong_option_is_explained(options, message, tmp_path, monkeypatch):
     for folder in ("single/broker-0", "stored", "newer"):
         Path(folder).mkdir(parents=True)
     shutil.copy(FIXTURE, "stored/hosts.json")
-    Path("newer/hosts.json").write_text(FIXTURE.read_text().replace('"version":1', '"version":3'))
+    Path("newer/hosts.json").write_text(FIXTURE.read_text().replace('"version":1', '"version":4'))
     result = CliRunner().invoke(main, ["up", *options])
     assert (result.exit_code, message in result.stderr) == (2, True), result.output
 

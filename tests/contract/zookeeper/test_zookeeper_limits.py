@@ -10,6 +10,7 @@ import pytest
 from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.aio.zookeeper.client import ClientSettings, Session, ZookeeperClient
 from orderwire.aio.zookeeper.errors import ZookeeperRefused
+from orderwire.aio.zookeeper.protection import replace_user
 from orderwire.aio.zookeeper.server import managed_zookeeper
 from orderwire.broker.coordination.commands import Create
 from orderwire.kernel import NS_PER_S
@@ -63,6 +64,25 @@ def test_chroot_needs_no_permission_on_its_ancestors(zookeeper: str) -> None:
         async with ZookeeperClient(f"{zookeeper}/shared/teams/b", PATIENT, access=team) as client:
             with pytest.raises(ZookeeperRefused, match="/shared/teams/b"):
                 await client.ensure("/x")
+
+    asyncio.run(run())
+
+
+def test_a_user_is_replaced_on_its_own_znodes_and_on_shared_ones(zookeeper: str) -> None:
+    old, new = "plant:old", "plant:new"
+
+    def client(users: str) -> ZookeeperClient:
+        return ZookeeperClient(f"{zookeeper}/plant", PATIENT, access=ZookeeperAccess(digest=users))
+
+    async def run() -> None:
+        async with client(old) as before, client(f"{old}\n{new}") as both, client(new) as after:
+            await before.ensure("/a/b", b"old")
+            await both.ensure("/a/b/c", b"both")
+            await replace_user(both, old, new)
+            for path in ("/", "/a", "/a/b", "/a/b/c"):
+                await after.get(path)
+                with pytest.raises(ZookeeperRefused):
+                    await before.get(path)
 
     asyncio.run(run())
 

@@ -77,7 +77,7 @@ def _new_record(own: HostRecord, everyone: Sequence[HostRecord]) -> HostRecord:
             disks.append((_NO_DISK, each.disk))
     return replace(
         old,
-        version=2,
+        version=max(old.version, 2),
         generation=old.generation + 1,
         hosts=own.hosts,
         host=own.host,

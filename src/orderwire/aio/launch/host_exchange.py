@@ -56,6 +56,15 @@ class _OtherList(_Conflict):
         self.peer = peer
 
 
+class _Abilities(msgspec.Struct):
+    """Keys that a host sends with its record, and that earlier releases ignore."""
+
+    can_rotate: bool = False
+
+
+_ABILITIES = msgspec.json.Decoder(_Abilities)
+
+
 def decode_record(data: bytes) -> HostRecord:
     """Raises RemoteProtocolError."""
     return parsed(msgspec.json.Decoder(HostRecord).decode, data, "sent an invalid record")
@@ -128,6 +137,8 @@ class HostExchange:
         self.record = _open_record(data, hosts, host, may_change)
         self.peers: list[HostRecord] = []
         """The other hosts that responded in the latest round."""
+        self.can_rotate: set[str] = set()
+        """The hosts whose release reads version 3 of the record."""
         self._data = data
         self._credentials = credentials
         self._may_change = may_change
@@ -187,7 +198,7 @@ class HostExchange:
 
     def set_brokers(self, count: int) -> None:
         """Record the number of brokers, which a replaced host then adopts. Raises OSError."""
-        self._save(replace(self.record, brokers=count))
+        self.save(replace(self.record, brokers=count))
 
     def _waiting_for(self) -> str:
         record = self.record
@@ -223,11 +234,12 @@ class HostExchange:
                 raise result
         self._check_list([each.peer for each in results if isinstance(each, _OtherList)])
         step = changed if self.record.previous else updated
-        self._save(step(self.record, self.peers))
+        self.save(step(self.record, self.peers))
         self._check_not_replaced()
         return conflicts
 
-    def _save(self, record: HostRecord) -> None:
+    def save(self, record: HostRecord) -> None:
+        """Store this host's record, and serve it from now on. Raises OSError."""
         if record == self.record:
             return
         if record.deployment and not self.record.deployment:
@@ -278,7 +290,8 @@ class HostExchange:
                             f"create one with `orderwire certs DIRECTORY NAME --host {name}`"
                         )
                     writer.write(REQUEST)
-                    peer = decode_record(await reader.readuntil())
+                    peer = decode_record(line := await reader.readuntil())
+                    abilities = parsed(_ABILITIES.decode, line, "sent an invalid record")
                 finally:
                     writer.transport.abort()
         except ssl.SSLCertVerificationError as error:
@@ -298,6 +311,7 @@ class HostExchange:
             raise _Conflict(f"is the same machine as {peer.host}; correct --hosts")
         if not peer.disk:
             raise _Conflict(f"refuses this host's certificate; {_SAME_CERTIFICATES}")
+        (self.can_rotate.add if abilities.can_rotate else self.can_rotate.discard)(host)
         return peer
 
     async def _is_host(self, writer: asyncio.StreamWriter, hosts: tuple[str, ...]) -> bool:
@@ -335,13 +349,13 @@ class HostExchange:
                     record = self.record
                     if not (is_request and await self._is_host(writer, record.hosts)):
                         record = HostRecord(
-                            version=record.version,
+                            version=1 if record.version == 1 else 2,
                             generation=record.generation,
                             hosts=record.hosts,
                             host=record.host,
                             disk="",
                         )
-                    writer.write(record.encode() + b"\n")
+                    writer.write(record.encode(can_rotate=True) + b"\n")
                     await reader.read(1)  # until the peer closes the connection
         finally:
             writer.transport.abort()

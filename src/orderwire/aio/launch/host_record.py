@@ -22,6 +22,8 @@ RECORD_FILE = "hosts.json"
 BROKERS_PER_HOST_MAX = 8
 REPLICATION = 3
 _ADDED_IN_VERSION_2 = ("generation", "roles", "origin", "previous")
+_ADDED_IN_VERSION_3 = ("rotations", "rotation")
+LAST_STEP = 6
 
 
 class Secrets(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,6 +51,20 @@ class Secrets(msgspec.Struct, frozen=True, kw_only=True):
             )
 
 
+class Rotation(msgspec.Struct, frozen=True, kw_only=True):
+    """A host's position in a replacement of the secrets, which `host_rotation` describes."""
+
+    secrets: Secrets
+    """The new ones."""
+    step: Annotated[int, msgspec.Meta(ge=0, le=LAST_STEP)] = 0
+    """2N - 1 while the host restarts its services for round N, and 2N once it has."""
+
+    @property
+    def round(self) -> int:
+        """The last round that the host has begun."""
+        return (self.step + 1) // 2
+
+
 class Role(msgspec.Struct, frozen=True, kw_only=True):
     """The ids of a host's services, which stay when the list of hosts changes."""
 
@@ -61,8 +77,11 @@ class Role(msgspec.Struct, frozen=True, kw_only=True):
 class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The content of `hosts.json`, which the hosts also send to each other."""
 
-    version: Literal[1, 2] = 1
-    """2 from the first --change-hosts on. Release 0.4.0 reads only 1."""
+    version: Literal[1, 2, 3] = 1
+    """2 from the first --change-hosts on, and 3 from the first rotation on.
+
+    Release 0.4.0 reads only 1, and 0.5.0 also 2.
+    """
     hosts: tuple[str, ...]
     """HOST:PORT of each, sorted."""
     host: str
@@ -85,6 +104,9 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The id of the directory that ran without --hosts before, and brought its data."""
     previous: "HostRecord | None" = None
     """Only sent, by a host that waits for a change to `hosts`: the record that it has stored."""
+    rotations: Annotated[int, msgspec.Meta(ge=0)] = 0
+    """The number of times that `secrets` were replaced."""
+    rotation: Rotation | None = None
 
     def __post_init__(self) -> None:
         if self.host not in self.hosts:
@@ -99,6 +121,8 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
             raise ValueError("the previous record has no deployment")
         if self.version == 1 and any(getattr(self, name) for name in _ADDED_IN_VERSION_2):
             raise ValueError("version 1 has fields of version 2")
+        if (self.version == 3) != any(getattr(self, name) for name in _ADDED_IN_VERSION_3):
+            raise ValueError(f"version {self.version} does not match the rotations")
 
     @property
     def index(self) -> int:
@@ -120,6 +144,11 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
         """The record that describes this host's data, even while it waits for a change."""
         return self.previous or self
 
+    @property
+    def progress(self) -> int:
+        """The steps of all rotations so far. Hosts differ by at most the two of a round."""
+        return self.rotations * (LAST_STEP + 1) + (self.rotation.step if self.rotation else 0)
+
     def current_roles(self) -> list[Role]:
         """Return each host's role. A further broker goes to the first host that has fewest."""
         roles = list(self.roles)
@@ -130,13 +159,17 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
             roles[roles.index(role)] = replace(role, nodes=(*role.nodes, node))
         return roles
 
-    def encode(self) -> bytes:
+    def encode(self, **extra: object) -> bytes:
         """Return it as JSON, with the fields of its version."""
+        return msgspec.json.encode(self._fields() | extra)
+
+    def _fields(self) -> dict[str, object]:
         fields = msgspec.structs.asdict(self)
-        if self.version == 1:
-            for name in _ADDED_IN_VERSION_2:
+        fields["previous"] = self.previous and self.previous._fields()
+        for version, names in (2, _ADDED_IN_VERSION_2), (3, _ADDED_IN_VERSION_3):
+            for name in names if self.version < version else ():
                 del fields[name]
-        return msgspec.json.encode(fields)
+        return fields
 
     def save(self, data: Path) -> None:
         """Raises OSError."""
@@ -167,6 +200,11 @@ def conflict(own: HostRecord, peer: HostRecord) -> str | None:
     remedy = "start the host that has the wrong directory with its own, or with an empty one"
     if ours and theirs and ours != theirs:
         return f"belongs to deployment {theirs}, and this host's --data to {ours}; {remedy}"
+    if ours and theirs and abs(own.stored.progress - peer.stored.progress) > 2:
+        return (
+            "and this host have credentials from before and after a rotation; restore all hosts "
+            "from one backup, or start the odd one with an empty --data"
+        )
     both_have_data = (ours or own.origin) and (theirs or peer.origin)
     if both_have_data and not (ours and theirs) and peer.host != own.host:
         return f"and this host have data of different deployments, which cannot be merged; {remedy}"

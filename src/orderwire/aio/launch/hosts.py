@@ -9,6 +9,8 @@ from functools import partial
 import msgspec
 from msgspec.structs import replace
 
+from orderwire.aio.cluster.health import summary, unhealthy
+from orderwire.aio.cluster.status import ask_status
 from orderwire.aio.launch.host_exchange import (
     ENSEMBLE_DIRECTORY,
     EXCHANGE_OFFSET,
@@ -16,7 +18,8 @@ from orderwire.aio.launch.host_exchange import (
     HostExchange,
 )
 from orderwire.aio.launch.host_list import PORTS_PER_HOST
-from orderwire.aio.launch.host_record import BROKERS_PER_HOST_MAX, REPLICATION
+from orderwire.aio.launch.host_record import BROKERS_PER_HOST_MAX, REPLICATION, Secrets
+from orderwire.aio.launch.host_rotation import Rotator, secrets_in_use
 from orderwire.aio.launch.restored import check_not_ahead, check_not_restored
 from orderwire.aio.launch.service import Service
 from orderwire.aio.launch.single_host import await_import
@@ -33,6 +36,7 @@ from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.aio.zookeeper.client import ZookeeperClient
 from orderwire.aio.zookeeper.ensemble import EnsembleMember
 from orderwire.aio.zookeeper.errors import ZookeeperUnavailable
+from orderwire.aio.zookeeper.protection import replace_user
 from orderwire.kernel import LocalProtocolError
 from orderwire.kernel.files import write_atomically
 
@@ -90,11 +94,59 @@ class HostSupervisor(Supervisor):
         self._exchange = HostExchange(self._data, hosts, own, credentials, may_change=may_change)
         self._hosts, self._own = hosts, own
         self._joined = asyncio.Event()
+        self._started = asyncio.Event()
+        self._secrets: Secrets | None = None
+        """Those that the services were started with."""
+        self._zookeeper_address = ""
 
     async def watch(self) -> None:
         """Follow the other hosts. Raises LocalProtocolError if this one has been replaced."""
         await self._joined.wait()
-        await self._exchange.follow()
+        rotating = asyncio.create_task(self._rotate())
+        try:
+            await self._exchange.follow()
+        finally:
+            rotating.cancel()
+            with suppress(asyncio.CancelledError):
+                await rotating
+
+    async def _rotate(self) -> None:
+        await self._started.wait()
+        await Rotator(self._data, self._exchange, self).run()
+
+    async def apply_secrets(self) -> None:
+        """Internal: see `HostServices`."""
+        if self._secrets == (secrets := secrets_in_use(self._exchange.record)):
+            return
+        self._write_credentials()  # first, so that a full disk stops no service
+        server = self._services[ENSEMBLE_DIRECTORY]
+        await asyncio.gather(*(broker.stop() for broker in self._brokers))
+        await server.stop()
+        for service in (server, *self._brokers):
+            service.supervise()
+        await self._await_own_zookeeper()
+        self._secrets = secrets
+
+    async def unhealthy(self) -> str | None:
+        """Internal: see `HostServices`."""
+        reports = []
+        for host, role in zip(self._hosts, self._exchange.record.current_roles(), strict=True):
+            for position, node in enumerate(role.nodes):
+                try:
+                    address = _shifted(host, _INTERNAL + position)
+                    reports.append(await ask_status(address, self._internal_tls))
+                except OSError:
+                    return f"broker {node} on {host} does not respond"
+        if any(len(report["brokers"]) < len(reports) for report in reports):
+            return "not all brokers are registered"
+        found = unhealthy(reports, ())
+        return summary(found) if any(found.values()) else None
+
+    async def replace_zookeeper_user(self, old: str, new: str) -> None:
+        """Internal: see `HostServices`."""
+        async with self._metadata_client([self._own], f"{old}\n{new}") as client:
+            await client.sync("/")
+            await replace_user(client, old, new)
 
     async def start(self) -> Ports:
         """Return once a majority of the hosts serve. Raises OrderwireError, OSError."""
@@ -117,23 +169,29 @@ class HostSupervisor(Supervisor):
         )
         zookeeper = Deployment.at(settings.host, ports).zookeeper
         assert zookeeper is not None
-        member, options = self._write_credentials(zookeeper)
+        self._zookeeper_address = zookeeper
+        self._secrets = secrets_in_use(self._exchange.record)
+        member, options = self._write_credentials()
         ensemble = f"--ensemble={msgspec.json.encode(member).decode()}"
         server = self._zookeeper(
             ENSEMBLE_DIRECTORY, ports.zookeeper, f"--host={settings.host}", ensemble, *self._secured
         )
         await self._compare_with_running_hosts(ids)
         await self._start_all([self._discovery(ports), server])
-        local = ZookeeperClient(_shifted(self._own, _ZOOKEEPER), access=settings.tls)
-        async with local:  # it serves once it has the leader's data
-            await self._await_zookeeper(local)
+        await self._await_own_zookeeper()
         await self._prepare_metadata(ids)
         brokers = [self._member(*each, ports, options) for each in enumerate(ids)]
         await self._start_all(brokers)
-        await self._await_brokers(brokers, options)
+        await self._await_brokers(brokers)
         await self._start_relays(zookeeper)
         responder.ports = replace(ports, hosts=msgspec.UNSET)
+        self._started.set()
         return ports
+
+    async def _await_own_zookeeper(self) -> None:
+        local = ZookeeperClient(_shifted(self._own, _ZOOKEEPER), access=self._settings.tls)
+        async with local:  # it serves once it has the leader's data
+            await self._await_zookeeper(local)
 
     def _reserve(self, *offsets: int) -> None:
         host, port = self._settings.host, self._settings.port
@@ -159,11 +217,10 @@ class HostSupervisor(Supervisor):
         self._exchange.set_brokers(count)
         return self._exchange.record.current_roles()[record.index].nodes
 
-    def _metadata_client(self, hosts: list[str]) -> ZookeeperClient:
+    def _metadata_client(self, hosts: list[str], users: str = "") -> ZookeeperClient:
         """Return a client for the brokers' metadata, on the servers of these hosts."""
-        secrets = self._exchange.record.secrets
-        assert secrets is not None
-        access = replace(self._settings.tls or ZookeeperAccess(), digest=secrets.zookeeper_user)
+        users = users or secrets_in_use(self._exchange.record).zookeeper_user
+        access = replace(self._settings.tls or ZookeeperAccess(), digest=users)
         servers = ",".join(_shifted(host, _ZOOKEEPER) for host in hosts)
         return ZookeeperClient(f"{servers}/brokers", access=access)
 
@@ -184,10 +241,10 @@ class HostSupervisor(Supervisor):
         async with connect() as client:
             await check_not_restored(client, self._data, nodes)
 
-    def _write_credentials(self, zookeeper: str) -> tuple[EnsembleMember, dict[str, str]]:
+    def _write_credentials(self) -> tuple[EnsembleMember, dict[str, str]]:
         """Write the record's secrets to the files that the services read."""
         record, tls = self._exchange.record, self._settings.tls
-        assert record.secrets is not None
+        secrets = secrets_in_use(record)
         listing = self._data / CLUSTER_OPTIONS_FILE
         listing.parent.mkdir(mode=0o700, exist_ok=True)
 
@@ -196,11 +253,11 @@ class HostSupervisor(Supervisor):
             return str(path)
 
         options = {
-            "zookeeper": f"{zookeeper}/brokers",
-            "zookeeper-user": written("zookeeper-user.txt", record.secrets.zookeeper_user),
-            "internal-cert": written("internal.pem", record.secrets.cert),
-            "internal-key": written("internal.key", record.secrets.key),
-            "internal-ca": written("ca.pem", record.secrets.ca),
+            "zookeeper": f"{self._zookeeper_address}/brokers",
+            "zookeeper-user": written("zookeeper-user.txt", secrets.zookeeper_user),
+            "internal-cert": written("internal.pem", secrets.cert),
+            "internal-key": written("internal.key", secrets.key),
+            "internal-ca": written("ca.pem", secrets.ca),
         }
         for name in ("cert", "key", "ca") if tls else ():
             options[f"zookeeper-{name}"] = str(getattr(tls, name).absolute())
@@ -212,9 +269,11 @@ class HostSupervisor(Supervisor):
             ),
             index=record.index,
             ids=tuple(role.server for role in record.current_roles()),
-            key_store=written("quorum.pem", record.secrets.key + record.secrets.cert),
+            key_store=written("quorum.pem", secrets.key + secrets.cert),
             ca=options["internal-ca"],
         )
+        cert, key, ca = (options[f"internal-{name}"] for name in ("cert", "key", "ca"))
+        self._internal_tls = Credentials.load(cert=cert, key=key, ca=ca)
         return member, options
 
     def _member(self, position: int, node: int, ports: Ports, options: dict[str, str]) -> Service:
@@ -244,10 +303,9 @@ class HostSupervisor(Supervisor):
                 _LOG.warning("waiting for ZooKeeper to elect a leader; see %s", log)
             await asyncio.sleep(_POLL_S)
 
-    async def _await_brokers(self, brokers: list[Service], options: dict[str, str]) -> None:
+    async def _await_brokers(self, brokers: list[Service]) -> None:
         """Wait for the brokers of the hosts that respond, so that new topics get all replicas."""
-        cert, key, ca = (options[f"internal-{name}"] for name in ("cert", "key", "ca"))
-        tls = self._internal_tls = Credentials.load(cert=cert, key=key, ca=ca)
+        tls = self._internal_tls
         roles = self._exchange.record.current_roles()
 
         def suffice(nodes: set[int]) -> bool:

@@ -357,6 +357,8 @@ class BrokerServer:
             advertised[listener.name] = endpoint.advertised
         if self.host is not None:
             await self.host.start(self, self.advertised_to(*self.address), advertised)
+            if any(not topic.is_internal for topic in self.broker.topics):
+                self._uptime.joined_used_cluster()
         topics = {topic.topic_id.hex() for topic in self.broker.topics}
         if self.host is not None and self.host.driver.knows_every_topic():
             deleted = () if self.host.metadata is None else self.host.metadata.record.deleted

@@ -79,7 +79,7 @@ class StoredUptime:
         self._clock = RetentionClock()
         self._saved: Uptime | None = None
         lock = directory / "lock"
-        self._is_unreadable = False
+        self._is_unreadable = self._is_new = False
         try:
             record = read_uptime(directory)
         except (OSError, ValueError) as error:
@@ -91,6 +91,7 @@ class StoredUptime:
             self.is_restored = record.lock != _identify(lock)
         else:  # a new directory, or one of release 0.5.0 or earlier
             written_ns = _last_write_ns(directory)
+            self._is_new = not written_ns
             seen_ms = (written_ns or time.time_ns()) // NS_PER_MS
             self._stored = Uptime(seen_ms=seen_ms, latest_ms=seen_ms)
             self.is_restored = 0 < written_ns < lock.stat().st_ctime_ns
@@ -119,6 +120,12 @@ class StoredUptime:
                 f"{format_date(self.backup_ms)}; every record's retention time starts again"
             )
         return _describe_pause(pause_ms) if pause_ms else None
+
+    def joined_used_cluster(self) -> None:
+        """An empty broker lacks the cluster's pauses and restores, so it assumes a restore."""
+        if self._is_new:
+            self._clock.limit_ages()
+            self.save()
 
     def observe(self, now: Instant) -> bool:
         """Read the wall clock, and return whether to call `save`."""

@@ -30,6 +30,7 @@ class ZookeeperAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     """`user:password` for digest authentication.
 
     Created znodes are restricted to this user, so all clients of a chroot need the same value.
+    With several lines, the client logs in as each user, and its znodes are open to each.
     """
 
     def __post_init__(self) -> None:
@@ -49,5 +50,6 @@ class ZookeeperAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
                 files = ", ".join(str(path) for path in (self.ca, self.cert, self.key) if path)
                 raise LocalProtocolError(f"ZooKeeper TLS: cannot load {files}: {error}") from error
-        if self.digest is not None and not all(self.digest.partition(":")):
+        users = [] if self.digest is None else self.digest.split("\n")
+        if not all(all(user.partition(":")) for user in users):
             raise LocalProtocolError("ZooKeeper credentials must have the form `user:password`")

@@ -56,7 +56,7 @@ with optional_imports():
     from kazoo.client import KazooClient
     from kazoo.protocol.states import KazooState
     from kazoo.retry import KazooRetry
-    from kazoo.security import ANYONE_ID_UNSAFE, CREATOR_ALL_ACL, Permissions
+    from kazoo.security import ANYONE_ID_UNSAFE, CREATOR_ALL_ACL, Permissions, make_digest_acl
 
 _LOG = logging.getLogger(__name__)
 _KAZOO_LOG = logging.getLogger(f"{__name__}.kazoo")
@@ -321,6 +321,14 @@ class ZookeeperClient:
         if kept != entries:
             await self._request("set_acls", path, kept + CREATOR_ALL_ACL)
 
+    async def replace_user(self, path: str, old: str, new: str) -> None:
+        """Make `new` the only user of a znode of `old`; each is USER:PASSWORD.  Raises NoZnode."""
+        before, after = (make_digest_acl(*each.split(":", 1), all=True) for each in (old, new))
+        entries, _ = await self._request("get_acls", path)
+        if any(each.id == before.id for each in entries):
+            kept = [each for each in entries if each.id.scheme != "digest"]
+            await self._request("set_acls", path, [*kept, after])
+
     async def get(self, path: str, watch: Told | None = None) -> Znode:
         """Read a znode. Raises NoZnode, in which case no watch is set."""
         data, stat = await self._request("get", path, self._hint(watch))
@@ -536,7 +544,8 @@ def _options(access: ZookeeperAccess) -> dict[str, Any]:
     if access.cert is not None:
         found |= {"certfile": str(access.cert), "keyfile": str(access.key)}
     if access.digest is not None:
-        found |= {"auth_data": [("digest", access.digest)], "default_acl": CREATOR_ALL_ACL}
+        users = [("digest", each) for each in access.digest.split("\n")]
+        found |= {"auth_data": users, "default_acl": CREATOR_ALL_ACL}
     return found
 
 

@@ -52,3 +52,23 @@ async def protect_cluster(client: ZookeeperClient) -> None:
         )
     if refusals:
         _LOG.warning("could not check or restrict %d znodes: %s", len(refusals), refusals[0])
+
+
+async def replace_user(client: ZookeeperClient, old: str, new: str) -> None:
+    """Give all of a user's znodes in the client's chroot to another. Raises ZookeeperUnavailable.
+
+    The client must be logged in as both.
+    """
+
+    async def visit(path: str) -> list[str]:
+        try:
+            await client.replace_user(path, old, new)
+            return [f"{path.rstrip('/')}/{name}" for name in await client.children(path)]
+        except (NoZnode, ZookeeperRefused):  # deleted meanwhile, or a third user's
+            return []
+
+    pending = ["/"]
+    while pending:
+        paths, pending = pending[:_USERS_AT_ONCE], pending[_USERS_AT_ONCE:]
+        for children in await asyncio.gather(*map(visit, paths)):
+            pending += children
