@@ -5,10 +5,8 @@ copy brings back the name, but creates another `lock`. A file system snapshot br
 looks like a shutdown until the operator touches `lock`.
 """
 
-import fcntl
 import logging
 import os
-import sys
 import time
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -16,6 +14,7 @@ from pathlib import Path
 
 import msgspec
 
+from orderwire.aio.storage.identity import file_identity
 from orderwire.broker.log import Storage, StorageError
 from orderwire.broker.retention_clock import RetentionClock, Uptime
 from orderwire.kernel import NS_PER_MS, Instant
@@ -28,7 +27,6 @@ _SAVE_EVERY_MS = 600_000
 """After a crash, up to this much running time counts as part of the stop."""
 _DAY_MS = 86_400_000
 _DATE_MS_MAX = 253_402_300_799_000
-_FS_IOC_GETVERSION = 0x80087601 if sys.maxsize > 1 << 32 else 0x80047601
 
 
 class UptimeRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -88,7 +86,7 @@ class StoredUptime:
         self.backup_ms = None if record is None else record.backup_ms
         if record is not None:
             self._stored = record.uptime
-            self.is_restored = record.lock != _identify(lock)
+            self.is_restored = record.lock != file_identity(lock)
         else:  # a new directory, or one of release 0.5.0 or earlier
             written_ns = _last_write_ns(directory)
             self._is_new = not written_ns
@@ -99,7 +97,7 @@ class StoredUptime:
             self.backup_ms = self._stored.seen_ms
             with suppress(OSError):  # the next archive must lose a fraction of a second too
                 os.utime(lock)
-        self._lock = _identify(lock)
+        self._lock = file_identity(lock)
 
     def start(self, clock: RetentionClock, now: Instant) -> str | None:
         """Start a broker's clock, and return a warning for the operator. Blocks."""
@@ -160,21 +158,6 @@ def _describe_pause(pause_ms: int) -> str:
         f"the broker did not run for {pause_ms / _DAY_MS:.1f} days, or its clock has jumped ahead; "
         "that time does not count towards retention"
     )
-
-
-def _identify(lock: Path) -> str:
-    """Return what no copy of this file has, and what a reboot, a rename or `chown` preserves.
-
-    A new file can get a deleted one's inode number. The inode's generation then differs, where the
-    file system reports one, and `tar` drops the fraction of the modification time.
-    """
-    generation = b""
-    with lock.open("rb") as file:
-        status = os.fstat(file.fileno())
-        if sys.platform == "linux":
-            with suppress(OSError):
-                generation = fcntl.ioctl(file, _FS_IOC_GETVERSION, bytes(8))[:4]
-    return f"{status.st_ino}-{generation.hex()}-{status.st_mtime_ns}"
 
 
 def _last_write_ns(directory: Path) -> int:
