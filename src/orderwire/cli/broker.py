@@ -360,6 +360,8 @@ def command(
             if server.security_warnings:
                 listening["warnings"] = server.security_warnings
             emit_json(listening)
+            if deployment_ports:  # `orderwire up` reads on, and shows these on its own output
+                server.broker.disk_usage.report_to(lambda text: emit_json({"warning": text}))
         else:
             emit(f"listening on {address}")
             for name, bound in named.items():
