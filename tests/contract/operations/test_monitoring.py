@@ -136,7 +136,7 @@ def test_a_broker_with_a_full_disk_is_healthy_but_not_ready(tmp_path):
         assert (status, "disk is full" in reason) == (503, True)
         assert get(broker.http, "/healthz")[0] == 200
         metric = Scrape(broker.http)
-        assert (metric("ready"), metric("disk_full")) == (0, 1)
+        assert (metric("ready"), metric("disk_low"), metric("disk_full")) == (0, 1, 1)
 
 
 @pytest.mark.extended
