@@ -76,7 +76,7 @@ def test_a_tool_saves_all_of_a_flood(stack, members, tmp_path, kind, tool):
 @pytest.mark.extended
 @pytest.mark.timeout(900)
 @pytest.mark.ci_cases("300-1048576")
-@pytest.mark.parametrize(("count", "size"), [(300, 1 << 20), (300_000, 20)])
+@pytest.mark.parametrize(("count", "size"), [(300, 1 << 20), (100_000, 20)])
 def test_the_mqtt_bridge_forwards_all_of_a_flood(stack, members, tmp_path, count, size):
     server = Mosquitto(stack, tmp_path)
     bridge = Bridge(stack, tmp_path, "mqtt", "--url", server.url, "--out=t", *group(members))

@@ -18,11 +18,20 @@ from broker_harness.persistent_topics import (
     produce,
 )
 from click.testing import CliRunner
-from confluent_kafka import Consumer, TopicPartition
-from confluent_kafka.admin import NewTopic
+from confluent_kafka import Consumer, Producer, TopicPartition
+from confluent_kafka.admin import (
+    AclBinding,
+    AclOperation,
+    AclPermissionType,
+    AdminClient,
+    NewTopic,
+    ResourcePatternType,
+    ResourceType,
+)
 from discovered import until
 
 from orderwire import Participant, PersistenceError, Position
+from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.cli.main import main
 from orderwire.participant.persistent import positions
 from orderwire.persistence import marks
@@ -197,3 +206,35 @@ async def test_live_samples_of_many_writers_are_not_repeated(orderwire_broker, n
         reader.close()
         taken += await data(ana.reader(f"{name}/*", **start), 100)
     assert sorted(taken) == sorted(numbers(500))
+
+
+@pytest.mark.extended
+@asynchronous
+async def test_a_position_that_may_not_write_pages_commits_with_a_warning(tmp_path, caplog):
+    options = ["--authorize", "--super-user=User:root"]
+    users = tmp_path / "users"
+    users.touch(0o600)
+    users.write_text("root=secret-word\nguest=secret-word\n")
+    options += [f"--users={users}", "--sasl=SCRAM-SHA-256"]
+
+    def login(user):
+        config = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "SCRAM-SHA-256"}
+        return config | {"sasl.username": user, "sasl.password": "secret-word"}
+
+    with BrokerProcess.start(tmp_path / "data", *options) as broker:
+        root = {"bootstrap.servers": broker.address, **login("root")}
+        admin, producer = AdminClient(root), Producer(root)
+        for kind in (ResourceType.TOPIC, ResourceType.GROUP):
+            subject = kind, "t", ResourcePatternType.LITERAL, "User:guest", "*"
+            rule = AclBinding(*subject, AclOperation.READ, AclPermissionType.ALLOW)
+            admin.create_acls([rule])[rule].result(WAIT_S)
+        producer.produce("t", **logged("t", 1, 1, (2, 1)))
+        for each in range(250):
+            producer.produce("t", **logged("t", FIRST + each, 1))
+        assert producer.flush(WAIT_S) == 0
+        async with Participant("ben", brokers=broker.address, broker_config=login("guest")) as ben:
+            reader = ben.reader(persistent("t", cause_timeout_ms=600_000), start=Position("t"))
+            await data(reader, 250)
+            await reader.commit(WAIT_S)
+        del admin, producer
+    assert "allow Read on the groups with the prefix 't.marks-'" in caplog.text
