@@ -237,7 +237,7 @@ def _participant_name(kind: str, joining: Joining, flow: Flow) -> str | None:
     job = str(joining.spool) if joining.spool else patterns
     options = kind, source_options(), flow.prefix, job
     name = click.get_current_context().with_resource(default_name(options))
-    secured = credentials(joining.tls_cert, joining.tls_key, joining.tls_ca)
+    secured = credentials(joining.tls_cert, joining.tls_key, joining.tls_ca, wait=True)
     return secured.identity.qualify(name) if secured else name
 
 

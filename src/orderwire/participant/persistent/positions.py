@@ -54,6 +54,10 @@ class PositionStore:
         self._is_idle = True
         self._may_use_pages = True
 
+    def reconnect(self, consumer: Any) -> None:
+        """Continue with another consumer and a new admin client."""
+        self._consumer, self._admin = consumer, None
+
     def close(self) -> None:
         """Release the admin client."""
         self._admin = None

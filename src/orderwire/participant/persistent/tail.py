@@ -105,10 +105,19 @@ class Tail:
         """A description of each partition whose corrupt records keep samples from arriving."""
         self.on_diverged: Callable[[int, int], None] = lambda plain, offset: None
         self._at = kafka().TopicPartition
-        self._consumer = brokers.client(
+        self._connect()
+        self._worker = Worker()
+        self._call = self._worker.call
+        self.schemas = SchemaResolver(brokers, self._call)
+        self.sightings = Sightings()
+        self._positions = PositionStore(brokers, group or "", self._consumer, self._call)
+
+    def _connect(self) -> None:
+        self._files_version = self.brokers.files.version
+        self._consumer = self.brokers.client(
             kafka().Consumer,
             {
-                "group.id": group or "orderwire",
+                "group.id": self.group or "orderwire",
                 "enable.auto.commit": False,
                 "enable.partition.eof": True,
                 "auto.offset.reset": "error",
@@ -121,12 +130,17 @@ class Tail:
                 "queued.max.messages.kbytes": 16_384,
             },
         )
-        self._fetcher = Fetcher(brokers, self._consumer, self._partitions, self._report)
-        self._worker = Worker()
-        self._call = self._worker.call
-        self.schemas = SchemaResolver(brokers, self._call)
-        self.sightings = Sightings()
-        self._positions = PositionStore(brokers, group or "", self._consumer, self._call)
+        self._fetcher = Fetcher(self.brokers, self._consumer, self._partitions, self._report)
+
+    async def _reconnect(self) -> None:
+        """Continue with clients that load the renewed TLS files."""
+        consumer, fetcher, self._admin = self._consumer, self._fetcher, None
+        self._connect()
+        self._positions.reconnect(self._consumer)
+        self._paused |= self._partitions.keys()  # `_steer` assigns them again
+        if (offset := self._aliases_offset) is not None:
+            self._consumer.incremental_assign([self._at(ALIASES_TOPIC, PARTITION, offset)])
+        await asyncio.shield(asyncio.gather(self._call(consumer.close), fetcher.close()))
 
     def close(self) -> "asyncio.Future[Any]":
         """Release the consumer after any request in progress."""
@@ -342,6 +356,8 @@ class Tail:
         while True:
             now = time.monotonic_ns()
             try:
+                if self.brokers.has_outdated(self._files_version):
+                    await self._reconnect()
                 if merge.blocked or not self._partitions or time.monotonic() >= refresh_at:
                     await self._attach()
                     refresh_at = time.monotonic() + REFRESH_S
