@@ -87,14 +87,8 @@ class Domains:
             if isinstance(domain, Domain):
                 domain.renumber(me)
                 self._trace(domain)
-            elif isinstance(domain, TotalDomain) and not domain.lost:
-                domain._me = me
-                if domain._group is not None:  # the group knows it by the old id
-                    domain._running.cancel()
-                    domain._fail(
-                        f"{self._around.name!r} has left group {domain.order.group!r}, because its "
-                        "discovery domain gave it another id; create new writers and readers"
-                    )
+            elif isinstance(domain, TotalDomain):
+                domain.renumber(me)
 
     def current(self) -> list[TopicDomain]:
         """Return the domains that have not been replaced."""

@@ -9,7 +9,7 @@ import contextlib
 import logging
 import secrets
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Protocol, assert_never
 
 from orderwire.kernel import Destinations, LocalProtocolError, ProcessId, RemoteProtocolError
@@ -138,6 +138,30 @@ class Matching:
         self._learnt = asyncio.Event()
         self.changes = 0
         """Grows whenever there may be a new advertised reader."""
+
+    @property
+    def me(self) -> ProcessId:
+        """This member's id."""
+        return self._me
+
+    @contextlib.contextmanager
+    def renumbering(self, new: ProcessId) -> Iterator[None]:
+        """Take another member id, before there is any peer.
+
+        Inside the block, the local writers and readers are not matched with each other.
+        """
+        old = self._me
+        topics = list(self.table.declared[old].values())
+        subscriptions, incarnation = self._subscriptions[old], self.incarnations[old]
+        self.revoke(old)
+        self._me, self._known = new, {new}
+        self._subscriptions[new], self.incarnations[new] = subscriptions, incarnation
+        for part in (self.table, self.starts, *self._numbers.values()):
+            part.renumber(new)
+        yield
+        for topic in topics:
+            self.table.learn(new, topic)
+        self.wake()
 
     # Local writers and readers.
 

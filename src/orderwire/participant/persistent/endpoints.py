@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from orderwire.kernel import NS_PER_MS, NS_PER_US, LocalProtocolError, ProcessId
+from orderwire.kernel import NS_PER_MS, NS_PER_US, LocalProtocolError
 from orderwire.kernel.names import overlap
 from orderwire.participant.durability import Durability, Persistent, Position, SpoolSettings, Start
 from orderwire.participant.persistent.appender import Appender
@@ -211,7 +211,6 @@ class PersistentEndpoints:
         subject: Topic | str,
         start: Start | None,
         requested: Durability | None,
-        me: ProcessId,
         domain: TopicDomain,
         pattern: Pattern,
         **options: Any,
@@ -231,13 +230,14 @@ class PersistentEndpoints:
         if isinstance(start, datetime):
             age = start.astimezone(UTC) - datetime.fromtimestamp(0, UTC)
             since = age // timedelta(microseconds=1) * NS_PER_US
+        matching = domain.matching
         ignored: set[int] = set() if options["own"] else self._own
 
         @lru_cache(4_096)
         def matches(topic: str) -> bool:
             if (shared := parse_shared(topic)) is not None:
                 return overlap(pattern.text, shared[0])
-            return pattern.matches(topic) and domain.matching.table.may_read(domain._me, topic)
+            return pattern.matches(topic) and matching.table.may_read(matching.me, topic)
 
         def reads(cause: Cause) -> bool:
             return matches(cause.topic) and cause.stream not in ignored and tail.finds(cause.topic)

@@ -57,6 +57,11 @@ class ControlPlane:
             allowed.may_write,
         )
 
+    def renumber(self, me: ProcessId) -> None:
+        """Take another member id, before there is any peer."""
+        if self._permissions is not None:
+            self._permissions.renumber(me)
+
     def advertise(
         self,
         discovering: Discovering,

@@ -112,6 +112,11 @@ class RouteTable:
         self.inboxes: dict[str, Receiver] = {}
         """Domain → the receiver of all its messages, for domains without declared topics."""
 
+    def renumber(self, me: ProcessId) -> None:
+        """Take another member id, while no local topic is declared."""
+        self.declared[me], self.wanted[me] = self.declared.pop(self._me), self.wanted.pop(self._me)
+        self._me = me
+
     def require_room(self, pattern: str) -> None:
         """Raise LocalProtocolError if no further reader can be added."""
         if len(self.numbers) >= READERS_MAX:

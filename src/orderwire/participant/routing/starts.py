@@ -66,6 +66,13 @@ class Starts:
         self._older: set[ProcessId] = set()
         """Members of releases that do not respond."""
 
+    def renumber(self, me: ProcessId) -> None:
+        """Take another member id. Outside groups, its message numbers start again."""
+        self._me = me
+        for domain in self.gates.keys() - self.groups.keys():
+            for gate in list(self.gates[domain].values()):
+                gate.forget(self._incarnations[me])
+
     def last_withdrawn_ns(self, domain: str) -> int | None:
         """Return when a writer of this domain was last given a reason to skip this member."""
         keys = {domain, ANY_DOMAIN} & self.withdrawn_ns.keys()

@@ -45,14 +45,13 @@ class Following:
 
     def __init__(
         self,
-        me: ProcessId,
         members: Sequence[str],
         clock: GroupClock,
         matching: Matching,
         open_part: Callable[[Reader, str], None],
     ) -> None:
         self.members, self.clock, self.matching = members, clock, matching
-        self._me, self._open_part = me, open_part
+        self._open_part = open_part
         self._loop = asyncio.get_running_loop()
         self.call_soon: Callable[[Callable[[], None]], object] = self._loop.call_soon
         self._keys: set[str] = set()
@@ -93,7 +92,7 @@ class Following:
             topic.domain in keys
             or len(keys) > ORDERS_MAX
             or topic.durability < reader.durability
-            or not reader.wants(topic.name, own=member == self._me)
+            or not reader.wants(topic.name, own=member == self.matching.me)
         ):
             return
         keys.add(topic.domain)

@@ -144,7 +144,7 @@ class Subscribing(Finding):
         )
         create: Callable[..., Reader] = Reader
         if persistent:
-            create = partial(self._persistent.reader, pattern, start, durability, self.id)
+            create = partial(self._persistent.reader, pattern, start, durability)
         elif wants_history(pattern, durability):
             create = partial(TransientReader, joining=self._is_connecting)
         viewing = decoder_of_views(asked.decode) if zero_copy else None
@@ -161,7 +161,7 @@ class Subscribing(Finding):
             part = partial(LivePart if persistent else create, **options)
             open_part = partial(self._open_part, part, overflow)
             names, clock = self._members.names, self._clocks.clock
-            domain = Following(self.id, names, clock, self.matching, open_part)
+            domain = Following(names, clock, self.matching, open_part)
             create = create if persistent else FollowingReader
         else:
             domain = domains.of(asked.order)

@@ -273,6 +273,16 @@ class TotalDomain(TopicDomain):
                 await asyncio.sleep(0)
                 turn_ends = self._loop.time() + TURN_S
 
+    def renumber(self, me: ProcessId) -> None:
+        """Take another member id. A group that knows this participant by the old one is left."""
+        self._me = me
+        if self._group is not None and not self.lost:
+            self._running.cancel()
+            self._fail(
+                f"{self._place.name!r} has left group {self.order.group!r}, because its discovery "
+                "domain gave it another id; create new writers and readers"
+            )
+
     def _fail(self, why: str) -> None:
         """Fail all writers and readers, and report the loss of membership."""
         _LOG.error("%s", why)
