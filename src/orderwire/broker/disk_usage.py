@@ -79,7 +79,7 @@ class DiskUsage:
     def refusal(self, size: int, topic: Topic) -> Refused | None:
         """Account for `size` bytes of new records of a topic, or return why they are refused."""
         space = self._broker.space
-        if space is not None and space.full is None and _is_rationed(space.headroom):
+        if space is not None and space.full is None and _is_rationed(space.headroom_before(size)):
             refusal = self._exceeds_share(topic, space.headroom)
             if refusal is not None:
                 return refusal

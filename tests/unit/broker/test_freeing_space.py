@@ -190,6 +190,15 @@ def test_the_largest_topic_is_named_early_and_refused_first(disk):
     write(node, "camera", 1)
 
 
+def test_large_batches_do_not_take_the_space_of_the_other_topics(disk):
+    write(disk.node, "camera", 590)
+    disk.check()
+    large = batch(bytes(500 * KIB), at_ms=NOW_MS)
+    errors = [disk.node.produce("camera", large).error_code for _ in range(3)]
+    assert errors == [0, 0, ErrorCode.KAFKA_STORAGE_ERROR]
+    write(disk.node, "odom", 1)
+
+
 def test_small_logs_on_a_large_disk_with_other_files_cause_no_warning(disk):
     disk.total, disk.other = 1_000 << 30, 990 << 30
     write(disk.node, "camera", 10)

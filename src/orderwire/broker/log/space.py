@@ -79,6 +79,12 @@ class DiskSpace:
                 self._set_full(free, minimum + size)
         return self.full
 
+    def headroom_before(self, size: int) -> Headroom:
+        """Return a measurement that is recent enough to decide on `size` bytes of new records."""
+        if size > self._credit:
+            self.headroom = self._measure()
+        return self.headroom
+
     def takes_replicated(self, size: int) -> bool:
         """Account for records from another replica. Those in flight may go below the minimum."""
         if self.refusal(size) is None:
