@@ -129,7 +129,7 @@ def test_who_does_not_get_into_its_group_ends(start: Start) -> None:
         *("--relay=192.0.2.1:7500",),
     )
     _, err = alone.communicate(timeout=60)
-    assert alone.returncode == 1
+    assert alone.returncode == 2
     assert "would leave this host" in err
 
 

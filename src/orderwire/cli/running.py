@@ -18,6 +18,7 @@ from orderwire.kernel.errors import (
     OrderwireError,
     PersistenceError,
     RemoteProtocolError,
+    SettingsProblem,
     ValidityPeriodError,
 )
 
@@ -61,6 +62,8 @@ def run_until_stopped(work: Callable[[asyncio.Event], Coroutine[Any, Any, int]])
     try:
         status = asyncio.run(run())
     except _FAILURES as error:
+        if any(isinstance(each, SettingsProblem) for each in error.args):
+            raise click.UsageError(str(error)) from None
         click.echo(f"error: {printable(str(error))}", err=True)
         status = EXIT_FAILED
     except OrderwireError as error:

@@ -65,6 +65,12 @@ class ClosedError(LocalProtocolError):
     """The participant, writer, reader or group was closed, or has not been opened yet."""
 
 
+class SettingsProblem(str):
+    """The message of a MembershipLostError that only other settings can prevent."""
+
+    __slots__ = ()
+
+
 class MembershipLostError(LocalProtocolError):
     """This member was excluded from its discovery domain or group, or could not join the group.
 

@@ -26,6 +26,7 @@ from orderwire.aio.net.tls import why_invalid
 from orderwire.aio.pubsub.endpoint import Address, Endpoint
 from orderwire.discovery.commands import Joined
 from orderwire.kernel import GROUP_SIZE_MAX, LocalProtocolError, ProcessId
+from orderwire.kernel.errors import SettingsProblem
 from orderwire.participant.discovery.discovering import Discovering
 from orderwire.participant.discovery.domain_settings import DEFAULT_LISTEN, DomainSettings
 from orderwire.participant.discovery.locating import locate
@@ -107,7 +108,7 @@ class LateJoin(Discovering):
                 break
             except LocalProtocolError as error:
                 self._forget_attempt(endpoint)
-                self.problem = str(error)
+                self.problem = SettingsProblem(error)
                 self._on_excluded(self.problem)
                 return
             except OSError as error:

@@ -32,6 +32,7 @@ from orderwire.kernel import (
     RemoteProtocolError,
     members_of,
 )
+from orderwire.kernel.errors import SettingsProblem
 from orderwire.ordering.pdu import Delivered
 from orderwire.ordering.total.pdu import Member
 from orderwire.participant.bursts.receiving import Delivery, samples_of
@@ -202,7 +203,8 @@ class TotalDomain(TopicDomain):
                 _LOG.warning("%s retries joining once: %s", self._place.name, error)
                 group = await self._enter()
         except (TimeoutError, OSError, OrderwireError) as error:
-            self._fail(f"{self._place.name!r} could not join group {self.order.group!r}: {error}")
+            why = f"{self._place.name!r} could not join group {self.order.group!r}: {error}"
+            self._fail(SettingsProblem(why) if type(error) is LocalProtocolError else why)
             return
         self._group = group
         try:
