@@ -11,8 +11,8 @@ input, and none of these holds anything.
 """
 
 from collections.abc import Callable, Mapping
-from typing import Any
 
+from orderwire.aio.pubsub.link import Lane
 from orderwire.kernel import ProcessId
 
 NUMBER_MASK = (1 << 62) - 1
@@ -22,7 +22,7 @@ NUMBER_MASK = (1 << 62) - 1
 class Tally:
     """The samples of one member."""
 
-    def __init__(self, lane: Any) -> None:
+    def __init__(self, lane: Lane) -> None:
         self.lane, self.inbound = lane, lane.inbound
         self.accounted = 0
         """Samples that have entered a reader, have been reported, or have no reader."""
@@ -49,7 +49,7 @@ class HoleCheck:
 
     def __init__(
         self,
-        lanes: Mapping[ProcessId, Any],
+        lanes: Mapping[ProcessId, Lane],
         call_soon: Callable[[Callable[[], None]], object],
         is_idle: Callable[[], bool],
         report: Callable[[ProcessId, int, int], None],

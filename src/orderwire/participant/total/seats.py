@@ -24,7 +24,11 @@ class Seat(NamedTuple):
     member: Member
     participant: ProcessId
     name: str
-    incarnation: int
+
+    @property
+    def incarnation(self) -> int:
+        """The `Sample.incarnation` of its samples."""
+        return incarnation_of(self.member)
 
 
 class Seats:
@@ -85,7 +89,7 @@ class Seats:
         before = self._seats.get(process)
         if member is None or (before is not None and before.member == member):
             return None
-        seat = Seat(member, greeting.participant, greeting.name, incarnation_of(member))
+        seat = Seat(member, greeting.participant, greeting.name)
         self._seats[process] = seat
         if member in self._greeted:
             self._of[seat.participant] = seat
