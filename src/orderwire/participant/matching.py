@@ -156,8 +156,10 @@ class Matching:
         self.revoke(old)
         self._me, self._known = new, {new}
         self._subscriptions[new], self.incarnations[new] = subscriptions, incarnation
-        for part in (self.table, self.starts, *self._numbers.values()):
-            part.renumber(new)
+        self.table.renumber(new)
+        self.starts.renumber(new)
+        for numbers in self._numbers.values():
+            numbers.renumber(new)
         yield
         for topic in topics:
             self.table.learn(new, topic)
