@@ -6,7 +6,7 @@ import math
 import sys
 from collections.abc import Callable
 from functools import lru_cache
-from typing import Any, get_origin
+from typing import Any, get_origin, get_type_hints
 
 import msgspec
 
@@ -97,6 +97,7 @@ class _JsonEncoder(msgspec.Struct, frozen=True):
 @lru_cache(4_096)
 def _json_encoder(kind: Any, base: type) -> Callable[[Any], bytes]:
     decode = _decoder_of(kind)
+    check = _field_checker(kind) or decode
 
     def encode(value: Any) -> bytes:
         if not isinstance(value, base):
@@ -104,13 +105,33 @@ def _json_encoder(kind: Any, base: type) -> Callable[[Any], bytes]:
         try:
             data = _encode_json(value)
             # Constructors do not check field types. Fail here rather than at every reader.
-            decode(data)
+            try:
+                check(data)
+            except msgspec.ValidationError:
+                decode(data)  # it has the last word, and knows the defaults
         except (TypeError, ValueError, *UNREADABLE) as error:
             hint = " (JSON writes NaN and infinity as null)" if "got `null`" in str(error) else ""
             raise PayloadTypeError(f"invalid {base.__name__}: {error}{hint}") from None
         return data
 
     return encode
+
+
+def _field_checker(kind: Any) -> Callable[[bytes], Any] | None:
+    """Return a decoder that only checks a dataclass's fields, if the class checks nothing else.
+
+    It creates a struct, which takes half as long as a dataclass.
+    """
+    if not isinstance(kind, type) or not dataclasses.is_dataclass(kind):
+        return None
+    if hasattr(kind, "__post_init__") or hasattr(kind, "__orig_bases__"):
+        return None
+    try:
+        hints = get_type_hints(kind, include_extras=True)
+        fields = [(each.name, hints[each.name]) for each in dataclasses.fields(kind)]
+        return msgspec.json.Decoder(msgspec.defstruct(kind.__name__, fields)).decode
+    except (TypeError, NameError, ValueError):  # a struct cannot have these fields
+        return None
 
 
 class _JsonDecoder(msgspec.Struct, frozen=True):

@@ -3,7 +3,8 @@ cimport cython
 from orderwire.aio.pubsub.local_socket cimport LocalSocket
 from orderwire.aio.pubsub.shared_memory cimport Mappings, Pool
 
-cdef object _pack_shared, _unpack_shared
+cdef bytes _ALERT
+cdef object _pack_shared, _unpack_shared, _unpack_number
 cdef Py_ssize_t _SHARED_BYTES, _HEAD_BYTES, _LARGE_BYTES
 cdef int _DATA_DATAGRAM, _LONG
 
@@ -16,6 +17,7 @@ cdef class LocalLink:
     cdef public object unblocked, take_data
     cdef object _drained, _closed, _acknowledge, _turn, _loop, _timer
 
+    cdef alert(self)
     cpdef bint lend(self, bytes head, body) except -1
     cpdef bint take_frame(self, int kind, content) except -1
 

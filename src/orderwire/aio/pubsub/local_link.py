@@ -8,7 +8,7 @@ and are kept until they are acknowledged, so the network path can take over at a
     SHARED   slot u64 · offset u32 · size u32 of a payload; then a DATA datagram of one PDU, which
              lacks that payload
     RELEASE  slot u64 · whether it may be overwritten u8
-    RETIRE   slot u64: unmap it
+    RETIRE   slot u64: unmap it. With the number of no slot, it only wakes the member
 """
 
 import asyncio
@@ -19,7 +19,7 @@ from typing import Any
 
 from orderwire.aio.net.turn import Turn
 from orderwire.aio.pubsub import frames
-from orderwire.aio.pubsub.local_socket import DATA, LocalSocket
+from orderwire.aio.pubsub.local_socket import DATA, HEADER, LocalSocket
 from orderwire.aio.pubsub.outbound import Outbound
 from orderwire.aio.pubsub.packet import LARGE_BYTES, OVERHEAD_BYTES, Gathered, Packet
 from orderwire.aio.pubsub.shared_memory import Mappings, Pool, Slot
@@ -44,7 +44,9 @@ _SHARED = struct.Struct("<QII")
 _RELEASE = struct.Struct("<Q?")
 _pack_shared, _unpack_shared, _SHARED_BYTES = _SHARED.pack, _SHARED.unpack_from, _SHARED.size
 _DATA_DATAGRAM, _LONG, _HEAD_BYTES = frames.DATA, frames.LONG, frames.HEAD_BYTES
-_LARGE_BYTES = LARGE_BYTES
+_LARGE_BYTES, _unpack_number = LARGE_BYTES, _NUMBER.unpack
+_NO_SLOT = (1 << 64) - 1
+_ALERT = HEADER.pack(_NUMBER.size + 1, RETIRE) + _NUMBER.pack(_NO_SLOT)
 
 
 class LocalLink:
@@ -116,6 +118,10 @@ class LocalLink:
             self.socket.watch()
         return True
 
+    def alert(self) -> None:
+        """Wake the member for a large payload. That takes about as long as preparing one."""
+        self.socket.offer(_ALERT)
+
     def lend(self, head: bytes, body: Any) -> bool:
         """Refer to a view of a slot that the member has mapped. Returns as `LocalSocket.write`."""
         slot = body.obj
@@ -144,10 +150,11 @@ class LocalLink:
         try:
             if kind == SHARED:
                 return self._take_shared(content)
+            if kind == RETIRE:
+                self._mappings.remove(_unpack_number(content)[0])
+                return True
             if kind == RELEASE:
                 self._released(*_RELEASE.unpack(content))
-            elif kind == RETIRE:
-                self._mappings.remove(*_NUMBER.unpack(content))
             elif kind == SLOT and self.socket.descriptors:
                 (number,) = _NUMBER.unpack(content)
                 self._mappings.add(number, self.socket.descriptors.popleft())
@@ -184,8 +191,8 @@ class LocalLink:
         """Return the slots that have no views."""
         if self._mappings.borrowed:
             self._acknowledge()  # until then, the writer keeps the payloads for retransmission
-        for released in self._mappings.release():
-            self.socket.send(RELEASE, _RELEASE.pack(*released))
+        if released := self._mappings.release():
+            self.socket.send_many(RELEASE, [_RELEASE.pack(*each) for each in released])
         if self._mappings.borrowed and self._timer is None:
             self._timer = self._loop.call_later(RELEASE_CHECK_S, self._check_views)
 

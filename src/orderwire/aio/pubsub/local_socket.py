@@ -10,7 +10,7 @@ import socket
 import struct
 from collections import deque
 from itertools import islice
-from typing import Protocol
+from typing import Any, Protocol
 
 from orderwire.aio.net.datagram import enlarge_buffers
 from orderwire.aio.net.framing import FrameBuffer
@@ -27,7 +27,6 @@ DATA = 0
 SHORT_QUEUE_BYTES = 256 << 10
 """The send buffer of a socket that several lanes share. Linux doubles it."""
 
-_unpack_header = HEADER.unpack_from
 _HEADER_BYTES, _LARGE_BYTES = HEADER.size, LARGE_BYTES
 _DESCRIPTOR = struct.Struct("i")
 _ANCILLARY_BYTES = socket.CMSG_LEN(_DESCRIPTOR.size)
@@ -41,14 +40,22 @@ _CLOSE_ON_EXEC = int(getattr(socket, "MSG_CMSG_CLOEXEC", 0))
 _TRUNCATED = int(socket.MSG_CTRUNC)
 
 
-def _sole_kind(space: memoryview, size: int) -> int:
-    """Return the kind of frame if a read of `size` bytes holds exactly one small one, or -1."""
-    if not _HEADER_BYTES <= size <= _LARGE_BYTES:
+def _frame_end(memory: bytearray, start: int, size: int) -> int:
+    """Return where the frame at `start` ends, or -1 unless it is complete within `size` bytes."""
+    if start + _HEADER_BYTES > size:
         return -1
-    length: int
-    kind: int
-    length, kind = _unpack_header(space)
-    return kind if length == size - 4 else -1
+    length = 0
+    for index in range(start + 3, start - 1, -1):
+        byte = memory[index]
+        length = length << 8 | byte
+    end = start + 4 + length
+    return end if length > 0 and end <= size else -1
+
+
+def _has_whole_frames(memory: bytearray, size: int) -> bool:
+    """Whether a read of `size` bytes holds only complete frames, and at most two."""
+    end = _frame_end(memory, 0, size)
+    return end == size or (end > 0 and _frame_end(memory, end, size) == size)
 
 
 class SocketOwner(Protocol):
@@ -104,6 +111,14 @@ class LocalSocket:
         if not self.write(kind, head, body):
             self.watch()
 
+    def send_many(self, kind: int, contents: list[bytes]) -> None:
+        """Send or queue small frames of one kind with a single system call."""
+        data = b"".join([HEADER.pack(len(each) + 1, kind) + each for each in contents])
+        sent = 0 if self.unsent else self._write([data])
+        if sent < len(data):
+            self.unsent.append(data[sent:])
+            self.watch()
+
     def write(self, kind: int, head: bytes, body: bytes | memoryview) -> bool:
         """`send` without the event loop. If it returns False, `watch` or `send` must follow."""
         size = len(head) + len(body)
@@ -119,6 +134,11 @@ class LocalSocket:
         self.unsent.extend((head, body))
         self._advance(sent)
         return False
+
+    def offer(self, frame: bytes) -> None:
+        """Send a few bytes that may be left out. Linux takes them whole or not at all."""
+        if not len(self.unsent):
+            self._write([frame])
 
     def watch(self) -> None:
         """Send the queued output when the kernel takes it."""
@@ -198,7 +218,8 @@ class LocalSocket:
             self._empty = None if self._buffer.held_bytes else space
         try:
             size, rights, flags, _ = self._receive_into((space,), _ANCILLARY_BYTES, _CLOSE_ON_EXEC)
-        except BlockingIOError:
+        except BlockingIOError:  # another thread has taken the input
+            self._is_done = True
             return False
         except OSError:
             self.close()
@@ -206,8 +227,7 @@ class LocalSocket:
         try:
             if rights or flags & _TRUNCATED:
                 self._keep_descriptors(rights, flags)
-            elif space is self._empty and (kind := _sole_kind(space, size)) >= 0:
-                self._is_done = self._take_frame(kind, space[_HEADER_BYTES:size]) is True
+            elif space is self._empty and size < len(space) and self._take_whole(space, size):
                 return False
             self._empty = None
             for kind, content in self._buffer.frames(size):
@@ -217,6 +237,20 @@ class LocalSocket:
         if not size:
             self.close()
         return self._open and (size == len(space) or bool(rights))
+
+    def _take_whole(self, space: memoryview, size: int) -> bool:
+        """Pass on the frames of a read without the buffer's help, if none of them is partial."""
+        memory: Any = space.obj
+        if size > _LARGE_BYTES or not _has_whole_frames(memory, size):
+            return False
+        start, is_done = 0, True
+        while start < size:
+            end = _frame_end(memory, start, size)
+            content = space[start + _HEADER_BYTES : end]
+            is_done &= self._take_frame(memory[start + 4], content) is True
+            start = end
+        self._is_done = is_done
+        return True
 
     def _keep_descriptors(self, rights: list[tuple[int, int, bytes]], flags: int) -> None:
         for level, kind, data in rights:

@@ -25,7 +25,7 @@ HELD_BYTES_MAX = POOL_BYTES_MAX // 4
 HELD_SLOTS_MAX = SLOTS_MAX // 4
 """A reader that holds more gets copies, so that it cannot take the pool from other readers."""
 RELEASE_BYTES = 2 << 20
-RELEASE_SLOTS = 4
+RELEASE_SLOTS = HELD_SLOTS_MAX // 2
 """A reader returns slots unprompted once it has borrowed this much. That wakes the writer."""
 SLOT_BYTES_MAX = 80 << 20
 IDLE_S = 5.0
@@ -42,6 +42,8 @@ _SEALS = 1 | _SEAL_SHRINK | 4 | 16
 
 class Slot(mmap.mmap):
     """The writer's mapping of a slot."""
+
+    __slots__ = ("addressees", "audience", "borrowers", "descriptor", "number", "offset", "used")
 
     number: int
     descriptor: int
@@ -115,9 +117,9 @@ class Pool:
         slots = self._slots
         for number in slots:
             if (
-                size <= len(slots[number]) <= 2 * size
+                self._is_free(number)
+                and size <= len(slots[number]) <= 2 * size
                 and slots[number].audience <= addressees <= slots[number].addressees
-                and self._is_free(number)
             ):
                 return slots[number]
         return None
@@ -186,8 +188,10 @@ def _fill(
 
 
 def _may_borrow(member: Borrower) -> bool:
-    held = member.borrowed.values()
-    return len(held) < HELD_SLOTS_MAX and sum(map(len, held)) < HELD_BYTES_MAX
+    held, size = member.borrowed, 0
+    for slot in held.values():
+        size += len(slot)
+    return len(held) < HELD_SLOTS_MAX and size < HELD_BYTES_MAX
 
 
 def _memfd() -> int:

@@ -71,6 +71,8 @@ class LoneSender:
         if self.trace is not None or self._full_readers:
             return None
         to = self._predictor.known_addressees(destinations)
+        if to is not None and size > _LARGE_BYTES:
+            self.lanes.alert(to.peers)
         if to is None or to.remote != destinations or self._channel.full or self._host.applying:
             return None
         control_bytes = self._predictor.plain_bytes(to, now)

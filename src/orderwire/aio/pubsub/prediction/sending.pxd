@@ -28,6 +28,9 @@ cdef class SendPredictor:
     @cython.locals(lane=LaneState)
     cdef send_directly(self, to, bytes pdu)
 
+    @cython.locals(lane=LaneState, local=LocalLink)
+    cdef alert(self, tuple peers)
+
     @cython.locals(lane=LaneState, links=list, local=LocalLink)
     cdef share(self, tuple peers, bytes front, data)
 

@@ -75,6 +75,14 @@ class SendPredictor:
         else:
             self._send_datagram(lane, pdu, 1, True)
 
+    def alert(self, peers: tuple[ProcessId, ...]) -> None:
+        """Let the peers on this host wake up while a large payload is being prepared."""
+        for peer in peers:
+            lane: Any = self._lanes.get(peer)
+            local: LocalLink | None = None if lane is None else lane.link.local
+            if local is not None:
+                local.alert()
+
     def share(
         self, peers: tuple[ProcessId, ...], front: bytes, data: bytes | memoryview
     ) -> memoryview | None:
