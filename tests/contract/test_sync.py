@@ -339,7 +339,7 @@ with Participant("ana", members=members) as ana, Participant("ben", members=memb
         signal.raise_signal(signals.pop())
         return submit(*arguments)
 
-    for data in (bytes(100_000), bytes(100_001)):
+    for data in (bytes(100_000), bytes(300_000)):  # each needs a new slot, so none is predicted
         writer.flush(60)
         domain.submit = interrupted
         try:
@@ -349,4 +349,4 @@ with Participant("ana", members=members) as ana, Participant("ben", members=memb
     print([len(reader.take(60).data) for _ in range(4)], writer.flush(60))
 """
     printed = python(script, *free_members("ana", "ben").values())
-    assert printed == "[100000, 16, 100001, 12] {}\n"
+    assert printed == "[100000, 16, 300000, 12] {}\n"

@@ -213,7 +213,7 @@ async def test_a_member_whose_id_is_taken_falls_silent_and_says_so() -> None:
                         await waiting
                 with pytest.raises(LocalProtocolError, match="create a new participant"):
                     writer.write(b"mine?")
-                assert await asyncio.to_thread(shown.wait, 60) == 2
+                assert await asyncio.to_thread(shown.wait, 60) == 1  # a restart can succeed
             finally:
                 shown.kill()
                 shown.communicate()

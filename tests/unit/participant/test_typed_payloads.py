@@ -1,12 +1,15 @@
 """A value that a built-in codec accepts at `write` can be decoded by every reader."""
 
 import io
+from dataclasses import dataclass
+from typing import Annotated
 
 import numpy as np
 import pytest
 from discovered import in_a_loop
 from google.protobuf.descriptor_pb2 import DescriptorProto
 from loopback import free_members
+from msgspec import UNSET, Meta, UnsetType
 
 from orderwire import Fifo, Participant, PayloadTypeError, Topic
 
@@ -101,3 +104,32 @@ def test_a_protobuf_message_that_is_nested_too_deeply_is_refused():
         leaf = leaf.nested_type.add()
     with pytest.raises(PayloadTypeError, match="invalid DescriptorProto"):
         topic.encode(root)
+
+
+@dataclass
+class Reading:
+    celsius: Annotated[float, Meta(ge=-273.15)]
+    unit: str | UnsetType = UNSET
+
+
+@dataclass
+class Range:
+    low: int
+    high: int
+
+    def __post_init__(self):
+        if self.low > self.high:
+            raise ValueError("empty range")
+
+
+def test_a_dataclass_is_checked_as_its_readers_would_check_it():
+    readings, ranges = (Topic("t", Fifo(), type=kind) for kind in (Reading, Range))
+    for value in (Reading(1.5, "K"), Reading(1.5)):
+        assert readings.decode(readings.encode(value)) == value
+    for value in (Reading("warm"), Reading(-300.0), Reading(float("nan")), Reading(1.5, 7)):
+        with pytest.raises(PayloadTypeError, match="invalid Reading"):
+            readings.encode(value)
+    changed = Range(1, 2)
+    changed.low = 3
+    with pytest.raises(PayloadTypeError, match="empty range"):
+        ranges.encode(changed)
