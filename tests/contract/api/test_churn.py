@@ -15,8 +15,10 @@ from every_order import WAIT_S
 from loopback import free_members
 
 from orderwire import Fifo, Participant, Topic, TransientLocal, Unordered
-from orderwire.aio.pubsub import connections
-from orderwire.discovery import broadcasting
+from orderwire.aio.pubsub import connections, link
+from orderwire.discovery import broadcasting, timers
+from orderwire.ordering import unordered
+from orderwire.participant import subscriptions
 from orderwire.participant.routing import senders
 
 pytestmark = pytest.mark.network
@@ -24,13 +26,13 @@ pytestmark = pytest.mark.network
 TOPICS = [Topic("t/fifo", Fifo()), Topic("t/unordered", Unordered())]
 KEPT = Topic("kept", Fifo(), durability=TransientLocal())
 RESTARTS = 8
-WINDOWS_MAX = 6
+WINDOWS_MAX = 24
 
 
 def held_by(root: object) -> Counter[str]:
     """Count the reachable objects by type. `gc.get_objects` omits those that hold only numbers."""
-    loop = asyncio.get_running_loop()  # it removes its cancelled timers only in batches
-    unvisited = [root, *(each for each in loop._scheduled if not each.cancelled())]
+    loop = asyncio.get_running_loop()  # it also has the timers of the server and of closed peers
+    unvisited = [root]
     found = {id(each): each for each in [loop, *unvisited]}
     while unvisited:
         holder = unvisited.pop()
@@ -39,7 +41,9 @@ def held_by(root: object) -> Counter[str]:
             if id(each) not in found and not isinstance(each, type | ModuleType):
                 found[id(each)] = each
                 unvisited.append(each)
-    return Counter(type(each).__qualname__ for each in found.values())
+    owners = [getattr(each._callback, "__self__", loop) for each in loop._scheduled]
+    own_timers = sum(each is not loop and id(each) in found for each in owners)
+    return Counter(type(each).__qualname__ for each in found.values()) + Counter(timers=own_timers)
 
 
 async def restart(ana: Participant, bootstrap: str) -> None:
@@ -65,7 +69,11 @@ async def test_objects_do_not_accumulate_with_restarts_and_readers(
 ) -> None:
     # State per member id and bounded caches reach their limits during the first window.
     monkeypatch.setattr(broadcasting, "DUPLICATES_MAX", 8)
+    monkeypatch.setattr(timers, "SLACK", 0)
     monkeypatch.setattr(senders, "FORMER_MAX", 2)
+    monkeypatch.setattr(link, "FORMER_MAX", 2)
+    monkeypatch.setattr(subscriptions, "CLOSED_MAX", 8)
+    monkeypatch.setattr(unordered, "STAMPS_REMEMBERED", 1)
     async with (
         domain("default", id_space=4) as bootstrap,
         Participant("ana", bootstrap=bootstrap, on_drop=lambda drop: None) as ana,

@@ -17,6 +17,7 @@ from orderwire.aio.pubsub.link import Link
 from orderwire.kernel import RemoteProtocolError, ms
 from orderwire.ordering.bursts import BurstBuilder
 from orderwire.ordering.settings import OrderingSettings
+from orderwire.participant.bursts.holes import HoleCheck
 from orderwire.participant.bursts.lone import LoneReceiver
 from orderwire.participant.envelopes import encode_headers
 from orderwire.participant.samples import Counters
@@ -62,6 +63,7 @@ def _parse(name, datagrams):
     member, compared, counters = Pair(name, 0, SETTINGS), Pair(name, 0, SETTINGS), Counters()
     host = Host(member.fast, member.codec, channel, CLOCK, lambda _: None)
     domain = SimpleNamespace(clock=CLOCK, members="abc", _counters=counters, coalescer=Ignoring())
+    domain.holes = HoleCheck(channel._lanes, lambda _: None, lambda: True, lambda *_: None)
     holding = SimpleNamespace(readers=set())
     receiver = LoneReceiver(
         member.predictor, host, domain, {1: {1: ROUTE}}, (), holding, lambda *_: ROUTE, None

@@ -9,7 +9,7 @@ cdef class Tally:
     cdef InboundState inbound
     cdef int64_t accounted, next_number, last_stamp, after_jump
 
-    @cython.locals(expected=int64_t, extra_samples=int64_t)
+    @cython.locals(carried=int64_t)
     cdef int64_t missing(self) except? -1
 
 @cython.final
@@ -22,8 +22,8 @@ cdef class HoleCheck:
     @cython.locals(tally=Tally)
     cpdef Tally enter(self, source, int64_t samples, int64_t first, int64_t messages, int64_t stamp)
 
-    @cython.locals(tally=Tally)
-    cpdef account(self, source, int64_t samples)
+    @cython.locals(tally=Tally, counted=int64_t)
+    cpdef account(self, source, samples)
 
     @cython.locals(tally=Tally)
     cdef Tally _tally(self, source)

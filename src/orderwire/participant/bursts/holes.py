@@ -16,7 +16,7 @@ from orderwire.aio.pubsub.link import Lane
 from orderwire.kernel import ProcessId
 
 NUMBER_MASK = (1 << 62) - 1
-"""Keeps a faulty peer's message number within the compiled integers."""
+"""Keeps a faulty peer's numbers within the compiled integers."""
 
 
 class Tally:
@@ -33,8 +33,8 @@ class Tally:
 
     def missing(self) -> int:
         """Return how many of the lane's samples are not accounted for."""
-        expected, extra_samples = self.inbound.expected, self.inbound.extra_samples
-        return expected + extra_samples - self.accounted
+        carried: int = (self.inbound.expected + self.inbound.extra_samples) & NUMBER_MASK
+        return carried - self.accounted
 
 
 class HoleCheck:
@@ -83,8 +83,8 @@ class HoleCheck:
 
     def account(self, source: ProcessId, samples: int) -> None:
         """Count samples that a layer has reported as missing, or that have no reader."""
-        tally = self._tally(source)
-        tally.accounted += samples
+        tally, counted = self._tally(source), samples & NUMBER_MASK
+        tally.accounted += counted
 
     def _tally(self, source: ProcessId) -> Tally:
         tally = self._tallies.get(source)
