@@ -35,7 +35,7 @@ _WORTH_WAITING = (
     (_OPENING, _OPENING.message),
     (UNREACHABLE, "registered but unreachable; try again, or stop it to elect without its log"),
 )
-"""The responses of a candidate that may have the best log, and what the operator is told."""
+"""The responses of a candidate that may have the best log, and the report for the operator."""
 
 
 class LogState(NamedTuple):
