@@ -110,7 +110,7 @@ def test_a_corrupt_archive_is_restored_and_an_erasure_empties_all(site):
     site.restart(range(30))
     site.ingest()
     site.archives()[0].write_bytes(b"corrupt")
-    assert "corrupt" in find_gaps(Lake(site.plant.root)).warnings[0]
+    assert any("is corrupt" in each for each in find_gaps(Lake(site.plant.root)).warnings)
     site.ingest()
     assert not site.check().warnings
     erase(Lake(site.plant.root), ["plant"], Device([], [f"{site.robot.source}/**"], []))
