@@ -4,12 +4,13 @@ import contextlib
 import subprocess
 import uuid
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
-from lake_harness.delta_spark import delta_spark
-from maven import connector_jars
+from lake_harness import delta_spark
+from maven import connector_jars, delta_jars
 from pyspark.sql import SparkSession
 
 from orderwire.aio.launch.broker import BrokerProcess
@@ -35,10 +36,13 @@ def spark(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[SparkSession]:
     more = dict(CONNECT_SERVER)
-    if any("connector" in getattr(test, "fixturenames", ()) for test in request.session.items):
-        # Without them only those tests fail that ask for them.
-        with contextlib.suppress(AssertionError, subprocess.TimeoutExpired):
+    wanted = {name for test in request.session.items for name in getattr(test, "fixturenames", ())}
+    # Without the jars only those tests fail that ask for them.
+    with contextlib.suppress(AssertionError, subprocess.TimeoutExpired):
+        if "connector" in wanted:
             more["spark.jars"] = ",".join(request.getfixturevalue("connector"))
+        if "delta" in wanted:
+            more |= delta_spark.jvm_settings(delta_jars())
     scratch = tmp_path_factory.mktemp("spark")
     settings = SessionSettings(name="orderwire-tests", scratch=str(scratch), more=more)
     with spark_session(settings) as session:
@@ -46,10 +50,15 @@ def spark(
 
 
 @pytest.fixture(scope="session")
-def delta_sql():
-    """Run a statement with Delta's own Spark connector, in a JVM that all tests share."""
-    with delta_spark() as run:
-        yield run
+def delta(spark: SparkSession) -> SparkSession:
+    """A session with delta-spark, in the JVM of `spark`, which has no Delta catalog."""
+    return delta_spark.with_delta(spark)
+
+
+@pytest.fixture(scope="session")
+def delta_sql(delta: SparkSession):
+    """Run a statement with delta-spark. A table is named delta.`PATH`."""
+    return partial(delta_spark.run_sql, delta)
 
 
 @pytest.fixture
@@ -63,8 +72,8 @@ def _no_query_left(request: pytest.FixtureRequest) -> Iterator[None]:
     """Stop what a test left running, so that it cannot disturb the next one."""
     yield
     CLIENTS.sweep(0)
-    if "spark" in request.fixturenames:
-        session: SparkSession = request.getfixturevalue("spark")
+    for name in {"spark", "delta"}.intersection(request.fixturenames):
+        session: SparkSession = request.getfixturevalue(name)
         for query in session.streams.active:
             query.stop()
 

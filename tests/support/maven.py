@@ -21,9 +21,7 @@ KAFKA_MODULES = (
 )
 KAFKA_CLIENTS = "org.apache.kafka:kafka-clients:4.3.0"
 CONNECTOR = "org.apache.spark:spark-sql-kafka-0-10_2.13:4.2.0"
-"""The newest that Maven's repository had when PySpark was 4.3.0; it runs in that one."""
-DELTA_CONNECTOR = ("org.apache.spark:spark-sql_2.13:4.2.0", "io.delta:delta-spark_4.2_2.13:4.4.1")
-"""Delta's Spark connector, after the newest Spark that it supports."""
+DELTA_CONNECTOR = "io.delta:delta-spark_4.2_2.13:4.4.1"
 TIMEOUT_S = 600
 _IN_PYSPARK = (
     "com.google.code.findbugs:jsr305",
@@ -81,8 +79,9 @@ def connector_jars() -> list[str]:
 
 
 def delta_jars() -> list[str]:
-    """Return the class path of a Spark with Delta's connector."""
-    return [jar for artifact in DELTA_CONNECTOR for jar in resolve_jars(artifact)]
+    """Return the jars of delta-spark that PySpark lacks."""
+    jars = resolve_jars(DELTA_CONNECTOR, exclude=_IN_PYSPARK)
+    return [jar for jar in jars if Path(jar).name.startswith(("delta-", "unitycatalog-"))]
 
 
 def s3a_jars() -> list[str]:
