@@ -12,7 +12,7 @@ from pyspark.sql.streaming.query import StreamingQuery
 from orderwire.cli.main import main
 from orderwire.pipeline import causal_past, replay_order, session
 from orderwire.pipeline.ingest import TopicSource
-from orderwire.pipeline.ingestion import planner
+from orderwire.pipeline.ingestion import shares
 from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.typed.ingest import ingest_table
 from orderwire.trace.locations import locate, put
@@ -29,7 +29,7 @@ def gated_ingest(master, servers, topic, lake, gates):
                 time.sleep(0.2)
             yield batch
 
-    planner.DRIVER_ROWS_MAX = 0  # every batch has a task per partition, like a large one
+    shares.ONE_TASK_ROWS_MAX = 0  # every batch has a task per partition, like a large one
     with session.spark_session(session.SessionSettings(master=master)) as spark:
         ingest_table(
             spark,

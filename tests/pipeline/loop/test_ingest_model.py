@@ -6,7 +6,7 @@ import pytest
 from lake_harness.ingest_model import Model
 from lake_harness.plant import KINDS, Plant
 
-from orderwire.pipeline.ingestion import planner
+from orderwire.pipeline.ingestion import shares
 from orderwire.pipeline.ingestion.selection import Selection
 
 pytestmark = pytest.mark.extended
@@ -32,7 +32,7 @@ TRACE_SEEDS = [
 @pytest.mark.parametrize("seed", SEEDS)
 def test_each_record_is_stored_or_reported_once(servers, tmp_path, monkeypatch, kind, seed):
     if seed % 4 == 1:  # tasks read the records, as for a large batch
-        monkeypatch.setattr(planner, "DRIVER_ROWS_MAX", 0)
+        monkeypatch.setattr(shares, "ONE_TASK_ROWS_MAX", 0)
     with closing(Plant(servers, tmp_path, kind)) as plant:
         Model(plant, seed).run()
 

@@ -73,7 +73,7 @@ def rows(lake, table, *columns):
 def test_a_crash_between_two_tables_neither_loses_nor_repeats(
     ingest, publish, lake, site, monkeypatch
 ):
-    monkeypatch.setattr("orderwire.pipeline.ingestion.planner.DRIVER_ROWS_MAX", 0)
+    monkeypatch.setattr("orderwire.pipeline.ingestion.shares.ONE_TASK_ROWS_MAX", 0)
     publish("r1", "arm/state", "a")
     publish("r2", "arm/state", "b", shared=True)
     publish("r2", "status", b'{"level": 3}', shared=True, schema=None)

@@ -181,7 +181,7 @@ def test_new_fields_evolve_the_table(orders):
 
 
 def test_tasks_agree_on_the_inferred_types(orders, monkeypatch):
-    monkeypatch.setattr("orderwire.pipeline.ingestion.planner.DRIVER_ROWS_MAX", 0)
+    monkeypatch.setattr("orderwire.pipeline.ingestion.shares.ONE_TASK_ROWS_MAX", 0)
     orders.write({"id": "x"}, {"id": 0, "price": 1.5, "E": 1})
     orders.write({"id": 1, "price": 1, "e": 2}, {"id": 2}, partition=1)
     assert orders.ingest() == TableIngested(4, 0)

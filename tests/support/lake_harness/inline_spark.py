@@ -16,7 +16,13 @@ class _Context:
     master, defaultParallelism = "local[2]", 2
 
     def __init__(self):
-        self.environment = {}
+        self.environment, self._properties = {}, {}
+
+    def getLocalProperty(self, name):
+        return self._properties.get(name)
+
+    def setLocalProperty(self, name, value):
+        self._properties[name] = value
 
     def broadcast(self, value):
         return _Broadcast(value)

@@ -8,7 +8,7 @@ from pyspark.sql import DataFrame, SparkSession
 
 from orderwire.pipeline.account.lakes import combined, table_reports
 from orderwire.pipeline.executors import prepare_executors
-from orderwire.pipeline.ingestion.shares import map_tasks
+from orderwire.pipeline.ingestion.jobs import map_tasks
 from orderwire.pipeline.lake import Lake
 
 _NS_PER_US = 1_000
@@ -38,9 +38,8 @@ def gaps(spark: SparkSession, lake: Lake, *, recompute: bool = False) -> DataFra
     Raises:
         PipelineError: The lake does not exist, or cannot be read.
     """
-    if has_jvm := hasattr(spark, "_jsc"):
-        prepare_executors(spark)
-    run = partial(map_tasks, spark, in_driver=not has_jvm)
+    prepare_executors(spark)
+    run = partial(map_tasks, spark) if hasattr(spark, "_jsc") else map
     rows = [
         msgspec.structs.asdict(gap) | {"start": _micros(gap.start_ns), "end": _micros(gap.end_ns)}
         for gap in combined(table_reports(lake, run, recompute=recompute)).gaps

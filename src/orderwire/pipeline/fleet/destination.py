@@ -26,8 +26,9 @@ from orderwire.pipeline.fleet.stable_types import StableLanding
 from orderwire.pipeline.fleet.table import FleetTable
 from orderwire.pipeline.fleet.tasks import REFUSED, Divide, Divided, Group, Staged
 from orderwire.pipeline.ingestion import shares
+from orderwire.pipeline.ingestion.jobs import map_tasks
 from orderwire.pipeline.ingestion.loop import BATCH_ROWS_PER_CORE, Destination
-from orderwire.pipeline.ingestion.planner import DRIVER_BYTES_MAX, Batch, Planner
+from orderwire.pipeline.ingestion.planner import Batch, Planner
 from orderwire.pipeline.ingestion.records import FleetBatch, Records
 from orderwire.pipeline.ingestion.resume import Resume
 from orderwire.pipeline.ingestion.selection import Selection
@@ -71,6 +72,11 @@ class Fleet(Destination):
         self._rows_max, self._upkeep = FIRST_ROWS, Upkeep()
         self._tables: dict[str, FleetTable] = {}
 
+    @property
+    def title(self) -> str:
+        """See `Destination.title`."""
+        return f"a table per {self.per}"
+
     def lock(self, selection: Selection, held: ExitStack) -> tuple[Lake, str]:
         """See `Destination.lock`."""
         held.enter_context(self.lake.lock("fleet", "ingest of a fleet"))
@@ -88,7 +94,7 @@ class Fleet(Destination):
             pending = dict.fromkeys(last.fleet.staged, last.batch)
             self._open_tables(last.fleet.tables | ({} if is_staged else pending), pending)
             if is_staged:
-                self._distribute(last.batch, last.fleet, in_driver=False)
+                self._distribute(last.batch, last.fleet)
         elif ledger := migration.read_ledger(self._home.root):
             self._check_per(ledger.per)
             self._migrate(ledger)
@@ -141,7 +147,7 @@ class Fleet(Destination):
         fleet = FleetBatch(self.per, held, staged, creators, retried)
         append = partial(self._home.append_files, POSITION, _NO_ROWS, lambda _: ())
         version = self.planner.commit(batch, number, append, fleet=fleet).version
-        self._distribute(number, fleet, in_driver=batch.fetched is not None)
+        self._distribute(number, fleet)
         if (
             version % CHECKPOINT_COMMITS == 0
         ):  # also without --follow, as it is not the user's table
@@ -156,7 +162,7 @@ class Fleet(Destination):
         cores = self.spark.sparkContext.defaultParallelism
         client = tuple(self.source.native_settings().items())
         task_rows_min = 1 + min(shares.TASK_ROWS_MIN, self._rows_max // 8) // cores
-        parts = shares.divide(client, batch.ranges, batch.fetched, cores, task_rows_min)
+        parts = shares.divide(client, batch.ranges, batch.estimated_bytes, cores, task_rows_min)
         tables = self._divide(batch, number, [Input(each, self.planner.shared) for each in parts])
         size = sum(sum(files.values()) for files in tables.values())
         fitting = 1 + batch.size * ROUND_BYTES_PER_CORE // (size + 1)
@@ -167,7 +173,7 @@ class Fleet(Destination):
         """Store the records durably. Those with new names are divided in a second pass."""
         shares.make_folder(folder := self._staging(number))
         task = Divide(folder, self.per == "type", self._routes.known)
-        reports = shares.map_tasks(self.spark, task, parts, in_driver=batch.fetched is not None)
+        reports = map_tasks(self.spark, task, parts)
         batch.arrivals = [parcel for report in reports for parcel in report.arrivals]
         reports += self._divide_unrouted(task, reports)
         tables: _Staged = {}
@@ -191,10 +197,9 @@ class Fleet(Destination):
         in_use = self._routes.add(wanted)
         task = replace(task, routes=self._routes.known, in_use=in_use)
         parts = [Staged((task.folder / file,)) for file in files]
-        is_small = sum(files.values()) <= DRIVER_BYTES_MAX
-        return shares.map_tasks(self.spark, task, parts, in_driver=is_small)
+        return map_tasks(self.spark, task, parts)
 
-    def _distribute(self, number: int, fleet: FleetBatch, *, in_driver: bool) -> None:
+    def _distribute(self, number: int, fleet: FleetBatch) -> None:
         folder = self._staging(number)
         keeps_types = any(map(owner_of, self.planner.journal.topics))
         for name, files in fleet.staged.items():
@@ -202,9 +207,7 @@ class Fleet(Destination):
             is_large = sum(files.values()) > TASK_BYTES_MAX
             parts = [Staged((path,)) for path in paths] if is_large else [Staged(paths)]
             retried = fleet.retried if name == REFUSED else ()
-            self._tables[name].append(
-                parts, number, in_driver=in_driver, keeps_types=keeps_types, retried=retried
-            )
+            self._tables[name].append(parts, number, keeps_types=keeps_types, retried=retried)
         remove_folder(folder)
 
     def _remove_abandoned(self) -> None:

@@ -47,7 +47,6 @@ class FleetTable:
         parts: Sequence[Stored],
         fleet_batch: int,
         *,
-        in_driver: bool,
         keeps_types: bool,
         retried: tuple[str, ...],
     ) -> None:
@@ -56,7 +55,7 @@ class FleetTable:
         They replace its dead letters of the `retried` topics.
         """
         if self.held is None or self.held < fleet_batch:
-            self._landing.in_driver, self._landing.keeps_types = in_driver, keeps_types
+            self._landing.keeps_types = keeps_types
             self._commit(parts, fleet_batch=fleet_batch, retried=retried)
 
     def accept_changes(self) -> None:
@@ -67,7 +66,7 @@ class FleetTable:
     def retry(self, topics: Collection[str], shared: frozenset[str]) -> None:
         """Decode the dead letters of these Kafka topics again. They may change types."""
         if files := dead_letters.files_by_topic(self.journal.lake, self.journal.table, topics):
-            self._landing.in_driver = self._landing.keeps_types = False
+            self._landing.keeps_types = False
             self._commit([Input(each, shared) for each in letters_of(files)], retried=tuple(files))
 
     def _commit(self, parts: Sequence[Stored], **fields: Any) -> None:

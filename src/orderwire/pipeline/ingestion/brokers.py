@@ -2,14 +2,13 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import closing
 from itertools import groupby
 from typing import NamedTuple
 
 from orderwire.pipeline.ingestion.state import IngestCommit
 from orderwire.pipeline.ingestion.topic_probe import NativeProbe, TopicProbe
 from orderwire.pipeline.source.anchors import Anchor, Anchors
-from orderwire.pipeline.source.kafka_client import KafkaClient, Polled
+from orderwire.pipeline.source.kafka_client import KafkaClient, anchor_of
 from orderwire.pipeline.source.offsets import (
     OffsetRange,
     TopicPartition,
@@ -19,8 +18,6 @@ from orderwire.pipeline.source.offsets import (
 
 PROBES_MAX = 32
 """Probes that stay connected."""
-
-Fetched = Mapping[TopicPartition, Sequence[Polled]]
 
 
 class Survey(NamedTuple):
@@ -89,9 +86,9 @@ class Brokers:
         """Return whether each topic is compacted, as far as that is known."""
         return {}
 
-    def fetch(self, wanted: Sequence[OffsetRange], bytes_max: int) -> Fetched | None:
-        """Return the records of these ranges; None if executors have to read them."""
-        return None
+    def estimated_bytes(self, ranges: Sequence[OffsetRange]) -> int:
+        """Estimate the size of ranges from the records that `last_records` has found in them."""
+        return 0
 
     def close(self) -> None:
         """Close the connections."""
@@ -105,6 +102,7 @@ class NativeBrokers(Brokers):
     def __init__(self, settings: Mapping[str, str]) -> None:
         super().__init__(lambda topic: NativeProbe(topic, settings))
         self.client = KafkaClient(settings.items())
+        self._record_bytes: dict[TopicPartition, int] = {}
 
     def topic_ids(self, topics: Collection[str]) -> dict[str, str]:
         """Return the ids of the topics that exist and have one."""
@@ -121,7 +119,9 @@ class NativeBrokers(Brokers):
 
     def last_records(self, wanted: list[OffsetRange]) -> Anchors:
         """Return the last record of each range that has one."""
-        return self.client.last_records(wanted)
+        records = self.client.last_polled(wanted)
+        self._record_bytes |= {where: len(record) for where, record in records.items()}
+        return {where: anchor_of(record) for where, record in records.items()}
 
     def lost_offsets(self, read: Sequence[OffsetRange]) -> list[OffsetRange]:
         """Return the parts of these ranges that the brokers have lost to corruption."""
@@ -131,18 +131,12 @@ class NativeBrokers(Brokers):
         """Return whether each topic is compacted, if its settings may be read."""
         return self.client.compacted(topics)
 
-    def fetch(self, wanted: Sequence[OffsetRange], bytes_max: int) -> Fetched | None:
-        """Return the records of these ranges; None if they are larger than the limit."""
-        found: dict[TopicPartition, list[Polled]] = {TopicPartition(*r[:2]): [] for r in wanted}
-        size = 0
-        with closing(self.client.read_many(wanted)) as chunks:
-            for records in chunks:
-                size += sum(map(len, records))
-                if size > bytes_max:
-                    return None
-                for each in records:
-                    found[TopicPartition(each.topic(), each.partition())].append(each)
-        return found
+    def estimated_bytes(self, ranges: Sequence[OffsetRange]) -> int:
+        """Estimate the size of ranges from the records that `last_records` has found in them."""
+        return sum(
+            (each.end - each.start) * self._record_bytes.get(TopicPartition(*each[:2]), 0)
+            for each in ranges
+        )
 
     def close(self) -> None:
         """Close the connections."""

@@ -23,6 +23,7 @@ from orderwire.pipeline.executors import prepare_executors
 from orderwire.pipeline.failures import FAILURES
 from orderwire.pipeline.ingestion.brokers import Brokers, NativeBrokers
 from orderwire.pipeline.ingestion.failures import is_stuck_read, outage_of, restarting
+from orderwire.pipeline.ingestion.jobs import describe_offsets, described
 from orderwire.pipeline.ingestion.journal import EVENTS
 from orderwire.pipeline.ingestion.lag import LagReporter
 from orderwire.pipeline.ingestion.planner import Batch, Planner
@@ -45,10 +46,13 @@ OUTAGE_RETRY_SECONDS = 2.0
 class Destination(ABC):
     """How records become rows, and which tables get them."""
 
-    takes_fetched = True
-    """Whether `land` can use records that the driver has read."""
     delay_s = 0.0
     """How long to wait between finding new records and reading them."""
+
+    @property
+    @abstractmethod
+    def title(self) -> str:
+        """What gets the rows, for the descriptions of jobs."""
 
     @abstractmethod
     def lock(self, selection: Selection, held: ExitStack) -> tuple[Lake, str]:
@@ -121,13 +125,11 @@ class Loop:
         self._upkeep = Upkeep(self.maintenance)
         self._lag, self._caught_up_at = 0, time.time()
         self._outage, self._has_connected = "", False
-        self._may_fetch = False
         self._lag_reporter = LagReporter(self.source, follows=self.interval_s is not None)
 
     def run(self, *work: tuple[Wanted, Destination]) -> None:
         """Ingest each selection of topics into its destination. Raises PipelineError."""
-        # A cluster runs the first batch whatever its size, so that a wrong setup shows at once.
-        self._may_fetch = not prepare_executors(self.spark)
+        prepare_executors(self.spark)
         with self._lag_reporter:
             self._run_through_outages(work)
 
@@ -224,9 +226,11 @@ class Loop:
         starts, ends = planner.backlog()
         if not starts:
             return False
-        may_fetch = self._may_fetch and destination.takes_fetched
         try:
-            destination.land(planner.plan(destination.admit(starts, ends), may_fetch=may_fetch))
+            batch = planner.plan(destination.admit(starts, ends))
+            description = f"ingest into {destination.title}: {describe_offsets(batch.ranges)}"
+            with described(self.spark, description):
+                destination.land(batch)
         except DataLossError as error:  # since the survey; the next one decides what to do
             raise InterferenceError(str(error)) from None
         except FAILURES as error:
@@ -235,7 +239,6 @@ class Loop:
                     status.save()  # so that the lake shows the backlog
             raise
         selection.mark_started(planner)
-        self._may_fetch = True
         return True
 
     def _count_lag(self, feeds: Sequence[_Feed]) -> None:

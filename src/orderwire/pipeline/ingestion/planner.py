@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from orderwire.pipeline.account.arrivals import Parcel
 from orderwire.pipeline.account.ledger import Ledger
 from orderwire.pipeline.errors import InterferenceError
-from orderwire.pipeline.ingestion.brokers import Brokers, Fetched, Survey
+from orderwire.pipeline.ingestion.brokers import Brokers, Survey
 from orderwire.pipeline.ingestion.journal import Append, Journal
 from orderwire.pipeline.ingestion.progress import Totals
 from orderwire.pipeline.ingestion.resume import (
@@ -26,12 +26,9 @@ from orderwire.pipeline.ingestion.state import IngestCommit, Position, Skipped, 
 from orderwire.pipeline.ingestion.topic_probe import RecordDigest
 from orderwire.pipeline.lake import Appended, Lake
 from orderwire.pipeline.source import anchors
-from orderwire.pipeline.source.kafka_client import anchor_of
 from orderwire.pipeline.source.offsets import Bounds, OffsetRange, Offsets, TopicPartition
 
 _LOG = logging.getLogger(__name__)
-DRIVER_ROWS_MAX, DRIVER_BYTES_MAX = 10_000, 8 << 20
-"""The driver reads and decodes a batch of up to this size in less time than a Spark job takes."""
 IDLE_ID_SECONDS = 10.0
 """How often the ids of idle topics are compared. A recreated one may have the same watermarks."""
 _BEGINNING = Position(0, 0, 0)
@@ -44,10 +41,8 @@ class Batch:
     ranges: list[OffsetRange]
     states: dict[str, IngestCommit]
     """The topics that the commit changes, as they are after it."""
-    fetched: Fetched | None = None
-    """The records, if the driver has read them."""
-    is_verified: bool = False
-    """Whether they came directly after each partition's last ingested record."""
+    estimated_bytes: int = 0
+    """Their size, if each is as large as the last one of its partition."""
     arrivals: list[Parcel] | None = None
     """Their numbers, if the tasks have reported them. Otherwise the new files are read."""
 
@@ -152,24 +147,17 @@ class Planner:
                 starts[where], ends[where] = start, marks.high
         return starts, ends
 
-    def plan(self, ends: Offsets, *, may_fetch: bool = False) -> Batch:
-        """Return the batch up to these offsets. Its last records are identified before a task runs.
-
-        With `may_fetch` the driver reads a small batch at once, which also verifies it.
-        """
+    def plan(self, ends: Offsets) -> Batch:
+        """Return the batch up to these offsets. Its last records are identified before any task."""
         bounds = named(self.surveyed.bounds)
         old = {p: at for p in sorted(ends) if (at := self.position(p)).end != ends[p]}
         for where, at in old.items():
             if where not in bounds or not at.end < ends[where] <= bounds[where].high:
                 raise InterferenceError(f"{where} was truncated during the ingest; run again")
         batch = Batch([OffsetRange(*where, at.end, ends[where]) for where, at in old.items()], {})
-        if may_fetch and 0 < batch.size <= DRIVER_ROWS_MAX:
-            self._fetch(batch, old, ends, bounds)
-        if batch.fetched is None:
-            floors = {where: max(at.end, bounds[where].low) for where, at in old.items()}
-            found = anchors.find(self.brokers.last_records, floors, {p: ends[p] for p in old})
-        else:
-            found = {p: anchor_of(records[-1]) for p, records in batch.fetched.items() if records}
+        floors = {where: max(at.end, bounds[where].low) for where, at in old.items()}
+        found = anchors.find(self.brokers.last_records, floors, {p: ends[p] for p in old})
+        batch.estimated_bytes = self.brokers.estimated_bytes(batch.ranges)
         for topic in sorted(self.unrecorded.union(batch.topics)):
             self.include(batch, topic)
         for where, at in old.items():
@@ -187,26 +175,6 @@ class Planner:
             unmoved = {n: replace(at, start=at.end) for n, at in state.partitions.items()}
             state = replace(state, partitions=unmoved)
         batch.states[topic] = replace(state, **changes)
-
-    def _fetch(
-        self, batch: Batch, old: Mapping[TopicPartition, Position], ends: Offsets, bounds: Bounds
-    ) -> None:
-        """Read from each partition's last ingested record, to see that the log is the same."""
-        wanted = []
-        for where, at in old.items():
-            start = at.last.offset if at.last and at.last.offset >= bounds[where].low else at.end
-            wanted.append(OffsetRange(*where, start, ends[where]))
-        if (fetched := self.brokers.fetch(wanted, DRIVER_BYTES_MAX)) is None:
-            return
-        new, doubtful = {}, {}
-        for where, records in fetched.items():
-            at = old[where]
-            new[where] = [each for each in records if each.offset() >= at.end]
-            before = [anchor_of(each) for each in records if each.offset() < at.end]
-            if before != [at.anchor]:
-                doubtful[where] = at
-        self._check_logs(doubtful, bounds)
-        batch.fetched, batch.is_verified = new, not doubtful
 
     def commit(self, batch: Batch, number: int, append: Append, **more: Any) -> Appended:
         """Commit a batch under a claimed number; see `Journal.commit`."""
@@ -232,12 +200,7 @@ class Planner:
 
     def _include_losses(self, batch: Batch) -> None:
         """Record the offsets that the batch's readers have passed after `orderwire log repair`."""
-        fetched, sparse = batch.fetched or {}, []
-        for each in batch.ranges:
-            records = fetched.get(TopicPartition(each.topic, each.partition), ())
-            if len(records) < each.end - each.start:
-                sparse.append(each)
-        for each in self.brokers.lost_offsets(sparse):
+        for each in self.brokers.lost_offsets(batch.ranges):
             lost = Skipped(**each._asdict(), records=each.end - each.start, reason="corrupt")
             known = batch.states[each.topic].skipped
             if lost not in known:
@@ -245,13 +208,11 @@ class Planner:
 
     def _verify(self, batch: Batch) -> None:
         """Check, after a batch was read, that the logs are still those that it was planned from."""
-        if batch.is_verified:
-            return
         ids = self.brokers.topic_ids(batch.topics)
         for topic in batch.topics:
             if ids.get(topic) != self.states[topic].topic_id:
                 raise _recreated(topic)
-        if batch.ranges and batch.fetched is None:
+        if batch.ranges:
             bounds = named(self.brokers.bounds(batch.topics))
             moved = [TopicPartition(each.topic, each.partition) for each in batch.ranges]
             self._check_logs({where: self.position(where) for where in moved}, bounds)

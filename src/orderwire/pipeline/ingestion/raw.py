@@ -13,6 +13,7 @@ from pyspark.sql import functions as F
 from orderwire.pipeline import lake_files
 from orderwire.pipeline.errors import InterferenceError, PipelineError
 from orderwire.pipeline.ingestion import shares
+from orderwire.pipeline.ingestion.jobs import map_tasks
 from orderwire.pipeline.ingestion.journal import RAW, Append
 from orderwire.pipeline.ingestion.log import IngestLog
 from orderwire.pipeline.ingestion.loop import BATCH_ROWS_PER_CORE, Destination, admit_per_topic
@@ -52,8 +53,13 @@ class RawMessages(Destination):
     def __init__(self, spark: SparkSession, source: TopicSource, lake: Lake) -> None:
         self.spark, self.source, self.lake = spark, source, lake
         has_jvm = hasattr(spark, "_jsc")  # not Spark Connect
-        self.takes_fetched = self.table == RAW and has_jvm and source.format == OWN_FORMAT
+        self._is_copied = self.table == RAW and has_jvm and source.format == OWN_FORMAT
         self._cores = spark.sparkContext.defaultParallelism if has_jvm else 1
+
+    @property
+    def title(self) -> str:
+        """See `Destination.title`."""
+        return f"table {self.table}"
 
     def lock(self, selection: Selection, held: ExitStack) -> tuple[Lake, str]:
         """See `Destination.lock`."""
@@ -88,7 +94,7 @@ class RawMessages(Destination):
         try:
             if not batch.ranges:
                 self.land_frame(batch, None)
-            elif self.takes_fetched:
+            elif self._is_copied:
                 self._copy(batch)
             else:
                 self.land_frame(batch, self.source.read_ranges(self.spark, batch.ranges))
@@ -114,9 +120,9 @@ class RawMessages(Destination):
         planner, journal = self.planner, self.planner.journal
         folder = journal.folder(number := journal.claim())
         client = tuple(self.source.native_settings().items())
-        parts = shares.divide(client, batch.ranges, batch.fetched, self._cores)
+        parts = shares.divide(client, batch.ranges, batch.estimated_bytes, self._cores)
         task = partial(shares.copy_records, folder)
-        reports = shares.map_tasks(self.spark, task, parts, in_driver=batch.fetched is not None)
+        reports = map_tasks(self.spark, task, parts)
         rows = {name: count for written, _ in reports for name, count in written.items()}
         batch.arrivals = [parcel for _, parcels in reports for parcel in parcels]
         with self.lake.files_lock(RAW):

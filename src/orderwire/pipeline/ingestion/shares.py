@@ -1,13 +1,11 @@
 """The records that one task reads: ranges of any number of topics."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
-from typing import Any, TypeVar
 
 import pyarrow as pa
-from pyspark.sql import SparkSession
 
 from orderwire.kernel.files import make_directories
 from orderwire.pipeline.account.arrivals import Parcel
@@ -17,19 +15,20 @@ from orderwire.pipeline.lake_files import NOT_SHARED, TASKS_PER_CORE
 from orderwire.pipeline.source import offsets
 from orderwire.pipeline.source.arrow import mixed_batches, record_batches
 from orderwire.pipeline.source.client import ReadLimits, fewer_collections
-from orderwire.pipeline.source.kafka_client import CLIENTS, Polled
-from orderwire.pipeline.source.offsets import OffsetRange, TopicPartition
+from orderwire.pipeline.source.kafka_client import CLIENTS
+from orderwire.pipeline.source.offsets import OffsetRange
 from orderwire.pipeline.storage.parts import PartWriter
 from orderwire.pipeline.tables import TABLES
 from orderwire.trace.locations import Location
 
 CLIENT_IDLE_MS = 60_000
 TASK_ROWS_MIN = 100_000
+ONE_TASK_ROWS_MAX, ONE_TASK_BYTES_MAX = 100_000, 8 << 20
+"""A batch of up to this size is one task, because more tasks and files cost more than they save."""
 SHORT_RANGE_ROWS = 2_000
 """Shorter ranges are read together, because starting a read costs more than their records."""
 _SOURCE_NAMES = {"timestamp_ms": "timestampMs", "timestamp_type": "timestampType"}
 
-T = TypeVar("T")
 Settings = tuple[tuple[str, str], ...]
 
 
@@ -39,17 +38,11 @@ class Share:
 
     client: Settings
     ranges: Sequence[OffsetRange]
-    fetched: Sequence[Polled] | None = None
-    """Their records, if the driver has read them. Such a share cannot be sent to an executor."""
 
     def read(self, columns: pa.Schema) -> Iterator[pa.RecordBatch]:
         """Yield some columns of `raw_messages`. A batch may hold several topics."""
         wanted = pa.schema(c.with_name(_SOURCE_NAMES.get(c.name, c.name)) for c in columns)
-        if self.fetched is None:
-            batches = self._from_brokers(wanted)
-        else:
-            batches = iter(mixed_batches(self.fetched, wanted) if self.fetched else ())
-        for batch in batches:
+        for batch in self._from_brokers(wanted):
             yield batch.rename_columns(columns.names)
 
     def _from_brokers(self, columns: pa.Schema) -> Iterator[pa.RecordBatch]:
@@ -74,31 +67,19 @@ class Share:
 def divide(
     client: Settings,
     ranges: Sequence[OffsetRange],
-    fetched: Mapping[TopicPartition, Sequence[Polled]] | None,
+    estimated_bytes: int,
     cores: int,
     task_rows_min: int = TASK_ROWS_MIN,
 ) -> list[Share]:
     """Divide ranges among tasks, each of which writes its own files."""
-    if fetched is not None:
-        records = [each for r in ranges for each in fetched[TopicPartition(r.topic, r.partition)]]
-        return [Share(client, ranges, records)]
     rows = sum(each.end - each.start for each in ranges)
+    if ranges and rows <= ONE_TASK_ROWS_MAX and estimated_bytes <= ONE_TASK_BYTES_MAX:
+        return [Share(client, ranges)]
     if len(ranges) <= TASKS_PER_CORE * cores:
         pieces = offsets.split(ranges, min(cores, rows // task_rows_min))
         return [Share(client, [each]) for each in pieces]
     by_size = sorted(ranges, key=lambda each: each.end - each.start)
     return [Share(client, sorted(by_size[at::cores])) for at in range(cores)]
-
-
-def map_tasks(
-    spark: SparkSession, task: Callable[[Any], T], items: Sequence[Any], *, in_driver: bool
-) -> list[T]:
-    """Return a task's result for each item, from one Spark job or from this process."""
-    if in_driver or not items:
-        return [task(item) for item in items]
-    context = spark.sparkContext
-    slices = min(len(items), TASKS_PER_CORE * context.defaultParallelism)
-    return context.parallelize(items, slices).map(task).collect()
 
 
 def by_topic(records: pa.RecordBatch) -> Iterator[pa.RecordBatch]:

@@ -194,6 +194,10 @@ class KafkaClient:
         return found
 
     def last_records(self, wanted: list[OffsetRange]) -> Anchors:
+        """Identify the last record of each range that has one."""
+        return {where: anchor_of(record) for where, record in self.last_polled(wanted).items()}
+
+    def last_polled(self, wanted: list[OffsetRange]) -> dict[TopicPartition, Polled]:
         """Return the last record of each range that has one, reading all ranges at once."""
         consumer, limits = self._consumer, ReadLimits()
         left = {TopicPartition(each.topic, each.partition): each for each in wanted}
@@ -222,7 +226,7 @@ class KafkaClient:
                     consumer.incremental_unassign([ClientPartition(*where)])
         finally:
             consumer.unassign()
-        return {where: anchor_of(record) for where, record in last.items()}
+        return last
 
     def lost_offsets(self, read: Sequence[OffsetRange]) -> list[OffsetRange]:
         """Return the parts of these ranges that the brokers have lost to corruption."""

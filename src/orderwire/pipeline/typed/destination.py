@@ -105,6 +105,11 @@ class TypedTable(Landing, Destination):
         self._staged_letters = 0
         self.delay_s = BIRTH_DELAY_S if self.payload_format == "sparkplug" else 0.0
 
+    @property
+    def title(self) -> str:
+        """See `Destination.title`."""
+        return f"table {self.table}"
+
     def lock(self, selection: Selection, held: ExitStack) -> tuple[Lake, str]:
         """See `Destination.lock`."""
         held.enter_context(self.locked())
@@ -112,7 +117,7 @@ class TypedTable(Landing, Destination):
 
     def open(self, planner: Planner) -> None:
         """See `Destination.open`. It also applies new declarations."""
-        self.planner, self.in_driver = planner, False
+        self.planner = planner
         self._open_target()
         journal, accept = planner.journal, planner.recovery.accept_deleted_rows
         added = dead_letters.resume(journal, accept_deleted_rows=accept)
@@ -208,7 +213,7 @@ class TypedTable(Landing, Destination):
         planner, upsert = self.planner, self.target.upsert
         number, topics = planner.journal.claim(), batch.topics or sorted(retried)
         planner.journal.check_fence()
-        self.in_driver, self._staged_letters = batch.fetched is not None, 0
+        self._staged_letters = 0
         task = self._task(number, topics)
         with ExitStack() as held:
             if self.transform is not None or upsert:
@@ -268,7 +273,7 @@ class TypedTable(Landing, Destination):
         self, task: DecodeTask, batch: Batch, retried: Mapping[str, list[str]]
     ) -> list[Part]:
         origins = letters_of(retried) or shares.divide(
-            self._client, batch.ranges, batch.fetched, self._cores
+            self._client, batch.ranges, batch.estimated_bytes, self._cores
         )
         needs_names = task.extra == kinds.NAME_COLUMNS and not task.shared
         shared = self.planner.shared if needs_names else None

@@ -13,7 +13,8 @@ from pyspark.sql import SparkSession
 
 from orderwire.pipeline.errors import InterferenceError, OptionError
 from orderwire.pipeline.executors import prepare_executors
-from orderwire.pipeline.ingestion.shares import make_folder, map_tasks
+from orderwire.pipeline.ingestion.jobs import described, map_tasks
+from orderwire.pipeline.ingestion.shares import ONE_TASK_BYTES_MAX, make_folder
 from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.lake_files import TASKS_PER_CORE, reported_files
 from orderwire.pipeline.storage.parts import dataset
@@ -34,8 +35,6 @@ from orderwire.trace.locations import Location
 
 _LOG = logging.getLogger(__name__)
 COMMIT_ATTEMPTS_MAX = 10
-DRIVER_TABLE_BYTES_MAX = 8 << 20
-"""For a small batch, the driver also searches and rewrites a table of up to this size."""
 
 
 def check_table_name(lake: Lake, table: str) -> None:
@@ -69,7 +68,8 @@ def append_stored(
         if lake.recorded(table, application) is not None:
             return 0, 0
         task = landing.plain_task(application, 0, extra)
-        staged = landing.stage(task, parts)
+        with described(spark, f"ingest into table {table}: {application}"):
+            staged = landing.stage(task, parts)
         for attempt in range(1, COMMIT_ATTEMPTS_MAX + 1):
             before = lake.prepare(table, task.schema(staged.kind))
             if before.transaction_version(application) is not None:
@@ -115,8 +115,6 @@ class Landing:
     guessed: set[str] = field(default_factory=set)
     """The partition columns of a new table that the schema does not declare."""
     advice: Advice = field(default_factory=Advice)
-    in_driver: bool = False
-    """Whether the current batch is too small to be worth a Spark job."""
 
     @property
     def dead_table(self) -> str:
@@ -231,10 +229,10 @@ class Landing:
     def run_tasks(self, task: Callable[[list[Any]], Any], items: Sequence[Any]) -> list[Any]:
         """Divide the items into groups, and return the result for each group."""
         sizes = (file["size_bytes"] for file in self.lake.statistics(self.table).values())
-        in_driver = self.in_driver and sum(sizes) <= DRIVER_TABLE_BYTES_MAX
-        tasks = 1 if in_driver else TASKS_PER_CORE * self.spark.sparkContext.defaultParallelism
+        is_small = sum(sizes) <= ONE_TASK_BYTES_MAX
+        tasks = 1 if is_small else TASKS_PER_CORE * self.spark.sparkContext.defaultParallelism
         groups = [list(items[at::tasks]) for at in range(min(len(items), tasks))]
-        return map_tasks(self.spark, task, groups, in_driver=in_driver)
+        return map_tasks(self.spark, task, groups)
 
     def decode(self, task: DecodeTask, parts: Sequence[Part]) -> tuple[Kind, list[Decoded]]:
         """Decode the parts, and report what is unusual about them."""
@@ -261,7 +259,7 @@ class Landing:
             used = {each.encoding for each in known.values() if isinstance(each, Schema)}
             prepare_executors(self.spark, *(n for each in used for n in LIBRARIES.get(each, ())))
             task = replace(task, kind=kind, schemas=known, key_defaults=self.sources.key_defaults)
-            reports = map_tasks(self.spark, task, left, in_driver=self.in_driver)
+            reports = map_tasks(self.spark, task, left)
             done.update(zip(left, reports, strict=True))
             self.sources.look_up({each for report in reports for each in report.missing})
             # Schemas come first, so that no value decides a type that one of them gives.

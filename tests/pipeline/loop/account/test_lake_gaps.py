@@ -41,8 +41,8 @@ from orderwire.pipeline.erasure.device import Device
 from orderwire.pipeline.erasure.erase import erase
 from orderwire.pipeline.erasure.search import files_with
 from orderwire.pipeline.fleet.table import FleetTable
-from orderwire.pipeline.ingestion import planner
-from orderwire.pipeline.ingestion.brokers import NativeBrokers
+from orderwire.pipeline.ingestion import shares
+from orderwire.pipeline.source.kafka_client import KafkaClient
 
 pytestmark = pytest.mark.extended
 
@@ -77,7 +77,7 @@ def delete(plant, offsets):
 
 @kinds(*KINDS)
 def test_holes_at_the_head_in_the_middle_and_at_the_tail(plant, monkeypatch):
-    monkeypatch.setattr(planner, "DRIVER_ROWS_MAX", 2)
+    monkeypatch.setattr(shares, "ONE_TASK_ROWS_MAX", 2)
     robot = Recorder(plant)
     robot.write(3, 4, 4, 8, 9)
     drops = [
@@ -275,12 +275,13 @@ def test_expired_records_count_once(plant):
 def test_unused_offsets_explain_holes_only_in_a_compacted_topic(plant, policy, lost):
     robot = Recorder(plant, config={"cleanup.policy": policy})
     robot.write(1, 2, 3, 4, 6)
-    fetch = NativeBrokers.fetch
+    read = KafkaClient.read
 
     def without_two(*given):
-        return {where: [found[0], *found[3:]] for where, found in fetch(*given).items()}
+        for records in read(*given):
+            yield [each for each in records if each.offset() not in (1, 2)]
 
-    with patch.object(NativeBrokers, "fetch", without_two):
+    with patch.object(KafkaClient, "read", without_two):
         assert ingested(plant)[-1] == ("lost", 1, None, 4, 6)
     assert totals(report(plant)) == (3, 0, lost, 0)
 
