@@ -16,7 +16,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
-from itertools import takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -32,6 +31,7 @@ from orderwire.kernel.paths import UnsupportedLocationError
 from orderwire.pipeline import lake_files
 from orderwire.pipeline.errors import InterferenceError, LakeError, LakeLocationError, OptionError
 from orderwire.pipeline.storage import commits, definition, delta_log, parts, statistics
+from orderwire.pipeline.storage.delta_log import COMMIT_KEY as COMMIT_KEY
 from orderwire.pipeline.storage.lease import leased
 from orderwire.pipeline.storage.snapshot import Snapshot, delta_arguments
 from orderwire.pipeline.storage.statistics import file_statistics as file_statistics
@@ -50,8 +50,6 @@ if TYPE_CHECKING:
 
 ROW_GROUP_ROWS = parts.ROW_GROUP_ROWS
 COMPRESSION = parts.COMPRESSION
-COMMIT_KEY = "orderwire"
-"""The key of our metadata in a Delta commit's `commitInfo`."""
 LOCK_SECONDS = 2.0
 """How long a writer waits for a predecessor that is shutting down."""
 CREATE_SECONDS = 60.0
@@ -59,9 +57,6 @@ FILES_LOCK_SECONDS = 3_600.0
 """Longest wait for a vacuum, or for another trace topic's batch."""
 _MISREAD = re.compile(r"%[0-9A-Fa-f]{2}|[\\\x00-\x1f\x7f\udc80-\udcff]")
 """deltalake decodes a path twice and turns backslashes into slashes: it opens another table."""
-_KEEPS_ROWS = re.compile(
-    "CREATE TABLE|OPTIMIZE|VACUUM.*|ADD .*|DROP CONSTRAINT|.* TBLPROPERTIES|UPDATE .* METADATA"
-)
 CHECKPOINT_COMMITS = 100
 """Commits between checkpoints of a table's log. Opening a table reads those after the last one."""
 _TABLE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,199}")
@@ -205,17 +200,20 @@ class Lake:
         """Return one entry of `history`; None if the commit has expired or does not exist."""
         if (actions := delta_log.read_commit(self.path(name), version)) is None:
             return None
-        info = next((action["commitInfo"] for action in actions if "commitInfo" in action), None)
-        return {**(info or {}), "version": version}
+        return {**delta_log.commit_info(actions), "version": version}
 
     def removals(self, name: str, after: int) -> tuple[list[str], bool]:
-        """Return other programs' operations after a version that may have removed rows.
+        """Return other programs' operations after a version that removed rows, and restores.
 
         They are listed newest first, with whether the history still reaches back that far.
         """
-        commits = list(takewhile(lambda commit: commit["version"] > after, self.history(name)))
-        reached = commits[-1]["version"] - 1 if commits else self.version(name) or 0
-        return list(filter(None, map(removal, commits))), reached == after
+        operations, newest = list[str](), self.version(name) or 0
+        for version in range(newest, after, -1):
+            if (actions := delta_log.read_commit(self.path(name), version)) is None:
+                return operations, False
+            if operation := delta_log.removal(actions):
+                operations.append(operation)
+        return operations, newest >= after
 
     def files_where(self, name: str, keep: Callable[[dict[str, Any]], bool]) -> list[str]:
         """The files whose statistics `keep` accepts.
@@ -709,15 +707,6 @@ class Lake:
                 "support; rewrite the table without these features"
             )
         return table
-
-
-def removal(commit: Mapping[str, Any]) -> str | None:
-    """Return the operation of another program's commit if it may have removed rows."""
-    operation: str = commit.get("operation", "UNKNOWN")
-    appends = commit.get("operationParameters", {}).get("mode") == "Append"
-    return (
-        None if COMMIT_KEY in commit or appends or _KEEPS_ROWS.fullmatch(operation) else operation
-    )
 
 
 def spark_schema(name: str) -> "StructType":

@@ -6,7 +6,8 @@ from typing import Any, TypeVar
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.ingestion.log import IngestCommit, IngestLog
 from orderwire.pipeline.ingestion.records import Record, Records, batch_in
-from orderwire.pipeline.lake import Lake, removal
+from orderwire.pipeline.lake import Lake
+from orderwire.pipeline.storage import delta_log
 
 EXPIRED = "an operation that is no longer in its history"
 
@@ -82,13 +83,14 @@ def _search(
     Returns the result, the version at which the search ended, and the removals after it.
     """
     removals: list[str] = []
-    while version > 0 and (info := lake.commit_info(table, version)):
+    while version > 0 and (actions := delta_log.read_commit(lake.path(table), version)):
+        info = delta_log.commit_info(actions) | {"version": version}
         if (found := find(info)) is not None:
             return found, version, removals
-        if info.get("operation") == "RESTORE":
+        if info.get("operation") == delta_log.RESTORE:
             version = _restored_version(lake, table, info)
             continue
-        if operation := removal(info):
+        if operation := delta_log.removal(actions):
             removals.append(operation)
         version -= 1
     return None, version, removals

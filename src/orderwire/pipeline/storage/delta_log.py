@@ -1,7 +1,7 @@
 """Read from a Delta log what deltalake does not report."""
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 from urllib.parse import unquote
 
@@ -9,6 +9,10 @@ import pyarrow.parquet as pq
 
 from orderwire.kernel.paths import local_path
 from orderwire.trace.locations import Location, locate, open_input
+
+COMMIT_KEY = "orderwire"
+"""The key of our metadata in a Delta commit's `commitInfo`."""
+RESTORE = "RESTORE"
 
 
 def log_file(root: Location, version: int, suffix: str = "json") -> Location:
@@ -43,6 +47,27 @@ def read_commit(root: Location, version: int) -> list[dict[str, Any]] | None:
     if (content := commit_content(root, version)) is None:
         return None
     return [json.loads(line) for line in content.splitlines() if line.strip()]
+
+
+def commit_info(actions: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """Return the `commitInfo` among a commit's actions. It is optional."""
+    return next((action["commitInfo"] for action in actions if "commitInfo" in action), None) or {}
+
+
+def removal(actions: Sequence[Mapping[str, Any]]) -> str | None:
+    """Return the operation of another program's commit if it removed rows, or is a restore.
+
+    Only a `remove` action with `dataChange` takes rows out of a table. That includes a deletion
+    vector, for which the writer removes the file and adds it again. A restore counts even without
+    one, because it also undoes batches that added no file.
+    """
+    info = commit_info(actions)
+    if COMMIT_KEY in info:
+        return None
+    operation: str = info.get("operation") or "UNKNOWN"
+    removed = (action["remove"] for action in actions if action.get("remove"))
+    changes_data = any(file.get("dataChange", True) for file in removed)
+    return operation if changes_data or operation == RESTORE else None
 
 
 def logged_statistics(root: Location, version: int, paths: Iterable[str]) -> dict[str, str | None]:
