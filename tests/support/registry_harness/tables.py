@@ -55,7 +55,8 @@ class Table:
             reset_folder(folder := self.lake.batch_folder("t", "test", self.offset))
             task = DecodeTask(
                 (), kinds.declared_part(kind) if declared_only else kind, 0, folder,
-                self.lake.root / "dead", declared_only, value_framing=opened.value_framing,
+                self.lake.root / "dead", declared_only=declared_only,
+                value_framing=opened.value_framing,
                 key_framing=opened.key_framing("orders", upsert=upsert),
             )  # fmt: skip
             while True:

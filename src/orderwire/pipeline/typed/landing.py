@@ -141,7 +141,7 @@ class Landing:
         dead_folder = self.lake.batch_folder(self.dead_table, application, batch)
         partition_by = self.target.partition_by
         return DecodeTask(
-            (), self.kind, batch, folder, dead_folder, False, partition_by, extra=extra
+            (), self.kind, batch, folder, dead_folder, partition_by=partition_by, extra=extra
         )
 
     def stage(self, task: DecodeTask, parts: Sequence[Part]) -> StagedRows:

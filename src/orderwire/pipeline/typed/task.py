@@ -1,8 +1,11 @@
-"""What an executor runs: a range of offsets to Parquet files, without passing through the JVM."""
+"""What an executor runs: records to Arrow tables of rows, and an ingest's tables to Parquet files.
+
+The records and rows of an ingest do not pass through the JVM.
+"""
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
@@ -128,15 +131,20 @@ class Decoded:
     """The numbers of its records, if the part has a true attribute `is_new`."""
 
 
+class Refused(NamedTuple):
+    """Records that have no row."""
+
+    records: pa.RecordBatch
+    reasons: list[str]
+
+
 @dataclass(frozen=True)
-class DecodeTask:
-    """Decodes the ranges of one batch."""
+class Decoding:
+    """How records become rows, in a table or in a DataFrame."""
 
     client: tuple[tuple[str, str], ...]
     kind: Kind
-    batch: int
-    folder: Location
-    dead_letter_folder: Location
+    _: KW_ONLY
     declared_only: bool = False
     partition_by: tuple[str, ...] = ()
     upsert: bool = False
@@ -163,141 +171,39 @@ class DecodeTask:
         columns = columns.append(DATE) if DATE.name in self.partition_by else columns
         return pa.schema([*columns, *self.extra])
 
+
+@dataclass(frozen=True)
+class DecodeTask(Decoding):
+    """Decodes the ranges of one batch into files."""
+
+    batch: int
+    folder: Location
+    dead_letter_folder: Location
+
     def __call__(self, wanted: Part) -> Decoded:
         """Write each record of a range as a row or as a dead letter."""
         if isinstance(self.folder, Path) and not self.folder.is_dir():
             raise LakeError(f"an executor cannot see {self.folder}. {NOT_SHARED}")
-        decoder, kinds = PayloadDecoder(self.kind, declared_only=self.declared_only), [self.kind]
-        grouper, declared, notes = Grouper(self.schemas), False, Counter[str]()
+        run = RowMaker(self)
         rows = PartitionWriter(self.folder, () if self.upsert else self.partition_by)
         dead, arrivals = PartWriter(self.dead_letter_folder), Collector()
-        notation = self.kind.notation or Notation()
-        bytes_max = EXPANDED_BYTES if self.expand or notation.csv_fields else BATCH_BYTES
-        for batch in (part for each in self._read(wanted) for part in sliced(each, bytes_max)):
+        for batch in run.sliced(self._read(wanted)):
             if getattr(wanted, "is_new", False):
                 arrivals.add(batch)
-            if REFUSAL in batch.schema.names:
-                dead.write(self._dead_letters(batch, batch[REFUSAL].to_pylist()))
-                continue
-            if not len(allowed := self._without_forbidden_names(batch, dead)):
-                continue
-            records = self._with_tombstones(allowed)
-            if notation.csv_fields and not self.upsert:
-                records = _one_per_line(records, notation)
-            grouper.topic = records["topic"][0].as_py() or ""
-            changed = self.changes(records, grouper, decoder) if self.changes else None
-            groups, keys = (
-                ([], []) if self.expand or self.changes else self._groups(grouper, records)
-            )
-            if grouper.missing and not self.schemas:
-                break  # usually the first records name the only schema
-            if grouper.missing:
-                continue  # find all others, so that one more run suffices
-            declared |= any(not isinstance(g.reader, str) and g.reader.kind.fields for g in groups)
-            if expanded := self.expand and self.expand(records.rename_columns(RECORD.names)):
-                declared, reasons = True, expanded.reasons
-                fields = decoder.conform(expanded.values, expanded.kind, _raw(records, expanded))
-            elif changed:
-                records, fields, reasons = changed.records, changed.fields, changed.reasons
-                declared, notes = declared or changed.declared, notes + changed.notes
-            else:
-                fields, reasons = _decode(decoder, records, groups, keyed=self.upsert)
-            if changed:
-                decoded_keys, types = [changed.keys, pa.nulls(len(records))], changed.types
-            else:
-                decoded_keys = (
-                    key_columns(records["key"], keys, self.key_defaults) if self.key_framing else []
-                )
-                types = type_columns(records["value"], groups)
-            if decoder.kind is not kinds[-1]:
-                kinds.append(decoder.kind)
-            if reasons:
-                dead.write(self._dead_letters(records.take(list(reasons)), [*reasons.values()]))
-            if expanded:
-                # The metadata is repeated for each row, and a value only shows a tombstone.
-                cut = pc.binary_slice(records["value"], 0, 0)
-                records = _with_values(records, cut).take(expanded.records)
-                types = [each.take(expanded.records) for each in types]
-            elif reasons:
-                records = records.take(kept := np.delete(np.arange(len(records)), list(reasons)))
-                decoded_keys = [each.take(kept) for each in decoded_keys]
-                types = [each.take(kept) for each in types]
-            *own, raw = fields.columns
-            schema = self.schema(decoder.kind)
-            order = order_columns(records["topic"], records["partition"], records["headers"])
-            given = {name: records[name] for name in records.schema.names[len(RECORD) :]}
-            if self.extra == NAME_COLUMNS and not given:
-                given = name_columns(records, order["_stream_topic"], shared=self.shared)
-            extra = [given.pop(column.name) for column in self.extra]
-            order = {**order, **given}
-            ordering = [order[name] for name in schema.names[len(own) :] if name in order]
-            timestamps_ms = records.column(_KEPT.index("timestamp_ms"))
-            special = expanded or changed
-            sourced = special.sourced if special else None
-            metadata = [
-                *records.columns[: len(_KEPT)],
-                *ordering,
-                *types,
-                *source_columns(records, fields, order["_stamp_ns"], timestamps_ms, sourced),
-                records["value"].is_null(),
-            ]
-            for name in set(self.partition_by) & set(fields.schema.names):
-                if fields[name].type == pa.string():  # Delta reads an empty partition value as null
-                    empty = pc.fill_null(pc.equal(fields[name], ""), False)
-                    raw = pc.if_else(empty, records["value"], raw)
-            day = [_day(timestamps_ms)] if DATE.name in self.partition_by else []
-            rows.write(pa.table([*own, *metadata, raw, *decoded_keys, *day, *extra], schema))
-        found = frozenset(grouper.missing), tuple(decoder.writers), frozenset(decoder.inexact)
-        return Decoded(
-            kinds,
-            declared,
-            rows.close(),
-            dead.close(),
-            *found,
-            notes + decoder.notes,
-            arrivals.parcels(),
-        )
+            for piece in run.decode(batch):
+                if isinstance(piece, Refused):
+                    dead.write(self._dead_letters(*piece))
+                else:
+                    rows.write(piece)
+            # Usually the first records name the only schema. Otherwise the task goes on to find
+            # all others, so that one more run suffices.
+            if run.grouper.missing and not self.schemas:
+                break
+        return run.report(rows.close(), dead.close(), arrivals.parcels())
 
     def _dead_letters(self, records: pa.RecordBatch, reasons: list[str]) -> pa.Table:
         columns = [*records.columns[: len(RECORD)], reasons, [self.batch] * len(reasons)]
         return pa.table(columns, DEAD_LETTERS)
-
-    def _without_forbidden_names(self, records: pa.RecordBatch, dead: PartWriter) -> pa.RecordBatch:
-        """Write the records that claim another source's name as dead letters."""
-        forbidden = forbidden_names(records)
-        if not forbidden.true_count:
-            return records
-        reasons = [FORBIDDEN_NAME] * forbidden.true_count
-        dead.write(self._dead_letters(records.filter(forbidden), reasons))
-        return records.filter(pc.invert(forbidden))
-
-    def _with_tombstones(self, records: pa.RecordBatch) -> pa.RecordBatch:
-        """Make empty values without a schema null, as MQTT clears a retained message with one.
-
-        Only from MQTT do they delete an upserted row, or replace a record with a schema id.
-        """
-        empty = pc.equal(pc.binary_length(records["value"]), 0).fill_null(False)
-        if self.value_framing == "unframed" or not empty.true_count:
-            return records
-        cleared = np.full(len(records), not self.upsert and self.value_framing != "confluent")
-        cleared[[row for row, via in _header(records, _VIA) if b"mqtt://" in via]] = True
-        for name in (SCHEMA_HEADER, "__value_schema_id"):
-            cleared[[row for row, _ in _header(records, name)]] = False
-        return _with_values(records, pc.if_else(pc.and_(empty, cleared), None, records["value"]))
-
-    def _groups(self, grouper: Grouper, records: pa.RecordBatch) -> tuple[list[Group], list[Group]]:
-        """Divide the values and the keys by schema."""
-        rows, names = header_arrays(records, SCHEMA_HEADER)
-        named = {
-            name.as_py(): rows.filter(pc.equal(names, name)).unique().to_numpy()
-            for name in names.unique()
-        }
-        in_headers = dict(_header(records, "__value_schema_id")) if self.value_framing else {}
-        values = grouper.groups(records["value"], "value", self.value_framing, named, in_headers)
-        if not self.key_framing:
-            return values, []
-        in_headers = dict(_header(records, "__key_schema_id"))
-        return values, grouper.groups(records["key"], "key", self.key_framing, {}, in_headers)
 
     def _read(self, wanted: Part) -> Iterator[pa.RecordBatch]:
         if isinstance(wanted, Retry):
@@ -309,6 +215,158 @@ class DecodeTask:
             yield from read_range(self.client, wanted)
         else:
             yield from filter(len, wanted.records())
+
+
+class RowMaker:
+    """Decodes batches of records to Arrow tables, and keeps what it learns about their types."""
+
+    def __init__(self, decoding: Decoding, decoder: PayloadDecoder | None = None) -> None:
+        self.decoding, self.grouper = decoding, Grouper(decoding.schemas)
+        self.decoder = decoder or PayloadDecoder(
+            decoding.kind, declared_only=decoding.declared_only
+        )
+        self._notation = decoding.kind.notation or Notation()
+        self._kinds, self._declared, self._notes = [decoding.kind], False, Counter[str]()
+
+    def sliced(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        """Cut batches to the size that `decode` takes."""
+        expands = self.decoding.expand or self._notation.csv_fields
+        for batch in batches:
+            yield from sliced(batch, EXPANDED_BYTES if expands else BATCH_BYTES)
+
+    def decode(self, batch: pa.RecordBatch) -> list[pa.Table | Refused]:
+        """Return the rows and the refused records. They are incomplete if `grouper.missing`."""
+        if REFUSAL in batch.schema.names:
+            return [Refused(batch, batch[REFUSAL].to_pylist())]
+        pieces: list[pa.Table | Refused] = []
+        if (forbidden := forbidden_names(batch)).true_count:
+            pieces.append(Refused(batch.filter(forbidden), [FORBIDDEN_NAME] * forbidden.true_count))
+            batch = batch.filter(pc.invert(forbidden))
+        if len(batch):
+            pieces += self._allowed(self._with_tombstones(batch))
+        return pieces
+
+    def report(
+        self, files: dict[str, int], dead_letters: dict[str, int], arrivals: list[Parcel]
+    ) -> Decoded:
+        """Return what the batches so far have shown."""
+        decoder = self.decoder
+        found = frozenset(self.grouper.missing), tuple(decoder.writers), frozenset(decoder.inexact)
+        notes = self._notes + decoder.notes
+        return Decoded(self._kinds, self._declared, files, dead_letters, *found, notes, arrivals)
+
+    def _allowed(self, records: pa.RecordBatch) -> Iterator[pa.Table | Refused]:
+        decoding, decoder, grouper = self.decoding, self.decoder, self.grouper
+        if self._notation.csv_fields and not decoding.upsert:
+            records = _one_per_line(records, self._notation)
+        grouper.topic = records["topic"][0].as_py() or ""
+        changed = decoding.changes(records, grouper, decoder) if decoding.changes else None
+        groups, keys = ([], []) if decoding.expand or decoding.changes else self._groups(records)
+        if grouper.missing:
+            return
+        self._declared |= any(
+            not isinstance(group.reader, str) and group.reader.kind.fields for group in groups
+        )
+        if expanded := decoding.expand and decoding.expand(records.rename_columns(RECORD.names)):
+            self._declared, reasons = True, expanded.reasons
+            fields = decoder.conform(expanded.values, expanded.kind, _raw(records, expanded))
+        elif changed:
+            records, fields, reasons = changed.records, changed.fields, changed.reasons
+            self._declared |= changed.declared
+            self._notes += changed.notes
+        else:
+            fields, reasons = _decode(decoder, records, groups, keyed=decoding.upsert)
+        if changed:
+            decoded_keys, types = [changed.keys, pa.nulls(len(records))], changed.types
+        else:
+            defaults = decoding.key_defaults
+            decoded_keys = (
+                key_columns(records["key"], keys, defaults) if decoding.key_framing else []
+            )
+            types = type_columns(records["value"], groups)
+        if decoder.kind is not self._kinds[-1]:
+            self._kinds.append(decoder.kind)
+        if reasons:
+            yield Refused(records.take(list(reasons)), [*reasons.values()])
+        if expanded:
+            # The metadata is repeated for each row, and a value only shows a tombstone.
+            cut = pc.binary_slice(records["value"], 0, 0)
+            records = _with_values(records, cut).take(expanded.records)
+            types = [each.take(expanded.records) for each in types]
+        elif reasons:
+            records = records.take(kept := np.delete(np.arange(len(records)), list(reasons)))
+            decoded_keys = [each.take(kept) for each in decoded_keys]
+            types = [each.take(kept) for each in types]
+        special = expanded or changed
+        yield self.rows(records, fields, types, decoded_keys, special.sourced if special else None)
+
+    def rows(
+        self,
+        records: pa.RecordBatch,
+        fields: pa.Table,
+        types: list[pa.Array],
+        decoded_keys: list[pa.Array],
+        sourced: Sourced | None,
+    ) -> pa.Table:
+        """Add the metadata columns, given each row's record, and its fields followed by `_raw`."""
+        decoding = self.decoding
+        *own, raw = fields.columns
+        schema = decoding.schema(self.decoder.kind)
+        order = order_columns(records["topic"], records["partition"], records["headers"])
+        given = {name: records[name] for name in records.schema.names[len(RECORD) :]}
+        if decoding.extra == NAME_COLUMNS and not given:
+            given = name_columns(records, order["_stream_topic"], shared=decoding.shared)
+        extra = [given.pop(column.name) for column in decoding.extra]
+        order = {**order, **given}
+        ordering = [order[name] for name in schema.names[len(own) :] if name in order]
+        timestamps_ms = records.column(_KEPT.index("timestamp_ms"))
+        metadata = [
+            *records.columns[: len(_KEPT)],
+            *ordering,
+            *types,
+            *source_columns(records, fields, order["_stamp_ns"], timestamps_ms, sourced),
+            records["value"].is_null(),
+        ]
+        for name in set(decoding.partition_by) & set(fields.schema.names):
+            if fields[name].type == pa.string():  # Delta reads an empty partition value as null
+                empty = pc.fill_null(pc.equal(fields[name], ""), False)
+                raw = pc.if_else(empty, records["value"], raw)
+        day = [_day(timestamps_ms)] if DATE.name in decoding.partition_by else []
+        return pa.table([*own, *metadata, raw, *decoded_keys, *day, *extra], schema)
+
+    def _with_tombstones(self, records: pa.RecordBatch) -> pa.RecordBatch:
+        """Make empty values without a schema null, as MQTT clears a retained message with one.
+
+        Only from MQTT do they delete an upserted row, or replace a record with a schema id.
+        """
+        decoding = self.decoding
+        empty = pc.equal(pc.binary_length(records["value"]), 0).fill_null(False)
+        if decoding.value_framing == "unframed" or not empty.true_count:
+            return records
+        cleared = np.full(
+            len(records), not decoding.upsert and decoding.value_framing != "confluent"
+        )
+        cleared[[row for row, via in _header(records, _VIA) if b"mqtt://" in via]] = True
+        for name in (SCHEMA_HEADER, "__value_schema_id"):
+            cleared[[row for row, _ in _header(records, name)]] = False
+        return _with_values(records, pc.if_else(pc.and_(empty, cleared), None, records["value"]))
+
+    def _groups(self, records: pa.RecordBatch) -> tuple[list[Group], list[Group]]:
+        """Divide the values and the keys by schema."""
+        decoding, grouper = self.decoding, self.grouper
+        rows, names = header_arrays(records, SCHEMA_HEADER)
+        named = {
+            name.as_py(): rows.filter(pc.equal(names, name)).unique().to_numpy()
+            for name in names.unique()
+        }
+        in_headers = dict(_header(records, "__value_schema_id")) if decoding.value_framing else {}
+        values = grouper.groups(
+            records["value"], "value", decoding.value_framing, named, in_headers
+        )
+        if not decoding.key_framing:
+            return values, []
+        in_headers = dict(_header(records, "__key_schema_id"))
+        return values, grouper.groups(records["key"], "key", decoding.key_framing, {}, in_headers)
 
 
 def read_range(
