@@ -2,10 +2,12 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, TypeVar
 
 from pyspark.sql import SparkSession
 
+from orderwire.pipeline.ingestion.workers import run_task
 from orderwire.pipeline.lake_files import TASKS_PER_CORE
 from orderwire.pipeline.source.offsets import OffsetRange
 
@@ -21,7 +23,7 @@ def map_tasks(spark: SparkSession, task: Callable[[Any], T], items: Sequence[Any
         return []
     context = spark.sparkContext
     slices = min(len(items), TASKS_PER_CORE * context.defaultParallelism)
-    return context.parallelize(items, slices).map(task).collect()
+    return context.parallelize(items, slices).map(partial(run_task, task)).collect()
 
 
 @contextmanager
