@@ -12,12 +12,16 @@ _UNIT_SECONDS = {
     "day": 86_400,
     "week": 604_800,
 }
-_PART = rf"\s*\+?(\d+(?:\.\d+)?|\.\d+)\s+({'|'.join(_UNIT_SECONDS)})s?"
+_PART = rf"\s*(?:([+-])\s*)?(\d+(?:\.\d*)?|\.\d+)\s+({'|'.join(_UNIT_SECONDS)})s?"
+_NO_MONTHS = re.compile(r"(?<![\d.])(0+\s+)(month|year)")
+"""Months and years have no fixed length, so only zero of them is valid."""
 
 
 def interval_seconds(text: str) -> float | None:
     """Return the length of an interval such as `interval 1 day 2 hours`; None if it is invalid."""
-    text = text.strip().lower()
+    text = _NO_MONTHS.sub(r"\1day", text.strip().lower())
     if not re.fullmatch(f"(interval)?({_PART})+", text):
         return None
-    return sum(float(count) * _UNIT_SECONDS[unit] for count, unit in re.findall(_PART, text))
+    parts = re.findall(_PART, text)
+    seconds = sum(float(sign + count) * _UNIT_SECONDS[unit] for sign, count, unit in parts)
+    return seconds if seconds >= 0 else None

@@ -227,17 +227,31 @@ class FileInfo(NamedTuple):
 
 def files_under(folder: Location) -> dict[Location, FileInfo]:
     """List the files below a folder recursively, sorted by path. The folder may be missing."""
-    found: dict[Location, FileInfo] = {}
     if isinstance(folder, S3Path):
-        for info in sorted(_listing(folder, recursive=True), key=lambda info: info.path):
+        return {locate(path): info for path, info in sorted(walk_files(folder))}
+    return dict(sorted((Path(path), info) for path, info in walk_files(folder)))
+
+
+def walk_files(folder: Location, skip: str | None = None) -> Iterator[tuple[str, FileInfo]]:
+    """Yield the files below a folder in any order, except those in its subfolder `skip`.
+
+    Paths are text, which takes far less time and memory in a folder with a million files.
+    """
+    if isinstance(folder, S3Path):
+        for info in _listing(folder, recursive=skip is None):
             if info.is_file:
-                found[S3Path(info.path)] = FileInfo(info.size, info.mtime_ns / 1e9)
-        return found
-    for file in sorted(Path(root, name) for root, _, names in os.walk(folder) for name in names):
-        with suppress(FileNotFoundError):
-            status = file.stat()
-            found[file] = FileInfo(status.st_size, status.st_mtime)
-    return found
+                yield str(S3Path(info.path)), FileInfo(info.size, info.mtime_ns / 1e9)
+            elif skip not in (None, info.base_name):
+                yield from walk_files(S3Path(info.path))
+        return
+    with suppress(FileNotFoundError, NotADirectoryError, PermissionError), os.scandir(folder) as it:
+        for entry in it:
+            if not entry.is_dir():
+                with suppress(FileNotFoundError):
+                    status = entry.stat()
+                    yield entry.path, FileInfo(status.st_size, status.st_mtime)
+            elif entry.name != skip and not entry.is_symlink():
+                yield from walk_files(Path(entry.path))
 
 
 def parquet_dataset(files: Sequence[str], schema: pa.Schema) -> Any:

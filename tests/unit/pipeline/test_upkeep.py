@@ -8,12 +8,15 @@ import time
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
-from deltalake import DeltaTable, QueryBuilder
+from deltalake import DeltaTable, QueryBuilder, write_deltalake
 from lake_filters import append, fill, write
 
 from orderwire.pipeline import Lake, Maintenance, OptionError, PipelineError, vacuum
-from orderwire.pipeline.storage import commits, maintenance, retention, upkeep
+from orderwire.pipeline.storage import commits, maintenance, retention, settings, upkeep
 from orderwire.pipeline.storage.upkeep import Upkeep
+
+FILES, LOG = retention.FILE_RETENTION, retention.LOG_RETENTION
+STORED_SETTINGS = '{"version":1,"retain_hours":1000,"target_mib":5}'
 
 
 class Table:
@@ -40,6 +43,15 @@ class Table:
             rows = DeltaTable(self.root, version=self.versions[batch]).to_pyarrow_table()
             assert sorted(rows["id"].to_pylist()) == list(range(batch + 1))
 
+    def properties(self):
+        return DeltaTable(self.root).metadata().configuration
+
+    def set(self, properties):
+        self.lake.create("t", self.lake.schema("t"), properties=properties)
+
+    def has_first_file(self):
+        return (self.root / "data/test/0").exists()
+
     def count(self, pattern):
         return len(list(self.root.rglob(pattern)))
 
@@ -48,7 +60,6 @@ class Table:
 def table(tmp_path, monkeypatch):
     monkeypatch.setattr("orderwire.pipeline.lake.CHECKPOINT_COMMITS", 5)
     monkeypatch.setattr(upkeep, "CHECKPOINT_COMMITS", 5)
-    monkeypatch.setattr(upkeep, "RETAIN_VERSIONS", 0)
     return Table(tmp_path)
 
 
@@ -58,7 +69,7 @@ def test_files_and_checkpoints_stay_few_and_old_versions_readable(table, caplog)
     reader, snapshot = DeltaTable(table.root), Lake(table.lake.root).existing("t")
     table.add(88)
     assert len(table.lake.files("t")) < 20
-    assert table.count("*.checkpoint.parquet") <= 10
+    assert table.count("*.checkpoint.parquet") <= 13
     assert not (table.root / f"_delta_log/{9:020}.checkpoint.parquet").exists()
     assert len(reader.to_pyarrow_table()) == 12
     query = QueryBuilder().register("t", reader).execute("select id from t where id > 1")
@@ -68,8 +79,8 @@ def test_files_and_checkpoints_stay_few_and_old_versions_readable(table, caplog)
     assert caplog.messages == []
 
 
-def test_a_version_expires_an_hour_after_it_was_superseded(table):
-    table.add(30)
+def test_a_version_expires_after_it_was_superseded_for_the_given_time(table):
+    table.add(30, Maintenance(retain_hours=1))
     table.age(0.6)
     table.add(10)
     table.age(0.6)
@@ -78,10 +89,10 @@ def test_a_version_expires_an_hour_after_it_was_superseded(table):
     assert table.count("part-*") == 21 + 2  # the later batches, and two merged files
     assert table.lake.commit_info("t", 20) is None
     assert Lake(table.lake.root).recorded("t", "test") == 40
+    assert not {FILES, LOG} & table.properties().keys()
 
 
-def test_the_newest_versions_and_uncommitted_files_stay_for_a_week(table, monkeypatch):
-    monkeypatch.setattr(upkeep, "RETAIN_VERSIONS", 1_000)
+def test_by_default_files_stay_for_a_week_and_the_log_for_thirty_days(table):
     table.add(21)
     (uncommitted,) = write(pa.table({"id": [0]}), table.root)
     table.age(167)
@@ -91,33 +102,135 @@ def test_the_newest_versions_and_uncommitted_files_stay_for_a_week(table, monkey
     table.age(2)
     table.add(1)
     assert sorted(map(str, table.root.rglob("part-*"))) == table.lake.files("t")
+    for days, has_log in ((22, True), (2, False)):
+        table.age(days * 24)
+        table.add(1)
+        assert (table.lake.commit_info("t", 0) is not None) == has_log
+    assert not {FILES, LOG} & table.properties().keys()
 
 
 @pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("settings", "properties", "has_files"),
     [
-        (Maintenance(retain_hours=48), {}, True),
+        (Maintenance(retain_hours=1), {FILES: "interval 90 days"}, True),
         (Maintenance(enabled=False), {}, True),
-        (None, {retention.FILE_RETENTION: "interval 2 days"}, True),
-        (None, {retention.LOG_RETENTION: "interval 2 days"}, False),
+        (None, {FILES: "12 WEEKS 6 days"}, True),
+        (None, {FILES: "interval 90 days", LOG: "interval 1 day"}, True),
+        (Maintenance(retain_hours=1), {LOG: "interval 90 days"}, False),
         (None, {retention.LOG_CLEANUP: "false"}, False),
     ],
 )
 def test_settings_and_table_properties_retain_more(table, settings, properties, has_files):
-    table.lake.create("t", table.lake.schema("t"), properties=properties)
+    table.set(properties)
     table.add(21, settings)
-    table.age(47)
+    table.age(89 * 24)
     table.add(1, settings)
-    (first,) = table.lake.files("t", table.versions[0])
-    assert os.path.exists(first) == has_files
-    assert properties.items() <= DeltaTable(table.root).metadata().configuration.items()
+    assert table.has_first_file() == has_files
+    assert table.lake.commit_info("t", 0) is not None
+    assert properties.items() <= table.properties().items()
 
 
-def test_checkpoints_forget_removed_files_after_the_retention(table):
-    table.add(30, Maintenance(retain_hours=0))
+def test_a_table_remembers_its_settings_and_other_programs_keep_its_versions(table, caplog):
+    table.add(21, Maintenance(retain_hours=1_000, target_mib=5))
+    assert table.properties()[FILES] == table.properties()[LOG] == "interval 3600000 seconds"
+    assert table.properties()[settings.PROPERTY] == STORED_SETTINGS
+    table.age(999)
+    table.add(1)
+    assert (vacuum(table.lake, "t").files, caplog.messages) == (0, [])
+    table.add(1, Maintenance(retain_hours=24))
+    (warning,) = caplog.messages
+    assert "for 1000 hours instead of 24" in warning
+    table.check(0)
+    assert settings.in_effect(Maintenance(), table.lake.existing("t")).target_mib == 5
+
+
+@pytest.mark.parametrize("stored", ['{"version":2}', "[]", '{"version":1,"retain_hours":-1}'])
+def test_nothing_is_deleted_under_unreadable_settings(table, stored):
+    table.set({settings.PROPERTY: stored})
+    with pytest.raises(PipelineError, match=r"orderwire\.maintenance=.*or else unset it"):
+        vacuum(table.lake, "t")
+
+
+def test_an_override_shortens_the_retention_for_all_programs(table):
+    table.set({FILES: "interval 90 days"})
+    table.add(30, Maintenance(retain_hours=0, override_retention=True))
+    table.add(1)
+    assert not table.has_first_file()
+    assert table.properties()[FILES] == table.properties()[LOG] == "interval 0 seconds"
     newest = max(table.root.rglob("*.checkpoint.parquet"))
     assert pq.read_table(newest)["remove"].drop_null().to_pylist() == []
+
+
+@pytest.mark.default_cases
+@pytest.mark.parametrize(
+    ("former", "marked", "given", "after", "has_files"),
+    [
+        ("interval 3600 seconds", True, None, "interval 7 days", True),
+        ("interval 3600 seconds", True, 1, "interval 7 days", False),
+        ("interval 3600 seconds", False, None, "interval 3600 seconds", False),
+        ("interval 2592000 seconds", True, None, "interval 2592000 seconds", True),
+    ],
+)
+def test_only_the_hour_that_an_earlier_release_set_is_undone(
+    table, former, marked, given, after, has_files
+):
+    table.set({FILES: former, retention.MAINTAINED: former if marked else "custom"})
+    table.add(21, Maintenance(retain_hours=given))
+    table.age(167)
+    table.add(1)
+    assert (table.properties()[FILES], table.has_first_file()) == (after, has_files)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "interval 90 days",
+        " 90 DAYS ",
+        "INTERVAL 12 weeks 5 day 23 hours 59 minutes 59.5 seconds 500 milliseconds",
+        "interval + 91 days -24 hours 0 months 0 years",
+        "7776000. seconds",
+    ],
+)
+def test_a_vacuum_respects_a_foreign_table_unless_it_is_overridden(table, text, caplog):
+    for mode in ("error", "overwrite"):
+        write_deltalake(table.root / "../other", pa.table({"n": [1]}), mode=mode)
+    table.root = table.root.parent / "other"
+    DeltaTable(table.root).alter.set_table_properties({FILES: text})
+    table.age(90 * 24 - 1)
+    assert (vacuum(table.lake, "other").files, caplog.messages) == (0, [])
+    assert vacuum(table.lake, "other", 168).files == 0
+    assert "add --override-retention" in caplog.text
+    assert vacuum(table.lake, "other", 168, override_retention=True, dry_run=True).files == 1
+    table.age(2)
+    assert (vacuum(table.lake, "other").files, table.lake.version("other")) == (1, 2)
+
+
+@pytest.mark.parametrize("text", ["interval 1 month", "interval -1 day", "10 years", "90", ""])
+def test_a_vacuum_refuses_a_retention_that_delta_refuses(table, text):
+    table.set({FILES: text})
+    with pytest.raises(PipelineError, match="set it to a duration"):
+        vacuum(table.lake, "t")
+
+
+def test_a_longer_vacuum_is_remembered(table):
+    table.add(21)
+    table.age(700)
+    assert vacuum(table.lake, "t", 720).files == vacuum(table.lake, "t").files == 0
+    table.add(1)
+    table.check(0)
+
+
+def test_a_long_log_keeps_few_checkpoints_and_one_near_each_recent_version(tmp_path, monkeypatch):
+    monkeypatch.setattr("pathlib.Path.exists", lambda _: True)
+    kept = []
+    for newest in range(99, 270_000, 100):  # 30 days at a trigger of 10 s
+        kept.append(newest)
+        for file in retention._superseded(tmp_path, kept):
+            kept.remove(int(file.name[:20]))
+    assert len(kept) <= 25
+    for age in (1_000, 8_640, 60_000):
+        assert max(each for each in kept if each <= newest - age) >= newest - 3 * age
 
 
 def test_a_vacuum_deletes_superseded_log_entries(table):

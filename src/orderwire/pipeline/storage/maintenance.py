@@ -1,9 +1,10 @@
 """Status, compaction, repair and vacuum of tables. All are safe during an ingest."""
 
-from collections.abc import Iterator
+import logging
+from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from math import ceil
-from typing import NamedTuple
+from itertools import chain
+from math import ceil, inf
 from urllib.parse import unquote
 
 import msgspec
@@ -15,25 +16,18 @@ from orderwire.pipeline.ingestion.journal import Journal
 from orderwire.pipeline.ingestion.log import RECORDS, Skipped
 from orderwire.pipeline.ingestion.records import APPLICATION
 from orderwire.pipeline.lake import FILES_LOCK_SECONDS, Lake
-from orderwire.pipeline.storage import compaction, ingest_records
+from orderwire.pipeline.storage import compaction, ingest_records, retention, settings
 from orderwire.pipeline.storage.map_evolution import rewrite_outdated
 from orderwire.pipeline.storage.retention import LogFiles, delete, time_before
+from orderwire.pipeline.storage.retention import Retention as Retention
 from orderwire.pipeline.storage.snapshot import Snapshot
 from orderwire.pipeline.typed.latest.state import KEYS
 from orderwire.pipeline.typed.target import UPSERT
-from orderwire.trace.locations import Location, files_under, locate, remove_folder
+from orderwire.trace.locations import FileInfo, Location, locate, remove_folder, walk_files
 
+_LOG = logging.getLogger(__name__)
 ATTEMPTS_MAX = 5
-
-
-class Retention(NamedTuple):
-    """What a vacuum keeps."""
-
-    seconds: float
-    """How long a superseded version stays readable."""
-    longer_seconds: float
-    """The same for the newest `versions`, and for files that another writer may still commit."""
-    versions: int = 0
+CLOCK_SLACK_S = 3_600
 
 
 class TableStatus(msgspec.Struct, frozen=True):
@@ -109,67 +103,116 @@ def repair(lake: Lake, name: str) -> Repaired:
         return Repaired(lake.repair(name, force=True))
 
 
-def vacuum(lake: Lake, name: str, retain_hours: int, *, dry_run: bool = False) -> Vacuumed:
-    """Delete the data files, log entries and commit records that were unused for `retain_hours`.
+def vacuum(
+    lake: Lake,
+    name: str,
+    retain_hours: int | None = None,
+    *,
+    dry_run: bool = False,
+    override_retention: bool = False,
+) -> Vacuumed:
+    """Delete the data files, log entries and commit records that the table no longer retains.
+
+    The table's `delta.deletedFileRetentionDuration` and `delta.logRetentionDuration` apply, or
+    else Delta's defaults of 7 and 30 days. `retain_hours` takes the place of the defaults, and
+    with `override_retention` also of the properties. The table remembers a longer time.
 
     A batch that is not committed yet is kept whatever its age, as is the newest commit record of
     each topic and every record of skipped offsets.
     """
-    seconds = retain_hours * 3_600
+    retention.check_hours(retain_hours, override=override_retention)
     with _maintaining(lake, name):
-        return remove_expired(lake, name, Retention(seconds, seconds), dry_run=dry_run)
+        table = lake.existing(name)
+        if retain_hours is not None and override_retention:
+            seconds = retain_hours * 3_600
+            return remove_expired(lake, name, Retention(seconds, seconds), dry_run=dry_run)
+        remembered = settings.in_effect(settings.Maintenance(), table)
+        usual = retention.retention_of(table)
+        if (remembered.retain_hours or 0) * 3_600 > usual.seconds:
+            usual = retention.retention_of(table, remembered.retain_hours)
+        kept = usual if retain_hours is None else respected(name, table, retain_hours)
+        vacuumed = remove_expired(lake, name, kept, dry_run=dry_run)
+        if kept.seconds > usual.seconds and not dry_run:
+            longer = msgspec.structs.replace(remembered, retain_hours=retain_hours)
+            lake.set_properties(name, lake.existing(name), settings.remembering(longer))
+        return vacuumed
+
+
+def respected(name: str, table: Snapshot, retain_hours: float) -> Retention:
+    """Return the retention for a requested time, with a warning if the table requires longer."""
+    kept = retention.retention_of(table, retain_hours)
+    if kept.seconds >= retain_hours * 3_600 + 1:
+        _LOG.warning(
+            "table %s keeps its versions for %g hours instead of %g, because of its property %s; "
+            "to shorten that deliberately, add --override-retention",
+            *(name, kept.seconds / 3_600, retain_hours, retention.FILE_RETENTION),
+        )
+    return kept
 
 
 def remove_expired(lake: Lake, name: str, kept: Retention, *, dry_run: bool = False) -> Vacuumed:
     """Vacuum a table. Call it within `exclusively`."""
-    root = lake.path(name)
+    root, cutoff = lake.path(name), time_before(kept.seconds)
     with lake.files_lock(name):
-        stored = files_under(root)
+        stored, recent = _listing(root, cutoff)
         table = lake.existing(name)
         log = LogFiles(table)
-        oldest = min(log.version_at(time_before(kept.seconds)), table.version() - kept.versions)
-        oldest = max(oldest, log.version_at(time_before(kept.longer_seconds)))
+        oldest = log.version_at(cutoff)
 
         def age(entry: Location) -> int:
             """Count the batches committed since `APPLICATION/BATCH`; negative if it is pending."""
             last = table.transaction_version(entry.parent.name)
             return last - int(entry.stem) if last is not None and entry.stem.isdigit() else -1
 
-        batches = {folder: age(folder) for folder in _batch_folders(root)}
-        pending = tuple(f"{folder}/" for folder, since in batches.items() if since < 0)
-        unused = _unused(table, log, oldest, kept.longer_seconds)
-        files = {file for file in unused & stored.keys() if not str(file).startswith(pending)}
+        pending = tuple(f"{folder}/" for folder in _batch_folders(root) if age(folder) < 0)
+        unused = _unused(table, stored, log, oldest, kept.uncommitted_seconds)
+        files = {file for file in unused if not str(file).startswith(pending)}
 
         records_folder, keys_folder = root / RECORDS, root / KEYS
-        all_records = {file for file in stored if file.parent.parent == records_folder}
-        until = log.times.get(oldest, time_before(kept.longer_seconds))
-        if oldest == table.version():
-            until = time_before(kept.seconds)
-        old = [file for file in all_records if age(file) >= 0 and stored[file].modified <= until]
+        old_records = {file for file in stored if file.parent.parent == records_folder}
+        until = cutoff if oldest == table.version() else log.time_of(oldest)
+        if until is None:
+            until = time_before(kept.uncommitted_seconds)
+        old = [file for file in old_records if age(file) >= 0 and stored[file].modified <= until]
         records = ingest_records.expired_records(lake, name, _except_newest(old))
+
+        def remaining_records() -> Iterator[Location]:
+            yield from old_records - records
+            prefix = f"{records_folder}/"
+            inside = (locate(path) for path in recent if path.startswith(prefix))
+            yield from (file for file in inside if file.parent.parent == records_folder)
+
         indexes = {file for file in stored if file.parent.parent.parent == keys_folder}
         if indexes := {file for file in indexes if age(file.parent) >= 0}:
-            files |= indexes - ingest_records.key_files(lake, name, all_records - records)
+            files |= indexes - ingest_records.key_files(lake, name, remaining_records())
         if (newest := table.transaction_version(APPLICATION)) is not None:
-            files |= ingest_records.unused_segments(
-                lake, name, stored, all_records - records, newest
-            )
+            files |= ingest_records.unused_segments(lake, name, stored, remaining_records(), newest)
 
-        log_files = log.expired(oldest)
+        log_files = log.expired(min(oldest, log.version_at(time_before(kept.log_seconds))))
         if not dry_run:
             delete(files | records)
-            used = {file.parent for file in stored.keys() - files}
-            used |= {locate(file).parent for file in table.files}
-            for folder, since in batches.items():
-                # The newest folder keeps batch numbers unique if the log loses them.
-                if since > 0 and folder not in used:
+            remaining = chain(recent, table.files, map(str, stored.keys() - files))
+            used = {path.rpartition("/")[0] for path in remaining}
+            # The newest folder keeps batch numbers unique if the log loses them.
+            earlier = (folder for folder in _batch_folders(root) if age(folder) > 0)
+            for folder in chain(earlier, {file.parent for file in indexes}):
+                if str(folder) not in used:
                     remove_folder(folder)
-            for folder in {file.parent for file in indexes} - used:
-                remove_folder(folder)
             for file in log_files:  # last, because they name the files to delete
                 file.unlink(missing_ok=True)
     size = sum(stored[file].size for file in files)
     return Vacuumed(len(files), size, len(records), len(log_files))
+
+
+def _listing(root: Location, cutoff: float) -> tuple[dict[Location, FileInfo], list[str]]:
+    """Return the files outside the log that are old enough to expire, and the paths of the rest."""
+    stored, recent = {}, []
+    for path, info in walk_files(root, skip="_delta_log"):
+        if info.modified <= cutoff:
+            stored[locate(path)] = info
+        else:
+            recent.append(path)
+    return stored, recent
 
 
 def _except_newest(records: list[Location]) -> set[Location]:
@@ -178,21 +221,31 @@ def _except_newest(records: list[Location]) -> set[Location]:
     return set(records) - set(newest.values())
 
 
-def _unused(table: Snapshot, log: LogFiles, oldest: int, unlisted_seconds: float) -> set[Location]:
-    """Return the data files that no version from `oldest` on needs. Some may not exist.
+def _unused(
+    table: Snapshot,
+    stored: Mapping[Location, FileInfo],
+    log: LogFiles,
+    oldest: int,
+    unlisted_seconds: float,
+) -> set[Location]:
+    """Return those of the stored data files that no version from `oldest` on needs.
 
     A file that the log does not mention must be older than `unlisted_seconds`.
     """
+    candidates = {str(file): file for file in stored if str(file) not in table.files}
     hours = ceil(unlisted_seconds / 3_600)
     listed = table.delta().vacuum(hours, dry_run=True, enforce_retention_duration=False, full=True)
     # deltalake escapes the paths that it takes from the log, but not those that it finds on disk.
-    paths = {str(table.root / each) for path in listed for each in (path, unquote(path))}
-    for path, version in log.removals().items():
-        if version <= oldest:
-            paths.add(path)
-        else:
-            paths.discard(path)
-    return set(map(locate, paths - table.files.keys()))
+    unlisted = {str(table.root / each) for path in listed for each in (path, unquote(path))}
+    for path in log.removals(oldest, table.version()):
+        candidates.pop(path, None)
+    unused = {file for path, file in candidates.items() if path in unlisted}
+    internal = f"{table.root}/_"
+    rest = (file for path, file in candidates.items() if "=" in path or internal not in path)
+    # No commit from before a file was written has removed it, so most of the log is not read.
+    written = min((stored[file].modified for file in rest if file not in unused), default=inf)
+    removed = log.removals(log.version_at(written - CLOCK_SLACK_S), oldest)
+    return unused | {candidates[path] for path in removed if path in candidates}
 
 
 def _batch_folders(root: Location) -> Iterator[Location]:

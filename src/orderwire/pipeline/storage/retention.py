@@ -1,34 +1,103 @@
 """Which versions of a table stay readable, and which files of its Delta log they need."""
 
+import os
 import re
 import time
-from collections.abc import Iterable, Sequence
+from array import array
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 from math import inf
 from pathlib import Path
+from typing import NamedTuple
 
-from orderwire.pipeline.errors import LakeError
+import numpy as np
+
+from orderwire.pipeline.errors import LakeError, OptionError
 from orderwire.pipeline.intervals import interval_seconds
 from orderwire.pipeline.storage.delta_log import data_file, log_file, read_commit
 from orderwire.pipeline.storage.snapshot import Snapshot
-from orderwire.trace.locations import Location, files_under
+from orderwire.trace.locations import Location, walk_files
 
 FILE_RETENTION = "delta.deletedFileRetentionDuration"
 LOG_RETENTION = "delta.logRetentionDuration"
 LOG_CLEANUP = "delta.enableExpiredLogCleanup"
+MAINTAINED = "orderwire.retention"
+"""A table property, which is present if an ingest cleans up the table's log."""
+WEEK_S = 7 * 86_400
+RETAIN_HOURS_MAX = 1_000_000
+_DELTA_DEFAULTS_S = {FILE_RETENTION: WEEK_S, LOG_RETENTION: 30 * 86_400}
+_FORMER_DEFAULT = "interval 3600 seconds"
+"""Release 0.5.0 wrote this to `FILE_RETENTION` and `MAINTAINED` without being asked."""
+_RESTORED_DEFAULT = "interval 7 days"
+"""Takes the place of `_FORMER_DEFAULT` in both properties, as deltalake cannot unset one."""
 RECENT_CHECKPOINTS = 5
 """The newest checkpoints, which readers may be opening."""
-OLDER_CHECKPOINTS = 4
-"""About this many more are spread over the log, so that it can expire in steps."""
+EXPIRY_STEPS = 8
+"""Up to about this many more are spread over the log, so that it can expire in steps."""
 _REQUESTS_MAX = 16
 """Concurrent requests to an object store."""
+_COMMITS_PER_READ = 256
 _VERSIONED = re.compile(r"\.?(\d{20})\.(.+)")
+_CHECKPOINT = ".checkpoint.parquet"
 
 
-def property_seconds(table: Snapshot, key: str) -> float | None:
-    """Read a duration among a table's properties; None if it is not set. Raises LakeError."""
-    if (text := table.metadata().configuration.get(key)) is None:
+class Retention(NamedTuple):
+    """What a vacuum keeps, in seconds."""
+
+    seconds: float
+    """How long a superseded version stays readable."""
+    uncommitted_seconds: float
+    """How long a file stays that another writer may still commit."""
+    log_seconds: float = 0
+    """How long commits stay in the log, if that is longer than `seconds`."""
+
+
+def check_hours(retain_hours: float | None, *, override: bool) -> None:
+    """Raise OptionError unless this is a valid request for a retention."""
+    if retain_hours is None:
+        if override:
+            raise OptionError("--override-retention needs --retain-hours, the time to use instead")
+    elif not 0 <= retain_hours <= RETAIN_HOURS_MAX:
+        raise OptionError(f"retain_hours={retain_hours} must be between 0 and {RETAIN_HOURS_MAX}")
+
+
+def retention_of(table: Snapshot, retain_hours: float | None = None) -> Retention:
+    """Return what to keep of a table. Raises LakeError.
+
+    `retain_hours` takes the place of Delta's defaults, but never shortens a time that the table's
+    properties state. The log keeps its default unless `retain_hours` is less than a week.
+    """
+    if retain_hours is None:
+        seconds, log_seconds = (table_seconds(table, key) for key in _DELTA_DEFAULTS_S)
+    else:
+        seconds = max(retain_hours * 3_600, _stated_seconds(table, FILE_RETENTION) or 0)
+        log_seconds = table_seconds(table, LOG_RETENTION)
+        if seconds < WEEK_S and _stated_seconds(table, LOG_RETENTION) is None:
+            log_seconds = seconds
+    return Retention(seconds, seconds, log_seconds)
+
+
+def table_seconds(table: Snapshot, key: str) -> float:
+    """Return one of the table's two retentions, or Delta's default. Raises LakeError."""
+    seconds = _stated_seconds(table, key)
+    return _DELTA_DEFAULTS_S[key] if seconds is None else seconds
+
+
+def without_former_default(table: Snapshot) -> dict[str, str]:
+    """Return the properties that undo the retention of one hour which release 0.5.0 has set."""
+    present, keys = table.metadata().configuration, (FILE_RETENTION, MAINTAINED)
+    is_set = all(present.get(key) == _FORMER_DEFAULT for key in keys)
+    return dict.fromkeys(keys, _RESTORED_DEFAULT) if is_set else {}
+
+
+def _stated_seconds(table: Snapshot, key: str) -> float | None:
+    """Return a retention that a user has chosen for the table."""
+    properties = table.metadata().configuration
+    if (text := properties.get(key)) is None:
+        return None
+    is_ours = key == FILE_RETENTION and text == properties.get(MAINTAINED)
+    if is_ours and text in (_FORMER_DEFAULT, _RESTORED_DEFAULT):
         return None
     if (seconds := interval_seconds(text)) is None:
         raise LakeError(
@@ -44,56 +113,67 @@ def time_before(seconds: float) -> float:
 
 
 class LogFiles:
-    """A listing of a table's log up to one version."""
+    """A listing of a table's log up to one version. It takes 16 bytes per commit."""
 
     def __init__(self, table: Snapshot) -> None:
         self._table = table
-        self._versions: dict[Location, int] = {}
-        self._checkpoints: list[int] = []
-        self.times: dict[int, float] = {}
-        """The time of each commit, oldest first."""
-        for file, info in files_under(table.root / "_delta_log").items():
-            found = _VERSIONED.fullmatch(file.name)
+        self._other_files: list[tuple[int, str]] = []
+        versions, times = array("q"), array("d")
+        for path, info in walk_files(table.root / "_delta_log"):
+            found = _VERSIONED.fullmatch(path.rpartition("/")[2])
             if not found or (version := int(found[1])) > table.version():
                 continue
-            self._versions[file] = version
-            if found[2] == "json":
-                self.times[version] = info.modified
-            elif found[2] == "checkpoint.parquet":
-                self._checkpoints.append(version)
+            if path.endswith(f"/_delta_log/{found[1]}.json"):
+                versions.append(version)
+                times.append(info.modified)
+            else:
+                self._other_files.append((version, path.removeprefix(f"{table.root}/")))
+        order = np.argsort(versions)
+        self._versions, self._times = np.asarray(versions)[order], np.asarray(times)[order]
+
+    def time_of(self, version: int) -> float | None:
+        """Return the time of a commit; None if the log does not have it."""
+        found = self._times[self._versions == version]
+        return float(found[0]) if len(found) else None
 
     def version_at(self, moment: float) -> int:
         """Return the version that was the newest at a time. It may precede the log."""
-        later = (version for version, committed in self.times.items() if committed > moment)
-        return next(later, self._table.version() + 1) - 1
+        later = self._versions[self._times > moment]
+        return int(later[0]) - 1 if len(later) else self._table.version()
 
-    def removals(self) -> dict[str, int]:
-        """Return the last version that removed each data file."""
+    def removals(self, after: int, through: int) -> Iterator[str]:
+        """Yield the data files that the commits in a range of versions removed."""
         root = self._table.root
+        versions = self._versions[(after < self._versions) & (self._versions <= through)]
 
-        def removed_by(version: int) -> dict[str, int]:
+        def removed_by(version: int) -> list[str]:
             actions = read_commit(root, version) or ()
-            return {data_file(root, a["remove"]["path"]): version for a in actions if "remove" in a}
+            return [data_file(root, each["remove"]["path"]) for each in actions if "remove" in each]
 
         with ThreadPoolExecutor(_REQUESTS_MAX) as pool:
             each_version = map if isinstance(root, Path) else pool.map
-            found = each_version(removed_by, self.times)
-            return {file: version for removed in found for file, version in removed.items()}
+            for at in range(0, len(versions), _COMMITS_PER_READ):
+                chosen = versions[at : at + _COMMITS_PER_READ].tolist()
+                for removed in each_version(removed_by, chosen):
+                    yield from removed
 
     def before(self, version: int) -> list[Location]:
         """Return the files of earlier versions, oldest first. Delete them in this order."""
-        earlier = [file for file, own in self._versions.items() if own < version]
-        return sorted(earlier, key=self._versions.__getitem__)
+        root, commits = self._table.root, self._versions[self._versions < version].tolist()
+        files = [(own, log_file(root, own)) for own in commits]
+        files += [(own, root / path) for own, path in self._other_files if own < version]
+        return [file for _, file in sorted(files, key=lambda each: each[0])]
 
     def expired(self, oldest: int) -> list[Location]:
         """Return the files that no version from `oldest` on needs, unless the table keeps them."""
         if not allows_cleanup(self._table):
             return []
-        if (seconds := property_seconds(self._table, LOG_RETENTION)) is not None:
-            oldest = min(oldest, self.version_at(time_before(seconds)))
+        checkpoints = sorted(
+            own for own, path in self._other_files if path.endswith(f"/{own:020}{_CHECKPOINT}")
+        )
         # A reader may have listed the log just before the newest checkpoint appeared.
-        first = max((each for each in self._checkpoints[:-1] if each <= oldest), default=0)
-        remaining = [each for each in self._checkpoints if each >= first]
+        first = max((each for each in checkpoints[:-1] if each <= oldest), default=0)
+        remaining = [each for each in checkpoints if each >= first]
         return self.before(first) + _superseded(self._table.root, remaining)
 
 
@@ -106,22 +186,36 @@ def superseded_checkpoints(table: Snapshot) -> list[Location]:
     """Return the checkpoints that can go without making any version unreadable."""
     if not allows_cleanup(table):
         return []
-    files = (table.root / "_delta_log").glob("[0-9]*.checkpoint.parquet")
-    return _superseded(table.root, sorted(int(file.name.partition(".")[0]) for file in files))
+    versions = (name.removesuffix(_CHECKPOINT) for name in _names(table.root / "_delta_log"))
+    return _superseded(table.root, sorted(int(each) for each in versions if each.isdigit()))
+
+
+def _names(folder: Location) -> Iterator[str]:
+    """Unlike `Path.glob`, this does not hold all entries in memory."""
+    if isinstance(folder, Path):
+        with os.scandir(folder) as entries:
+            yield from (entry.name for entry in entries)
+    else:
+        yield from (file.name for file in folder.glob("*"))
 
 
 def _superseded(root: Location, checkpoints: Sequence[int]) -> list[Location]:
-    """Keep the recent checkpoints, and the first in each stretch of versions."""
+    """Keep the recent checkpoints, and the first in each stretch of versions.
+
+    A stretch is no longer than twice its distance from the newest version. A stream that opens
+    yesterday's version therefore replays about a day of commits, however long the log is.
+    """
     older = checkpoints[:-RECENT_CHECKPOINTS]
     if not older:
         return []
-    # A power of two, so that a growing log keeps a subset of the same checkpoints.
-    stretch = 1 << ((older[-1] - older[0]) // OLDER_CHECKPOINTS).bit_length()
-    return [
-        log_file(root, version, "checkpoint.parquet")
-        for previous, version in pairwise(older)
-        if previous // stretch == version // stretch and log_file(root, previous + 1).exists()
-    ]
+    longest = (checkpoints[-1] - older[0]) // EXPIRY_STEPS
+    superseded = []
+    for previous, version in pairwise(older):
+        # A power of two, so that a growing log keeps a subset of the same checkpoints.
+        stretch = 1 << min(longest, checkpoints[-1] - version).bit_length()
+        if previous // stretch == version // stretch and log_file(root, previous + 1).exists():
+            superseded.append(log_file(root, version, "checkpoint.parquet"))
+    return superseded
 
 
 def delete(files: Iterable[Location]) -> None:

@@ -6,50 +6,24 @@ import time
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-import msgspec
 import pyarrow as pa
 from deltalake.exceptions import CommitFailedError, DeltaError
 
-from orderwire.pipeline.errors import OptionError, PipelineError, WriterConflictError
+from orderwire.pipeline.errors import PipelineError, WriterConflictError
 from orderwire.pipeline.lake import CHECKPOINT_COMMITS, Lake
-from orderwire.pipeline.storage import compaction, maintenance, retention
-from orderwire.pipeline.storage.commits import CHECKPOINT_INTERVAL, MAINTAINED
+from orderwire.pipeline.storage import compaction, maintenance, retention, settings
+from orderwire.pipeline.storage.commits import CHECKPOINT_INTERVAL
+from orderwire.pipeline.storage.retention import MAINTAINED, WEEK_S
+from orderwire.pipeline.storage.settings import Maintenance as Maintenance
 from orderwire.pipeline.storage.snapshot import Snapshot
 
 _LOG = logging.getLogger(__name__)
-RETAIN_S = 3_600
-RETAIN_VERSIONS = 1_000
-"""By default, this many of the newest versions stay for a week."""
-WEEK_S = 7 * 86_400
-RETAIN_HOURS_MAX = 1_000_000
 VACUUMS_PER_RETENTION = 4
 VACUUM_INTERVAL_MIN_S = 1.0
 VACUUM_INTERVAL_MAX_S = 6 * 3_600.0
 RETRY_S = 60.0
 _FORMER_CHECKPOINT_INTERVAL = "10"
 """Of the tables that releases up to 0.4.0 created."""
-
-
-class Maintenance(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How a following ingest compacts its tables and deletes their old versions."""
-
-    enabled: bool = True
-    """False leaves that to `optimize` and `vacuum`."""
-    retain_hours: float | None = None
-    """How long a superseded version stays readable. By default, the table's own
-    `delta.deletedFileRetentionDuration`, or else an hour, and a week for the last 1,000 versions.
-    """
-    target_mib: int = 128
-    """Largest size of a merged file."""
-
-    def __post_init__(self) -> None:
-        """Raises OptionError."""
-        if self.retain_hours is not None and not 0 <= self.retain_hours <= RETAIN_HOURS_MAX:
-            raise OptionError(
-                f"retain_hours={self.retain_hours} must be between 0 and {RETAIN_HOURS_MAX}"
-            )
-        if not self.target_mib >= 1:
-            raise OptionError(f"target_mib={self.target_mib} must be at least 1")
 
 
 @dataclass
@@ -60,13 +34,15 @@ class _Schedule:
     retry_at: float = -math.inf
     checkpoints: int = 0
     """The table's version at the last removal of checkpoints, divided by their interval."""
+    is_stored: bool = False
+    """Whether the table has this ingest's settings. Two ingests must not overwrite them in turn."""
 
 
 class Upkeep:
     """Maintains the tables of one ingest."""
 
-    def __init__(self, settings: Maintenance | None = None) -> None:
-        self._settings = settings or Maintenance()
+    def __init__(self, given: Maintenance | None = None) -> None:
+        self._settings = given or Maintenance()
         self._schedules: dict[tuple[str, str], _Schedule] = {}
 
     def run(self, tables: Iterable[tuple[Lake, str]]) -> None:
@@ -89,51 +65,54 @@ class Upkeep:
         lake.declare(name)
         if (table := lake.snapshot(name)) is None:
             return
+        chosen = settings.in_effect(self._settings, table)
         # Deleting comes first, because a full disk fails everything else.
         if time.monotonic() >= schedule.vacuum_at:
-            kept = self._retention(table)
-            interval = max(VACUUM_INTERVAL_MIN_S, kept.seconds / VACUUMS_PER_RETENTION)
-            schedule.vacuum_at = time.monotonic() + min(interval, VACUUM_INTERVAL_MAX_S)
-            with maintenance.exclusively(lake, name, wait_seconds=0):
-                maintenance.remove_expired(lake, name, kept)
+            _vacuum(lake, name, table, chosen, schedule)
+        wanted = settings.remembering(chosen)
+        is_lost = not wanted.keys() <= table.metadata().configuration.keys()  # by a restore
+        if is_lost or not schedule.is_stored:
+            wanted |= settings.delta_properties(self._settings, table)
+            if (configured := _configured(lake, name, table, wanted)) is not table:
+                table, schedule.vacuum_at = configured, -math.inf
+            schedule.is_stored = True
+            if self._settings.retain_hours is not None:
+                maintenance.respected(name, table, self._settings.retain_hours)
         if (checkpoints := table.version() // CHECKPOINT_COMMITS) != schedule.checkpoints:
             with maintenance.exclusively(lake, name, wait_seconds=0):
                 retention.delete(retention.superseded_checkpoints(table))
-                table = self._configured(lake, name, table)
+                table = _configured(lake, name, table, _taking_over(table))
             schedule.checkpoints = checkpoints
-        if groups := compaction.plan_step(table, self._settings.target_mib << 20):
+        target_bytes = chosen.target_mib << 20 if chosen.target_mib else compaction.TARGET_BYTES
+        if groups := compaction.plan_step(table, target_bytes):
             with maintenance.exclusively(lake, name, wait_seconds=0):
                 compaction.merge(lake, name, table, groups)
 
-    def _retention(self, table: Snapshot) -> maintenance.Retention:
-        seconds = _own_retention(table)
-        if self._settings.retain_hours is not None:
-            seconds = self._settings.retain_hours * 3_600
-        if seconds is None:
-            return maintenance.Retention(RETAIN_S, WEEK_S, RETAIN_VERSIONS)
-        return maintenance.Retention(seconds, max(seconds, WEEK_S))
 
-    def _configured(self, lake: Lake, name: str, table: Snapshot) -> Snapshot:
-        """Record the retention: a checkpoint lists all files that were removed within it."""
-        present = table.metadata().configuration
-        if _own_retention(table) is None:
-            duration = f"interval {math.ceil(self._retention(table).seconds)} seconds"
-            wanted = {retention.FILE_RETENTION: duration, MAINTAINED: duration}
-        else:
-            wanted = {MAINTAINED: "custom"}
-        if (
-            present.get(CHECKPOINT_INTERVAL) == _FORMER_CHECKPOINT_INTERVAL
-            and MAINTAINED not in present
-        ):
-            wanted[CHECKPOINT_INTERVAL] = str(CHECKPOINT_COMMITS)
-        if wanted.items() <= present.items():
-            return table
-        return lake.set_properties(name, table, wanted)
+def _vacuum(
+    lake: Lake, name: str, table: Snapshot, chosen: Maintenance, schedule: _Schedule
+) -> None:
+    kept = retention.retention_of(table, chosen.retain_hours)
+    interval = max(VACUUM_INTERVAL_MIN_S, kept.seconds / VACUUMS_PER_RETENTION)
+    schedule.vacuum_at = time.monotonic() + min(interval, VACUUM_INTERVAL_MAX_S)
+    kept = kept._replace(uncommitted_seconds=max(kept.seconds, WEEK_S))
+    with maintenance.exclusively(lake, name, wait_seconds=0):
+        maintenance.remove_expired(lake, name, kept)
 
 
-def _own_retention(table: Snapshot) -> float | None:
-    """Return the retention in the table's properties, unless an ingest has set it."""
-    properties = table.metadata().configuration
-    if properties.get(retention.FILE_RETENTION) == properties.get(MAINTAINED):
-        return None
-    return retention.property_seconds(table, retention.FILE_RETENTION)
+def _taking_over(table: Snapshot) -> dict[str, str]:
+    """Return the properties that leave the log's clean-up to maintenance, not to each commit."""
+    present = table.metadata().configuration
+    if MAINTAINED in present:
+        return {}
+    wanted = {MAINTAINED: "custom"}
+    if present.get(CHECKPOINT_INTERVAL) == _FORMER_CHECKPOINT_INTERVAL:
+        wanted[CHECKPOINT_INTERVAL] = str(CHECKPOINT_COMMITS)
+    return wanted
+
+
+def _configured(lake: Lake, name: str, table: Snapshot, wanted: dict[str, str]) -> Snapshot:
+    """Commit these properties, unless the table has them."""
+    if wanted.items() <= table.metadata().configuration.items():
+        return table
+    return lake.set_properties(name, table, _taking_over(table) | wanted)

@@ -1,0 +1,82 @@
+"""The settings of maintenance, as a caller gives them and as a table remembers them."""
+
+import math
+from typing import Any
+
+import msgspec
+
+from orderwire.kernel.parsing import UNREADABLE
+from orderwire.pipeline.errors import LakeError, OptionError
+from orderwire.pipeline.storage import retention
+from orderwire.pipeline.storage.retention import FILE_RETENTION, LOG_RETENTION
+from orderwire.pipeline.storage.snapshot import Snapshot
+
+PROPERTY = "orderwire.maintenance"
+VERSION = 1
+REMEMBERED = ("retain_hours", "target_mib")
+"""The settings that a table keeps in `PROPERTY`. Each is None unless the caller gives it."""
+
+
+class Maintenance(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """How a following ingest compacts its tables and deletes their old versions.
+
+    A table remembers its last settings, and uses them in place of None.
+    """
+
+    enabled: bool = True
+    """False leaves that to `optimize` and `vacuum`."""
+    retain_hours: float | None = None
+    """How long a superseded version stays readable, if the table's properties do not require
+    longer. By default, the table's `delta.deletedFileRetentionDuration`, or else a week."""
+    override_retention: bool = False
+    """Set the table's retention to `retain_hours` for all programs, even if that shortens it."""
+    target_mib: int | None = None
+    """Largest size of a merged file. By default, 128."""
+
+    def __post_init__(self) -> None:
+        """Raises OptionError."""
+        retention.check_hours(self.retain_hours, override=self.override_retention)
+        if self.target_mib is not None and not self.target_mib >= 1:
+            raise OptionError(f"target_mib={self.target_mib} must be at least 1")
+
+
+def in_effect(given: Maintenance, table: Snapshot) -> Maintenance:
+    """Complete the given settings with those that the table remembers. Raises LakeError."""
+    if (text := table.metadata().configuration.get(PROPERTY)) is None:
+        return given
+    try:
+        stored = msgspec.json.decode(text, type=dict[str, Any])
+        if stored.pop("version", None) != VERSION:
+            raise OptionError(f"its version is not {VERSION}")
+        remembered = msgspec.convert(stored, Maintenance)
+    except (*UNREADABLE, OptionError) as error:
+        raise LakeError(
+            f"{table.root} has the property {PROPERTY}={text!r}, which cannot be read: {error}. "
+            "Upgrade Orderwire if a later release wrote it, or else unset it"
+        ) from None
+    return msgspec.structs.replace(given, **(_chosen(remembered) | _chosen(given)))
+
+
+def remembering(settings: Maintenance) -> dict[str, str]:
+    """Return the table property that stores these settings, if there are any."""
+    if not (chosen := _chosen(settings)):
+        return {}
+    return {PROPERTY: msgspec.json.encode({"version": VERSION, **chosen}).decode()}
+
+
+def delta_properties(settings: Maintenance, table: Snapshot) -> dict[str, str]:
+    """Return the properties that make other programs keep the versions that `settings` retain.
+
+    Only `override_retention` shortens a retention.
+    """
+    wanted = retention.without_former_default(table)
+    if settings.retain_hours is not None:
+        seconds = math.ceil(settings.retain_hours * 3_600)
+        for key in (FILE_RETENTION, LOG_RETENTION):
+            if settings.override_retention or seconds > retention.table_seconds(table, key):
+                wanted |= {key: f"interval {seconds} seconds", retention.MAINTAINED: "custom"}
+    return wanted
+
+
+def _chosen(settings: Maintenance) -> dict[str, Any]:
+    return {key: value for key in REMEMBERED if (value := getattr(settings, key)) is not None}
