@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from orderwire.bridges.inbound import Inbound
 from orderwire.bridges.report import Report
 from orderwire.participant import Sample
-from orderwire.participant.topics import Pattern
+from orderwire.participant.topics import Patterns
 from orderwire.participant.transient.history import META, TAG, origin_of
 
 VIA = "orderwire-via"
@@ -16,18 +16,22 @@ FROM_LOG = META.pack(TAG, 0, 0)
 
 
 class Selection:
-    """The topics that the patterns of `--in` or `--out` select."""
+    """The topics that the patterns of `--in` or `--out` select, without those of `--exclude`."""
 
-    def __init__(self, patterns: Sequence[str]) -> None:
+    def __init__(self, patterns: Sequence[str], excluded: Sequence[str] = ()) -> None:
         """Raises LocalProtocolError for an invalid pattern."""
-        self.patterns = tuple(dict.fromkeys(patterns))
-        self._parsed = [Pattern(text) for text in self.patterns]
+        self._wanted, self._unwanted = Patterns(patterns), Patterns(excluded)
+        self.patterns, self.excluded = self._wanted.texts, self._unwanted.texts
 
     def __bool__(self) -> bool:
         return bool(self.patterns)
 
     def __contains__(self, topic: str) -> bool:
-        return any(pattern.matches(topic) for pattern in self._parsed)
+        return topic in self._wanted and not self.excludes(topic)
+
+    def excludes(self, topic: str) -> bool:
+        """Return whether `--exclude` leaves a topic out."""
+        return bool(self.excluded) and topic in self._unwanted
 
 
 def is_last_value(sample: Sample) -> bool:

@@ -14,11 +14,12 @@ from orderwire.cli.pubsub import adopt_writers, joined, report_incompatible, sub
 from orderwire.cli.running import first_of, run_until_stopped
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.mcap_files import McapRecorder
-from orderwire.cli.shell.names import WILDCARDS_HELP, bridged_name, reader_pattern
+from orderwire.cli.shell.names import EXCLUDE, WILDCARDS_HELP, bridged_name, reader_pattern
 from orderwire.kernel.extras import optional_imports
 from orderwire.kernel.paths import local_path
 from orderwire.participant import Dropped, Fifo, Order, Sample
 from orderwire.participant.recording import Recorder, RecordingError
+from orderwire.participant.topics import Patterns
 
 FLUSH_INTERVAL_S = 1.0
 """A crash costs at most what was read in this time."""
@@ -42,6 +43,7 @@ _RECORDERS: dict[str, type[Recorder] | type[McapRecorder]] = {
     metavar="PATTERN",
     help=f"Record these topics ({WILDCARDS_HELP}). Repeatable.",
 )
+@EXCLUDE
 @click.option("--count", type=click.IntRange(min=1), help="Stop after this many samples.")
 @click.option(
     "--seconds", type=click.FloatRange(min=0, min_open=True), help="Stop after this many seconds."
@@ -75,6 +77,7 @@ def command(
     start_ns: int | None = None,
     end_ns: int | None = None,
     scan_all: bool = False,
+    excluded: tuple[str, ...] = (),
 ) -> None:
     """Record received samples in FILE, which ends in .mcap or .arrow. Only MCAP keeps schemas.
 
@@ -92,7 +95,8 @@ def command(
             from orderwire.cli.incidents.window import save_window
             from orderwire.incidents.excerpt import Request
 
-        request = Request([bridged_name(each) for each in patterns], start_ns, end_ns, scan_all)
+        read, left_out = [*map(bridged_name, patterns)], [*map(bridged_name, excluded)]
+        request = Request(read, start_ns, end_ns, scan_all, left_out)
         raise SystemExit(save_window(joining, file, request, overwrite=overwrite, as_json=as_json))
     if scan_all:
         raise click.UsageError("--scan-all needs --start or --end")
@@ -100,6 +104,7 @@ def command(
 
     async def work(stop: asyncio.Event) -> int:
         order = joining.chosen_order()
+        unwanted = Patterns(bridged_name(reader_pattern(each)) for each in excluded)
         dropped = 0
 
         def on_drop(drop: Dropped) -> None:
@@ -125,6 +130,8 @@ def command(
 
                 def on_sample(sample: Sample, adopted: Order | None = None) -> None:
                     nonlocal warned
+                    if sample.topic in unwanted:
+                        return
                     if not warned and sample.schema and sample.schema.encoding != "json":
                         warned = True
                         progress(f"warning: only .mcap keeps the schema of {sample.topic}")

@@ -39,6 +39,7 @@ class Request(NamedTuple):
     start_ns: int | None = None
     end_ns: int | None = None
     scan_all: bool = False
+    excluded: Sequence[str] = ()
 
 
 class Excerpt(NamedTuple):
@@ -66,10 +67,11 @@ def read_window(
             closing(StatusFollower(config)) as statuses,
         ):
             catalog = Catalog(client)
-            _await_status(statuses, Selection(request.patterns, catalog), span.end_ns, on_wait)
+            selection = Selection(request.patterns, catalog, request.excluded)
+            _await_status(statuses, selection, span.end_ns, on_wait)
             # The log is examined after the status, so that it has all acknowledged samples.
             catalog.refresh()
-            selection = Selection(request.patterns, catalog)
+            selection = Selection(request.patterns, catalog, request.excluded)
             sources = statuses.fold.sources()
             _require_topics(selection, sources, config["bootstrap.servers"])
             partitions = client.partitions(list(selection.kafka_topics()))

@@ -4,8 +4,8 @@ from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from itertools import chain
 
-from orderwire.kernel.names import overlap
-from orderwire.participant.topics import Pattern
+from orderwire.kernel.names import instances, overlap
+from orderwire.participant.topics import Patterns
 from orderwire.persistence.names import kafka_name, parse_shared
 from orderwire.pipeline.source.names import Catalog
 
@@ -16,7 +16,9 @@ _MQTT = {"+": "*", "#": "**"}
 class Selection:
     """Takes a reader's or MQTT's patterns. A Kafka topic's name selects the topics in it."""
 
-    def __init__(self, patterns: Sequence[str], catalog: Catalog) -> None:
+    def __init__(
+        self, patterns: Sequence[str], catalog: Catalog, excluded: Sequence[str] = ()
+    ) -> None:
         """Raises LocalProtocolError for an invalid pattern."""
         self._catalog = catalog
         self._stored: dict[str, list[str]] = {}
@@ -27,10 +29,11 @@ class Selection:
         for log, own in catalog.names.items():
             if own is not None:
                 self._stored.setdefault(log, []).insert(0, own)
-            elif log in patterns:
+            elif log in patterns or log in excluded:
                 self._stored.setdefault(log, [log])
         self.patterns = [each for given in patterns for each in self._meanings(given)]
-        self._matchers = [Pattern(each) for each in self.patterns]
+        self._wanted = Patterns(self.patterns)
+        self._unwanted = Patterns(each for given in excluded for each in self._meanings(given))
         self.matches = lru_cache(_CACHED_NAMES)(self._matches)
 
     def _meanings(self, pattern: str) -> list[str]:
@@ -41,9 +44,12 @@ class Selection:
 
     def _matches(self, name: str) -> bool:
         """Return whether a topic is selected, or any topic of a pattern or a shared name."""
-        if "*" in name:
-            return any(overlap(each, _pattern_of(name)) for each in self.patterns)
-        return any(each.matches(name) for each in self._matchers)
+        if "*" not in name:
+            return name in self._wanted and name not in self._unwanted
+        pattern = _pattern_of(name)
+        if all(each in self._unwanted for each in instances(pattern)):
+            return False
+        return any(overlap(each, pattern) for each in self.patterns)
 
     def kafka_topics(self) -> dict[str, str]:
         """Return the Kafka topics to read, each with the name that its plain records get."""

@@ -40,6 +40,12 @@ def overlap(first: str, second: str) -> bool:
     return (len(a) - 1, len(b) - 1) in reached
 
 
+def instances(pattern: str) -> list[str]:
+    """Return a short and a long name of a pattern. Only wildcards match their wildcard levels."""
+    names = (pattern.replace("**", "/".join("*" * count)) for count in (1, LEVELS_MAX))
+    return [name.replace("*", "\0") for name in names]
+
+
 def escape(level: str) -> str:
     """Percent-encode the characters that a level cannot have."""
     return "".join(

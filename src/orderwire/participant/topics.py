@@ -1,6 +1,6 @@
 """Topics and the patterns that readers choose them by."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Literal
 
 import msgspec
@@ -164,6 +164,21 @@ class Pattern:
 
     def __repr__(self) -> str:
         return f"Pattern({self.text!r})"
+
+
+class Patterns:
+    """The topics that any of some patterns match. It is false without a pattern."""
+
+    def __init__(self, texts: Iterable[str] = ()) -> None:
+        """Raises LocalProtocolError for an invalid pattern."""
+        self.texts = tuple(dict.fromkeys(texts))
+        self._parsed = [Pattern(text) for text in self.texts]
+
+    def __bool__(self) -> bool:
+        return bool(self.texts)
+
+    def __contains__(self, topic: str) -> bool:
+        return any(pattern.matches(topic) for pattern in self._parsed)
 
 
 def _levels(text: str, what: str) -> list[str]:

@@ -10,7 +10,7 @@ from orderwire.cli.bridge.config import BridgeCommand
 from orderwire.cli.bridge.running import Flow, run_bridge
 from orderwire.cli.options.joining import Joining, joins_group
 from orderwire.cli.output import progress
-from orderwire.cli.shell.names import WILDCARDS_HELP, reader_pattern
+from orderwire.cli.shell.names import EXCLUDE, WILDCARDS_HELP, reader_pattern
 
 
 @click.command("foxglove", cls=BridgeCommand, epilog="Example:  orderwire bridge foxglove")
@@ -23,6 +23,7 @@ from orderwire.cli.shell.names import WILDCARDS_HELP, reader_pattern
     metavar="PATTERN",
     help=f"Serve these topics ({WILDCARDS_HELP}). Repeatable.",
 )
+@EXCLUDE
 @click.option(
     "--host",
     default="127.0.0.1",
@@ -45,7 +46,12 @@ from orderwire.cli.shell.names import WILDCARDS_HELP, reader_pattern
 )
 @joins_group(None)
 def command(
-    joining: Joining, patterns: tuple[str, ...], host: str, port: int, backlog: int
+    joining: Joining,
+    patterns: tuple[str, ...],
+    host: str,
+    port: int,
+    backlog: int,
+    excluded: tuple[str, ...] = (),
 ) -> None:
     """Serve live topics to Foxglove, with their schemas. Runs until Ctrl-C.
 
@@ -56,7 +62,7 @@ def command(
             f"--host {host} would serve the topics without authentication or encryption; use an "
             "SSH tunnel, or pass --insecure"
         )
-    flow = Flow(patterns_out=patterns)
+    flow = Flow(patterns_out=patterns, excluded=excluded)
     with ExitStack() as stack:
 
         def create() -> FoxgloveAdapter:

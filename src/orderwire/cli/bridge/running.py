@@ -5,7 +5,7 @@ import contextlib
 import functools
 import itertools
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 import click
@@ -34,7 +34,7 @@ from orderwire.cli.options.protection import credentials
 from orderwire.cli.output import EXIT_FAILED, EXIT_GOOD, log_to_stderr, progress
 from orderwire.cli.pubsub import joined, subscribe
 from orderwire.cli.running import first_of, run_until_stopped
-from orderwire.cli.shell.names import WILDCARDS_HELP
+from orderwire.cli.shell.names import EXCLUDE, WILDCARDS_HELP
 from orderwire.kernel import (
     LocalProtocolError,
     MembershipLostError,
@@ -44,7 +44,7 @@ from orderwire.kernel import (
 from orderwire.kernel.backoff import Backoff
 from orderwire.kernel.extras import optional_imports
 from orderwire.kernel.names import is_name, overlap
-from orderwire.participant import Dropped, Fifo, Participant, Reader, SelectiveTotal
+from orderwire.participant import Dropped, Fifo, Participant, Reader, Sample, SelectiveTotal
 from orderwire.participant.durability import Persistent, Position, TransientLocal, Volatile
 from orderwire.participant.metrics import participant_families, spool_families
 from orderwire.participant.persistent.status.run import BridgeRole
@@ -72,6 +72,7 @@ class Flow(msgspec.Struct, frozen=True, kw_only=True):
 
     patterns_in: tuple[str, ...] = ()
     patterns_out: tuple[str, ...] = ()
+    excluded: tuple[str, ...] = ()
     durability: str | None = None
     position: str | None = None
     partitions: int | None = None
@@ -94,9 +95,10 @@ class Flow(msgspec.Struct, frozen=True, kw_only=True):
 
     def selections(self, translate: Callable[[str], str] = str) -> tuple[Selection, Selection]:
         """Return `--in` and `--out`. `translate` accepts the other system's notation."""
+        excluded = [*map(translate, self.excluded)]
         return (
-            Selection([*map(translate, self.patterns_in)]),
-            Selection([*map(translate, self.patterns_out)]),
+            Selection([*map(translate, self.patterns_in)], excluded),
+            Selection([*map(translate, self.patterns_out)], excluded),
         )
 
 
@@ -127,6 +129,7 @@ def carries_topics(function: Callable[..., None]) -> Callable[..., None]:
         metavar="PATTERN",
         help="Send these Orderwire topics to the other system. Repeatable.",
     )
+    @EXCLUDE
     @click.option(
         "--durability",
         type=click.Choice(list(_DURABILITIES)),
@@ -138,7 +141,7 @@ def carries_topics(function: Callable[..., None]) -> Callable[..., None]:
         metavar="NAME",
         callback=_prefix,
         help="Put these levels before all names in Orderwire, to keep robots or plants apart. The "
-        "patterns of --in and --out omit them.",
+        "patterns of --in, --out and --exclude omit them.",
     )
     @click.option(
         "--kafka-topic",
@@ -435,8 +438,15 @@ class _Bridge:
                 for index, pattern in enumerate(patterns)
             ]
             return self._readers
-        put, history = self._outbound.put, TransientLocal()
-        hold = self._adapter.holds_writers
+        topics = self._adapter.topics_out
+
+        def put_unless_excluded(sample: Sample) -> Awaitable[None] | None:
+            if topics.excludes(sample.topic.removeprefix(prefix)):
+                return None
+            return self._outbound.put(sample)
+
+        put = put_unless_excluded if topics.excluded else self._outbound.put
+        history, hold = TransientLocal(), self._adapter.holds_writers
         self._readers = subscribe(
             participant, patterns, None, put, own=False, durability=history, hold=hold
         )

@@ -1,10 +1,20 @@
 """Topic names and patterns as ROS 2 and MQTT spell them."""
 
+import click
+
 from orderwire.cli.output import progress
 from orderwire.kernel.names import topic_name
 
 WILDCARDS_HELP = "* or + is one level, ** or # any number"
 _MQTT_WILDCARDS = {"+": "*", "#": "**"}
+EXCLUDE = click.option(
+    "--exclude",
+    "excluded",
+    multiple=True,
+    metavar="PATTERN",
+    help="Leave out these topics, although they are selected. Takes the same names and patterns "
+    "as the selection. Repeatable.",
+)
 
 
 def bridged_name(name: str) -> str:

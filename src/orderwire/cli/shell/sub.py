@@ -12,9 +12,10 @@ from orderwire.cli.participant import SamplePrinter
 from orderwire.cli.pubsub import adopt_writers, either_name, joined, report_incompatible, subscribe
 from orderwire.cli.running import first_of, run_until_stopped
 from orderwire.cli.shell.help import SectionedCommand
-from orderwire.cli.shell.names import bridged_name, reader_pattern
-from orderwire.participant import Reader
+from orderwire.cli.shell.names import EXCLUDE, bridged_name, reader_pattern
+from orderwire.participant import Reader, Sample
 from orderwire.participant.durability import Position, Start
+from orderwire.participant.topics import Patterns
 
 COMMIT_INTERVAL_S = 5.0
 COMMIT_TIMEOUT_S = 30.0
@@ -32,7 +33,7 @@ def _parse_start(_context: click.Context, _: click.Parameter, text: str | None) 
 
 
 async def _print_log(
-    reader: Reader, printer: SamplePrinter, stop: asyncio.Event, *, commit: bool
+    reader: Reader, printer: SamplePrinter, stop: asyncio.Event, unwanted: Patterns, *, commit: bool
 ) -> None:
     """Take no more samples than are printed, because a commit covers all that were taken."""
     taken = 0
@@ -40,6 +41,8 @@ async def _print_log(
     async def read() -> None:
         nonlocal taken
         async for sample in reader:
+            if sample.topic in unwanted:
+                continue
             taken += 1
             printer(sample)
             if stop.is_set():
@@ -63,6 +66,7 @@ async def _print_log(
 
 @click.command(cls=SectionedCommand, epilog="Example:  orderwire sub 'chat/*'")
 @click.argument("patterns", metavar="PATTERN...", nargs=-1, required=True)
+@EXCLUDE
 @click.option(
     "--start",
     callback=_parse_start,
@@ -86,6 +90,7 @@ def command(
     count: int | None,
     raw: bool,
     as_json: bool,
+    excluded: tuple[str, ...] = (),
 ) -> None:
     """Print the samples that match a PATTERN (* or + is one level, ** or # any number).
 
@@ -105,18 +110,25 @@ def command(
         order = joining.chosen_order()
         begin = start if position is None else Position(position)
         wanted = [bridged_name(reader_pattern(each)) for each in patterns]
+        unwanted = Patterns(bridged_name(reader_pattern(each)) for each in excluded)
         printer = SamplePrinter(stop, count, as_json=as_json, raw=raw)
         async with joined(joining.participant(), stop) as participant:
             names = [await either_name(participant, each) for each in wanted]
+            unwanted = Patterns([await either_name(participant, each) for each in unwanted.texts])
+
+            def show(sample: Sample) -> None:
+                if sample.topic not in unwanted:
+                    printer(sample)
+
             if begin is not None:
                 reader = participant.reader(names[0], order=order, start=begin)
-                await _print_log(reader, printer, stop, commit=position is not None)
+                await _print_log(reader, printer, stop, unwanted, commit=position is not None)
                 return EXIT_GOOD
             fixed, hold = [], not sys.stdout.isatty()
             if order is None:
-                adopt_writers(participant, names, lambda sample, _: printer(sample), hold=hold)
+                adopt_writers(participant, names, lambda sample, _: show(sample), hold=hold)
             else:
-                fixed = subscribe(participant, names, order, printer, hold=hold)
+                fixed = subscribe(participant, names, order, show, hold=hold)
             progress(f"subscribed to {' '.join(names)}")
             await first_of(report_incompatible(fixed), participant.lost(), stop.wait())
         return EXIT_GOOD

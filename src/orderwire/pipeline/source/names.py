@@ -150,8 +150,7 @@ def _warn_of_others(pattern: str, topic: str, other: str) -> None:
 
 def _covers(matches: Callable[[str, str | None], bool], written: str) -> bool:
     """Return whether a pattern matches a short and a long name of a writer's pattern."""
-    names = (written.replace("**", "/".join("*" * count)) for count in (1, bridged.LEVELS_MAX))
-    return all(matches("\0", name.replace("*", "\0")) for name in names)
+    return all(matches("\0", name) for name in bridged.instances(written))
 
 
 def matcher(pattern: str) -> Callable[[str, str | None], bool]:
