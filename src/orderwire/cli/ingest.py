@@ -62,7 +62,7 @@ _ONE_TABLE_OPTIONS = (
     *(name for name in _TYPED_OPTIONS if name not in _FLEET_OPTIONS),
     *("table", "schema", "source_format", "registry_config", "trace_topics", "skip_bad_records"),
 )
-_MAINTENANCE_OPTIONS = ("retain_hours", "target_mib")
+_MAINTENANCE_OPTIONS = ("retain_hours", "override_retention", "target_mib")
 
 
 def _required_without_files(
@@ -173,7 +173,8 @@ def _ingest_files(
         "Decoding": "--format --schema* --key-schema-file --message-type --unframed --decode-keys "
         "--declared-only --epoch-unit --base64-decimals --decimal-comma --charset --time-zone "
         "--csv-delimiter --bad-fields --dead-letters-max --retry-dead-letters",
-        "Expert: batches and maintenance": "--rows-max --retain-hours --target-mib "
+        "Expert: batches and maintenance": "--rows-max --retain-hours --override-retention "
+        "--target-mib "
         "--no-maintenance",
         "Expert: continuing after data loss": "--skip-* --accept-*",
     },
@@ -364,15 +365,20 @@ def _ingest_files(
 @click.option(
     "--retain-hours",
     type=click.FloatRange(0, 1_000_000),
-    help="With --follow: how long a superseded version of a table stays readable. Make it longer "
-    "than your longest query. Default: 1, and a week for the last 1,000 versions.",
+    help="With --follow: how long a superseded version of a table stays readable, unless the "
+    "table's properties require longer. Tables remember it. Default: the table's retention, or "
+    "else 168.",
+)
+@click.option(
+    "--override-retention",
+    is_flag=True,
+    help="With --retain-hours: make that the tables' retention for all programs, even if it is "
+    "shorter than their own.",
 )
 @click.option(
     "--target-mib",
     type=click.IntRange(1, 1 << 20),
-    default=128,
-    show_default=True,
-    help="With --follow: the largest size of a merged file.",
+    help="With --follow: the largest size of a merged file. Tables remember it. Default: 128.",
 )
 @click.option(
     "--no-maintenance",
@@ -437,7 +443,8 @@ def command(
     types: tuple[str, ...] = (),
     table_per: Literal["topic", "type"] | None = None,
     retain_hours: float | None = None,
-    target_mib: int = 128,
+    override_retention: bool = False,
+    target_mib: int | None = None,
     no_maintenance: bool = False,
     tied: bool = False,
     robot: str | None = None,
@@ -494,7 +501,10 @@ def command(
         if follow:
             common["stop"] = service.stop
             common["maintenance"] = Maintenance(
-                enabled=not no_maintenance, retain_hours=retain_hours, target_mib=target_mib
+                enabled=not no_maintenance,
+                retain_hours=retain_hours,
+                override_retention=override_retention,
+                target_mib=target_mib,
             )
             followed = filter(None, (*topics, topic_pattern, *trace_topics))
             progress(f"following {', '.join(followed)}; press Ctrl-C to stop")

@@ -80,20 +80,34 @@ def optimize(location: str, tables: tuple[str, ...], target_mib: int, as_json: b
 @click.option(
     "--retain-hours",
     type=click.IntRange(0, 1_000_000),
-    default=168,
-    show_default=True,
-    help="Keep the versions of this period readable. Make it longer than your longest query.",
+    help="Keep the versions of this period readable, unless the table's properties require longer. "
+    "Default: the table's retention, or else 168.",
+)
+@click.option(
+    "--override-retention",
+    is_flag=True,
+    help="Apply --retain-hours even if it is shorter than the table's own retention.",
 )
 @click.option("--dry-run", is_flag=True, help="Only count what would be deleted.")
 @JSON
 def vacuum(
-    location: str, tables: tuple[str, ...], retain_hours: int, dry_run: bool, as_json: bool
+    location: str,
+    tables: tuple[str, ...],
+    retain_hours: int | None,
+    override_retention: bool,
+    dry_run: bool,
+    as_json: bool,
 ) -> None:
     """Delete unused data files, old log entries and commit records, and empty folders.
 
     Example: orderwire lake vacuum --lake lake --retain-hours 24
     """
-    action = partial(maintenance.vacuum, retain_hours=retain_hours, dry_run=dry_run)
+    action = partial(
+        maintenance.vacuum,
+        retain_hours=retain_hours,
+        dry_run=dry_run,
+        override_retention=override_retention,
+    )
     _report(location, tables, as_json, action, "would be deleted" if dry_run else "deleted")
 
 
