@@ -1,8 +1,9 @@
 """A following ingest over many small batches, with its default maintenance.
 
-Each poll finds ten new records, and the next poll follows at once. The run is reported in tenths:
-time per batch, including maintenance, resident memory, the most files in any version, and the size
-of the Delta log. A run of under an hour expires no version, unless --retain-hours is given.
+Each poll finds --records new records, and the next poll follows at once. The run is reported in
+tenths: time per batch, including maintenance; CPU time per batch of the driver, the JVM and the
+Python workers; resident memory; the most files in any version; and the size of the Delta log. No
+version expires during the run, unless --retain-hours is given.
 """
 
 import json
@@ -24,7 +25,7 @@ sys.path.insert(1, str(Path(__file__).parents[1]))
 from harness import arguments, at_least, machine
 
 TOPIC = TABLE = "readings"
-RECORDS = 10
+DEVICES = 10
 
 
 def mib_in(folder):
@@ -32,22 +33,29 @@ def mib_in(folder):
     return round(sum(file.stat().st_size for file in files) / 2**20, 2)
 
 
+def cpu_s_below(pid):
+    """Return the CPU time of a process and all its descendants."""
+    root = psutil.Process(pid)
+    return sum(sum(each.cpu_times()[:4]) for each in (root, *root.children(recursive=True)))
+
+
 class Feeder:
     """Measures each batch, and then produces the next one. Its own time does not count."""
 
-    def __init__(self, address, lake, batches, jvm_pid):
+    def __init__(self, address, lake, batches, records, jvm_pid):
         self.producer = Producer({"bootstrap.servers": address, "linger.ms": 0})
-        self.lake, self.batches, self.jvm_pid = lake, batches, jvm_pid
+        self.lake, self.batches, self.records, self.jvm_pid = lake, batches, records, jvm_pid
         self.rng, self.stop = random.Random(1), Event()
         self.sent, self.tenths, self.measured = 0, [], []
+        self.spark_cpu_s = cpu_s_below(jvm_pid)
         self.produce()
 
     def produce(self):
-        for number in range(self.sent, self.sent + RECORDS):
-            reading = {"id": number, "device": f"d{number % RECORDS}", "level": self.rng.random()}
+        for number in range(self.sent, self.sent + self.records):
+            reading = {"id": number, "device": f"d{number % DEVICES}", "level": self.rng.random()}
             self.producer.produce(TOPIC, json.dumps(reading))
         self.producer.flush()
-        self.sent += RECORDS
+        self.sent += self.records
         self.began = time.perf_counter(), time.process_time()
 
     def __call__(self, progress):
@@ -64,9 +72,11 @@ class Feeder:
 
     def finish_tenth(self):
         wall_s, cpu_s, files = zip(*self.measured, strict=True)
+        before, self.spark_cpu_s = self.spark_cpu_s, cpu_s_below(self.jvm_pid)
         tenth = {
-            "batches": self.sent // RECORDS,
+            "batches": self.sent // self.records,
             "batch_ms": round(1_000 * sum(wall_s) / len(wall_s), 1),
+            "cpu_ms": round(1_000 * (sum(cpu_s) + self.spark_cpu_s - before) / len(cpu_s), 1),
             "driver_cpu_ms": round(1_000 * sum(cpu_s) / len(cpu_s), 1),
             "driver_mib": psutil.Process().memory_info().rss >> 20,
             "jvm_mib": psutil.Process(self.jvm_pid).memory_info().rss >> 20,
@@ -82,6 +92,7 @@ class Feeder:
 def main():
     parser = arguments(__doc__, repeats=1)
     parser.add_argument("--batches", type=at_least(10), default=10_000)
+    parser.add_argument("--records", type=at_least(1), default=10, help="records per batch")
     parser.add_argument("--retain-hours", type=float)
     options = parser.parse_args()
     with (
@@ -90,7 +101,8 @@ def main():
         spark_session() as spark,
     ):
         lake, jvm_pid = Lake(Path(folder, "lake")), spark._jvm.ProcessHandle.current().pid()
-        feeder = Feeder(broker.address, lake, 30 if options.quick else options.batches, jvm_pid)
+        batches = 30 if options.quick else options.batches
+        feeder = Feeder(broker.address, lake, batches, options.records, jvm_pid)
         ingest_table(
             spark,
             TopicSource(bootstrap=broker.address),

@@ -15,6 +15,7 @@ TASK_MODULES = (
     "pipeline.audit.topic_trace",
     "pipeline.fleet.tasks",
     "pipeline.ingestion.shares",
+    "pipeline.ingestion.workers",
     "pipeline.metrics",
     "pipeline.order.reach",
     "pipeline.order.slices",

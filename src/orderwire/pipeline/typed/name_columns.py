@@ -43,27 +43,29 @@ def name_columns(
     """Return `NAME_COLUMNS` for records of one Kafka topic. In a `shared` one, keys are names."""
     log = records["topic"][0].as_py() if len(records) else ""
     plain = None if shared else topic_name(log) or log
-    names = [
-        name if name and "*" not in name else split_key(key)[0] or None
-        for name, key in zip(
-            stream_topics.fill_null(plain or "").to_pylist(),
-            records["key"].to_pylist(),
-            strict=True,
-        )
-    ]
-    robots: list[str | None] = [None] * len(names)
-    rows, prefixes = header_arrays(records, PREFIX_HEADER)
-    for row, encoded in zip(rows.to_pylist(), prefixes.to_pylist(), strict=True):
-        prefix = encoded.decode(errors="replace")
-        if (names[row] or "").startswith(f"{prefix}/"):  # the header can outlast the prefix
-            robots[row] = prefix
+    known = stream_topics.fill_null(plain or "")
+    is_name = pc.and_not(pc.not_equal(known, ""), pc.match_substring(known, "*"))
+    keys = pc.if_else(is_name, None, records["key"]).dictionary_encode()
+    in_keys = [split_key(key)[0] or None for key in keys.dictionary.to_pylist()]
+    names = pc.if_else(is_name, known, pa.array(in_keys, pa.string()).take(keys.indices))
+    robots = _robots(records, names)
     if (owners := _owners(records)).null_count < len(owners):
         pairs = zip(owners.to_pylist(), records["key"].to_pylist(), strict=True)
-        for row, (owner, key) in enumerate(pairs):
-            if owner is not None:
-                names[row] = _own_name(owner, key)
-                robots[row] = owner if names[row] else None
-    return {
-        column.name: pa.array(values, column.type)
-        for column, values in zip(NAME_COLUMNS, (names, robots), strict=True)
-    }
+        own = pa.array([owner and _own_name(owner, key) for owner, key in pairs], pa.string())
+        names = pc.if_else(owners.is_valid(), own, names)
+        robots = pc.if_else(owners.is_valid(), pc.if_else(own.is_valid(), owners, None), robots)
+    return dict(zip((column.name for column in NAME_COLUMNS), (names, robots), strict=True))
+
+
+def _robots(records: pa.RecordBatch, names: pa.Array) -> pa.Array:
+    """Return the prefix that a bridge has given each record's name, or null."""
+    rows, prefixes = header_arrays(records, PREFIX_HEADER)
+    if not len(rows):
+        return pa.nulls(len(names), pa.string())
+    robots: list[str | None] = [None] * len(names)
+    columns = rows, prefixes, names.take(rows)
+    for row, encoded, name in zip(*(each.to_pylist() for each in columns), strict=True):
+        prefix = encoded.decode(errors="replace")
+        if (name or "").startswith(f"{prefix}/"):  # the header can outlast the prefix
+            robots[row] = prefix
+    return pa.array(robots, pa.string())
