@@ -2,7 +2,7 @@
 
 import os
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -28,13 +28,15 @@ group.initial.rebalance.delay.ms=0
 log.cleaner.backoff.ms=100
 log.cleaner.dedupe.buffer.size=2000000
 """
+SMALL_JVM = (
+    *("-Xmx384m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"),
+    *("-XX:+UnlockDiagnosticVMOptions", "-XX:-BytecodeVerificationRemote"),
+)
 
 
-def java(*modules: str) -> list[str]:
-    """Return the command line of a small JVM with Kafka's modules, such as `kafka-streams`."""
+def java(*modules: str, options: Sequence[str] = SMALL_JVM) -> list[str]:
+    """Return the command line of a JVM with Kafka's modules, such as `kafka-streams`."""
     jars = dict.fromkeys(jar for module in modules for jar in kafka_jars(module))
-    options = ["-Xmx384m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
-    options += ["-XX:+UnlockDiagnosticVMOptions", "-XX:-BytecodeVerificationRemote"]
     return ["java", *options, "-cp", os.pathsep.join(jars)]
 
 
@@ -50,15 +52,15 @@ def tool(name: str, address: str, *arguments: object) -> str:
 
 
 @contextmanager
-def running_kafka(folder: Path, *properties: str) -> Iterator[str]:
+def running_kafka(folder: Path, *properties: str, jvm: Sequence[str] = SMALL_JVM) -> Iterator[str]:
     """Run one Kafka node on loopback and yield its address; `properties` are NAME=VALUE."""
-    command = java("kafka_2.13")
     addresses = free_members("broker", "controller")
     settings = folder / "server.properties"
     settings.write_text(PROPERTIES.format(folder=folder, **addresses) + "\n".join(properties))
     storage = ["kafka.tools.StorageTool", "format", "-t", "b3JkZXJ3aXJlLXRlc3RzIQ", "-c", settings]
-    subprocess.run([*command, *storage], check=True, capture_output=True)
-    process = spawn([*command, "kafka.Kafka", str(settings)], folder / "kafka.log")
+    subprocess.run([*java("kafka_2.13"), *storage], check=True, capture_output=True)
+    server = [*java("kafka_2.13", options=jvm), "kafka.Kafka", str(settings)]
+    process = spawn(server, folder / "kafka.log")
     try:
         config = {"bootstrap.servers": addresses["broker"], "reconnect.backoff.max.ms": 200}
         AdminClient(config | {"log_level": 0}).list_topics(timeout=180)
