@@ -26,15 +26,18 @@ from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.broker.coordination.layout import REPLICAS_MAX
 from orderwire.cli.ingesting.supervised import checked_ingests
 from orderwire.cli.options.broker_security import DEFAULT_SUPER_USER, login_options, read_users
+from orderwire.cli.options.gauges import checked_gauges, gauge_options
 from orderwire.cli.options.protection import FILE, check_listen, credentials, protected
 from orderwire.cli.options.server import is_monitored, monitor, server_command
 from orderwire.cli.output import EXIT_GOOD, emit, emit_json, progress
 from orderwire.cli.running import END_WITH_INPUT, end_with_input, first_of, run_until_stopped
 from orderwire.cli.shell.help import OWN
+from orderwire.web.gauges.selection import SERIES_MAX
 
 LEADERS_S = 20.0
 """How long to wait for every partition to have a leader; longer than a broker's session."""
 _OFFLINE_POLL_S = 2.0
+GAUGE_FILE = "gauges.json"
 
 
 @server_command(
@@ -124,6 +127,7 @@ _OFFLINE_POLL_S = 2.0
     help="Also run `orderwire ingest --follow` on these brokers, with this file as its --config. "
     "Repeatable. With --hosts, give it on one host.",
 )
+@gauge_options
 @END_WITH_INPUT
 @click.option("--json", "as_json", is_flag=True, help="Print the addresses as JSON once ready.")
 def command(
@@ -146,6 +150,8 @@ def command(
     authorize: bool = False,
     super_users: tuple[str, ...] = (),
     change_hosts: bool = False,
+    gauges: tuple[str, ...] = (),
+    gauges_max: int = SERIES_MAX,
 ) -> None:
     """Run brokers, discovery, ZooKeeper and total-order relays, and restart any that exits.
 
@@ -159,6 +165,13 @@ def command(
     chosen = None if source is ParameterSource.DEFAULT else listen
     broker_options = (*login_options(users, super_users, authorize=authorize), *broker_options)
     ingests = checked_ingests(ingest_files, secured=users is not None or tls_cert is not None)
+    if checked_gauges(gauges).gauges:
+        web_options = (
+            *(f"--gauge={text}" for text in gauges),
+            f"--gauges-max={gauges_max}",
+            f"--gauge-file={data.absolute() / GAUGE_FILE}",
+            *web_options,
+        )
 
     async def work(stop: asyncio.Event) -> int:
         if tied:

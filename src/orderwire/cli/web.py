@@ -15,6 +15,7 @@ from orderwire.aio.net.addresses import is_loopback, split_address
 from orderwire.aio.net.deployment import DEFAULT_DOMAIN, address_from_environment
 from orderwire.cli.options.broker_security import read_users
 from orderwire.cli.options.client_config import CLIENT_CONFIG
+from orderwire.cli.options.gauges import checked_gauges, gauge_options
 from orderwire.cli.options.protection import FILE, credentials, protected
 from orderwire.cli.options.server import is_monitored, monitor, server_command
 from orderwire.cli.options.zookeeper import ZookeeperOptions, zookeeper_options
@@ -26,6 +27,7 @@ from orderwire.kernel import LocalProtocolError
 from orderwire.participant.discovery.domain_settings import DEFAULT_LISTEN, DomainSettings
 from orderwire.participant.topics import Pattern
 from orderwire.web.app import Console, ConsoleSettings
+from orderwire.web.gauges.selection import SERIES_MAX
 from orderwire.web.server import serving
 
 JOIN_S = 5.0
@@ -82,10 +84,16 @@ JOIN_S = 5.0
 @click.option(
     "--metrics-user",
     metavar="NAME",
-    help="If logins are passed to the brokers: the user as which --http reads the fleet's metrics. "
-    "Default: the first of --users.",
+    help="If logins are passed to the brokers: the user as which --http reads the fleet's metrics "
+    "and the gauges. Default: the first of --users.",
 )
 @click.option("--metrics-only", is_flag=True, help="Serve only --http, and no page.")
+@gauge_options
+@click.option(
+    "--gauge-file",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="File that keeps the gauges across restarts. Without it, they are read from the log.",
+)
 @click.option("--mdns", is_flag=True, help="Find participants on the LAN with multicast DNS.")
 @click.option("--bootstrap", metavar="HOST:PORT", help="Find participants through this server.")
 @click.option(
@@ -132,6 +140,9 @@ def command(
     follow: tuple[str, ...] = (),
     metrics_user: str | None = None,
     metrics_only: bool = False,
+    gauges: tuple[str, ...] = (),
+    gauges_max: int = SERIES_MAX,
+    gauge_file: Path | None = None,
     **discovery: Any,
 ) -> None:
     """Serve a live, read-only page about participants, the fleet, brokers, messages and audits.
@@ -150,6 +161,7 @@ def command(
         raise click.UsageError(f"--metrics-user: --users does not list {metrics_user!r}")
     if metrics_only and not is_monitored():
         raise click.UsageError("--metrics-only needs --http HOST:PORT")
+    selection = checked_gauges(gauges)
 
     async def work(stop: asyncio.Event) -> int:
         settings = ConsoleSettings(
@@ -174,8 +186,11 @@ def command(
                 url = f"{'https' if tls else 'http'}://{host}:{split_address(address)[1]}/"
                 printed = {"listen": address, "url": url}
             if is_monitored():
-                metrics = console.watch_fleet(metrics_user or next(iter(accounts), None))
-                printed |= monitor(Source(metrics), stop)
+                user = metrics_user or next(iter(accounts), None)
+                probes = [console.watch_fleet(user)]
+                if gauges:
+                    probes.append(console.watch_gauges(user, selection, gauges_max, gauge_file))
+                printed |= monitor(Source(lambda: [f for each in probes for f in each()]), stop)
             if as_json:
                 emit_json(printed)
             elif not metrics_only:

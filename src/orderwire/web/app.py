@@ -28,6 +28,8 @@ from orderwire.web.cluster import Cluster, read_settings
 from orderwire.web.fleet.metrics import fleet_families
 from orderwire.web.fleet.watch import Fleet
 from orderwire.web.following import Follower, Following
+from orderwire.web.gauges.selection import Selection as GaugeSelection
+from orderwire.web.gauges.watch import Gauges
 from orderwire.web.log import UnknownTopicError
 from orderwire.web.logins import BrokerLogin
 from orderwire.web.messages import Selection, read_page, read_value
@@ -169,6 +171,7 @@ class Console:
         self._schemas: dict[str | None, dict[str, Schema]] = {}
         self._pollers: dict[tuple[str, str | None], Poller] = {}
         """By source and principal."""
+        self._gauges: Gauges | None = None
         self._audits: dict[tuple[str | None, str], TraceAudit | HistoryAudit] = {}
         self._logins = {
             user: BrokerLogin(self._brokers(user))
@@ -206,6 +209,8 @@ class Console:
         """Leave discovery and disconnect from the brokers."""
         for pool in (self._reading, self._auditing):
             pool.shutdown(wait=False, cancel_futures=True)
+        if self._gauges is not None:
+            self._gauges.stop()
         pollers = self._participants, *self._pollers.values()
         await asyncio.gather(self._follower.close(), *(each.close() for each in pollers))
 
@@ -214,6 +219,15 @@ class Console:
         poller = self._poller("fleet", user)
         poller.keep_polling()
         return lambda: fleet_families(poller.snapshot)
+
+    def watch_gauges(
+        self, user: str | None, selection: GaugeSelection, series_max: int, path: Path | None
+    ) -> Callable[[], list[Family]]:
+        """Internal: like `watch_fleet`, for the latest values of the selected fields."""
+        self._gauges = Gauges(self._brokers(user), selection, series_max, path)
+        self._pollers["gauges", user] = poller = Poller(self._gauges)
+        poller.keep_polling()
+        return self._gauges.families
 
     async def is_revoked(self, user: str) -> bool:
         """Internal: whether logins are passed to the brokers, and these refuse this user's."""

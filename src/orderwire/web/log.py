@@ -1,7 +1,7 @@
 """Reads ranges of the brokers' logs. It joins no group and commits nothing. Every call blocks."""
 
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, TypeAlias
 
@@ -64,6 +64,10 @@ class Log:
                 self.denied.discard(ALIASES_TOPIC)
         return self._aliases
 
+    def forget_aliases(self) -> None:
+        """Internal: make `aliases` read them again."""
+        self._aliases = None
+
     def stored_as(self, topic: str) -> str:
         """Return the Kafka topic of a persistent topic."""
         return self.aliases().get(topic) or kafka_name(topic)
@@ -115,7 +119,7 @@ class Log:
         starts, ends = (self.offsets(partitions, at) for at in (OFFSET_BEGINNING, OFFSET_END))
         return {each: range(starts[each], ends[each]) for each in partitions}
 
-    def read(self, ranges: Mapping[Partition, range]) -> Iterator[Any]:
+    def read(self, ranges: Mapping[Partition, range]) -> Generator[Any, None, None]:
         """Yield the records of these ranges, in offset order within each partition."""
         pending = {key: offsets for key, offsets in ranges.items() if offsets}
         if not pending:

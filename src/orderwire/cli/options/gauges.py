@@ -1,0 +1,41 @@
+"""The options that export fields of messages as metrics."""
+
+from collections.abc import Callable
+from typing import Any
+
+import click
+
+from orderwire.cli.options.server import is_monitored
+from orderwire.kernel import LocalProtocolError
+from orderwire.web.gauges.selection import SERIES_MAX, Selection
+
+
+def gauge_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add --gauge and --gauges-max."""
+    command = click.option(
+        "--gauges-max",
+        type=click.IntRange(1),
+        default=SERIES_MAX,
+        show_default=True,
+        metavar="N",
+        help="Limit on the pairs of a topic and a field that --gauge exports.",
+    )(command)
+    return click.option(
+        "--gauge",
+        "gauges",
+        multiple=True,
+        metavar="PATTERN=FIELD",
+        help="Export the latest value and the age of this numeric field on --http, for each "
+        "stored topic that matches: 'plant/#=celsius,motor.rpm'. '(value)' is a payload that is "
+        "a bare number. Repeatable.",
+    )(command)
+
+
+def checked_gauges(gauges: tuple[str, ...]) -> Selection:
+    """Parse the values of --gauge. Raises click.UsageError."""
+    if gauges and not is_monitored():
+        raise click.UsageError("--gauge needs --http HOST:PORT, which serves the metrics")
+    try:
+        return Selection(gauges)
+    except LocalProtocolError as error:
+        raise click.UsageError(str(error)) from None

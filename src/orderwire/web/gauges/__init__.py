@@ -1,0 +1,1 @@
+"""The latest values of chosen fields of stored messages, as Prometheus metrics."""

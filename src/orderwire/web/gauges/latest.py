@@ -1,0 +1,116 @@
+"""Keeps the latest number of each selected field, given the records in log order."""
+
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+from orderwire.aio.monitoring.families import Family, counter, gauge
+from orderwire.web.gauges.selection import Field, Selection
+from orderwire.web.gauges.state import Pass, Reading
+from orderwire.web.numbers import number_at
+from orderwire.web.rows import Content
+
+_LOG = logging.getLogger(__name__)
+
+SILENT_MS_MAX = 30 * 86_400_000
+"""A series without a value for this long is forgotten, so that retired devices free theirs."""
+
+
+class Latest:
+    """One thread updates it, and any may call `families`."""
+
+    def __init__(self, selection: Selection, series_max: int, saved: Iterable[Reading]) -> None:
+        self._selection, self._series_max = selection, series_max
+        selected = [
+            each
+            for each in saved
+            if any(field.path == each.field for field in selection.fields(each.topic))
+        ]
+        self.readings = {(each.topic, each.field): each for each in selected[:series_max]}
+        self._restored = frozenset(self.readings)
+        self._refused = 0
+
+    def update(
+        self,
+        topic: str,
+        records: Sequence[Any],
+        content_of: Callable[[Any], Content],
+        current: Pass,
+        known_before: int,
+    ) -> None:
+        """Take a topic's next records from one partition.
+
+        They are decoded newest first, and only until each field has a number. The saved state
+        already covers the offsets below `known_before`, but not for fields that are newly selected.
+        """
+        wanted = list(self._selection.fields(topic))
+        for record in reversed(records):
+            if record.offset() < known_before:
+                wanted = [each for each in wanted if (topic, each.path) not in self._restored]
+            if not wanted:
+                return
+            content = content_of(record)
+            if content.value is None:  # a cleared retained message
+                for field in wanted:
+                    self.readings.pop((topic, field.path), None)
+                return
+            if _may_have(content, wanted):
+                parsed = content.parsed()
+                for field in tuple(wanted):
+                    if (value := number_at(parsed, field.steps)) is not None:
+                        self._set(topic, field.path, value, record, current)
+                        wanted.remove(field)
+
+    def _set(self, topic: str, field: str, value: float, record: Any, current: Pass) -> None:
+        previous = self.readings.get((topic, field))
+        partition, timestamp_ms = record.partition(), record.timestamp()[1]
+        if previous is None:
+            if len(self.readings) >= self._series_max:
+                self._refuse(topic, field)
+                return
+        elif (
+            previous.partition != partition
+            and previous.read_ms == current.now_ms
+            and previous.timestamp_ms > timestamp_ms
+        ):
+            return  # one pass reads the partitions in any order
+        time_ms = current.time_of(timestamp_ms, previous)
+        self.readings[topic, field] = Reading(
+            topic, field, value, partition, timestamp_ms, current.now_ms, time_ms
+        )
+
+    def _refuse(self, topic: str, field: str) -> None:
+        if not self._refused:
+            _LOG.warning(
+                "the gauges have reached their limit of %d series, so %s of %r and further ones "
+                "are not exported; narrow --gauge, or raise --gauges-max",
+                *(self._series_max, field, topic),
+            )
+        self._refused += 1
+
+    def expire(self, now_ms: int) -> None:
+        """Forget the series that have been silent for too long."""
+        for key, reading in list(self.readings.items()):
+            if now_ms - reading.read_ms > SILENT_MS_MAX:
+                del self.readings[key]
+
+    def families(self, now_ms: int) -> list[Family]:
+        """Return the metrics."""
+        readings = list(self.readings.values())
+        series = [({"topic": each.topic, "field": each.field}, each) for each in readings]
+        values = [(labels, each.value) for labels, each in series]
+        ages = [(labels, (now_ms - each.time_ms) / 1_000) for labels, each in series]
+        return [
+            gauge("field_value", "The latest number in a field of a topic.", values),
+            gauge("field_age_seconds", "Time since that number was written.", ages),
+            gauge("field_series", "Pairs of a topic and a field.", len(readings)),
+            gauge("field_series_max", "The limit on those pairs.", self._series_max),
+            counter("field_refused_values", "Values left out at that limit.", self._refused),
+        ]
+
+
+def _may_have(content: Content, fields: Iterable[Field]) -> bool:
+    """Avoid parsing the JSON of topics that match a pattern but lack its fields."""
+    value = content.value or b""
+    is_opaque = content.schema is not None or b"\\u" in value
+    return is_opaque or any(field.marker in value for field in fields)

@@ -1,0 +1,228 @@
+"""Reads the new records of the selected topics from the brokers."""
+
+import asyncio
+import logging
+import threading
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from contextlib import ExitStack, closing
+from functools import partial
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+from orderwire.aio.monitoring.families import Family, gauge
+from orderwire.persistence.enrolled import is_own, owner_of
+from orderwire.persistence.names import ALIASES_TOPIC, parse_shared, split_key, topic_name
+from orderwire.persistence.schemas import LogSchemas
+from orderwire.schemas import SchemaError
+from orderwire.web.client import Brokers
+from orderwire.web.gauges import state
+from orderwire.web.gauges.latest import Latest
+from orderwire.web.gauges.selection import Selection
+from orderwire.web.log import Log, Partition, opened
+from orderwire.web.polling import Snapshot, UnavailableError
+from orderwire.web.rows import content_of
+
+_LOG = logging.getLogger(__name__)
+
+BACKLOG_RECORDS_MAX = 1_000_000
+"""How far from its end a partition is read, at the first start or after falling behind."""
+SAVE_MS = 60_000
+LIVE_MS = 10_000
+"""After a longer pause between two passes, their records are dated by their timestamps."""
+_ABSENT_PARTITIONS_MAX = 10_000
+"""A partition may be absent only for a while, so its position is kept up to this limit."""
+_CHUNK_RECORDS = 20_000
+_CHUNK_BYTES = 16 << 20
+
+
+class Gauges:
+    """A source for a `Poller`. Its values outlast outages, during which their ages grow."""
+
+    def __init__(
+        self, brokers: Brokers, selection: Selection, series_max: int, path: Path | None
+    ) -> None:
+        """`path` is the file that keeps the values across restarts."""
+        self._brokers, self._selection, self._path = brokers, selection, path
+        saved = state.load(path) if path else None
+        self._timeline = state.Timeline(saved)
+        self._latest = Latest(selection, series_max, saved.readings if saved else ())
+        positions = saved.positions if saved else ()
+        self._saved_offsets = {(at.kafka_topic, at.partition): at.offset for at in positions}
+        self._offsets: dict[Partition, int] = {}
+        self._passed_ms: int | None = None
+        if saved and saved.gauges == selection.gauges:  # other fields are looked up in the log
+            self._offsets, self._passed_ms = dict(self._saved_offsets), saved.saved_ms
+        self._has_caught_up = False
+        self._save_at_ms = 0
+        self._problem: str | None = ""
+        """Why the last pass was incomplete; empty before the first."""
+        self._in_use = threading.Lock()
+        """A cancelled poll continues in its thread."""
+        self._is_closed = False
+        self._connection = ExitStack()
+        self._clients: tuple[Log, LogSchemas] | None = None
+        self._aliases_read: range | None = None
+
+    def families(self) -> list[Family]:
+        """Return the metrics."""
+        is_readable = self._problem is None
+        return [
+            gauge("field_readable", "Whether all selected topics could be read.", is_readable),
+            *self._latest.families(self._timeline.now_ms()),
+        ]
+
+    async def poll(self) -> Snapshot:
+        """Read the new records."""
+        problem: str | None = "internal error"
+        try:
+            settings = None if self._clients else await self._brokers.settings()
+            problem = await asyncio.to_thread(self._poll, settings)
+        except (UnavailableError, SchemaError, OSError) as error:
+            problem = str(error)
+        finally:
+            if problem and not self._problem and not self._is_closed:
+                _LOG.warning("the gauges are out of date: %s", problem)
+            self._problem = problem
+        return Snapshot({}, {})
+
+    def stop(self) -> None:
+        """End a pass that is in progress."""
+        self._is_closed = True
+
+    async def disconnect(self) -> None:
+        """Save the values and close the consumer."""
+        await asyncio.to_thread(self._disconnect)
+
+    def _disconnect(self) -> None:
+        with self._in_use, self._connection:
+            self._clients = None
+            if self._has_caught_up:
+                self._save()
+
+    def _poll(self, settings: Mapping[str, Any] | None) -> str | None:
+        with self._in_use, self._connection as connection:  # a failure closes the consumer
+            clients, self._clients = self._clients, None
+            if clients is None:
+                assert settings is not None
+                log = connection.enter_context(opened(settings, "the topics", "read_committed"))
+                clients = log, LogSchemas(settings)
+            problem = self._pass(*clients)
+            self._clients, self._connection = clients, connection.pop_all()
+            return problem
+
+    def _pass(self, log: Log, schemas: LogSchemas) -> str | None:
+        """Read each partition up to its present end. Return why some could not be read."""
+        names, bounds, offline = self._survey(log)
+        now_ms, previous_ms = self._timeline.now_ms(), self._passed_ms
+        is_live = self._has_caught_up and now_ms - (previous_ms or 0) <= LIVE_MS
+        current = state.Pass(now_ms, state.wall_ms(), previous_ms, is_live)
+        log.denied.clear()
+        unread = {key: self._unread(key, whole) for key, whole in bounds.items()}
+        with closing(log.read(unread)) as records:
+            while chunk := _chunk(records):
+                self._take(chunk, names, schemas, current)
+                if self._is_closed:
+                    return "stopped"
+        if len(self._offsets) > len(bounds) + _ABSENT_PARTITIONS_MAX:
+            self._offsets = {key: at for key, at in self._offsets.items() if key in bounds}
+        self._offsets |= {key: it.stop for key, it in bounds.items() if key[0] not in log.denied}
+        self._passed_ms, self._has_caught_up = now_ms, True
+        if now_ms >= self._save_at_ms:
+            self._latest.expire(now_ms)
+            self._save()
+        if log.denied:
+            return f"this user may not read the Kafka topic {min(log.denied)}"
+        return f"a partition of {min(offline)[0]} has no leader" if offline else None
+
+    def _survey(
+        self, log: Log
+    ) -> tuple[dict[str, str | None], dict[Partition, range], set[Partition]]:
+        """Return the selected Kafka topics, their offsets, and the partitions that are offline."""
+        while True:
+            topics = log.topics()
+            names = self._selected(topics, log.aliases())
+            leaders = {
+                (topic, number): partition.leader
+                for topic in (*names, *{ALIASES_TOPIC} & topics.keys())
+                for number, partition in topics[topic].partitions.items()
+            }
+            offline = {key for key, leader in leaders.items() if leader < 0}
+            bounds = log.bounds([key for key in leaders if key not in offline])
+            # An alias precedes the records to which it applies, so it must be as recent as they.
+            aliases = bounds.pop((ALIASES_TOPIC, 0), self._aliases_read)
+            if aliases == self._aliases_read:
+                return names, bounds, offline
+            self._aliases_read = aliases
+            log.forget_aliases()
+
+    def _selected(self, topics: Iterable[str], aliases: Mapping[str, str]) -> dict[str, str | None]:
+        """Return the name of each Kafka topic, or None if its records' keys hold their names."""
+        names: dict[str, str | None] = {}
+        shared: dict[str, bool] = {}
+        aliased = {stored: alias for alias, stored in aliases.items()}
+        for alias, stored in aliases.items():
+            if stored and (parsed := parse_shared(alias)):
+                shared[stored] = shared.get(stored) or self._selection.overlaps(parsed[0])
+        for topic in topics:
+            if topic in shared:
+                if shared[topic]:
+                    names[topic] = None
+            elif topic in aliased or not topic.startswith("_"):
+                name = aliased.get(topic) or topic_name(topic) or topic
+                if self._selection.fields(name):
+                    names[topic] = name
+        return names
+
+    def _unread(self, key: Partition, whole: range) -> range:
+        start = self._offsets.get(key, 0)
+        if max(start, self._saved_offsets.get(key, 0)) > whole.stop:  # the log was replaced
+            start = self._saved_offsets[key] = self._offsets[key] = 0
+        return range(max(start, whole.start), whole.stop)[-BACKLOG_RECORDS_MAX:]
+
+    def _take(
+        self,
+        records: list[Any],
+        names: Mapping[str, str | None],
+        schemas: LogSchemas,
+        current: state.Pass,
+    ) -> None:
+        groups: defaultdict[tuple[str, int, bytes], list[Any]] = defaultdict(list)
+        for record in records:
+            topic = record.topic()
+            key = b"" if names[topic] else (record.key() or b"").partition(b" ")[0]
+            groups[topic, record.partition(), key].append(record)
+        content = partial(content_of, schema_of=schemas.of)
+        for (topic, partition, key), group in groups.items():
+            name, owner = names[topic] or split_key(key)[0], owner_of(topic)
+            if owner is None or is_own(owner, name):
+                known_before = self._saved_offsets.get((topic, partition), 0)
+                self._latest.update(name, group, content, current, known_before)
+        for (topic, partition, _), group in groups.items():  # a failed pass continues from here
+            passed = self._offsets.get((topic, partition), 0)
+            self._offsets[topic, partition] = max(passed, group[-1].offset() + 1)
+
+    def _save(self) -> None:
+        now_ms = self._timeline.now_ms()
+        self._save_at_ms = now_ms + SAVE_MS
+        if self._path is not None:
+            saved = state.State(
+                version=1,
+                gauges=self._selection.gauges,
+                saved_ms=now_ms,
+                wall_ms=state.wall_ms(),
+                positions=[state.Position(*key, at) for key, at in self._offsets.items()],
+                readings=list(self._latest.readings.values()),
+            )
+            state.save(self._path, saved)
+
+
+def _chunk(records: Iterable[Any]) -> list[Any]:
+    """Take the next records, as many as are held in memory at a time."""
+    chunk, size = [], 0
+    for record in islice(records, _CHUNK_RECORDS):
+        chunk.append(record)
+        if (size := size + len(record)) >= _CHUNK_BYTES:
+            break
+    return chunk

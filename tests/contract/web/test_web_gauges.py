@@ -1,0 +1,216 @@
+"""Fields of messages as metrics: against a real broker, and from `up` into Prometheus."""
+
+import asyncio
+import json
+import struct
+import time
+import uuid
+from contextlib import ExitStack, contextmanager
+
+import pytest
+from broker_harness.monitoring import Scrape, free_address, until
+from click.testing import CliRunner
+from confluent_kafka import Producer, TopicPartition
+from confluent_kafka.admin import AdminClient, NewTopic
+from snippets import ROOT, snippets
+from web_harness.console import serving
+from web_harness.prometheus import Prometheus
+
+from orderwire import Fifo, Persistent, Schema, Topic
+from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.cli.main import main
+from orderwire.sync import Participant
+from orderwire.web.client import Brokers
+from orderwire.web.gauges import watch
+from orderwire.web.gauges.selection import Selection
+
+pytestmark = [pytest.mark.network, pytest.mark.extended]
+HOUR_S = 3_600
+HOSTILE = 'a"}\\n{b=é温'
+
+
+@pytest.fixture(scope="module")
+def broker(tmp_path_factory):
+    with BrokerProcess.start(tmp_path_factory.mktemp("broker")) as process:
+        yield process.address
+
+
+@pytest.fixture
+def site():
+    return f"s{uuid.uuid4().hex[:8]}"
+
+
+def send(broker, topic, *values, ago_s=0, partition=0):
+    producer = Producer({"bootstrap.servers": broker})
+    timestamp = int((time.time() - ago_s) * 1_000)
+    for value in values:
+        producer.produce(topic, value, partition=partition, timestamp=timestamp)
+    assert producer.flush(60) == 0
+
+
+class Exporter:
+    def __init__(self, gauges):
+        self.gauges = gauges
+
+    def read(self):
+        """Read the new records, and return the values by topic and field."""
+        asyncio.run(self.gauges.poll())
+        return self.metric("value")
+
+    def metric(self, name):
+        (family,) = (it for it in self.gauges.families() if it.name == f"orderwire_field_{name}")
+        found = {" ".join(labels.values()): value for _, labels, value in family.samples}
+        return found.get("", found)
+
+
+@contextmanager
+def exporting(broker, *gauges, file=None, limit=100):
+    exporter = Exporter(watch.Gauges(Brokers(broker, None, {}), Selection(gauges), limit, file))
+    try:
+        yield exporter
+    finally:
+        asyncio.run(exporter.gauges.disconnect())
+
+
+def test_the_latest_numbers_of_shared_aliased_and_typed_topics(broker, site):
+    def writer(name, kafka_topic, **options):
+        durability = Persistent(kafka_topic=kafka_topic)
+        return ana.writer(Topic(name, Fifo(), durability=durability, **options))
+
+    with (
+        exporting(broker, f"{site}/#=celsius,motor.rpm", f"{site}/+/power=(value)") as exporter,
+        Participant("ana", brokers=broker, restarted=False) as ana,
+    ):
+        assert (exporter.read(), exporter.metric("readable")) == ({}, 1)
+        shared = writer(f"{site}/**", site)
+        for topic, *payloads in [
+            ("boiler", '{"celsius": 70}', '{"celsius": "95.5"}', '{"motor": {"rpm": 3}}'),
+            ("boiler", '{"celsius": "unavailable"}', '{"celsius": NaN}', "Online", '{"celsius"'),
+            ("boiler", '{"celsius": 1e999, "motor": 7}', '{"celsius": null}', "[" * 9_999, ""),
+            ("plug/power", "12", "26.5", "off"),
+            (HOSTILE, '{"\\u0063elsius": true}'),
+            ("other", "1", '{"kelvin": 1}'),
+        ]:
+            for payload in payloads:
+                shared.write(payload.encode(), key=f"{site}/{topic}")
+        schema = Schema("demo/msg/Heat", "cdr", "ros2msg", b"float64 celsius\n")
+        writer(f"{site}/arm", f"{site}-x", schema=schema).write(b"\0\1\0\0" + struct.pack("<d", 4))
+        ana.flush()
+        assert exporter.read() == {
+            f"{site}/boiler celsius": 95.5,
+            f"{site}/boiler motor.rpm": 3,
+            f"{site}/plug/power (value)": 26.5,
+            f"{site}/{HOSTILE} celsius": 1,
+            f"{site}/arm celsius": 4,
+        }
+
+
+def test_the_limit_keeps_the_known_series_and_a_tombstone_frees_one(broker, site, caplog):
+    with exporting(broker, f"{site}/+=(value)", limit=1) as exporter:
+        send(broker, f"{site}.b", "1")
+        exporter.read()
+        send(broker, f"{site}.a", "2")
+        send(broker, f"{site}.b", "3")
+        assert exporter.read() == {f"{site}/b (value)": 3}
+        assert exporter.metric("refused_values") == exporter.metric("series_max") == 1
+        assert f"'{site}/a' and further ones are not exported" in caplog.text
+        send(broker, f"{site}.b", None)
+        assert exporter.read() == {}
+        send(broker, f"{site}.a", "4")
+        assert exporter.read() == {f"{site}/a (value)": 4}
+
+
+def test_a_backlog_has_the_newest_value_of_all_partitions_and_its_age(broker, site):
+    admin = AdminClient({"bootstrap.servers": broker})
+    admin.create_topics([NewTopic(site, 3, 1)])[site].result(60)
+    for partition, hours in enumerate((3, 1, 2)):
+        send(broker, site, str(hours), ago_s=hours * HOUR_S, partition=partition)
+    with exporting(broker, f"{site}=(value)") as exporter:
+        assert exporter.read() == {f"{site} (value)": 1}
+        assert HOUR_S - 1 < exporter.metric("age_seconds")[f"{site} (value)"] < 2 * HOUR_S
+
+
+def stay_down(file, seconds):
+    saved = json.loads(file.read_text())
+    file.write_text(json.dumps(saved | {"wall_ms": saved["wall_ms"] - seconds * 1_000}))
+
+
+def test_a_restart_neither_forgets_nor_refreshes_a_silent_device(broker, site, tmp_path):
+    file, admin = tmp_path / "gauges.json", AdminClient({"bootstrap.servers": broker})
+    with exporting(broker, f"{site}/+=a", file=file) as exporter:
+        exporter.read()
+        send(broker, f"{site}.expired", '{"a": 1}')
+        send(broker, f"{site}.ahead", '{"a": 2, "b": 3}', ago_s=-HOUR_S / 2)
+        before = exporter.read()
+    for done in admin.delete_records([TopicPartition(f"{site}.expired", 0, 1)]).values():
+        done.result(60)
+    stay_down(file, HOUR_S)
+    for gauge, added in ((f"{site}/+=a", {}), (f"{site}/#=a,b", {f"{site}/ahead b": 3})):
+        with exporting(broker, gauge, file=file) as exporter:
+            assert (exporter.metric("value"), exporter.metric("readable")) == (before, 0)
+            assert exporter.read() == before | added
+            ages = exporter.metric("age_seconds")
+            assert all(HOUR_S <= ages[series] < 2 * HOUR_S for series in before)
+    with exporting(broker, f"{site}/#=b", file=file) as exporter:
+        assert exporter.read() == {f"{site}/ahead b": 3}
+
+
+def test_values_outlast_an_outage_and_a_replaced_log(tmp_path, site, monkeypatch):
+    monkeypatch.setattr("orderwire.web.client.REQUEST_S", 60)
+    with exporting(address := free_address(), f"{site}=(value)") as exporter:
+        with BrokerProcess.start(tmp_path / "first", listen=address):
+            send(address, site, "1", "2")
+            assert exporter.read() == {f"{site} (value)": 2}
+        with monkeypatch.context() as patch:
+            patch.setattr("orderwire.web.client.REQUEST_S", 0.1)
+            assert (exporter.read(), exporter.metric("readable")) == ({f"{site} (value)": 2}, 0)
+        with BrokerProcess.start(tmp_path / "second", listen=address):
+            send(address, site, "3")
+            assert (exporter.read(), exporter.metric("readable")) == ({f"{site} (value)": 3}, 1)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        (["--gauge=a=b"], "--gauge needs --http"),
+        (["--gauge=plant/#", "--http=127.0.0.1:0"], "expected PATTERN=FIELD"),
+    ],
+)
+def test_up_refuses_a_wrong_gauge_before_it_starts_anything(tmp_path, options, message):
+    done = CliRunner().invoke(main, ["up", f"--data={tmp_path}/data", *options])
+    assert (done.exit_code, message in done.stderr) == (2, True), done.output
+    assert not (tmp_path / "data").exists()
+
+
+def test_prometheus_fires_the_manuals_rules(tmp_path, monkeypatch):
+    monkeypatch.delenv("JAVA_HOME", raising=False)  # without Java, `up` runs one broker
+    (programs := tmp_path / "bin").mkdir()
+    http = free_address()
+    for block in snippets((ROOT / "docs/operating/monitoring.md").read_text()):
+        if block.file in ("up.toml", "device-rules.yml"):
+            (tmp_path / block.file).write_text(block.code.replace("127.0.0.1:9100", http))
+    (tmp_path / "prometheus.yml").write_text(
+        "global: {scrape_interval: 2s, evaluation_interval: 1s}\nrule_files: [device-rules.yml]\n"
+        f"scrape_configs: [{{job_name: orderwire, static_configs: [{{targets: ['{http}']}}]}}]"
+    )
+    options = f"--config={tmp_path}/up.toml", f"--data={tmp_path}/data", "--listen=127.0.0.1:0"
+    with ExitStack() as stack:
+        prometheus = Prometheus(stack, tmp_path / "prometheus.yml")
+        monkeypatch.setenv("PATH", str(programs))
+        with serving("up", *options, "--no-web") as up:
+            send(up["address"], "plant.pump", '{"celsius": 30}')
+            send(up["address"], "plant.boiler", '{"celsius": 70}')
+            send(up["address"], "plant.--22--5c", '{"celsius": 91}')
+            until(lambda: Scrape(http)("field_series") == 3)
+        stay_down(tmp_path / "data/gauges.json", HOUR_S)
+        with serving("up", *options, "--no-web") as up:
+            until(lambda: Scrape(http)("field_readable"))
+            # The devices' clocks also show that hour.
+            send(up["address"], "plant.--22--5c", '{"celsius": 92}', ago_s=-HOUR_S)
+            send(up["address"], "plant.boiler", '{"celsius": 95}', ago_s=-HOUR_S)
+            expected = {
+                "plant/boiler is at 95 °C.",
+                'plant/"\\ is at 92 °C.',
+                "plant/pump has sent no value for 10 minutes.",
+            }
+            until(lambda: prometheus.firing() == expected)
