@@ -1,4 +1,4 @@
-"""Avro payloads to columns, decoded by fastavro."""
+"""Avro payloads to columns, decoded by `avro_bulk` where it can, and otherwise by fastavro."""
 
 import io
 import json
@@ -21,7 +21,7 @@ from fastavro.read import LOGICAL_READERS
 from fastavro.schema import SchemaParseException, UnknownType
 from msgspec.structs import replace
 
-from orderwire.pipeline.typed.encodings import columns
+from orderwire.pipeline.typed.encodings import avro_bulk, columns
 from orderwire.pipeline.typed.encodings.columns import Column, Nesting, Reader, Rows
 from orderwire.pipeline.typed.kinds import VALUE, Kind
 from orderwire.pipeline.typed.rewrites import plain
@@ -73,6 +73,9 @@ def reader(definition: bytes, *, framed: bool = False) -> Reader:
         )
         for each in parsed.values():
             _refuse_negative_indexes(each)
+        in_bulk = None
+        with suppress(avro_bulk.DeclinedError):
+            in_bulk = types.in_bulk(root, column.kind)
     except UnknownType as error:
         raise SchemaError(
             f"the Avro schema has the undefined type {str(error.name)[:200]}"
@@ -85,6 +88,8 @@ def reader(definition: bytes, *, framed: bool = False) -> Reader:
     def read(payloads: pa.Array, rows: Rows) -> pa.Array:
         if framed and isinstance(bare, dict) and bare["type"] == "bytes":
             return column.build([{VALUE: each} for each in payloads.to_pylist()], rows)
+        if in_bulk and (records := avro_bulk.read_all(in_bulk, payloads, rows)) is not None:
+            return records
         return column.build(_parse(payloads, batch, types.recursive, types.empty), rows)
 
     def defaults() -> dict[str, Any]:
@@ -330,6 +335,42 @@ class _Types:
                 unit = _TIMES_OF_DAY[name, logical]
                 return columns.scalar(name)._replace(kind=Kind(name, unit=unit))
         return columns.scalar({"enum": "string", "fixed": "bytes"}.get(name, name))
+
+    def in_bulk(self, schema: Any, kind: Kind) -> avro_bulk.Read:
+        """Return a reader for the values of `column`. Raises DeclinedError for JSON text."""
+        if kind.name == "json":
+            raise avro_bulk.DeclinedError
+        if isinstance(schema := self.resolved(schema), list):
+            branches = self._branches(schema)
+            indexes = [n for n, each in enumerate(schema) if self.resolved(each)["type"] != "null"]
+            if len(indexes) != len(branches):  # a type is repeated
+                raise avro_bulk.DeclinedError
+            readers = {
+                name: (index, self.in_bulk(each, kind.fields[name][1] if kind.union else kind))
+                for index, (name, each) in zip(indexes, branches.items(), strict=True)
+            }
+            return avro_bulk.union(len(schema), readers)
+        match schema["type"]:
+            case "record" | "error" if len(kind.fields) == len(schema["fields"]):
+                fields = zip(schema["fields"], kind.fields.values(), strict=True)
+                return avro_bulk.record(
+                    {f["name"]: self.in_bulk(f["type"], each) for f, (_, each) in fields}
+                )
+            case "array" if kind.element:
+                return avro_bulk.array(self.in_bulk(schema["items"], kind.element))
+            case "map" if kind.element:
+                return avro_bulk.mapping(self.in_bulk(schema["values"], kind.element))
+            case "enum":
+                return avro_bulk.enum(schema["symbols"])
+            case "fixed" if type(schema["size"]) is int and 0 < schema["size"] < 2**31:
+                name, read = "bytes", avro_bulk.fixed(schema["size"])
+            case name if name in avro_bulk.PRIMITIVES:
+                read = avro_bulk.PRIMITIVES[name]
+            case _:
+                raise avro_bulk.DeclinedError
+        if kind.name == columns.scalar(name).kind.name:
+            return read
+        return avro_bulk.logical(read, self._column(schema, (), Nesting(1)).build)
 
     def defaults(self, schema: Any, kind: Kind, path: str) -> Iterator[tuple[str, Any]]:
         """Yield the default of each field below a type, or None if it has no valid one."""
