@@ -40,6 +40,9 @@ TABLE_TIER_FILES = 50
 """The same for all partitions together."""
 QUIET_S = 86_400
 """After this time without a new file, all small files of a partition are merged."""
+EXPIRY = "expiry"
+"""The application id of the commits that remove old rows."""
+DAY_MS = 86_400_000
 STEP_FILES = 1_000
 LARGE_ROW_BYTES = ROW_GROUP_BYTES // 4_096
 """Spark's batch of 4,096 larger rows exceeds the limit of a row group."""
@@ -57,14 +60,15 @@ def plan(table: Snapshot, target_bytes: int | None) -> list[list[str]]:
     return [g for g in groups if len(g) > 1 or _large_rows_bytes(g[0]) > 2 * ROW_GROUP_BYTES]
 
 
-def plan_step(table: Snapshot, target_bytes: int) -> list[list[str]]:
+def plan_step(table: Snapshot, target_bytes: int, *, by_day: bool = False) -> list[list[str]]:
     """Return a limited number of groups to merge between two batches.
 
-    Only files of similar size are merged, so that a row is rewritten a few times in all.
+    Only files of similar size are merged, so that a row is rewritten a few times in all. With
+    `by_day`, only files of one UTC day are merged, so that old rows can expire as whole files.
     """
     groups: list[list[str]] = []
     files = size = 0
-    for similar in _due(table, target_bytes):
+    for similar in _due(table, target_bytes, by_day):
         for group in _packed(table, similar[:STEP_FILES], target_bytes):
             if len(group) > 1:
                 groups.append(group)
@@ -75,7 +79,7 @@ def plan_step(table: Snapshot, target_bytes: int) -> list[list[str]]:
     return groups
 
 
-def _due(table: Snapshot, target_bytes: int) -> Iterator[list[str]]:
+def _due(table: Snapshot, target_bytes: int, by_day: bool) -> Iterator[list[str]]:
     """Yield lists of small files of one partition that are worth merging now."""
     stored, rows_max = table.files, file_rows(table) or math.inf
     small = [
@@ -83,7 +87,7 @@ def _due(table: Snapshot, target_bytes: int) -> Iterator[list[str]]:
         for path, file in stored.items()
         if file["size_bytes"] <= target_bytes / 2 and (file["num_records"] or 0) <= rows_max / 2
     ]
-    partitions = _by_partition(table, small)
+    partitions = _by_partition(table, small, by_day)
     quiet_ms = (time.time() - QUIET_S) * 1_000
     active = []
     for files in partitions:
@@ -99,12 +103,14 @@ def _due(table: Snapshot, target_bytes: int) -> Iterator[list[str]]:
         yield from (tier for tier in tiers.values() if len(tier) >= enough)
 
 
-def _by_partition(table: Snapshot, files: Iterable[str]) -> list[list[str]]:
-    """Return each partition's files, oldest first."""
+def _by_partition(table: Snapshot, files: Iterable[str], by_day: bool = False) -> list[list[str]]:
+    """Return each partition's files, oldest first. If rows expire, each day is a partition."""
+    by_day = by_day or table.transaction_version(EXPIRY) is not None
     stored, columns = table.files, table.metadata().partition_columns
     partitions = defaultdict(list)
     for file in sorted(files, key=lambda each: (stored[each]["modification_time"], each)):
-        partitions[tuple(stored[file][f"partition.{name}"] for name in columns)].append(file)
+        day = stored[file]["modification_time"] // DAY_MS if by_day else None
+        partitions[day, *(stored[file][f"partition.{name}"] for name in columns)].append(file)
     return list(partitions.values())
 
 
@@ -159,7 +165,10 @@ def merge(lake: Lake, name: str, table: Snapshot, groups: Sequence[Sequence[str]
             size = stored[file]["size_bytes"]
             actions.append(removal_action(root, file, size, partitions[file], data_change=False))
         for new in reported_files(root, writer.close()):
-            actions.append(add_action(root, new, columns, partition_by, data_change=False))
+            added = add_action(root, new, columns, partition_by, data_change=False)
+            # Rows with a wrong clock expire by this time, so a merge must not renew it.
+            added.modification_time = max(stored[file]["modification_time"] for file in files)
+            actions.append(added)
         return actions
 
     with ThreadPoolExecutor(min(THREADS_MAX, os.cpu_count() or 1)) as pool:

@@ -15,12 +15,13 @@ PROPERTY = "orderwire.maintenance"
 VERSION = 1
 REMEMBERED = ("retain_hours", "target_mib")
 """The settings that a table keeps in `PROPERTY`. Each is None unless the caller gives it."""
+KEEP_DAYS_MAX = 100_000
 
 
 class Maintenance(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """How a following ingest compacts its tables and deletes their old versions.
 
-    A table remembers its last settings, and uses them in place of None.
+    A table remembers its last `retain_hours` and `target_mib`, and uses them in place of None.
     """
 
     enabled: bool = True
@@ -32,12 +33,21 @@ class Maintenance(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     """Set the table's retention to `retain_hours` for all programs, even if that shortens it."""
     target_mib: int | None = None
     """Largest size of a merged file. By default, 128."""
+    keep_days: float | None = None
+    """Remove the rows that are older than this many days. Tables do not remember it: by default,
+    rows stay."""
 
     def __post_init__(self) -> None:
         """Raises OptionError."""
         retention.check_hours(self.retain_hours, override=self.override_retention)
         if self.target_mib is not None and not self.target_mib >= 1:
             raise OptionError(f"target_mib={self.target_mib} must be at least 1")
+        if self.keep_days is not None and not 0 < self.keep_days <= KEEP_DAYS_MAX:
+            raise OptionError(
+                f"keep_days={self.keep_days} must be above 0 and at most {KEEP_DAYS_MAX}"
+            )
+        if self.keep_days is not None and not self.enabled:
+            raise OptionError("keep_days is a part of maintenance; omit it or enabled=False")
 
 
 def in_effect(given: Maintenance, table: Snapshot) -> Maintenance:

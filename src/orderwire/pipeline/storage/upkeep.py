@@ -84,7 +84,7 @@ class Upkeep:
                 table = _configured(lake, name, table, _taking_over(table))
             schedule.checkpoints = checkpoints
         target_bytes = chosen.target_mib << 20 if chosen.target_mib else compaction.TARGET_BYTES
-        if groups := compaction.plan_step(table, target_bytes):
+        if groups := compaction.plan_step(table, target_bytes, by_day=chosen.keep_days is not None):
             with maintenance.exclusively(lake, name, wait_seconds=0):
                 compaction.merge(lake, name, table, groups)
 
