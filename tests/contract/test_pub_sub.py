@@ -125,6 +125,21 @@ def test_record_and_replay_keep_each_order_key_and_header(start, tmp_path):
             assert (sample.data, sample.key, sample.headers) == (b"x", b"k", {"h": b"\xff"})
 
 
+@pytest.mark.extended
+def test_sub_and_record_leave_out_excluded_topics(start, tmp_path):
+    file, options = tmp_path / "out.arrow", ("--exclude=a/log/#", "--exclude=/a/b", "--count=1")
+    record, sub = start("record", file, *options), start("sub", "a/#", "--raw", *options)
+    with Participant("ana") as ana:
+        writers = [ana.writer(Topic(name, Fifo())) for name in ("a/log/x", "a/b", "a/c")]
+        for writer in writers:
+            writer.wait_matched(2)
+        for writer in writers:
+            writer.write(writer.topic.name.encode())
+            writer.flush()
+        assert (sub.stdout.read(), sub.wait(), record.wait()) == (b"a/c\n", 0, 0)
+    assert Recording(file).table["topic"].to_pylist() == ["a/c"]
+
+
 def test_a_version_3_recording_opens():
     recording = Recording(Path(__file__).parents[1] / "compat" / "recording-3.arrow")
     assert list(recording.orders.values()) == [CAUSAL, Fifo()]

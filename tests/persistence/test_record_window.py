@@ -97,6 +97,8 @@ def test_a_partitioned_shared_topic_becomes_a_ros_bag(brokers, name, record, fil
     with AnyReader([file]) as bag:
         saved = [(c.topic, bag.deserialize(raw, c.msgtype).data) for c, _, raw in bag.messages()]
     assert saved == [(f"/{name}/r1/t{value % 7}", value) for value in range(101, 200, 2)]
+    summary = record("--start", start, "--end", end, f"--exclude={name}/r0/#")
+    assert (summary["samples"], gaps(summary)) == (50, [])
 
 
 def test_the_order_is_that_of_a_replay_despite_clocks_and_late_uploads(brokers, name, record, file):

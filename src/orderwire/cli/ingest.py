@@ -26,6 +26,7 @@ from orderwire.cli.output import (
     progress,
 )
 from orderwire.cli.running import END_WITH_INPUT
+from orderwire.cli.shell.names import EXCLUDE
 
 FOLLOW_SECONDS = 1
 _SKIP = "Pass --skip-bad-records to save such records in LAKE/_rejected and continue"
@@ -110,6 +111,8 @@ def check_options(context: click.Context) -> None:
         raise click.UsageError("--types needs --table, --table-per or --file")
     if not given["topics"] and not given["trace_topics"] and given["topic_pattern"] is None:
         raise click.UsageError("name at least one topic, with --topic or --trace-topic")
+    if given["excluded"] and not given["topics"] and given["topic_pattern"] is None:
+        raise click.UsageError("--exclude needs --topic or --topic-pattern")
     if given["starting_offsets"] is not None and given["starting_ms"] is not None:
         raise click.UsageError("give --starting-offsets or --starting-time, not both")
     if source_format == "avro" and not _has_schemas(given):
@@ -226,6 +229,7 @@ def _ingest_files(
     help="Also every topic whose whole name matches: a regular expression, or a pattern such as "
     "'shop/*' or 'shop/#'. With --follow, new ones too.",
 )
+@EXCLUDE
 @click.option(
     "--starting-offsets",
     metavar="WHERE",
@@ -448,6 +452,7 @@ def command(
     no_maintenance: bool = False,
     tied: bool = False,
     robot: str | None = None,
+    excluded: tuple[str, ...] = (),
     **allowed: Any,
 ) -> None:
     """Copy topics or MCAP files into a lake of Delta tables, every record exactly once.
@@ -495,6 +500,7 @@ def command(
         common: dict[str, Any] = {
             "topics": topics,
             "topic_pattern": topic_pattern,
+            "exclude": excluded,
             "recovery": Recovery(**allowed),
             "on_progress": service.report,
         }

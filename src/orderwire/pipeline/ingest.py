@@ -43,6 +43,7 @@ from orderwire.pipeline.intervals import interval_seconds
 from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.lake_files import reset_folder, spark_path
 from orderwire.pipeline.source import names
+from orderwire.pipeline.source.exclusion import Exclusion
 from orderwire.pipeline.storage.upkeep import Maintenance
 
 _INTERVAL_MIN_S = 0.01
@@ -170,15 +171,17 @@ def ingest(
     recovery: Recovery | None = None,
     topic_pattern: str | None = None,
     on_progress: Callable[[Progress], None] | None = None,
+    exclude: Iterable[str] | str = (),
 ) -> Ingested:
     """Add every record that the topics hold now and the lake lacks.
 
-    `topics`, `topic_pattern` and `on_progress` are as for `ingest_table`. Raises PipelineError if a
-    topic cannot be continued exactly once (see `Recovery`), and StreamingQueryException if a batch
-    fails; `failures.cause_of` extracts the cause.
+    `topics`, `topic_pattern`, `exclude` and `on_progress` are as for `ingest_table`. Raises
+    PipelineError if a topic cannot be continued exactly once (see `Recovery`), and
+    StreamingQueryException if a batch fails; `failures.cause_of` extracts the cause.
     """
     loop = Loop(spark, source, recovery or Recovery(), None, Event(), None, on_progress)
-    return _run(loop, lake, Wanted(list(topics), topic_pattern), Wanted(list(trace_topics)))
+    raw = Wanted(list(topics), topic_pattern, excluded=Exclusion(exclude))
+    return _run(loop, lake, raw, Wanted(list(trace_topics)))
 
 
 def follow_ingest(
@@ -194,6 +197,7 @@ def follow_ingest(
     stop: Event | None = None,
     maintenance: Maintenance | None = None,
     on_progress: Callable[[Progress], None] | None = None,
+    exclude: Iterable[str] | str = (),
 ) -> Ingested:
     """Like `ingest`, but keep adding new records, also after outages, until `stop` is set.
 
@@ -210,7 +214,8 @@ def follow_ingest(
             stopping = ExitStack()
             stopping.callback(loop.stop.set)
             release_after(query, stopping)
-        return _run(loop, lake, Wanted(list(topics), topic_pattern), Wanted(list(trace_topics)))
+        raw = Wanted(list(topics), topic_pattern, excluded=Exclusion(exclude))
+        return _run(loop, lake, raw, Wanted(list(trace_topics)))
 
 
 def _run(loop: Loop, lake: Lake, raw: Wanted, traces: Wanted) -> Ingested:

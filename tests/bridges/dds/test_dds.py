@@ -53,6 +53,25 @@ def test_writers_of_any_qos_arrive_once_with_their_schema(dds, bridge, ana):
     assert "5005 forwarded in" in running.log
 
 
+def test_excluded_topics_pass_in_neither_direction(dds, bridge, ana):
+    camera, imu = dds.writer("rt/in/camera/raw"), dds.writer("rt/in/imu")
+    incoming, outgoing = ana.reader("in/**", order=Fifo()), dds.reader("rt/out/goal")
+    running = bridge("ros2", "--in=/in/**", "--out=/out/**", "--exclude=/*/camera/**")
+    matched(imu)
+    for writer in camera, imu:
+        writer.write(dds.types.String("imu" if writer is imu else "camera"))
+    assert texts(incoming, 1) == ["imu"]
+    writers = [ana.writer(string_topic(name)) for name in ("out/camera/zoom", "out/goal")]
+    until(outgoing.get_matched_publications)
+    for writer in writers:
+        writer.wait_matched(timeout_s=WAIT_S)
+        writer.write(cdr(writer.topic.name))
+    assert [each.data for each in take(outgoing, 1)] == ["out/goal"]
+    assert not camera.get_matched_subscriptions()
+    assert running.stop() == 0
+    assert "1 forwarded in, 1 forwarded out" in running.log
+
+
 def test_topics_are_merged_by_source_timestamp_and_a_stop_loses_none(dds, bridge, ana):
     reader = ana.reader("*", order=Fifo())
     running = bridge("ros2", "--in=*", "--merge-ms=1000")

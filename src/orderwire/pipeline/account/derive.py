@@ -7,6 +7,7 @@ from dataclasses import replace
 from orderwire.kernel import NS_PER_MS
 from orderwire.persistence.status.runs import Source
 from orderwire.pipeline.account.evidence import Evidence, announced_streams
+from orderwire.pipeline.account.horizon import has_expired
 from orderwire.pipeline.account.publishers import refined
 from orderwire.pipeline.account.report import Coverage, Gap, GapReport
 from orderwire.pipeline.account.sources import SourceAccount
@@ -32,8 +33,17 @@ def derive(evidence: Evidence) -> GapReport:
         account = SourceAccount(source, evidence, since_ms)
         gaps += account.gaps()
         ingested += account.covered()
-    gaps = in_order(_with_publishers(gaps, evidence, topics))
+    gaps = in_order(g for g in _with_publishers(gaps, evidence, topics) if _matters(g, evidence))
+    ingested = [each for each in ingested if not evidence.excludes(each.topic)]
     return GapReport(gaps=tuple(gaps), coverage=_coverage(ingested, gaps, evidence.sources))
+
+
+def _matters(gap: Gap, evidence: Evidence) -> bool:
+    """Return False for the samples that the tables are not meant to hold."""
+    end_ms = NO_TIME if gap.end_ns is None else gap.end_ns // NS_PER_MS
+    if gap.state in ("lost", "unknown") and has_expired(end_ms, evidence.expired_ms):
+        return False
+    return not evidence.excludes(gap.topic)
 
 
 def in_order(gaps: Iterable[Gap]) -> list[Gap]:

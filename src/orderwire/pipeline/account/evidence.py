@@ -58,6 +58,10 @@ class Evidence:
     """Turns `read_ms` and the times of `start` series into the brokers' time."""
     selects: Callable[[str], bool] = lambda _: False
     """Whether a topic, or all of a pattern, would be read if it had records."""
+    excludes: Callable[[str], bool] = lambda _: False
+    """Whether a topic, or all of a pattern, is left out on request."""
+    expired_ms: int = 0
+    """The tables no longer keep the samples before this time."""
 
 
 class Announced(NamedTuple):

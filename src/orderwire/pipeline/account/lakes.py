@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from orderwire.kernel import NS_PER_MS
 from orderwire.persistence.names import kafka_name
 from orderwire.persistence.status.fold import StatusFold
-from orderwire.pipeline.account import packing
+from orderwire.pipeline.account import horizon, packing
 from orderwire.pipeline.account.contents import Contents
 from orderwire.pipeline.account.derive import derive, in_order
 from orderwire.pipeline.account.evidence import Evidence, TopicLog
@@ -24,6 +24,7 @@ from orderwire.pipeline.fleet import layout
 from orderwire.pipeline.ingestion.journal import RAW, Journal
 from orderwire.pipeline.ingestion.records import RECORDS
 from orderwire.pipeline.lake import Lake
+from orderwire.pipeline.source.exclusion import Exclusion
 from orderwire.pipeline.source.names import matcher
 from orderwire.pipeline.tables import TABLES
 
@@ -109,19 +110,20 @@ def combined(reports: Sequence[GapReport]) -> GapReport:
 def _table_report(lake: Lake, table: str, run: RunTasks, recompute: bool) -> GapReport:
     # The status comes first, so that a running ingest has passed its end offsets.
     stores = [Readings(folder) for folder in status_folder(lake.path(table)).glob("*")]
-    readings = sorted((store.load() for store in stores), key=lambda each: -each.serial)
+    readings = {store.folder.name: store.load() for store in stores}
     holdings = Holdings(Journal(lake, table))
     if not (readings or holdings.states or table == RAW):
         return GapReport()  # one of a fleet's tables
     contents = Contents(holdings, run, recompute=recompute)
     left = {*holdings.states, *(series.kafka_topic for series in contents.arrived)} - {""}
-    left.update(topic for reading in readings for topic in reading.logs)
+    left.update(topic for reading in readings.values() for topic in reading.logs)
     parts: list[GapReport] = []
-    for reading in readings:  # each topic takes the newest reading that has it
+    # Each topic takes the newest reading that has it.
+    for selection, reading in sorted(readings.items(), key=lambda each: -each[1].serial):
         if (topics := left & reading.logs.keys()) or not parts:
-            parts.append(_derived(topics, reading, holdings, contents))
+            parts.append(_derived(topics, selection, reading, holdings, contents))
             left -= topics
-    report = combined([*parts, _derived(left, Reading(), holdings, contents)])
+    report = combined([*parts, _derived(left, horizon.WHOLE_TABLE, Reading(), holdings, contents)])
     warnings = [*contents.warnings, *report.warnings]
     warnings += [store.corruption for store in stores if store.corruption]
     name = "" if layout.is_position(holdings.journal) else table
@@ -135,10 +137,10 @@ def _table_report(lake: Lake, table: str, run: RunTasks, recompute: bool) -> Gap
 
 
 def _derived(
-    topics: Iterable[str], reading: Reading, holdings: Holdings, contents: Contents
+    topics: Iterable[str], selection: str, reading: Reading, holdings: Holdings, contents: Contents
 ) -> GapReport:
-    logs = {}
-    for topic in sorted(topics):
+    logs, exclusion = {}, Exclusion(reading.excluded)
+    for topic in sorted(each for each in topics if not exclusion.has(each)):
         state, surveyed = holdings.states.get(topic), reading.logs.get(topic)
         logs[topic] = TopicLog(
             {number: at.end for number, at in state.partitions.items()} if state else {},
@@ -158,6 +160,8 @@ def _derived(
         read_ms=reading.read_ms,
         clock_offset_ms=reading.clock_offset_ms,
         selects=cache(lambda name: any(each(kafka_name(name), name) for each in matchers)),
+        excludes=cache(exclusion.covers),
+        expired_ms=horizon.before_ms(holdings.root, selection),
     )
     report, warnings = derive(evidence), []
     if reading.problem:

@@ -52,6 +52,8 @@ class Ledger:
         self._segments = Segments(journal.lake.path(journal.table))
         self.has_lost_tables = False
         """Set by a fleet that continues although one of its tables was deleted or restored."""
+        self.is_filtered = False
+        """Set by an ingest that leaves out some topics of a shared Kafka topic."""
 
     def account_after(
         self,
@@ -106,7 +108,7 @@ class Ledger:
             stored = parquet_dataset(files, pa.schema([("topic", pa.string())]))
             letters -= stored.count_rows(filter=pc.field("topic").isin(record.retried))
         upserts = any(state.typed and state.typed.upsert for state in record.topics.values())
-        is_derived = account.is_derived or upserts or record.kind is not None
+        is_derived = account.is_derived or upserts or record.kind is not None or self.is_filtered
         return replace(account, dead_letters=letters, is_derived=is_derived)
 
     def _added(

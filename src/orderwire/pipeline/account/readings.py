@@ -48,6 +48,7 @@ class Reading(msgspec.Struct, kw_only=True):
     clock_offset_ms: int = 0
     """The brokers' time minus the ingest's, as far as the status records have shown one."""
     patterns: tuple[str, ...] = ()
+    excluded: tuple[str, ...] = ()
     problem: str = ""
     """Why some status records were not read."""
     logs: dict[str, Surveyed] = {}

@@ -32,7 +32,7 @@ class Account(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     dead_letters: int = 0
     """The rows that the dead-letter table should have."""
     is_derived: bool = False
-    """Whether upserts or a transform keep the rows from showing which records have arrived."""
+    """Whether upserts, a transform, exclusions or expiry keep the rows from showing all records."""
     changed_ms: int | None = None
     """When an ingest last found that another program may have removed rows."""
     removed_rows: int = 0

@@ -41,8 +41,14 @@ class StatusWatch:
     """Call `read` before a survey of the planner, and `save` after it. They raise PipelineError."""
 
     def __init__(
-        self, source: TopicSource, planner: Planner, selection_id: str, patterns: Sequence[str]
+        self,
+        source: TopicSource,
+        planner: Planner,
+        selection_id: str,
+        patterns: Sequence[str],
+        excluded: Sequence[str] = (),
     ) -> None:
+        self._excluded = tuple(excluded)
         self._source, self._planner, self._patterns = source, planner, tuple(patterns)
         table = planner.journal.lake.path(planner.journal.table)
         self._files = Readings(status_folder(table) / selection_id)
@@ -108,6 +114,7 @@ class StatusWatch:
             read_ms=read_ms,
             clock_offset_ms=self._clock.offset_ms,
             patterns=self._patterns,
+            excluded=self._excluded,
             problem=self._problem,
             logs={name: log for name, log in logs.items() if log != self._logs.get(name)},
             topics=changes,

@@ -132,8 +132,9 @@ class AccountErasure:
                 topics[name] = replace(topic, runs=runs)
         logs = {name: log for name, log in reading.logs.items() if not self._is_forgotten(name)}
         patterns = tuple(each for each in reading.patterns if not self._is_forgotten(each))
-        serial = reading.serial + 1
-        return replace(reading, serial=serial, topics=topics, logs=logs, patterns=patterns)
+        excluded = tuple(each for each in reading.excluded if not self._is_forgotten(each))
+        reading = replace(reading, topics=topics, logs=logs, patterns=patterns, excluded=excluded)
+        return replace(reading, serial=reading.serial + 1)
 
     def _is_erased(self, run: Run, reading: Reading) -> bool:
         streams = {each.id for each in run.streams()}

@@ -163,7 +163,8 @@ class Fleet(Destination):
         client = tuple(self.source.native_settings().items())
         task_rows_min = 1 + min(shares.TASK_ROWS_MIN, self._rows_max // 8) // cores
         parts = shares.divide(client, batch.ranges, batch.estimated_bytes, cores, task_rows_min)
-        tables = self._divide(batch, number, [Input(each, self.planner.shared) for each in parts])
+        shared, kept = self.planner.shared, self.planner.record_filter
+        tables = self._divide(batch, number, [Input(each, shared, kept=kept) for each in parts])
         size = sum(sum(files.values()) for files in tables.values())
         fitting = 1 + batch.size * ROUND_BYTES_PER_CORE // (size + 1)
         self._rows_max = cores * min(BATCH_ROWS_PER_CORE, fitting)

@@ -16,6 +16,7 @@ from orderwire.pipeline.ingestion.progress import Progress
 from orderwire.pipeline.ingestion.resume import Recovery
 from orderwire.pipeline.ingestion.selection import Wanted
 from orderwire.pipeline.lake import Lake
+from orderwire.pipeline.source.exclusion import Exclusion
 from orderwire.pipeline.storage.upkeep import Maintenance
 from orderwire.pipeline.typed.declarations import declared_kind
 from orderwire.pipeline.typed.encodings.ros2_types import TypeFiles
@@ -47,6 +48,7 @@ def ingest_fleet(
     charset: str | None = None,
     maintenance: Maintenance | None = None,
     on_progress: Callable[[Progress], None] | None = None,
+    exclude: Iterable[str] | str = (),
 ) -> FleetIngested:
     """Decode the records that the lake lacks into a table per topic or type, each exactly once.
 
@@ -69,6 +71,7 @@ def ingest_fleet(
         charset: As for `ingest_table`.
         maintenance: As for `ingest_table`.
         on_progress: As for `ingest_table`.
+        exclude: As for `ingest_table`.
 
     Raises:
         PipelineError: An argument is invalid, or a topic cannot be continued exactly once.
@@ -86,5 +89,5 @@ def ingest_fleet(
     schemas = SchemaSources(source.native_settings(), types=types)
     declared = declared_kind(None, charset=charset)
     fleet = Fleet(spark, source, lake, schemas, table_per, declared, retry_dead_letters)
-    loop.run((Wanted(names, topic_pattern, may_appear=True), fleet))
+    loop.run((Wanted(names, topic_pattern, may_appear=True, excluded=Exclusion(exclude)), fleet))
     return FleetIngested(dict(+loop.totals.rows), tuple(loop.totals.skipped))

@@ -111,6 +111,7 @@ class Divide:
                 records = batch.drop_columns(REFUSAL) if isinstance(part, Staged) else batch
                 if isinstance(part, Input) and part.is_new:
                     arrivals.add(records)
+                    records = part.kept(records)
                 self._write(records, files, unrouted)
         return Divided(files.sizes, unrouted, arrivals.parcels())
 
@@ -155,5 +156,6 @@ def too_many_tables(example: str) -> OptionError:
     """Return the error for exceeding `TABLES_MAX`."""
     return OptionError(
         f"these topics need more than {TABLES_MAX} tables, such as one for {example!r}; select "
-        "fewer, give each bridge a --prefix, or put them into one table with --table"
+        "fewer or --exclude some, give each bridge a --prefix, or put them into one table with "
+        "--table"
     )

@@ -186,7 +186,9 @@ class Loop:
         status = None
         if table != EVENTS:
             patterns = [*selection.patterns, *map(re.escape, sorted(selection.named))]
-            status = StatusWatch(self.source, planner, wanted.id, patterns)
+            status = StatusWatch(
+                self.source, planner, wanted.id, patterns, wanted.excluded.patterns
+            )
             held.callback(status.close)
         return _Feed(selection, planner, destination, status)
 

@@ -26,6 +26,7 @@ from orderwire.pipeline.ingestion.state import IngestCommit, Position, Skipped, 
 from orderwire.pipeline.ingestion.topic_probe import RecordDigest
 from orderwire.pipeline.lake import Appended, Lake
 from orderwire.pipeline.source import anchors
+from orderwire.pipeline.source.exclusion import RecordFilter, all_records
 from orderwire.pipeline.source.offsets import Bounds, OffsetRange, Offsets, TopicPartition
 
 _LOG = logging.getLogger(__name__)
@@ -65,6 +66,7 @@ class Planner:
         unrecorded (set[str]): The topics whose state the next commit must record.
         must_commit (bool): Whether that commit is needed even without new records.
         shared (frozenset[str]): The Kafka topics that are keyed by topic names.
+        record_filter (RecordFilter): Leaves out the excluded topics in those.
     """
 
     def __init__(
@@ -77,6 +79,7 @@ class Planner:
         self.unrecorded: set[str] = set()
         self.must_commit = self.journal.is_restored or bool(self.journal.removals)
         self.shared: frozenset[str] = frozenset()
+        self.record_filter: RecordFilter = all_records
         self.surveyed = Survey({}, {})
         self._all_ids_at = 0.0
 

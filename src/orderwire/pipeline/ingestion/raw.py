@@ -11,7 +11,7 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from orderwire.pipeline import lake_files
-from orderwire.pipeline.errors import InterferenceError, PipelineError
+from orderwire.pipeline.errors import InterferenceError, OptionError, PipelineError
 from orderwire.pipeline.ingestion import shares
 from orderwire.pipeline.ingestion.jobs import map_tasks
 from orderwire.pipeline.ingestion.journal import RAW, Append
@@ -96,6 +96,11 @@ class RawMessages(Destination):
                 self.land_frame(batch, None)
             elif self._is_copied:
                 self._copy(batch)
+            elif self.planner.ledger.is_filtered:
+                raise OptionError(
+                    "excluding topics within a shared Kafka topic needs format orderwire and a "
+                    "session with its own JVM; exclude them in the bridge instead"
+                )
             else:
                 self.land_frame(batch, self.source.read_ranges(self.spark, batch.ranges))
         except PipelineError:
@@ -121,7 +126,7 @@ class RawMessages(Destination):
         folder = journal.folder(number := journal.claim())
         client = tuple(self.source.native_settings().items())
         parts = shares.divide(client, batch.ranges, batch.estimated_bytes, self._cores)
-        task = partial(shares.copy_records, folder)
+        task = partial(shares.copy_records, folder, planner.record_filter)
         reports = map_tasks(self.spark, task, parts)
         rows = {name: count for written, _ in reports for name, count in written.items()}
         batch.arrivals = [parcel for _, parcels in reports for parcel in parcels]

@@ -3,17 +3,19 @@
 import hashlib
 import logging
 from collections.abc import Sequence
+from functools import partial
 from typing import NamedTuple
 
 import msgspec
 
-from orderwire.persistence.names import any_name
+from orderwire.persistence.names import any_name, topic_name
 from orderwire.pipeline.errors import OptionError, UnknownTopicError
 from orderwire.pipeline.ingestion.journal import Journal
 from orderwire.pipeline.ingestion.planner import Planner
 from orderwire.pipeline.ingestion.resume import Resume
 from orderwire.pipeline.ingestion.topic_source import TopicSource
 from orderwire.pipeline.source import names
+from orderwire.pipeline.source.exclusion import Exclusion
 from orderwire.pipeline.storage.conditional_put import put_if_absent
 from orderwire.trace.locations import Location
 
@@ -21,6 +23,7 @@ _LOG = logging.getLogger(__name__)
 NO_MATCH = (
     "no topic matches {!r} as a whole; a pattern looks like 'orders-.*', 'shop/*' or 'shop/#'"
 )
+ALL_EXCLUDED = "--exclude leaves out all of the selected topics"
 STARTED = "_selected"
 """A folder in the table's, with an empty file for each selection that an ingest has started."""
 
@@ -34,6 +37,8 @@ class Wanted(NamedTuple):
     """A pattern that may also be a regular expression."""
     may_appear: bool = False
     """Whether to wait for a named topic, as for those of a pattern."""
+    excluded: Exclusion = Exclusion()
+    """The topics to leave out. They are no part of `id`, so a change continues the account."""
 
     @property
     def id(self) -> str:
@@ -84,14 +89,39 @@ class Selection:
             self._is_outdated = catalog.refresh()
             self._filled |= filled
         planner.shared = frozenset(catalog.shared if catalog else ())
-        missing = self.named - planner.surveyed.bounds.keys()
+        if excluded := self._wanted.excluded:
+            if self._is_outdated:  # the new alias may be an excluded name
+                return plans | self.survey(planner)
+            if shared := planner.shared & self._topics:
+                planner.record_filter = partial(excluded.kept, shared=shared)
+                planner.ledger.is_filtered = True
+        missing = (self.named & self._topics) - planner.surveyed.bounds.keys()
         if missing and not self._wanted.may_appear:
             raise UnknownTopicError(
                 f"topic {min(missing)} does not exist on {self._source.bootstrap}; create it first"
             )
         return plans
 
+    def has(self, topic: str) -> bool:
+        """Return whether a Kafka topic is selected, or would be if it still existed."""
+        if topic in (self._topics or ()):
+            return True
+        name = topic_name(topic)
+        is_matched = any(names.matcher(each)(topic, name) for each in self.patterns)
+        return (is_matched or topic in self.named) and not self._wanted.excluded.has(topic)
+
     def _select(self, planner: Planner, *, is_first: bool) -> set[str]:
+        topics, excluded = self._matching(planner, is_first=is_first), self._wanted.excluded
+        kept = {topic for topic in topics if not excluded.has(topic)}
+        if self._catalog and excluded:
+            kept -= excluded.kafka_topics(self._catalog)
+        if is_first and topics and not kept:
+            if not self._follows:
+                raise OptionError(f"{ALL_EXCLUDED}; select more, or exclude less")
+            _LOG.warning("so far, %s", ALL_EXCLUDED)
+        return kept
+
+    def _matching(self, planner: Planner, *, is_first: bool) -> set[str]:
         def was_read(topic: str) -> bool:
             return topic in planner.states or planner.journal.knows(topic)
 

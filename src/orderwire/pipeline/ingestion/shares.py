@@ -15,6 +15,7 @@ from orderwire.pipeline.lake_files import NOT_SHARED, TASKS_PER_CORE
 from orderwire.pipeline.source import offsets
 from orderwire.pipeline.source.arrow import mixed_batches, record_batches
 from orderwire.pipeline.source.client import ReadLimits, fewer_collections
+from orderwire.pipeline.source.exclusion import RecordFilter
 from orderwire.pipeline.source.kafka_client import CLIENTS
 from orderwire.pipeline.source.offsets import OffsetRange
 from orderwire.pipeline.storage.parts import PartWriter
@@ -100,12 +101,14 @@ def make_folder(folder: Location) -> None:
         make_directories(folder)
 
 
-def copy_records(folder: Location, share: Share) -> tuple[dict[str, int], list[Parcel]]:
+def copy_records(
+    folder: Location, kept: RecordFilter, share: Share
+) -> tuple[dict[str, int], list[Parcel]]:
     """Write records as rows of `raw_messages`. Return the rows per file, and their numbers."""
     if isinstance(folder, Path) and not folder.is_dir():
         raise LakeError(f"an executor cannot see {folder}. {NOT_SHARED}")
     writer, arrivals = PartWriter(folder), Collector()
     for records in share.read(TABLES["raw_messages"].schema):
-        writer.write(pa.table(records))
+        writer.write(pa.table(kept(records)))
         arrivals.add(records)
     return writer.close(), arrivals.parcels()

@@ -15,6 +15,13 @@ from orderwire.pipeline.source.names import Catalog, has_wildcard, matcher
 _EXPRESSION = re.compile(r"[\\*+?\[\](){}|^$]")
 """A dot alone does not make a regular expression, because Kafka's names have dots."""
 
+RecordFilter = Callable[[pa.RecordBatch], pa.RecordBatch]
+
+
+def all_records(records: pa.RecordBatch) -> pa.RecordBatch:
+    """The filter of a reader without exclusions."""
+    return records
+
 
 class Exclusion:
     """Names in any notation, patterns with wildcards, and regular expressions.

@@ -278,7 +278,7 @@ class TypedTable(Landing, Destination):
         needs_names = task.extra == kinds.NAME_COLUMNS and not task.shared
         shared = self.planner.shared if needs_names else None
         apart = task.expand is not None or "confluent" in (task.value_framing, task.key_framing)
-        return [Input(origin, shared, apart) for origin in origins]
+        return [Input(origin, shared, apart, self.planner.record_filter) for origin in origins]
 
     def _upserted(self, task: DecodeTask, batch: Batch, retried: Mapping[str, list[str]]) -> _Rows:
         """Order each topic's keys. A topic is decoded again if a later one changes the types."""

@@ -21,6 +21,7 @@ from orderwire.pipeline.ingestion.resume import Recovery
 from orderwire.pipeline.ingestion.selection import Wanted
 from orderwire.pipeline.ingestion.shares import TASK_ROWS_MIN as TASK_ROWS_MIN
 from orderwire.pipeline.lake import Lake
+from orderwire.pipeline.source.exclusion import Exclusion
 from orderwire.pipeline.storage.upkeep import Maintenance
 from orderwire.pipeline.typed.declarations import declared_kind
 from orderwire.pipeline.typed.destination import UPSERT_ROWS as UPSERT_ROWS
@@ -74,6 +75,7 @@ def ingest_table(
     csv_delimiter: str | None = None,
     maintenance: Maintenance | None = None,
     on_progress: Callable[[Progress], None] | None = None,
+    exclude: Iterable[str] | str = (),
 ) -> TableIngested:
     """Decode the records that a table lacks and append them, each exactly once.
 
@@ -129,6 +131,7 @@ def ingest_table(
         csv_delimiter: By default a comma, or a semicolon with `decimal_comma`.
         maintenance: With `interval_s`, how to compact the tables and delete their old versions.
         on_progress: Called on the ingest's thread after each batch and poll, also in an outage.
+        exclude: Names or patterns of topics to leave out, also within a shared Kafka topic.
 
     Raises:
         PipelineError: An argument is invalid, or a topic cannot be continued exactly once.
@@ -191,6 +194,6 @@ def ingest_table(
         payload_format=payload_format,
     )
     with closing(sources):
-        loop.run((Wanted(names, topic_pattern), destination))
+        loop.run((Wanted(names, topic_pattern, excluded=Exclusion(exclude)), destination))
     rows = loop.totals.rows
     return TableIngested(rows[table], rows[destination.dead_table], tuple(loop.totals.skipped))

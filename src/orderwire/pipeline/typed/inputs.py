@@ -9,6 +9,7 @@ import pyarrow.compute as pc
 from orderwire.persistence.names import topic_name
 from orderwire.pipeline.ingestion.shares import Share, by_topic
 from orderwire.pipeline.order.columns import order_columns
+from orderwire.pipeline.source.exclusion import RecordFilter, all_records
 from orderwire.pipeline.storage.parts import file_batches
 from orderwire.pipeline.typed.name_columns import name_columns
 from orderwire.pipeline.typed.task import RECORD, Expanded
@@ -42,6 +43,8 @@ class Input:
     """The Kafka topics that are keyed by name, if the records need `NAME_COLUMNS`."""
     apart: bool = False
     """Whether decoding depends on the topic, so that a batch must not mix topics."""
+    kept: RecordFilter = all_records
+    """Applies to new records once the account has counted them, so that the others are no gap."""
 
     @property
     def is_new(self) -> bool:

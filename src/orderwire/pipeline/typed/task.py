@@ -22,6 +22,7 @@ from orderwire.pipeline.lake_files import NOT_SHARED
 from orderwire.pipeline.order.columns import order_columns
 from orderwire.pipeline.source.arrow import BATCH_BYTES, UNREADABLE_HEADERS, record_batches, sliced
 from orderwire.pipeline.source.client import ReadLimits, fewer_collections
+from orderwire.pipeline.source.exclusion import all_records
 from orderwire.pipeline.source.kafka_client import CLIENTS
 from orderwire.pipeline.source.offsets import OffsetRange
 from orderwire.pipeline.storage.parts import PartitionWriter, PartWriter, file_batches
@@ -187,9 +188,7 @@ class DecodeTask(Decoding):
         run = RowMaker(self)
         rows = PartitionWriter(self.folder, () if self.upsert else self.partition_by)
         dead, arrivals = PartWriter(self.dead_letter_folder), Collector()
-        for batch in run.sliced(self._read(wanted)):
-            if getattr(wanted, "is_new", False):
-                arrivals.add(batch)
+        for batch in run.sliced(self._counted(wanted, arrivals)):
             for piece in run.decode(batch):
                 if isinstance(piece, Refused):
                     dead.write(self._dead_letters(*piece))
@@ -200,6 +199,16 @@ class DecodeTask(Decoding):
             if run.grouper.missing and not self.schemas:
                 break
         return run.report(rows.close(), dead.close(), arrivals.parcels())
+
+    def _counted(self, wanted: Part, arrivals: Collector) -> Iterator[pa.RecordBatch]:
+        """Count the records that are new, and yield those that are not excluded."""
+        if not getattr(wanted, "is_new", False):
+            yield from self._read(wanted)
+            return
+        for batch in self._read(wanted):
+            arrivals.add(batch)
+            if len(kept := getattr(wanted, "kept", all_records)(batch)):
+                yield kept
 
     def _dead_letters(self, records: pa.RecordBatch, reasons: list[str]) -> pa.Table:
         columns = [*records.columns[: len(RECORD)], reasons, [self.batch] * len(reasons)]

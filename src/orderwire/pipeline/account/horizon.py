@@ -1,0 +1,64 @@
+"""How far retention has got: `<table>/_account/horizon/<scope>.json`.
+
+The scope is the table, or else one selection, because several ingests share `raw_messages`.
+"""
+
+import msgspec
+
+from orderwire.kernel.parsing import UNREADABLE
+from orderwire.pipeline.account.packing import FOLDER
+from orderwire.pipeline.errors import LakeError
+from orderwire.trace.locations import Location, put
+
+VERSION = 1
+WHOLE_TABLE = "table"
+EARLIEST_MS = 1_000_000_000_000
+"""September 2001. Earlier times come from clocks that were never set, and show no age."""
+
+
+class Horizon(msgspec.Struct, frozen=True, kw_only=True):
+    """What a table no longer keeps, and what its ingest knows about the host's clock."""
+
+    version: int = VERSION
+    before_ms: int = 0
+    """Samples before this time have expired, so their losses are no longer gaps."""
+    clock_ms: int = 0
+    """The host's time when the ingest last looked."""
+    jumps: tuple[tuple[int, int], ...] = ()
+    """The periods that the clock has skipped, or in which no ingest ran. Oldest first."""
+
+
+def has_expired(time_ms: int, before_ms: int) -> bool:
+    """Return whether a time is known to lie before a horizon."""
+    return EARLIEST_MS <= time_ms < before_ms
+
+
+def load(table: Location, scope: str) -> Horizon:
+    """Return the stored state, or an empty one. Raises LakeError."""
+    file = _file(table, scope)
+    try:
+        horizon = msgspec.json.decode(file.read_bytes(), type=Horizon)
+    except FileNotFoundError:
+        return Horizon()
+    except UNREADABLE as error:
+        raise LakeError(f"{file} is corrupt ({error}); delete it") from None
+    if horizon.version != VERSION:
+        raise LakeError(
+            f"{file} has format version {horizon.version}, but this release reads version "
+            f"{VERSION}; upgrade Orderwire"
+        )
+    return horizon
+
+
+def store(table: Location, scope: str, horizon: Horizon) -> None:
+    """Replace the stored state durably."""
+    put(_file(table, scope), msgspec.json.encode(horizon) + b"\n", sync=True)
+
+
+def before_ms(table: Location, selection: str) -> int:
+    """Return the horizon of one selection's topics. Raises LakeError."""
+    return max(load(table, scope).before_ms for scope in (WHOLE_TABLE, selection))
+
+
+def _file(table: Location, scope: str) -> Location:
+    return table / FOLDER / "horizon" / f"{scope}.json"
