@@ -23,6 +23,7 @@ from orderwire.kernel.extras import optional_imports
 from orderwire.kernel.names import is_name
 from orderwire.persistence.schemas import reference
 from orderwire.pipeline.bags.ledger import Ledger
+from orderwire.pipeline.bags.presence import Expected
 from orderwire.pipeline.bags.tasks import Divided, Piece, Share, Staged, divide_all, survey
 from orderwire.pipeline.errors import OptionError, PipelineError
 from orderwire.pipeline.executors import prepare_executors
@@ -70,6 +71,7 @@ def ingest_files(
     """Append the messages of MCAP files and ROS bags to one table per topic, each exactly once.
 
     A chunk is identified by its content, so files may be renamed, copied or still growing.
+    Messages that a Delta `RESTORE` has removed are appended again.
 
     Args:
         spark: A session with its own JVM, not Spark Connect.
@@ -221,7 +223,8 @@ class _Run:
         sizes = [sum(block.size for block in share.blocks) for share in shares]
         yield from map(list, _groups(shares, sizes, ROUND_BYTES_PER_CORE * cores))
 
-    def land(self, shares: list[Share]) -> None:
+    def divide(self, shares: list[Share]) -> list[tuple[Share, Divided]]:
+        """Stage the messages of the blocks that are not finished."""
         context = self.spark.sparkContext
         finished = context.broadcast(self.ledger.finished())
         planned = context.broadcast(self.ledger.planned())
@@ -231,7 +234,41 @@ class _Run:
         reports = chain(*tasks.map(partial(divide_all, finished, planned)).collect())
         finished.destroy()
         planned.destroy()
-        tables = self.by_table(list(zip(shares, reports, strict=True)))
+        divided = list(zip(shares, reports, strict=True))
+        for share, report in divided:
+            self.layouts[share.path].definitions.update(report.definitions)
+        return divided
+
+    def find_undone(self, reports: list[tuple[Share, Divided]]) -> dict[str, dict[str, bytes]]:
+        """Return `Presence.undone` for each table, and report the rows that stay out."""
+        tables: dict[str, dict[str, Expected]] = defaultdict(dict)
+        owners: dict[str, Location] = {}
+        for share, report in reports:
+            for (number, digest), expected in report.planned.items():
+                if owners.setdefault(digest, share.path) == share.path:
+                    channel = self.layouts[share.path].definitions.channel(number)
+                    blocks = tables[table_of(channel.topic)]
+                    blocks[digest] = expected.plus(blocks[digest]) if digest in blocks else expected
+        undone = {}
+        for table, blocks in tables.items():
+            found = self.ledger.check_rows(table, blocks)
+            undone[table] = found.undone
+            if found.undone:
+                _LOG.warning("table %s has lost messages of these files; loading them again", table)
+            for count, how in ((found.erased, "erased"), (found.deleted, "deleted")):
+                if count:
+                    _LOG.warning(
+                        "%d messages of these files were %s from table %s, and stay out. To load "
+                        "them again, ingest into another lake or delete the table's folder",
+                        *(count, how, table),
+                    )
+        return undone
+
+    def land(self, shares: list[Share]) -> None:
+        context, reports = self.spark.sparkContext, self.divide(shares)
+        if any((undone := self.find_undone(reports)).values()):
+            reports = self.divide(shares)
+        tables = self.by_table(reports)
         cuts = {
             layout.identity: layout.cut_at
             for layout in self.layouts.values()
@@ -239,8 +276,12 @@ class _Run:
         }
         extra = FILE_COLUMNS if self.robot is None else (*FILE_COLUMNS, *NAME_COLUMNS)
         for table, application, digests in self.ledger.commits(tables, cuts):
+            present = {key: undone.get(table, {}).get(key, b"") for key in digests}
             found = [
-                each for key, listed in tables[table].items() if key in digests for each in listed
+                each._replace(piece=each.piece._replace(present=present[key]))
+                for key, listed in tables[table].items()
+                if key in digests
+                for each in listed
             ]
             parts, schemas = _parts(found, context.defaultParallelism), {f.schema for f in found}
             verify = partial(self.ledger.check_fence, table)
@@ -273,7 +314,6 @@ class _Run:
     def by_table(self, reports: list[tuple[Share, Divided]]) -> dict[str, dict[str, list[_Found]]]:
         """Return table → block digest → messages. Of a copied block, only the first counts."""
         for share, report in reports:
-            self.layouts[share.path].definitions.update(report.definitions)
             self.skipped[share.path] += report.damage
             self.read[share.path] += report.counts
         tables: dict[str, dict[str, list[_Found]]] = defaultdict(lambda: defaultdict(list))

@@ -1,7 +1,8 @@
 """Which blocks of MCAP files and ROS bags the tables hold.
 
-A plan lists the blocks for each table, and is stored before any of them is committed. A table holds
-a plan's blocks exactly if its Delta log has the plan's transaction, so nothing else must be atomic.
+A plan lists the blocks for each table, and is stored before any of them is committed. A table has
+taken a plan's blocks if its Delta log has the plan's transaction, so nothing else must be atomic.
+`presence` finds those that it has lost since.
 """
 
 import hashlib
@@ -12,11 +13,11 @@ from typing import Literal
 import msgspec
 
 from orderwire.kernel import parsed
+from orderwire.pipeline.bags import presence
+from orderwire.pipeline.bags.removed import FOLDER
 from orderwire.pipeline.errors import FencedError, LakeError
 from orderwire.pipeline.lake import Lake
 from orderwire.trace.locations import files_under, put
-
-FOLDER = "_bags"
 
 
 class Plan(msgspec.Struct):
@@ -40,6 +41,11 @@ class Ledger:
         self._held: dict[str, set[str]] = defaultdict(set)
         self._open: dict[str, dict[str, set[str]]] = defaultdict(dict)
         """Table → application → the blocks of a plan that it has not committed."""
+        self._committed: dict[str, dict[str, set[str]]] = defaultdict(dict)
+        """The same for the plans that it had committed when this ledger was read."""
+        self._checked: dict[str, set[str]] = defaultdict(set)
+        """Table → the blocks that were compared with its rows, or committed by this ledger."""
+        self._undone: dict[str, set[str]] = defaultdict(set)
         self._taken: dict[str, set[str]] = defaultdict(set)
         """Table → the plans that this ledger has yielded."""
         planned: dict[str, dict[str, set[str]]] = defaultdict(dict)
@@ -56,6 +62,7 @@ class Ledger:
             for application, blocks in plans.items():
                 if delta is not None and delta.transaction_version(application) is not None:
                     self._held[table] |= blocks
+                    self._committed[table][application] = blocks
                 else:
                     self._open[table][application] = blocks
 
@@ -72,10 +79,23 @@ class Ledger:
             if self._lake.recorded(table, application) is not None:
                 raise FencedError(f"another ingest of files has committed to {table}; run again")
 
+    def check_rows(self, table: str, blocks: Mapping[str, presence.Expected]) -> presence.Presence:
+        """Compare planned blocks with a table's rows, and hold only those that it has not lost."""
+        self._lake.declare(table)
+        blocks = {key: each for key, each in blocks.items() if key not in self._checked[table]}
+        if not blocks or self._lake.version(table) is None:
+            return presence.Presence({}, set(), 0, 0)
+        found = presence.check(self._lake, table, blocks, self._committed[table])
+        self._checked[table].update(blocks)
+        self._undone[table].update(found.undone)
+        self._held[table] |= found.unrecorded
+        self._held[table] -= found.undone.keys()
+        return found
+
     def planned(self) -> set[str]:
         """Return the blocks that a table holds or was meant to take."""
         unfinished = (blocks for plans in self._open.values() for blocks in plans.values())
-        return set[str]().union(*self._held.values(), *unfinished)
+        return set[str]().union(*self._held.values(), *self._undone.values(), *unfinished)
 
     def finished(self) -> set[str]:
         """Return the blocks that all their tables hold."""
@@ -84,7 +104,8 @@ class Ledger:
             for table, plans in self._open.items()
             for blocks in plans.values()
         )
-        return set[str]().union(*self._held.values()).difference(*lacking)
+        undone = (blocks - self._held[table] for table, blocks in self._undone.items())
+        return set[str]().union(*self._held.values()).difference(*lacking, *undone)
 
     def commits(
         self, wanted: Mapping[str, Collection[str]], cuts: Mapping[str, int]
@@ -105,7 +126,9 @@ class Ledger:
             index = {digest: at for at, digest in enumerate(digests)}
             tables = {table: sorted(map(index.__getitem__, new[table])) for table in sorted(new)}
             content = msgspec.json.encode(Plan(1, digests, tables, dict(cuts)))
-            application = f"bag-{hashlib.sha256(content).hexdigest()[:32]}"
+            application = _named_after(content)
+            while application in self._known:  # a restore has undone an equal plan
+                application = _named_after(application.encode())
             put(self._lake.root / FOLDER / f"{application}.json", content, sync=True)
             self._known.add(application)
             commits += [(table, application, blocks) for table, blocks in new.items()]
@@ -113,3 +136,8 @@ class Ledger:
             self._taken[table].add(application)
             yield table, application, blocks
             self._held[table] |= blocks
+            self._checked[table] |= blocks
+
+
+def _named_after(content: bytes) -> str:
+    return f"bag-{hashlib.sha256(content).hexdigest()[:32]}"

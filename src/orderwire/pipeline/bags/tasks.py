@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
@@ -17,6 +18,8 @@ from orderwire.bags.files import BagFile
 from orderwire.bags.layout import BagError, Block, Definitions, Layout
 from orderwire.kernel.names import topic_name
 from orderwire.persistence.records import SCHEMA_HEADER
+from orderwire.pipeline.bags.presence import Expected
+from orderwire.pipeline.bags.removed import INDEX_BITS
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.lake_files import NOT_SHARED
 from orderwire.pipeline.storage.parts import READ_ROWS
@@ -24,8 +27,6 @@ from orderwire.pipeline.typed.kinds import FILE_COLUMNS, NAME_COLUMNS
 from orderwire.pipeline.typed.task import RECORD
 from orderwire.trace.locations import Location, locate, open_input, open_output
 
-_INDEX_BITS = 22
-"""A row's `_offset` is its block's offset, followed by this many bits of its index there."""
 _TIME_MAX = 2**63 - 1
 _ROW = struct.Struct("<qqQQ")
 _STAGED = pa.schema(
@@ -80,6 +81,8 @@ class Divided:
     """By block offset."""
     channels: dict[int, dict[int, tuple[int, int]]] = field(default_factory=dict)
     """Channel → block offset → messages and their bytes."""
+    planned: dict[tuple[int, str], Expected] = field(default_factory=dict)
+    """By channel and digest, the messages of the blocks that an earlier plan has."""
     damage: list[str] = field(default_factory=list)
     counts: Counter[int] = field(default_factory=Counter)
     """The messages read by channel, including those that the tables already hold."""
@@ -109,10 +112,10 @@ def _divide(file: BagFile, share: Share, finished: set[str], planned: set[str]) 
     for block in share.blocks:
         try:
             stored, messages = file.read(block, definitions)
-            if len(messages) >> _INDEX_BITS:
+            if len(messages) >> INDEX_BITS:
                 raise BagError(
                     f"{file.name}: the chunk at byte {block.offset} has {len(messages)} messages, "
-                    f"at most {2**_INDEX_BITS - 1}; rewrite the file with smaller chunks"
+                    f"at most {2**INDEX_BITS - 1}; rewrite the file with smaller chunks"
                 )
         except BagError as error:
             report.damage.append(str(error))
@@ -126,8 +129,10 @@ def _divide(file: BagFile, share: Share, finished: set[str], planned: set[str]) 
             parts = [(block.offset, content.hexdigest()[:32], messages)]
         for offset, digest, part in parts:
             report.digests[offset] = digest
+            if digest in planned:
+                report.planned |= _expected(share.identity, offset, digest, part)
             new = [] if digest in finished else part
-            for at, (each, more) in enumerate(new, offset << _INDEX_BITS):
+            for at, (each, more) in enumerate(new, offset << INDEX_BITS):
                 times = min(each.log_time, _TIME_MAX), min(each.publish_time, _TIME_MAX)
                 pairs = list(more.headers.items()) if more.headers else None
                 rows[each.channel_id].append(
@@ -147,6 +152,23 @@ def _divide(file: BagFile, share: Share, finished: set[str], planned: set[str]) 
         ):
             writer.write_table(table, READ_ROWS)
     return report
+
+
+def _partition(identity: str) -> int:
+    return int(identity[:8], 16) >> 1
+
+
+def _expected(
+    identity: str, offset: int, digest: str, messages: list[tuple[Record, Details]]
+) -> dict[tuple[int, str], Expected]:
+    times = defaultdict(list)
+    for each, _ in messages:
+        times[each.channel_id].append(min(each.log_time, _TIME_MAX))
+    block = _partition(identity), offset
+    return {
+        (channel, digest): Expected(block, len(own), min(own), max(own))
+        for channel, own in times.items()
+    }
 
 
 def _runs(
@@ -183,6 +205,8 @@ class Piece(NamedTuple):
     topic: str
     schema_header: bytes
     robot: str | None = None
+    present: bytes = b""
+    """The offsets of the messages to leave out, as 64-bit numbers."""
 
 
 @dataclass(frozen=True)
@@ -194,9 +218,11 @@ class Staged:
     def records(self) -> Iterator[pa.RecordBatch]:
         """See `Stored.records`."""
         for piece in self.pieces:
+            present = pa.array(np.frombuffer(piece.present, np.int64))
             with open_input(piece.staged) as file:
                 for batch in pa.ipc.open_stream(file):
                     wanted = pc.is_in(batch["block"], pa.array(piece.blocks, pa.int64()))
+                    wanted = pc.and_not(wanted, pc.is_in(batch["offset"], present))
                     yield _records(batch.filter(wanted), piece)
 
 
@@ -215,7 +241,7 @@ def _records(batch: pa.RecordBatch, piece: Piece) -> pa.RecordBatch:
         )
     columns = {
         "topic": repeated("topic", piece.topic),
-        "partition": repeated("partition", int(piece.identity[:8], 16) >> 1),
+        "partition": repeated("partition", _partition(piece.identity)),
         "offset": batch["offset"],
         "timestamp_ms": pc.divide(batch["log_ns"], 1_000_000),
         "key": batch["key"],

@@ -1,0 +1,120 @@
+"""Which messages of the blocks that a table has taken are still among its rows.
+
+A Delta `RESTORE` keeps an application's transaction and removes its rows, and the history that
+shows this expires. The rows therefore decide. A restore undoes whole commits, so a table has lost a
+commit's messages of one file if it has none of them. If it has some, a `DELETE` removed the others.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterator, Mapping
+from typing import NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from orderwire.kernel import NS_PER_MS
+from orderwire.pipeline.bags.removed import DEAD_POSITIONS, INDEX_BITS, POSITIONS, BlockId, removals
+from orderwire.pipeline.lake import Lake
+from orderwire.pipeline.storage.parts import file_batches
+from orderwire.pipeline.tables import DEAD_SUFFIX
+
+
+class Expected(NamedTuple):
+    """The messages of one block for one table."""
+
+    block: BlockId
+    messages: int
+    first_ns: int
+    last_ns: int
+    """The range of their log times, which distinguishes files that share a `_partition`."""
+
+    def plus(self, other: "Expected") -> "Expected":
+        """Add the messages of another channel."""
+        first, last = min(self.first_ns, other.first_ns), max(self.last_ns, other.last_ns)
+        return Expected(self.block, self.messages + other.messages, first, last)
+
+
+class Presence(NamedTuple):
+    """What became of some blocks, which are named by their digests."""
+
+    undone: dict[str, bytes]
+    """The blocks to load again, with the offsets of the messages that remain, as 64-bit numbers."""
+    unrecorded: set[str]
+    """The blocks whose rows the table has, although their transaction has expired."""
+    deleted: int
+    """The missing messages that another program has deleted."""
+    erased: int
+    """The missing messages that an erasure or an expiry has removed."""
+
+
+def check(
+    lake: Lake, table: str, blocks: Mapping[str, Expected], plans: Mapping[str, Collection[str]]
+) -> Presence:
+    """Compare an existing table with planned blocks. `plans` are those that it has committed."""
+    dead_table, removal = table + DEAD_SUFFIX, removals(lake, table)
+    lake.declare(dead_table)
+    rows, letters = _counts(lake, table, blocks), _counts(lake, dead_table, blocks)
+    missing = {key: each.messages - rows[key] - letters[key] for key, each in blocks.items()}
+    erased = {key for key, each in blocks.items() if each.block in removal.blocks}
+    erased.update(key for plan in removal.plans for key in plans.get(plan, ()) if key in blocks)
+    held, undone = set[str](), set[str]()
+    for plan, digests in plans.items():
+        by_file = defaultdict(list)
+        for key in blocks.keys() & digests:
+            by_file[blocks[key].block[0]].append(key)
+        for keys in by_file.values():
+            held.update(keys)
+            if not (lacking := [key for key in keys if missing[key] > 0 and key not in erased]):
+                continue
+            had_letters = lake.recorded(dead_table, plan) is not None
+            if not any(map(rows.get, keys)) or (had_letters and not any(map(letters.get, keys))):
+                undone.update(lacking)
+    remaining: dict[str, bytes] = dict.fromkeys(undone, b"")
+    if partial := {key: blocks[key] for key in undone if rows[key] or letters[key]}:
+        for name in (table, dead_table):
+            for found in _matches(lake, name, partial):
+                for row in found.group_by("digest").aggregate([("offset", "list")]).to_pylist():
+                    remaining[row["digest"]] += np.array(row["offset_list"], np.int64).tobytes()
+    return Presence(
+        remaining,
+        {key for key in blocks.keys() - held if rows[key] or key in erased},
+        sum(max(0, missing[key]) for key in held - undone - erased),
+        sum(max(0, missing[key]) for key in erased),
+    )
+
+
+def _counts(lake: Lake, name: str, blocks: Mapping[str, Expected]) -> Counter[str]:
+    counts = Counter[str]()
+    for found in _matches(lake, name, blocks):
+        for each in found["digest"].value_counts().to_pylist():
+            counts[each["values"]] += each["counts"]
+    return counts
+
+
+def _matches(lake: Lake, name: str, blocks: Mapping[str, Expected]) -> Iterator[pa.Table]:
+    """Yield the `digest` and `offset` of a table's rows that belong to these blocks."""
+    columns, unit_ns = (DEAD_POSITIONS, NS_PER_MS) if name.endswith(DEAD_SUFFIX) else (POSITIONS, 1)
+    wanted = pa.table(
+        {
+            "digest": list(blocks),
+            "partition": pa.array((each.block[0] for each in blocks.values()), pa.int32()),
+            "block": [each.block[1] for each in blocks.values()],
+            "first": [each.first_ns // unit_ns for each in blocks.values()],
+            "last": [each.last_ns // unit_ns for each in blocks.values()],
+        }
+    )
+    partitions = {each.block[0] for each in blocks.values()}
+    is_within = (pc.field("first") <= pc.field("time")) & (pc.field("time") <= pc.field("last"))
+    if (table := lake.snapshot(name)) is None:
+        return
+    values = lake.partitions(name, table.version())
+    for file, about in table.files.items():
+        low, high = (about.get(f"{bound}.{columns.names[0]}") for bound in ("min", "max"))
+        if low is not None and high is not None and not any(low <= p <= high for p in partitions):
+            continue
+        for batch in file_batches(file, columns, values[file]):
+            rows = pa.table(batch.columns, ["partition", "offset", "time"])
+            rows = rows.append_column("block", pc.shift_right(rows["offset"], INDEX_BITS))
+            joined = rows.join(wanted, ["partition", "block"], join_type="inner", use_threads=False)
+            yield joined.filter(is_within)
