@@ -13,7 +13,7 @@ from orderwire.pipeline.errors import LakeError
 FOLDER = "_account"
 """In the folder of the table that holds an ingest's position."""
 VERSION = 1
-_MAGIC = b"OWAC"
+MAGIC = b"OWAC"
 _HEADER = struct.Struct("<4sIBQ")
 """The magic, the CRC-32 of everything after itself, the version and the size before compression."""
 _CHECKED_FROM = 8
@@ -29,9 +29,9 @@ def pack(value: object) -> bytes:
     """Return the stored form of a value."""
     plain = msgspec.msgpack.encode(value)
     compressed: bytes = pa.compress(plain, "zstd", asbytes=True)
-    header = _HEADER.pack(_MAGIC, 0, VERSION, len(plain))
+    header = _HEADER.pack(MAGIC, 0, VERSION, len(plain))
     checksum = zlib.crc32(compressed, zlib.crc32(header[_CHECKED_FROM:]))
-    return _HEADER.pack(_MAGIC, checksum, VERSION, len(plain)) + compressed
+    return _HEADER.pack(MAGIC, checksum, VERSION, len(plain)) + compressed
 
 
 def unpack(content: bytes, origin: str, kind: type[T]) -> T:
@@ -45,7 +45,7 @@ def unpack(content: bytes, origin: str, kind: type[T]) -> T:
 def decompressed(content: bytes, origin: str) -> bytes:
     """Return the MessagePack. Raises LakeError."""
     magic, checksum, version, size = _HEADER.unpack_from(content.ljust(_HEADER.size))
-    if magic != _MAGIC or checksum != zlib.crc32(content[_CHECKED_FROM:]):
+    if magic != MAGIC or checksum != zlib.crc32(content[_CHECKED_FROM:]):
         raise CorruptAccountError(f"{origin} is corrupt (wrong checksum)")
     if version != VERSION:
         raise LakeError(

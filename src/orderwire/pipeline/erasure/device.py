@@ -1,10 +1,7 @@
 """Which rows, keys and topics belong to a device."""
 
-import json
 import os
-import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any
+from collections.abc import Iterator, Mapping, Sequence
 
 import numpy as np
 import pyarrow as pa
@@ -12,12 +9,16 @@ import pyarrow.compute as pc
 
 from orderwire.kernel import names as bridged
 from orderwire.persistence.names import kafka_name, parse_shared, split_key, topic_name
+from orderwire.pipeline.erasure.fields import Match
+from orderwire.pipeline.erasure.values import as_mask, where
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.source.names import has_wildcard, matcher
 
 Keys = Mapping[str, set[bytes]]
 """Record keys by Kafka topic."""
 _METADATA = ("_topic", "_topic_name", "_stream_topic", "_key", "_key_json")
+_RAW = "_raw"
+"""It has the records with a value that no column holds."""
 
 
 class Device:
@@ -31,7 +32,7 @@ class Device:
             raise OptionError("name the device with --key, --topic or --match")
         if not all((*keys, *topics, *(text for pair in fields for text in pair))):
             raise OptionError("a key, topic, column or value is empty; fill it in or leave it out")
-        self.fields = fields
+        self.matches = [Match(*each) for each in fields]
         self._keys = keys
         self._patterns = [matcher(_with_stars(each)) for each in topics if has_wildcard(each)]
         self._topics = {spelling for each in topics for spelling in _spellings(each)}
@@ -54,38 +55,45 @@ class Device:
 
     def columns(self, schema: pa.Schema) -> pa.Schema:
         """Return the columns that `rows` needs."""
-        wanted = {"topic", "key", "value"} if is_undecoded(schema) else set(_METADATA)
-        wanted.update(part for name, _ in self.fields for part in (name, name.partition(".")[0]))
-        return pa.schema(field for field in schema if field.name in wanted)
+        if is_undecoded(schema):
+            return pa.schema(field for field in schema if field.name in ("topic", "key", "value"))
+        wanted = {*_METADATA, _RAW} if self.matches else set(_METADATA)
+        return pa.schema(
+            field
+            for field in schema
+            if field.name in wanted or any(match.needs(field) for match in self.matches)
+        )
 
     def rows(self, rows: pa.Table, more_keys: Keys) -> np.ndarray:
-        """Return which rows are the device's, or have one of `more_keys`. Raises OptionError."""
+        """Return which rows are the device's, or have one of `more_keys`. Raises LakeError."""
         found = np.zeros(len(rows), bool)
-        for matches in self._conditions(rows, more_keys):
-            found |= np.asarray(matches.fill_null(False))
+        for mask in self._conditions(rows, more_keys):
+            found |= mask
         return found
 
-    def _conditions(self, rows: pa.Table, more_keys: Keys) -> Iterator[pa.ChunkedArray]:
+    def _conditions(self, rows: pa.Table, more_keys: Keys) -> Iterator[np.ndarray]:
         if is_undecoded(rows.schema):
-            for column, value in self.fields:
-                yield pc.match_substring_regex(rows["value"], _json_field(column, value))
+            for match in self.matches:
+                yield match.in_payloads(rows["value"], at_any_depth=True)
             rows = pa.table({"_topic": rows["topic"], "_key": rows["key"]})
         present = rows.schema.names
         for column in ("_topic", "_topic_name", "_stream_topic"):
             if self._topics and column in present:
-                yield _where(rows[column], self.has_topic)
+                yield where(rows[column], self.has_topic)
         if "_key_json" in present:
-            yield pc.is_in(rows["_key_json"], pa.array(self._keys, pa.string()))
+            yield as_mask(pc.is_in(rows["_key_json"], pa.array(self._keys, pa.string())))
         if "_key" in present:
             keys = rows["_key"].cast(pa.large_binary())
-            yield pc.is_in(keys, pa.array(map(os.fsencode, self._keys), keys.type))
+            yield as_mask(pc.is_in(keys, pa.array(map(os.fsencode, self._keys), keys.type)))
             if self._topics:
-                yield _where(keys, self._is_shared_key)
+                yield where(keys, self._is_shared_key)
             for topic, own in more_keys.items():
-                yield pc.and_(pc.equal(rows["_topic"], topic), pc.is_in(keys, pa.array(own)))
-        for column, value in self.fields:
-            if (values := field_of(rows, column)) is not None:
-                yield pc.equal(_as_text(values, column), value)
+                is_own = pc.is_in(keys, pa.array(own))
+                yield as_mask(pc.and_(pc.equal(rows["_topic"], topic), is_own))
+        for match in self.matches:
+            yield from match.in_columns(rows)
+            if _RAW in present and rows[_RAW].type == pa.binary():
+                yield match.in_payloads(rows[_RAW], at_any_depth=False)
 
     def _is_shared_key(self, key: bytes) -> bool:
         """In a shared Kafka topic, each key begins with the record's own topic."""
@@ -100,28 +108,6 @@ def is_undecoded(schema: pa.Schema) -> bool:
     return has_record and bool(schema.field("value").type == pa.binary())
 
 
-def field_of(rows: pa.Table, column: str) -> pa.ChunkedArray | None:
-    """Return a column, or a field that dots lead to; None if there is none."""
-    first, *inner = [column] if column in rows.schema.names else column.split(".")
-    if first not in rows.schema.names:
-        return None
-    values = rows[first]
-    for name in inner:
-        if not pa.types.is_struct(values.type) or values.type.get_field_index(name) < 0:
-            return None
-        values = pc.struct_field(values, [values.type.get_field_index(name)])
-    return values
-
-
-def _as_text(values: pa.ChunkedArray, column: str) -> pa.ChunkedArray:
-    try:
-        return values.cast(pa.string())
-    except (pa.ArrowInvalid, pa.ArrowNotImplementedError):
-        raise OptionError(
-            f"column {column} has type {values.type}; match a column of text or numbers"
-        ) from None
-
-
 def _with_stars(pattern: str) -> str:
     """Replace MQTT's wildcards, so that `matcher` does not also try a regular expression."""
     return "/".join({"+": "*", "#": "**"}.get(level, level) for level in pattern.split("/"))
@@ -130,18 +116,3 @@ def _with_stars(pattern: str) -> str:
 def _spellings(topic: str) -> set[str]:
     names = {topic, bridged.topic_name(topic), bridged.topic_name(topic.removeprefix("/"))}
     return names | set(map(kafka_name, names))
-
-
-def _where(values: pa.ChunkedArray, accepts: Callable[[Any], bool]) -> pa.ChunkedArray:
-    accepted = filter(accepts, values.unique().drop_null().to_pylist())
-    return pc.is_in(values, pa.array(accepted, values.type))
-
-
-def _json_field(column: str, value: str) -> bytes:
-    """Return an expression for a field in JSON, which may be invalid elsewhere."""
-
-    def quoted(text: str) -> str:
-        return "|".join(re.escape(json.dumps(text, ensure_ascii=each)) for each in (False, True))
-
-    name = f"{quoted(column)}|{quoted(column.rpartition('.')[2])}"
-    return rf"({name})\s*:\s*({quoted(value)}|{re.escape(value)}\s*([,}}]|$))".encode()

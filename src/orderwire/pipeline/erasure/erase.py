@@ -14,7 +14,7 @@ from orderwire.pipeline.account.numbering import Collector
 from orderwire.pipeline.account.scans import as_records, record_columns
 from orderwire.pipeline.erasure import copies, history
 from orderwire.pipeline.erasure.account import AccountErasure
-from orderwire.pipeline.erasure.device import Device, field_of, is_undecoded
+from orderwire.pipeline.erasure.device import Device, is_undecoded
 from orderwire.pipeline.errors import LakeError, OptionError
 from orderwire.pipeline.fleet.layout import FOLDER, POSITION, STAGED, home_of
 from orderwire.pipeline.ingestion.journal import RAW, Journal
@@ -53,7 +53,6 @@ def erase(
         raise OptionError(
             f"table {tables[0]} holds traces or results, not records; delete its folder instead"
         )
-    _check_columns(lake, names, device)
     erasures = {name: _Erasure(lake, name, device, forget_offsets) for name in names}
     with ExitStack() as held:
         if not dry_run:
@@ -63,6 +62,8 @@ def erase(
             erasure.find()
             if name + SUFFIX in erasures:
                 erasures[name + SUFFIX].keys = erasure.keys
+        if not any(each.rows for each in erasures.values()):
+            _check_columns(lake, names, device)
         if not dry_run:
             position = _Erasure(home_of(lake), POSITION, device, forget_offsets)
             for erasure in (*erasures.values(), position):
@@ -83,9 +84,12 @@ def erase(
 def _check_columns(lake: Lake, names: Sequence[str], device: Device) -> None:
     empty = [lake.schema(name).empty_table() for name in names]
     decoded = [rows for rows in empty if not is_undecoded(rows.schema)]
-    for column, _ in device.fields:
-        if decoded and all(field_of(rows, column) is None for rows in decoded):
-            raise OptionError(f"no table has a column {column!r}; check its spelling and case")
+    for match in device.matches:
+        if decoded and not any(True for rows in decoded for _ in match.in_columns(rows)):
+            raise OptionError(
+                f"no table has a column {match.path!r} with single values; check its spelling, and "
+                "match a column of text or numbers, such as a field within a struct"
+            )
 
 
 @contextmanager

@@ -1,90 +1,118 @@
-"""Search every file of a lake for text, as `grep` would if it could decompress Parquet."""
+"""Search every file of a lake for text, as `grep` would if it could decode them all."""
 
-import json
+import base64
+import os
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from urllib.parse import quote
+from pathlib import Path
 
 import msgspec
 import pyarrow as pa
-import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
-from orderwire.kernel import names as bridged
-from orderwire.persistence.names import kafka_name
 from orderwire.pipeline.account import packing
+from orderwire.pipeline.erasure.contents import Texts
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.ingestion.records import APPLICATION, RECORDS, decode_record
 from orderwire.pipeline.storage.parts import file_batches
 from orderwire.trace.locations import INT96_UNIT, Location, files_under, open_input
 
-_WORD = "A-Za-z0-9"
+_PARQUET, _ARROW_FILE, _ARROW_STREAM = b"PAR1", b"ARROW1", b"\xff\xff\xff\xff"
+_OPAQUE = {
+    b"PK\x03\x04": "a ZIP archive",
+    b"\xfd7zXZ": "an XZ archive",
+    b"\x89MCAP": "an MCAP file",
+    b"#ROSBAG": "a ROS bag",
+    b"Obj\x01": "an Avro file",
+    b"ORC": "an ORC file",
+    b"PARE": "an encrypted Parquet file",
+}
+"""Formats that can hide a text from this search, by their first bytes. No ingest writes them."""
+_LOGGED_ACCOUNT = re.compile(rb'"recent": ?"(T1dBQ[A-Za-z0-9+/]{3}(?:[A-Za-z0-9+/=]{4})*)"')
+"""A Delta commit has a copy of a small commit record, whose account is in base64."""
 
 
 def files_with(root: Location, texts: Sequence[str]) -> list[str]:
-    """Return the files whose name or content has one of the texts as a whole word.
+    """Return the files whose name or content has one of the texts.
 
-    Raises LakeError if a Parquet file is unreadable.
+    Raises LakeError if a file or a folder cannot be searched.
     """
-    spellings = "|".join(re.escape(each) for text in texts for each in _spellings(text))
-    pattern = f"(^|[^{_WORD}])({spellings})([^{_WORD}]|$)".encode()
-    found = []
-    for file in files_under(root) if texts else ():
+    if not texts:
+        return []
+    wanted, found = Texts(texts), []
+    for file in _all_files(root):
         name = str(file).removeprefix(f"{root}/")
-        with suppress(FileNotFoundError):  # such as a lease
-            if re.search(pattern, name.encode(errors="replace")) or _contains(file, pattern):
-                found.append(name)
+        try:
+            with suppress(FileNotFoundError):  # such as a lease
+                if wanted.are_in_bytes(os.fsencode(name)) or _contains(file, wanted):
+                    found.append(name)
+        except (LakeError, pa.ArrowException, OSError) as error:
+            raise _unsearched(file, error) from None
     return found
 
 
-def _spellings(text: str) -> set[str]:
-    """Return a text as it appears in JSON, paths and topic names."""
-    topic = bridged.topic_name(text)
-    return {text, json.dumps(text)[1:-1], quote(text), topic, kafka_name(topic)}
+def _unsearched(path: object, error: Exception) -> LakeError:
+    return LakeError(
+        f"cannot search {path} ({error}), so the erasure is not verified; restore or delete it"
+    )
 
 
-def _contains(file: Location, pattern: bytes) -> bool:
-    if file.suffix != ".parquet":
-        content = file.read_bytes()
-        if (file.parent.parent.name, file.parent.name, file.suffix) == (
-            RECORDS,
-            APPLICATION,
-            ".json",
-        ):
-            record = decode_record(content, str(file))  # it may be compressed
-            content = msgspec.json.encode(record)
-            if record.account and record.account.recent:
-                content += _unpacked(record.account.recent, file)
-        elif f"/{packing.FOLDER}/" in str(file):
-            with suppress(packing.CorruptAccountError):
-                content = _unpacked(content, file)
-        return re.search(pattern, content) is not None
-    try:
-        with open_input(file) as opened:
-            schema = pq.ParquetFile(opened, coerce_int96_timestamp_unit=INT96_UNIT).schema_arrow
-        batches = (batch.to_struct_array() for batch in file_batches(str(file), schema))
-        texts = (values for batch in batches for values in _texts(batch))
-        return any(pc.any(pc.match_substring_regex(values, pattern)).as_py() for values in texts)
-    except pa.ArrowException as error:
-        raise LakeError(f"cannot search {file} ({error}); restore or delete it") from None
+def _all_files(root: Location) -> Iterator[Location]:
+    """Unlike `files_under`, follow links to folders, and fail at one that cannot be listed."""
+    if not isinstance(root, Path):
+        yield from files_under(root)
+        return
+
+    def fail(error: OSError) -> None:
+        if not isinstance(error, FileNotFoundError):
+            raise _unsearched(error.filename, error)
+
+    visited = set()
+    for folder, inner, names in os.walk(root, onerror=fail, followlinks=True):
+        if (real := os.path.realpath(folder)) in visited:
+            inner.clear()
+            continue
+        visited.add(real)
+        inner.sort()
+        yield from filter(Path.is_file, (Path(folder, name) for name in sorted(names)))
 
 
-def _unpacked(content: bytes, file: Location) -> bytes:
-    """Return a part of an account as JSON."""
-    return msgspec.json.encode(packing.unpack(content, str(file), object))
+def _contains(file: Location, wanted: Texts) -> bool:
+    with open_input(file) as opened:
+        start = opened.read(8)
+        opened.seek(0)
+        if not start:
+            return False
+        if start.startswith(_PARQUET) or file.suffix == ".parquet":
+            return any(map(wanted.are_in, _parquet_values(file, opened)))
+        if start.startswith(_ARROW_FILE):
+            opened.seek(len(start))  # a stream follows the padded magic
+        if start.startswith((_ARROW_FILE, _ARROW_STREAM)):
+            return any(wanted.are_in(rows.to_struct_array()) for rows in pa.ipc.open_stream(opened))
+        for magic, description in _OPAQUE.items():
+            if start.startswith(magic):
+                raise LakeError(f"it is {description}")
+        return any(map(wanted.are_in_bytes, _decoded(file, opened.read())))
 
 
-def _texts(values: pa.Array) -> Iterator[pa.Array]:
-    """Yield the names of fields, and the strings, bytes and integers at any depth, as bytes."""
-    if pa.types.is_struct(values.type):
-        yield pa.array([field.name for field in values.type], pa.binary())
-        for inner in values.flatten():
-            yield from _texts(inner)
-    elif pa.types.is_nested(values.type):
-        yield from _texts(values.values)
-    elif pa.types.is_integer(values.type):
-        yield values.cast(pa.string()).cast(pa.binary())
+def _parquet_values(file: Location, opened: pa.NativeFile) -> Iterator[pa.Array]:
+    stored = pq.ParquetFile(opened, coerce_int96_timestamp_unit=INT96_UNIT)
+    yield pa.array((stored.metadata.metadata or {}).values(), pa.binary())
+    for batch in file_batches(str(file), stored.schema_arrow):
+        yield batch.to_struct_array()
+
+
+def _decoded(file: Location, content: bytes) -> Iterator[bytes]:
+    """Yield a file's content, with what an ingest has compressed as JSON."""
+    if (file.parent.parent.name, file.parent.name, file.suffix) == (RECORDS, APPLICATION, ".json"):
+        record = decode_record(content, str(file))
+        yield msgspec.json.encode(record)
+        accounts = [record.account.recent] if record.account and record.account.recent else []
+    elif content.startswith(packing.MAGIC):
+        accounts = [content]
     else:
-        with suppress(pa.ArrowNotImplementedError):
-            yield values.cast(pa.large_binary())
+        yield content
+        accounts = [base64.b64decode(each) for each in _LOGGED_ACCOUNT.findall(content)]
+    for account in accounts:
+        yield msgspec.json.encode(packing.unpack(account, str(file), object))
