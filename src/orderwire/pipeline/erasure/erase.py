@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from orderwire.pipeline.account.arrivals import gathered
 from orderwire.pipeline.account.numbering import Collector
 from orderwire.pipeline.account.scans import as_records, record_columns
+from orderwire.pipeline.bags.removed import record_removal
 from orderwire.pipeline.erasure import copies, history
 from orderwire.pipeline.erasure.account import AccountErasure
 from orderwire.pipeline.erasure.device import Device, is_undecoded
@@ -210,6 +211,7 @@ class _Erasure:
         lake, name, table = self.lake, self.name, self.lake.existing(self.name)
         if not table.files.keys() >= set(self.files):
             raise LakeError(f"table {name} was changed during the erasure; run it again")
+        record_removal(lake, name, self.files)
         rewrite = partial(lake.rewrite, name, table, self._other_rows(), removed=self.files)
         if journal is None or journal.last is None:
             rewrite(history.APPLICATION, table.version())
