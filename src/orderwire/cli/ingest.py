@@ -34,7 +34,7 @@ _ADVICE = {"TraceError": _SKIP, "TraceVersionError": _SKIP}
 _TYPED_OPTIONS = (
     *("declared_only", "epoch_unit", "base64_decimals", "dead_letters_max"),
     *("retry_dead_letters", "partition_by", "upsert"),
-    *("decimal_comma", "charset", "time_zone", "bad_fields", "csv_delimiter"),
+    *("decimal_comma", "charset", "time_field", "time_zone", "bad_fields", "csv_delimiter"),
     *(
         "schema_registry",
         "schema_file",
@@ -174,7 +174,7 @@ def _ingest_files(
     sections={
         "Files instead of topics": "--file --types --robot",
         "Decoding": "--format --schema* --key-schema-file --message-type --unframed --decode-keys "
-        "--declared-only --epoch-unit --base64-decimals --decimal-comma --charset --time-zone "
+        "--declared-only --epoch-unit --base64-decimals --decimal-comma --charset --time-* "
         "--csv-delimiter --bad-fields --dead-letters-max --retry-dead-letters",
         "Expert: batches and maintenance": "--rows-max --retain-hours --override-retention "
         "--target-mib "
@@ -316,9 +316,17 @@ def _ingest_files(
     help="Character set of JSON, CSV and text payloads, such as cp1252. Default: UTF-8.",
 )
 @click.option(
+    "--time-field",
+    metavar="FIELD",
+    multiple=True,
+    help="Take _time from this field, such as params.ts: ISO 8601, or seconds to nanoseconds since "
+    "1970. Repeatable; the first with a plausible time counts, and otherwise the record's time.",
+)
+@click.option(
     "--time-zone",
     metavar="ZONE",
-    help="Zone of the times without an offset in --schema, such as Europe/Berlin. Default: UTC.",
+    help="Zone of the times without an offset in --schema and --time-field, such as "
+    "Europe/Berlin. Default: UTC.",
 )
 @click.option(
     "--bad-fields",
@@ -343,7 +351,7 @@ def _ingest_files(
     "--partition-by",
     metavar="COLUMN",
     multiple=True,
-    help="Partition a new --table by a top-level field, or _date, the record's day. Repeatable.",
+    help="Partition a new --table by a top-level field, or _date, the row's day. Repeatable.",
 )
 @click.option(
     "--upsert", is_flag=True, help="Keep one row per record key in --table; tombstones delete it."

@@ -17,6 +17,7 @@ from orderwire.trace.locations import Location, parquet_dataset
 
 _LOG = logging.getLogger(__name__)
 UNREADABLE, AMBIGUOUS, OVERSIZED = "unreadable ", "ambiguous ", "oversized "
+NO_TIME, WRONG_TIME, UNSURE_TIME = "no time ", "wrong time ", "unsure time "
 _NUMBERS, _WORDS = "numbers ", "words "
 REPEAT_S = 600
 """The least time between two warnings of one kind for a table."""
@@ -30,6 +31,12 @@ _WARNINGS = {
     "They have the offset from before the change, and their rows have the record in _raw",
     OVERSIZED: "{count} records have more fields than the table has room for, and are kept in "
     "_raw. Declare the fields that you need with --schema, or leave out their topics",
+    NO_TIME: "{count} rows have no time in {names}, so their _time is the record's time",
+    WRONG_TIME: "{count} times in {names} are unreadable, before 2001 or more than a day after "
+    "their record's time, so their rows' _time is the record's time. Check the devices' clocks",
+    UNSURE_TIME: "{count} local times in {names} were repeated or skipped by a change of the "
+    "clocks. The record's time decided each repeated one; a skipped one has the offset from before "
+    "the change",
 }
 NO_KEY = (
     "the event has no key. Give the source table a primary key, or set the connector's "

@@ -2,7 +2,7 @@
 
 import codecs
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import pyarrow as pa
@@ -30,6 +30,7 @@ def declared_kind(
     bad_fields: str | None = None,
     csv_delimiter: str | None = None,
     payload_format: str | None = None,
+    time_field: Iterable[str] | str = (),
 ) -> Kind:
     """Translate the arguments of `ingest_table`. Raises OptionError."""
     kind = kinds.as_declared(_parsed(schema))
@@ -40,25 +41,44 @@ def declared_kind(
         kind = _with_setting(kind, sorted(kinds.TEMPORAL), path, repr(unit), encoding=unit)
     if base64_decimals:
         kind = _with_setting(kind, ("decimal",), "", repr(BASE64), encoding=BASE64)
-    if payload_format in ("debezium", "sparkplug") and (decimal_comma or charset or time_zone):
+    time_fields = _time_fields(time_field)
+    if payload_format in ("debezium", "sparkplug") and (
+        decimal_comma or charset or time_zone or time_fields
+    ):
         raise OptionError(
             f"format {payload_format} defines how values are written, so it takes no "
-            "--decimal-comma, --charset or --time-zone"
+            "--decimal-comma, --charset, --time-zone or --time-field"
         )
     if decimal_comma:
         kind = _with_setting(kind, kinds.NUMBERS, "", "decimal commas", comma=True)
     if time_zone is not None:
         _check_zone(time_zone)
-        kind = _with_setting(kind, ("timestamp",), "", f"times in {time_zone}", zone=time_zone)
+        try:
+            kind = _with_setting(kind, ("timestamp",), "", f"times in {time_zone}", zone=time_zone)
+        except OptionError as error:
+            if not any(time_fields):
+                raise OptionError(f"{error}, or name one with --time-field") from None
     if bad_fields not in (None, "reject", "null"):
         raise OptionError(f"bad_fields={bad_fields!r}; expected 'reject' or 'null'")
     notation = Notation("" if charset is None else _charset_name(charset), bad_fields or "")
+    notation = replace(notation, time_fields=time_fields, time_zone=time_zone or "")
     if payload_format == "csv":
         delimiter = _delimiter(csv_delimiter, decimal_comma=decimal_comma)
         notation = replace(notation, csv_fields=_csv_fields(kind), csv_delimiter=delimiter)
     elif csv_delimiter is not None:
         raise OptionError("--csv-delimiter needs --format csv")
     return kind if notation == Notation() else replace(kind, notation=notation)
+
+
+def _time_fields(given: Iterable[str] | str) -> tuple[str, ...]:
+    names = tuple(dict.fromkeys([given] if isinstance(given, str) else given))
+    for name in names:
+        if not isinstance(name, str) or not name.isprintable() or not (name or len(names) == 1):
+            raise OptionError(
+                f"time field {name!r}; expected a name such as last_seen or params.ts, or only "
+                "an empty one to use the record's time again"
+            )
+    return names
 
 
 def _check_zone(name: str) -> None:

@@ -73,6 +73,7 @@ def ingest_table(
     time_zone: str | None = None,
     bad_fields: Literal["reject", "null"] | None = None,
     csv_delimiter: str | None = None,
+    time_field: Iterable[str] | str = (),
     maintenance: Maintenance | None = None,
     on_progress: Callable[[Progress], None] | None = None,
     exclude: Iterable[str] | str = (),
@@ -105,7 +106,8 @@ def ingest_table(
         base64_decimals: Read text in declared decimals as Kafka Connect's unscaled bytes.
         dead_letters_max: Fail, without committing the batch, beyond this many in this call.
         retry_dead_letters: First decode the topics' dead letters again.
-        partition_by: Columns by which to partition a new table. `_date` is the record's day.
+        partition_by: Columns by which to partition a new table. `_date` is the record's day, or
+            that of `_time` with `time_field`.
         upsert: Keep one row per topic and record key. A tombstone deletes it. A transform
             receives the last record of each key, and its rows replace those of the key.
         schema_registry: The URL of a registry, or the settings of confluent-kafka's client for it.
@@ -125,10 +127,14 @@ def ingest_table(
             logged without a definition, and take precedence over a logged one.
         decimal_comma: Read text such as `23,5` and `1.234,5` in the numbers of `schema`.
         charset: The character set of JSON, CSV and text payloads, such as `cp1252`.
-        time_zone: The zone of the times without an offset in `schema`, such as `Europe/Berlin`.
+        time_zone: The zone of the times without an offset in `schema` and `time_field`, such as
+            `Europe/Berlin`.
         bad_fields: With `null`, a value that does not fit its declared type becomes null, and the
             row has the record in `_raw`. With `reject`, the default, the record is a dead letter.
         csv_delimiter: By default a comma, or a semicolon with `decimal_comma`.
+        time_field: The field, such as `params.ts`, whose value becomes `_time`: ISO 8601, or
+            seconds to nanoseconds since 1970. Of several, the first with a plausible time counts.
+            A row without one has the record's time, and is reported. The table remembers them.
         maintenance: With `interval_s`, how to compact the tables and delete their old versions.
         on_progress: Called on the ingest's thread after each batch and poll, also in an outage.
         exclude: Names or patterns of topics to leave out, also within a shared Kafka topic.
@@ -166,6 +172,7 @@ def ingest_table(
         time_zone=time_zone,
         bad_fields=bad_fields,
         csv_delimiter=csv_delimiter,
+        time_field=time_field,
         payload_format=payload_format,
     )
     sources = SchemaSources(

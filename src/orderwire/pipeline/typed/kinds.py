@@ -58,7 +58,8 @@ METADATA = pa.schema(
 RECORD_METADATA = pa.schema(column for column in METADATA if column not in SOURCE_COLUMNS)
 """Without those whose names a field or a transform of a new table can have."""
 DATE = pa.field("_date", pa.date32())
-"""The day of `_timestamp_ms` in UTC. Only a table that is partitioned by it has this column."""
+"""The day in UTC of `_timestamp_ms`, or of `_time` if the table has time fields. Only a table that
+is partitioned by it has this column."""
 KEY_JSON = pa.field("_key_json", pa.string())
 """The key, decoded with its schema. Only a table whose keys are decoded has this column."""
 KEY_IDENTITY = pa.field("_key_identity", pa.string())
@@ -124,11 +125,20 @@ class Notation(msgspec.Struct, frozen=True, omit_defaults=True):
     csv_fields: tuple[str, ...] = ()
     """If there are any, a payload is a line of CSV with these fields."""
     csv_delimiter: str = ""
+    time_fields: tuple[str, ...] = ()
+    """The fields that give a row's `_time`, the preferred one first; see `time_fields`."""
+    time_zone: str = ""
+    """The zone of their values that have no offset; by default UTC."""
 
     def after(self, earlier: "Notation") -> "Notation":
         """Add the settings that a table remembers from an earlier run."""
-        charset, bad_fields = self.charset or earlier.charset, self.bad_fields or earlier.bad_fields
-        return replace(self, charset=charset, bad_fields=bad_fields)
+        return replace(
+            self,
+            charset=self.charset or earlier.charset,
+            bad_fields=self.bad_fields or earlier.bad_fields,
+            time_fields=self.time_fields or earlier.time_fields,
+            time_zone=self.time_zone or earlier.time_zone,
+        )
 
 
 class Kind(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -1,9 +1,10 @@
 """The time and the number that a row has at its source: `SOURCE_COLUMNS`. Needs no Spark.
 
-`row_times` defines the precedence of times for all typed tables. Times are arrays of microseconds
-since 1970, in which a missing time is negative.
+`row_times` defines the precedence of times for all typed tables, after the user's `time_fields`.
+Times are arrays of microseconds since 1970, in which a missing time is negative.
 """
 
+from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -12,21 +13,24 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from orderwire.persistence.records import DDS_SAMPLE_HEADER
-from orderwire.pipeline.typed.kinds import TIME
+from orderwire.pipeline.typed.kinds import DATE, TIME, Kind
 from orderwire.pipeline.typed.name_columns import header_arrays
+from orderwire.pipeline.typed.time_fields import (
+    MISSING,
+    SECOND,
+    YEAR_2001,
+    YEAR_2020,
+    YEAR_2262,
+    has_time_fields,
+    stated_times,
+)
 
 _DDS_TIMESTAMP_HEADER = "dds-timestamp"
 _DDS_SAMPLE = r"^[0-9a-f]{32}:[0-9]{1,18}$"
 _GUID_DIGITS = 32
-_MISSING = -1
-_SECOND, _MILLISECOND = 1_000_000, 1_000
-_YEAR_2001 = 978_307_200 * _SECOND
-"""An earlier time counts from a simulation's start, or from a clock's reset to 1970 or 2000."""
-_YEAR_2020 = 1_577_836_800 * _SECOND
-"""A live clock that shows an earlier time is not set."""
-_YEAR_2262 = 9_214_646_400 * _SECOND
-"""Nanoseconds in 64 bits end in this year, so a later time is a placeholder or has a wrong unit."""
-_AHEAD_MAX = 3_600 * _SECOND
+_MILLISECOND, _DAY_MS = 1_000, 86_400_000
+_YEAR_10000_MS = 253_402_300_800_000
+_AHEAD_MAX = 3_600 * SECOND
 
 
 class Sourced(NamedTuple):
@@ -44,15 +48,33 @@ def source_columns(
     stamps_ns: pa.Array,
     timestamps_ms: pa.Array,
     sourced: Sourced | None,
+    kind: Kind,
+    notes: Counter[str],
 ) -> list[pa.Array]:
-    """Return `SOURCE_COLUMNS`, given each row's record, fields, `_stamp_ns` and `_timestamp_ms`."""
+    """Return `SOURCE_COLUMNS`, given each row's record, fields, `_stamp_ns` and `_timestamp_ms`.
+
+    `kind` is the type of the fields. Rows whose time fields are of no use are counted in `notes`.
+    """
     payload = [*map(_integers, sourced.times)] if sourced else _times_in_fields(fields)
     record = [_integers(stamps_ns) // 1_000]
     if "_log_time_ns" in records.schema.names:
         record.append(_integers(records["_log_time_ns"]) // 1_000)
     record.append(_scaled(timestamps_ms, _MILLISECOND))
     numbers = (sourced and sourced.numbers) or _dds_numbers(records)
-    return [row_times(payload, _dds_times(records), record), *numbers]
+    times = row_times(payload, _dds_times(records), record)
+    if has_time_fields(kind) and not sourced:
+        stated = stated_times(records["value"], fields, kind, _first_usable(record), notes)
+        times = pc.coalesce(pa.array(stated, TIME.type, mask=stated < 0), times)
+    return [times, *numbers]
+
+
+def row_days(times: pa.Array, timestamps_ms: pa.Array, kind: Kind) -> pa.Array:
+    """Return `DATE`: the day of `_time` if the user has named time fields, or else the record's."""
+    if has_time_fields(kind):
+        timestamps_ms = pc.divide(times.cast(pa.int64()), _MILLISECOND)
+    known = pc.and_(pc.greater_equal(timestamps_ms, 0), pc.less(timestamps_ms, _YEAR_10000_MS))
+    days = pc.divide(pc.if_else(known, timestamps_ms, None), _DAY_MS)
+    return days.cast(pa.int32()).cast(DATE.type)
 
 
 def row_times(
@@ -67,20 +89,18 @@ def row_times(
     recorded = _first_usable(record)
     if not payload and not (published >= 0).any():
         return pa.array(recorded, TIME.type, mask=recorded < 0)
-    is_unset = (published > 0) & (published < _YEAR_2020)
-    is_wrong = (recorded >= _YEAR_2020) & (is_unset | (published > recorded + _AHEAD_MAX))
+    is_unset = (published > 0) & (published < YEAR_2020)
+    is_wrong = (recorded >= YEAR_2020) & (is_unset | (published > recorded + _AHEAD_MAX))
     times = np.where(is_wrong, recorded, _first_usable([*payload, published, recorded]))
     return pa.array(times, TIME.type, mask=times < 0)
 
 
 def _first_usable(candidates: Sequence[np.ndarray]) -> np.ndarray:
     """Prefer a calendar time to simulation time, and that to 0, which usually means unset."""
-    chosen = np.full(len(candidates[0]), _MISSING, np.int64)
-    for earliest in (_YEAR_2001, 1, 0):
+    chosen = np.full(len(candidates[0]), MISSING, np.int64)
+    for earliest in (YEAR_2001, 1, 0):
         for times in candidates:
-            np.copyto(
-                chosen, times, where=(chosen < 0) & (times >= earliest) & (times < _YEAR_2262)
-            )
+            np.copyto(chosen, times, where=(chosen < 0) & (times >= earliest) & (times < YEAR_2262))
         if (chosen >= 0).all():
             break
     return chosen
@@ -88,14 +108,14 @@ def _first_usable(candidates: Sequence[np.ndarray]) -> np.ndarray:
 
 def _integers(values: pa.Array) -> np.ndarray:
     if values.null_count == len(values):  # filling nulls takes much longer
-        return np.full(len(values), _MISSING, np.int64)
-    integers: np.ndarray = values.cast(pa.int64()).fill_null(_MISSING).to_numpy()
+        return np.full(len(values), MISSING, np.int64)
+    integers: np.ndarray = values.cast(pa.int64()).fill_null(MISSING).to_numpy()
     return integers
 
 
 def _scaled(values: pa.Array, unit: int) -> np.ndarray:
     """Convert to microseconds. A value out of range stays so, instead of overflowing."""
-    return _integers(values).clip(_MISSING, _YEAR_2262 // unit) * unit
+    return _integers(values).clip(MISSING, YEAR_2262 // unit) * unit
 
 
 def _times_in_fields(fields: pa.Table) -> list[np.ndarray]:
@@ -106,8 +126,8 @@ def _times_in_fields(fields: pa.Table) -> list[np.ndarray]:
         nanoseconds = _integer_field(fields, *stamp, "nanosec")
         if seconds is not None and nanoseconds is not None:
             fraction = _integers(nanoseconds) // 1_000
-            is_valid = (fraction >= 0) & (fraction < _SECOND)
-            found.append(np.where(is_valid, _scaled(seconds, _SECOND) + fraction, _MISSING))
+            is_valid = (fraction >= 0) & (fraction < SECOND)
+            found.append(np.where(is_valid, _scaled(seconds, SECOND) + fraction, MISSING))
     for envelope in ((), ("payload",)):
         for name, unit in (("ts_us", 1), ("ts_ms", _MILLISECOND)):
             if (changed := _integer_field(fields, *envelope, "source", name)) is not None:
@@ -134,7 +154,7 @@ def _header_texts(records: pa.RecordBatch, name: str, pattern: str) -> pa.Array:
     if not len(rows):
         return pa.nulls(len(records), pa.string())
     is_valid = pc.match_substring_regex(values, pattern)
-    indexes = np.full(len(records), _MISSING)
+    indexes = np.full(len(records), MISSING)
     indexes[rows.filter(is_valid).to_numpy()] = pc.indices_nonzero(is_valid).to_numpy()
     return values.take(pa.array(indexes, mask=indexes < 0)).cast(pa.string())
 

@@ -31,6 +31,14 @@ _MOMENT = re.compile(
 """ISO 8601, and a zone in brackets as Java appends it. Python alone would read an offset after a
 date as a time, a fraction of an hour as one of a second, and the Unix time 1701011212345 as a day
 in the year 1701."""
+_CALENDAR = re.compile(
+    r"(?:(?P<day>\d\d?)\. ?(?P<month>\d\d?)\. ?(?P<year>\d{4})"
+    r"|(?P<first_year>\d{4})(?P<mark>[./])(?P<first_month>\d\d?)(?P=mark)(?P<last_day>\d\d?))\.?"
+    r"(?:(?:,? +| - |T)(?P<hour>\d\d?)(?P<rest>:.*))?",
+    _FLAGS,
+)
+"""Dates whose form fixes the order of day and month. `01/02/2024` and `01.02.24` are not among
+them, because countries read them differently."""
 
 
 def is_non_finite(value: object) -> bool:
@@ -83,9 +91,18 @@ def zone_named(name: str) -> tzinfo:
         raise ValueError(name) from None
 
 
+def _as_iso(text: str) -> str:
+    """Respell a date of `_CALENDAR`, such as `31.01.2024 8:15`. Other text stays as it is."""
+    if (found := _CALENDAR.fullmatch(text)) is None:
+        return text
+    year, month = found["year"] or found["first_year"], found["month"] or found["first_month"]
+    day = f"{year}-{month:0>2}-{found['day'] or found['last_day']:0>2}"
+    return f"{day}T{found['hour']:0>2}{found['rest']}" if found["hour"] else day
+
+
 def iso_day(text: str) -> str:
-    """Return ISO 8601 text that has only a day."""
-    found = _MOMENT.fullmatch(text)
+    """Return a date without a time as ISO 8601."""
+    found = _MOMENT.fullmatch(text := _as_iso(text))
     if found is None or found["day"] != text:
         raise ValueError(text)
     return text.upper()
@@ -103,7 +120,7 @@ class Moment(NamedTuple):
 
 def parse_moment(text: str, default_zone: str = "") -> Moment:
     """Read a time. Its offset takes precedence over its zone, and that over the default."""
-    if (found := _MOMENT.fullmatch(text)) is None:
+    if (found := _MOMENT.fullmatch(text) or _MOMENT.fullmatch(text := _as_iso(text))) is None:
         raise ValueError(text)
     iso = f"{found['day']}T{found['time'] or '00'}{found['offset'] or ''}".upper()
     leap = ambiguous = False

@@ -41,7 +41,7 @@ from orderwire.pipeline.typed.kinds import (
     row_schema,
 )
 from orderwire.pipeline.typed.name_columns import forbidden_names, header_arrays, name_columns
-from orderwire.pipeline.typed.source_columns import Sourced, source_columns
+from orderwire.pipeline.typed.source_columns import Sourced, row_days, source_columns
 from orderwire.pipeline.typed.text_values import csv_payloads
 from orderwire.schemas import Schema
 from orderwire.trace.locations import Location
@@ -49,7 +49,6 @@ from orderwire.trace.locations import Location
 CLIENT_IDLE_MS = 60_000
 EXPANDED_BYTES = 1 << 20
 """Records that are expanded at once. Each of their rows may come from a few bytes."""
-_YEAR_10000_MS = 253_402_300_800_000
 _VIA = "orderwire-via"
 """The header in which a bridge names the system that a record came from."""
 _KEPT = ("topic", "partition", "offset", "timestamp_ms", "key", "headers")
@@ -329,18 +328,23 @@ class RowMaker:
         order = {**order, **given}
         ordering = [order[name] for name in schema.names[len(own) :] if name in order]
         timestamps_ms = records.column(_KEPT.index("timestamp_ms"))
+        kind = self.decoder.kind
+        times, *numbers = source_columns(
+            records, fields, order["_stamp_ns"], timestamps_ms, sourced, kind, self._notes
+        )
         metadata = [
             *records.columns[: len(_KEPT)],
             *ordering,
             *types,
-            *source_columns(records, fields, order["_stamp_ns"], timestamps_ms, sourced),
+            times,
+            *numbers,
             records["value"].is_null(),
         ]
         for name in set(decoding.partition_by) & set(fields.schema.names):
             if fields[name].type == pa.string():  # Delta reads an empty partition value as null
                 empty = pc.fill_null(pc.equal(fields[name], ""), False)
                 raw = pc.if_else(empty, records["value"], raw)
-        day = [_day(timestamps_ms)] if DATE.name in decoding.partition_by else []
+        day = [row_days(times, timestamps_ms, kind)] if DATE.name in decoding.partition_by else []
         return pa.table([*own, *metadata, raw, *decoded_keys, *day, *extra], schema)
 
     def _with_tombstones(self, records: pa.RecordBatch) -> pa.RecordBatch:
@@ -428,12 +432,6 @@ def _raw(records: pa.RecordBatch, expanded: Expanded) -> pa.Array:
     complete = np.ones(len(expanded.records), bool)
     complete[expanded.lossy] = False
     return records["value"].take(pa.array(expanded.records, mask=complete))
-
-
-def _day(timestamps_ms: pa.Array) -> pa.Array:
-    known = pc.and_(pc.greater_equal(timestamps_ms, 0), pc.less(timestamps_ms, _YEAR_10000_MS))
-    days = pc.divide(pc.if_else(known, timestamps_ms, None), 86_400_000)
-    return days.cast(pa.int32()).cast(DATE.type)
 
 
 def _header(records: pa.RecordBatch, name: str) -> Iterable[tuple[int, bytes]]:

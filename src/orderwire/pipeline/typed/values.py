@@ -396,7 +396,7 @@ def _remedy(value: Any, kind: Kind) -> str:
         if not kind.comma and with_comma and not with_point:
             return "; if it has a decimal comma, pass --decimal-comma"
     if kind.declared and kind.name in TEMPORAL and not kind.encoding:
-        return "; expected ISO 8601, or a number with --epoch-unit"
+        return "; expected ISO 8601, day.month.year with dots, or a number with --epoch-unit"
     return ""
 
 
