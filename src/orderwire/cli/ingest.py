@@ -57,7 +57,7 @@ _FILE_OPTIONS = (
     "config",
     "log_level",
 )
-_FLEET_OPTIONS = ("charset", "retry_dead_letters")
+_FLEET_OPTIONS = ("charset", "time_field", "time_zone", "retry_dead_letters")
 """The typed options that --table-per takes too."""
 _ONE_TABLE_OPTIONS = (
     *(name for name in _TYPED_OPTIONS if name not in _FLEET_OPTIONS),

@@ -37,8 +37,10 @@ def test_stored_dates_with_dots_can_be_declared_later(table):
 
 
 @pytest.mark.spark
-def test_the_command_takes_several_fields(table, spark):
+@pytest.mark.parametrize("target", ["--table=t", "--table-per=topic"])
+def test_the_command_takes_several_fields(table, spark, target):
     table.publish(TASMOTA, SHELLY)
     fields = ("--time-field=Time", "--time-field=params.ts", "--time-zone=Europe/Berlin")
-    table.command(spark, "--topic", table.topic, "--table=t", *fields)
-    assert table.column("_time") == [NOON] * 2
+    table.command(spark, "--topic", table.topic, target, *fields)
+    (name,) = [name for name in table.lake.tables() if table.lake.rows(name)]
+    assert table.lake.read_arrow(name)["_time"].to_pylist() == [NOON] * 2

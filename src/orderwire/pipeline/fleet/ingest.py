@@ -46,6 +46,8 @@ def ingest_fleet(
     retry_dead_letters: bool = False,
     types: TypeFiles = (),
     charset: str | None = None,
+    time_field: Iterable[str] | str = (),
+    time_zone: str | None = None,
     maintenance: Maintenance | None = None,
     on_progress: Callable[[Progress], None] | None = None,
     exclude: Iterable[str] | str = (),
@@ -69,6 +71,8 @@ def ingest_fleet(
         retry_dead_letters: First decode the topics' dead letters again, in all tables.
         types: As for `ingest_table`.
         charset: As for `ingest_table`.
+        time_field: As for `ingest_table`.
+        time_zone: As for `ingest_table`.
         maintenance: As for `ingest_table`.
         on_progress: As for `ingest_table`.
         exclude: As for `ingest_table`.
@@ -87,7 +91,7 @@ def ingest_fleet(
     recovery, stop = recovery or Recovery(), stop or Event()
     loop = Loop(spark, source, recovery, interval_s, stop, maintenance, on_progress)
     schemas = SchemaSources(source.native_settings(), types=types)
-    declared = declared_kind(None, charset=charset)
+    declared = declared_kind(None, charset=charset, time_field=time_field, time_zone=time_zone)
     fleet = Fleet(spark, source, lake, schemas, table_per, declared, retry_dead_letters)
     loop.run((Wanted(names, topic_pattern, may_appear=True, excluded=Exclusion(exclude)), fleet))
     return FleetIngested(dict(+loop.totals.rows), tuple(loop.totals.skipped))
