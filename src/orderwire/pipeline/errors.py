@@ -73,6 +73,10 @@ class LakeLocationError(LakeError, LocalProtocolError):
     """A lake cannot be kept at this location."""
 
 
+class TableChangedError(LakeError, InterferenceError):
+    """A batch's files no longer suit their table, which another program has redefined."""
+
+
 class WriterConflictError(LakeError):
     """Another writer is ingesting the same topic or using the same checkpoint."""
 

@@ -8,13 +8,12 @@ skipped. Data files are synced before the commit, and the commit before it is re
 Everything but `append_batch` and `read` works without Spark.
 """
 
-import json
 import re
 import shutil
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -29,8 +28,23 @@ from deltalake.transaction import AddAction
 from orderwire.kernel.files import make_directories
 from orderwire.kernel.paths import UnsupportedLocationError
 from orderwire.pipeline import lake_files
-from orderwire.pipeline.errors import InterferenceError, LakeError, LakeLocationError, OptionError
-from orderwire.pipeline.storage import commits, definition, delta_log, parts, statistics
+from orderwire.pipeline.errors import (
+    InterferenceError,
+    LakeError,
+    LakeLocationError,
+    OptionError,
+    TableChangedError,
+)
+from orderwire.pipeline.storage import (
+    batches,
+    commits,
+    definition,
+    delta_log,
+    features,
+    parts,
+    statistics,
+)
+from orderwire.pipeline.storage.batches import Describe as Describe
 from orderwire.pipeline.storage.delta_log import COMMIT_KEY as COMMIT_KEY
 from orderwire.pipeline.storage.lease import leased
 from orderwire.pipeline.storage.snapshot import Snapshot, delta_arguments
@@ -62,14 +76,10 @@ CHECKPOINT_COMMITS = 100
 _TABLE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,199}")
 _APPLICATION = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,299}")
 REPAIR_ATTEMPTS_MAX = 10
+EXPIRY = "expiry"
+"""The application whose transaction version counts the rows that retention has removed."""
 _COMMIT_ATTEMPTS_MAX = 100
 _FOOTER_THREADS = 8
-_REFUSED_FEATURES = {"deletionVectors", "columnMapping"}
-"""With these features, a data file alone does not determine the table's rows or columns."""
-
-
-Describe = Callable[[Mapping[str, Mapping[str, Any]]], Mapping[str, Any]]
-"""Called before a commit with the statistics of each new file; returns metadata for the commit."""
 
 
 class Appended(msgspec.Struct, frozen=True):
@@ -156,11 +166,7 @@ class Lake:
 
     def schema(self, name: str, version: int | None = None) -> pa.Schema:
         """The table's columns."""
-        if name in TABLES:
-            return TABLES[name].schema
-        if (table := self._load(name, version)) is None:
-            raise self._missing(name)
-        return table.columns
+        return self._columns(name, None if name in TABLES else self._load(name, version))
 
     def version(self, name: str) -> int | None:
         """The table's newest version; None when there is no such table yet."""
@@ -173,18 +179,27 @@ class Lake:
         return None if table is None else table.transaction_version(application)
 
     def files(self, name: str, version: int | None = None) -> list[str]:
-        """The absolute paths of a version's data files, by default the newest version's."""
-        return sorted(self.statistics(name, version))
+        """The absolute paths of a version's data files, by default the newest version's.
+
+        Raises LakeError if the files alone would give wrong rows, as with deletion vectors.
+        """
+        return sorted(self.partitions(name, version))
 
     def statistics(self, name: str, version: int | None = None) -> dict[str, dict[str, Any]]:
-        """Return `size_bytes`, `num_records`, `min.COLUMN` and `max.COLUMN` per data file."""
+        """Return `size_bytes`, `num_records`, `min.COLUMN` and `max.COLUMN` per data file.
+
+        A file with a deletion vector also has `deleted_records`, which `num_records` excludes.
+        """
         if (table := self.snapshot(name, version)) is None:
             return {}
         return {path: dict(file) for path, file in table.files.items()}
 
     def partitions(self, name: str, version: int | None = None) -> dict[str, parts.PartitionValues]:
-        """Return the values of the partition columns per data file."""
-        return {path: _partition(file) for path, file in self.statistics(name, version).items()}
+        """Return the values of the partition columns per data file. See `files` for errors."""
+        if (table := self.snapshot(name, version)) is None:
+            return {}
+        features.check_readable(table)
+        return {path: table.partition(path) for path in table.files}
 
     def history(self, name: str) -> Iterator[dict[str, Any]]:
         """Yield the `commitInfo` and `version` of the commits that have not expired, newest first.
@@ -219,9 +234,13 @@ class Lake:
         """The files whose statistics `keep` accepts.
 
         `keep` receives `num_records`, and `min.COLUMN` and `max.COLUMN` for each column that has
-        statistics.
+        statistics. See `files` for errors.
         """
-        return sorted(path for path, file in self.statistics(name).items() if keep(file))
+        if (table := self.snapshot(name)) is None:
+            return []
+        files = sorted(path for path, file in table.files.items() if keep(dict(file)))
+        features.check_readable(table, files)
+        return files
 
     def rows(self, name: str, version: int | None = None) -> int:
         """How many rows the table has, from its log. Files without statistics are opened."""
@@ -236,10 +255,20 @@ class Lake:
                 total += file["num_records"]
         return total
 
+    def expired_rows(self, name: str) -> int:
+        """Internal: return how many rows the table's retention has removed."""
+        return self.recorded(name, EXPIRY) or 0
+
+    def rows_ever(self, name: str) -> int:
+        """Internal: return the sum of `rows` and `expired_rows` in one version."""
+        if (table := self.snapshot(name)) is None:
+            return 0
+        return self.rows(name, table.version()) + (table.transaction_version(EXPIRY) or 0)
+
     def batch_files(self, name: str, application: str, batch: int) -> list[str]:
         """The files that one committed batch added, unless a compaction has replaced them."""
         folder = str(self.batch_folder(name, application, batch))
-        return [file for file in self.files(name) if file.rpartition("/")[0] == folder]
+        return [file for file in sorted(self.statistics(name)) if file.rpartition("/")[0] == folder]
 
     def append_batch(
         self,
@@ -318,15 +347,15 @@ class Lake:
     ) -> Appended:
         """Commit files in place of `removed`, or of all files together with a new `schema`.
 
-        Raises InterferenceError if the table has changed since `table` was opened, and LakeError if
-        it is append-only or has a change data feed.
+        Raises InterferenceError if the table's files have changed since `table` was opened, and
+        LakeError if it is append-only or has a change data feed.
         """
         if isinstance(table, DeltaTable):
             table = self.existing(name, table.version())
         if schema is not None:
             removed = list(table.files)
         if removed:
-            commits.check_removable(name, table)
+            features.check_removable(name, table)
         listed = statistics.listed_columns(table) or []
         if schema is not None and (inexact := set(listed) - set(statistics.exact_columns(schema))):
             kept = ",".join(column for column in listed if column not in inexact)
@@ -378,49 +407,34 @@ class Lake:
         """One version of the table, or some files of it, as a DataFrame.
 
         A query reads only its columns, in the files whose partition and statistics can match.
+        In a session with Delta's catalog, Delta reads the table. Any other session raises
+        LakeError for a table with column mapping, or with rows in deletion vectors.
         """
-        from orderwire.pipeline.storage.scans import DataFile, scan
+        from orderwire.pipeline.storage import scans
 
+        table = self.snapshot(name, version)
+        schema = self._columns(name, table)
         if name in TABLES and files is not None:
-            return lake_files.read_parquet(spark, TABLES[name].schema, files)
-        root, (table, schema, stored) = self.path(name), self._contents(name, version)
-        chosen = sorted(stored) if files is None else files
-        if table is None or not stored.keys() >= set(chosen):
-            partitions = {path: _partition(file) for path, file in stored.items()}
-            partitioned = any(partitions.values())
-            return lake_files.read_parquet(
-                spark, schema, chosen, partitions if partitioned else None
-            )
-        logged = delta_log.logged_statistics(
-            root, table.version(), (stored[path]["path"] for path in chosen)
-        )
-        listing = [
-            DataFile(
-                path,
-                file["size_bytes"],
-                file["modification_time"],
-                _partition(file),
-                logged.get(file["path"]),
-            )
-            for path, file in ((path, stored[path]) for path in chosen)
-        ]
-        return scan(spark, root, schema, listing)
+            if table is not None:
+                features.check_readable(table, files)
+            return lake_files.read_parquet(spark, schema, files)
+        return scans.read_table(spark, table, schema, files)
 
     def read_arrow(
         self, name: str, *, version: int | None = None, columns: list[str] | None = None
     ) -> pa.Table:
         """Read the table as Arrow, without Spark. Meant for results, not for large tables."""
-        _, schema, stored = self._contents(name, version)
-        partitions = {path: _partition(file) for path, file in stored.items()}
+        table = self.snapshot(name, version)
+        schema = self._columns(name, table)
+        partitions = self.partitions(name, table.version()) if table else {}
         return parts.dataset(sorted(partitions), schema, partitions).to_table(columns)
 
-    def _contents(
-        self, name: str, version: int | None
-    ) -> tuple[Snapshot | None, pa.Schema, Mapping[str, dict[str, Any]]]:
-        """Return the snapshot, columns and files of a single version."""
-        if (table := self.snapshot(name, version)) is None:
-            return None, self.schema(name, version), {}
-        return table, TABLES[name].schema if name in TABLES else table.columns, table.files
+    def _columns(self, name: str, table: Snapshot | None) -> pa.Schema:
+        if name in TABLES:
+            return TABLES[name].schema
+        if table is None:
+            raise self._missing(name)
+        return table.columns
 
     def clean(self, name: str, application: str) -> list[str]:
         """Remove the folders of this application's uncommitted batches after a crash; return them.
@@ -431,7 +445,7 @@ class Lake:
         if isinstance(home, S3Path):  # a writer whose lease has expired may still commit them
             return []
         last = self.recorded(name, application)
-        live = {Path(file).parent for file in self.files(name)}
+        live = {Path(file).parent for file in self.statistics(name)}
         orphans = [
             folder
             for folder in (sorted(home.iterdir()) if home.is_dir() else [])
@@ -463,25 +477,10 @@ class Lake:
         """Commit the files of a written batch to the table.
 
         `table` is the snapshot from before the batch was written, so an intervening commit by a
-        stale writer of the same application is detected as a conflict. With `removed`, any
-        intervening commit is a conflict.
+        stale writer of the same application is detected as a conflict. With `removed`, so is any
+        intervening change of files, and with `schema` any commit at all.
         """
-        root, stored = self.path(name), table.files
-        actions: list[commits.Action] = [
-            statistics.removal_action(root, path, file["size_bytes"], _partition(file))
-            for path, file in ((path, stored[path]) for path in removed or ())
-        ]
-        added: dict[str, dict[str, Any]] = {}
-        columns = statistics.listed_columns(table) or []
-        partition_by = table.metadata().partition_columns
-        for file in files:
-            actions.append(action := statistics.add_action(root, file, columns, partition_by))
-            found = json.loads(action.stats)
-            added[str(file)] = {"num_records": found["numRecords"]} | {
-                f"{bound}.{column}": value
-                for bound in ("min", "max")
-                for column, value in found.get(f"{bound}Values", {}).items()
-            }
+        actions, added = batches.file_actions(table, files, removed or ())
         recorded = table.transaction_version(application) if removed is None else None
         metadata = {"application": application, **(describe(added) if describe else {})}
         properties = CommitProperties(
@@ -491,13 +490,29 @@ class Lake:
 
         def is_unaffected(newer: Snapshot) -> bool:
             definition.check_unconstrained(name, newer)
-            return removed is None and newer.transaction_version(application) == recorded
+            if removed is None:
+                may_follow = newer.transaction_version(application) == recorded
+            else:
+                may_follow = schema is None and batches.only_metadata_changed(table, newer)
+            if not may_follow:
+                return False
+            if removed:
+                features.check_removable(name, newer)
+            if isinstance(describe, batches.Guarded):
+                describe.recheck()
+            batches.check_present(files)
+            return True
 
         try:
             committed = self.commit_actions(name, table, actions, properties, is_unaffected, schema)
         except CommitFailedError as error:
             if removed is not None:
                 raise
+            if self.recorded(name, application) == recorded:
+                raise TableChangedError(
+                    f"batch {batch} of {application!r} was not committed, because the definition "
+                    f"of {self.path(name)} changed while it was written; run again"
+                ) from None
             raise LakeError(
                 f"batch {batch} of {application!r} was not committed to {self.path(name)}: {error}."
                 " Is another writer using the same application id?"
@@ -516,7 +531,7 @@ class Lake:
     ) -> Snapshot:
         """Internal: commit after a version, or after a later one that `is_unaffected` accepts.
 
-        Raises CommitFailedError, also if the later one has other columns or is another table.
+        Raises CommitFailedError, also if the later one has other types or is another table.
         """
         attempts = 0
         while True:
@@ -527,7 +542,7 @@ class Lake:
                 newer = self.snapshot(name)
                 if attempts == _COMMIT_ATTEMPTS_MAX or newer is None:
                     raise
-                if _layout(newer) != _layout(table) or not is_unaffected(newer):
+                if not batches.takes_files_of(newer, table) or not is_unaffected(newer):
                     raise
                 table = newer
             else:
@@ -536,13 +551,8 @@ class Lake:
 
     def set_properties(self, name: str, table: Snapshot, properties: Mapping[str, str]) -> Snapshot:
         """Internal: commit properties directly after a version. Raises CommitFailedError."""
-        delta = table.delta()
-        with commits.only_conflicts(table.root, delta):
-            delta.alter.set_table_properties(
-                dict(properties), raise_if_not_exists=False, commit_properties=commits.ALONE
-            )
-        self.sync_log(name, [delta.version()])
-        return self.existing(name, delta.version())
+        self._newest[name] = commits.alter(table, properties)
+        return self._newest[name]
 
     def sync_log(self, name: str, versions: Iterable[int]) -> None:
         """Make commits durable: deltalake syncs nothing itself."""
@@ -572,7 +582,12 @@ class Lake:
 
         `partition_by` applies to a new table, and `properties` also to an existing one.
         """
-        return self.prepare(name, schema, partition_by=partition_by, properties=properties).delta()
+        wanted = dict(properties or {})
+        delta = self.prepare(name, schema, partition_by=partition_by, properties=wanted).delta()
+        if not wanted.items() <= delta.metadata().configuration.items():
+            delta.alter.set_table_properties(wanted, raise_if_not_exists=False)
+            self.sync_log(name, [delta.version()])
+        return delta
 
     def prepare(
         self,
@@ -582,7 +597,10 @@ class Lake:
         partition_by: Sequence[str] = (),
         properties: Mapping[str, str] | None = None,
     ) -> Snapshot:
-        """Internal: like `create`, but cheap enough for every batch."""
+        """Internal: like `create`, but cheap enough for every batch.
+
+        An existing table does not get Delta's own properties, which may need a table feature.
+        """
         self.declare(name)
         try:
             wanted = Schema.from_arrow(schema)
@@ -609,23 +627,27 @@ class Lake:
                     },
                 )
                 self.sync_log(name, [0])
-            table = self.existing(name)
-        have, want = pa.struct(table.columns), pa.struct(pa.schema(wanted.to_arrow()))
-        definition.check_unconstrained(name, table)
-        if properties and not properties.items() <= table.metadata().configuration.items():
-            delta = table.delta()
-            delta.alter.set_table_properties(dict(properties), raise_if_not_exists=False)
-            self.sync_log(name, [delta.version()])
-            table = self.existing(name)
-        if have != want and definition.adds_fields(have, want, name):
-            delta = table.delta()
-            delta.alter.add_columns(wanted.fields)
-            self.sync_log(name, [delta.version()])
-            table = self.existing(name)
+        own = {k: v for k, v in (properties or {}).items() if not k.startswith("delta.")}
+        table = self._extend(name, table or self.existing(name), wanted, own)
         if definition.wanted_statistics(name, table) != statistics.listed_columns(table):
             self.repair(name)
             return self.existing(name)
         return table
+
+    def _extend(
+        self, name: str, table: Snapshot, wanted: Schema, properties: Mapping[str, str]
+    ) -> Snapshot:
+        """Add the fields and the properties that the table lacks, in one commit."""
+        for _ in range(_COMMIT_ATTEMPTS_MAX):
+            features.check_writable(table)
+            definition.check_unconstrained(name, table)
+            schema = definition.extended(table, wanted, name)
+            if schema is None and properties.items() <= table.metadata().configuration.items():
+                return table
+            with suppress(CommitFailedError):
+                self._newest[name] = commits.alter(table, properties, schema)
+            table = self.existing(name)
+        raise InterferenceError(f"other programs keep committing to table {name}; run again")
 
     def repair(self, name: str, *, force: bool = False) -> int:
         """Rewrite a table's statistics if they can mislead a filter, or in any case with `force`.
@@ -635,10 +657,11 @@ class Lake:
         root = self.path(name)
         known: dict[tuple[str, ...], AddAction] = {}
 
-        def describe(columns: list[str], path: str, file: dict[str, Any]) -> AddAction:
+        def describe(columns: list[str], table: Snapshot, path: str) -> AddAction:
             if (key := (path, *columns)) not in known:
                 known[key] = statistics.add_action(root, locate(path), columns, data_change=False)
-                known[key].partition_values = statistics.partition_strings(_partition(file))
+                known[key].partition_values = statistics.partition_strings(table.partition(path))
+                known[key].modification_time = table.files[path]["modification_time"]
             return known[key]
 
         for _ in range(REPAIR_ATTEMPTS_MAX):
@@ -647,9 +670,9 @@ class Lake:
             listed = statistics.listed_columns(table)
             if (columns := definition.wanted_statistics(name, table)) == listed and not force:
                 return 0
-            files = table.files
+            features.check_readable(table)
             with ThreadPoolExecutor(_FOOTER_THREADS) as pool:
-                actions = list(pool.map(partial(describe, columns), files, files.values()))
+                actions = list(pool.map(partial(describe, columns, table), table.files))
             # Any commit in between may have removed one of the files, or added another.
             try:
                 if actions:
@@ -694,17 +717,10 @@ class Lake:
         """Internal: return a version, by default the newest; None if there is no such table."""
         if (table := self._load(name, version)) is None:
             return None
-        features = set(table.protocol().reader_features or ())
-        mapping = table.metadata().configuration.get("delta.columnMapping.mode", "none")
-        refused = sorted(features & _REFUSED_FEATURES)
-        if mapping != "none" and "columnMapping" not in refused:
-            refused.append("columnMapping")
         if name in TABLES and table.metadata().partition_columns:
-            refused.append("partition columns")
-        if refused:
             raise LakeError(
-                f"{self.path(name)} uses {', '.join(refused)}, which this reader does not "
-                "support; rewrite the table without these features"
+                f"{self.path(name)} uses partition columns, which this reader does not support in "
+                "a built-in table; rewrite the table without them"
             )
         return table
 
@@ -736,13 +752,6 @@ def _check_columns(name: str, given: "StructType", wanted: "StructType") -> None
         raise LakeError(f"table {name}: {'; '.join(wrong)}")
 
 
-def _layout(table: Snapshot) -> object:
-    """Return the settings for which data files and their statistics are written."""
-    about = table.metadata()
-    columns = json.loads(table.schema().to_json())
-    return about.id, columns, about.partition_columns, statistics.listed_columns(table)
-
-
 @contextmanager
 def _alone(name: str) -> Iterator[None]:
     try:
@@ -751,8 +760,3 @@ def _alone(name: str) -> Iterator[None]:
         raise InterferenceError(
             f"table {name} was changed while its files were rewritten ({error}); run again"
         ) from None
-
-
-def _partition(file: Mapping[str, Any]) -> parts.PartitionValues:
-    named = ((key.partition("."), value) for key, value in file.items())
-    return {column: value for (prefix, _, column), value in named if prefix == "partition"}

@@ -48,6 +48,8 @@ class Plant:
         self.settings = {"bootstrap.servers": servers, "log_level": 0, "linger.ms": 0}
         self.settings["allow.auto.create.topics"] = False
         self.admin, self.producer = AdminClient(self.settings), Producer(self.settings)
+        self.fields = {}
+        """Further fields of every record from now on."""
         self.logs = {}
         """The numbers of the records in each topic and partition, by offset."""
 
@@ -80,7 +82,7 @@ class Plant:
         topic, partition = where
         headers = {"orderwire-prefix": "/".join(topic.split(".")[:2])}
         for number in range(self.count, self.count + count):
-            value = "{" if undecodable else json.dumps({"n": number})
+            value = "{" if undecodable else json.dumps({"n": number, **self.fields})
             if self.kind == "trace":
                 value = _trace_record(number)
             self.producer.produce(topic, value, str(number), partition, headers=headers)

@@ -1,6 +1,5 @@
 """The lake without Spark: commits, replays, orphans, refusals."""
 
-import json
 import os
 from pathlib import Path
 
@@ -137,30 +136,6 @@ def test_statistics_let_readers_skip_files(tmp_path: Path) -> None:
         lake.append_table("dests", rows(10 * batch, 10), "job", batch)
     found = lake.files_where("dests", lambda f: f["max.number"] >= 15 and f["min.run_id"] <= "r")
     assert [Path(file).parent.name for file in found] == ["1", "2"]
-
-
-@pytest.mark.parametrize(
-    ("change", "told"),
-    [
-        ({"readerFeatures": ["deletionVectors"]}, "deletionVectors"),
-        ({"readerFeatures": ["columnMapping"]}, "columnMapping"),
-    ],
-)
-def test_tables_whose_files_do_not_tell_their_rows_are_refused(
-    tmp_path: Path, change: dict[str, list[str]], told: str
-) -> None:
-    lake = Lake(tmp_path)
-    lake.append_table("dests", rows(0, 1), "job", 0)
-    protocol = {
-        "minReaderVersion": 3,
-        "minWriterVersion": 7,
-        "writerFeatures": change["readerFeatures"],
-        **change,
-    }
-    log = lake.path("dests") / "_delta_log" / f"{lake.version('dests') + 1:020}.json"  # type: ignore[operator]
-    log.write_text(json.dumps({"protocol": protocol}) + "\n")
-    with pytest.raises(LakeError, match=f"{told}, which this reader does not support"):
-        lake.files("dests")
 
 
 def test_wrong_names_and_columns_are_refused(tmp_path: Path) -> None:

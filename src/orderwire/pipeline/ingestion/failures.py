@@ -11,7 +11,7 @@ from orderwire.pipeline.ingestion.progress import Totals
 _LOG = logging.getLogger(__name__)
 ATTEMPTS_MAX = 4
 """Consecutive attempts without progress, after failures that a restart may overcome."""
-_INTERFERENCE = (WORKER_TIMEOUT, "InterferenceError", "FencedError")
+_INTERFERENCE = (WORKER_TIMEOUT, "InterferenceError", "FencedError", "TableChangedError")
 _LOSS_IN_TASK = ("DataLossError", "OffsetsWentBackError")
 _STUCK_READS = ("ReadStuckError", "CorruptLogError")
 _BROKER_OUTAGES = ("BrokerUnavailableError", *_STUCK_READS)

@@ -1,10 +1,11 @@
 """The commit protocol of every ingest of topics. Needs no Spark.
 
 1. Claim a batch number, and write data files with unique names into its folder.
-2. Check that the table's transaction version is still the one that the batch was planned from.
+2. Check that the table's transaction version is still the one that the batch was planned from,
+   and that no other program has removed rows.
 3. Create the batch's record. Only one writer can, and nothing overwrites it.
 4. Commit the files and the new transaction version. Delta rejects that if another ingest has
-   committed since step 2.
+   committed since step 2. If another program has, the checks of step 2 are repeated.
 
 No step relies on a lock, so a writer may stall anywhere and resume after another has taken over.
 """
@@ -32,7 +33,8 @@ from orderwire.pipeline.ingestion.records import (
 )
 from orderwire.pipeline.ingestion.rows import tally_topics
 from orderwire.pipeline.ingestion.state import IngestCommit
-from orderwire.pipeline.lake import Appended, Lake
+from orderwire.pipeline.lake import COMMIT_KEY, Appended, Lake
+from orderwire.pipeline.storage.batches import Guarded
 from orderwire.trace.locations import Location, remove_folder
 
 RAW, EVENTS, DESTS = "raw_messages", "events", "dests"
@@ -63,13 +65,15 @@ class Journal:
         self.records = Records(lake, table)
         self._claimed = -1
         self._unrecorded: int | None = None
+        self._claimed_at: dict[str, int] = {}
+        """The tables' versions when the current batch began."""
         self._load()
 
     def _load(self) -> None:
         # The fence is read first, so that a commit during the other reads invalidates them.
         self._recorded = self.records.newest()
         self._checked = self.versions()
-        self._rows = self.lake.rows(self.table)
+        self._rows = self.lake.rows_ever(self.table)
         self.last: Record | None = None
         self.removals: list[str] = []
         if self.is_typed:
@@ -134,6 +138,7 @@ class Journal:
         """Return an unused batch number. Its local folders belong to this writer alone."""
         for table in self.tables:
             self.number_after(self.lake.recorded(table, APPLICATION))
+        self._claimed_at = self.versions()
         self._claimed += 1
         while self.records.file(self._claimed).exists() or not _create(self.folder(self._claimed)):
             self._claimed += 1
@@ -162,7 +167,7 @@ class Journal:
         if not isinstance(home, Path):
             return
         newest = -1 if self._recorded is None else self._recorded
-        live = {Path(file).parent for file in self.lake.files(self.table)}
+        live = {Path(file).parent for file in self.lake.statistics(self.table)}
         for folder in set(home.glob("*")) - live:
             is_pending = folder.name.isdigit() and int(folder.name) > newest
             if is_pending and self.revoke(int(folder.name)):
@@ -185,10 +190,19 @@ class Journal:
             raise self._fenced()
 
     def check_takeover(self) -> None:
-        """After a failure, raise FencedError if another ingest may have caused it."""
+        """After a failure, raise FencedError or InterferenceError if a writer may be its cause.
+
+        Both restart the ingest. A failure that had another cause then occurs again.
+        """
         self.check_fence()
         if self._unrecorded is not None and self.records.file(self._unrecorded).exists():
             raise self._fenced()  # it has revoked the batch, and deleted its files
+        for table, began in self._claimed_at.items():
+            for info in self.lake.history(table):
+                if info["version"] <= began:
+                    break
+                if COMMIT_KEY not in info:
+                    raise _changed(table, info.get("operation", "another program"))
 
     def check_rows(self) -> None:
         """Raise InterferenceError if another program may have removed rows."""
@@ -196,12 +210,10 @@ class Journal:
             if version == self._checked[table]:
                 continue
             operations, complete = self.lake.removals(table, self._checked[table])
-            if not complete and self.lake.rows(self.table) < self._rows:
+            if not complete and self.lake.rows_ever(self.table) < self._rows:
                 operations.append(EXPIRED)
             if operations:
-                raise InterferenceError(
-                    f"table {table} was changed by {operations[0]} during the ingest; run again"
-                )
+                raise _changed(table, operations[0])
             self._checked[table] = version
 
     def commit(
@@ -243,7 +255,7 @@ class Journal:
             return commit_metadata(record)
 
         try:
-            appended = append(APPLICATION, batch, describe=describe)
+            appended = append(APPLICATION, batch, describe=Guarded(describe, self.check_rows))
         except (LakeError, FileNotFoundError):
             self.check_takeover()
             raise
@@ -251,7 +263,7 @@ class Journal:
             raise self._fenced()
         self.topics |= record.topics
         self.last, self._recorded, self._rows = record, batch, record.rows
-        self.removals, self.has_lost_records = [], False
+        self.removals, self.has_lost_records, self._claimed_at = [], False, {}
         self._partial_left = PARTIAL_RECORDS_MAX if record.complete else self._partial_left - 1
         return appended
 
@@ -260,7 +272,10 @@ class Journal:
     ) -> Record:
         """Add what is known only once the files are written."""
         added = {Path(path).name: file["num_records"] for path, file in files.items()}
-        versions, rows = dict(self._checked), {each: self.lake.rows(each) for each in self.tables}
+        versions, rows = (
+            dict(self._checked),
+            {each: self.lake.rows_ever(each) for each in self.tables},
+        )
         rows[self.table] = 0 if replaces_rows else rows[self.table] + sum(added.values())
         tallies = {topic: state.tallies for topic, state in topics.items()}
         if self.table == RAW:
@@ -287,6 +302,12 @@ class Journal:
             f"another ingest has committed to {self.lake.path(self.table)}, or the table was "
             "replaced. Nothing was committed; run one ingest per topic and table at a time"
         )
+
+
+def _changed(table: str, operation: str) -> InterferenceError:
+    return InterferenceError(
+        f"table {table} was changed by {operation} during the ingest; run again"
+    )
 
 
 def _create(folder: Location) -> bool:

@@ -32,7 +32,7 @@ def effective_record(records: Records, version: int) -> tuple[Record | None, lis
     while batch is not None:
         record = records.require(batch)
         if record.read_version < version:
-            return record, removals + [EXPIRED] * (lake.rows(table) < record.rows)
+            return record, removals + [EXPIRED] * (lake.rows_ever(table) < record.rows)
         batch = record.previous
     return None, []
 
@@ -60,7 +60,7 @@ def effective_own_commit(log: IngestLog) -> tuple[IngestCommit | None, list[str]
         return commit, removals
     for commit in log.own_commits():
         if commit.read_versions[table] < version:
-            return commit, removals + [EXPIRED] * (lake.rows(table) < commit.table_rows[table])
+            return commit, removals + [EXPIRED] * (lake.rows_ever(table) < commit.table_rows[table])
     if lake.rows(table) and log.was_used():
         raise LakeError(
             f"table {table} no longer records which offsets of {log.topic} it holds. Restore its "
@@ -69,21 +69,34 @@ def effective_own_commit(log: IngestLog) -> tuple[IngestCommit | None, list[str]
     return None, []
 
 
+def effective_removals(lake: Lake, table: str, after: int) -> tuple[list[str], bool]:
+    """Like `Lake.removals`, without those that a restore has undone. A restore comes last."""
+    operations, complete = lake.removals(table, after)
+    if delta_log.RESTORE not in operations:
+        return operations, complete
+    remaining = _search(lake, table, lake.version(table) or 0, lambda _: None, after)[2]
+    return [*remaining, delta_log.RESTORE], complete
+
+
 def _shows_commits(records: Records) -> bool:
-    live = {file.rpartition("/")[2] for file in records.lake.files(records.table)}
+    live = {file.rpartition("/")[2] for file in records.lake.statistics(records.table)}
     stored = (records.require(int(file.stem)) for file in records.folder.glob("[0-9]*.json"))
     return any(each.previous is not None or live & each.files.keys() for each in stored)
 
 
 def _search(
-    lake: Lake, table: str, version: int, find: Callable[[Mapping[str, Any]], T | None]
+    lake: Lake,
+    table: str,
+    version: int,
+    find: Callable[[Mapping[str, Any]], T | None],
+    after: int = 0,
 ) -> tuple[T | None, int, list[str]]:
     """Go back through the history, skipping what restores have undone, until `find` has a result.
 
     Returns the result, the version at which the search ended, and the removals after it.
     """
     removals: list[str] = []
-    while version > 0 and (actions := delta_log.read_commit(lake.path(table), version)):
+    while version > after and (actions := delta_log.read_commit(lake.path(table), version)):
         info = delta_log.commit_info(actions) | {"version": version}
         if (found := find(info)) is not None:
             return found, version, removals
@@ -99,6 +112,11 @@ def _search(
 def _restored_version(lake: Lake, table: str, restore: Mapping[str, Any]) -> int:
     if (named := str(restore.get("operationParameters", {}).get("version"))).isdigit():
         return int(named)
-    files = lake.files(table, restore["version"])  # it was restored to a point in time
+    files = _contents(lake, table, restore["version"])  # it was restored to a point in time
     earlier = range(restore["version"] - 1, 0, -1)
-    return next((each for each in earlier if lake.files(table, each) == files), 0)
+    return next((each for each in earlier if _contents(lake, table, each) == files), 0)
+
+
+def _contents(lake: Lake, table: str, version: int) -> dict[str, int | None]:
+    """Return the rows per file. A deletion vector changes these, and not the files."""
+    return {path: file["num_records"] for path, file in lake.statistics(table, version).items()}

@@ -7,6 +7,7 @@ changed, and now and then all, so that the records before it can be deleted.
 
 import zlib
 from collections.abc import Iterator, Mapping
+from itertools import takewhile
 from typing import Any, TypeVar
 
 import msgspec
@@ -18,6 +19,7 @@ from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.ingestion.state import IngestCommit, Skipped
 from orderwire.pipeline.lake import COMMIT_KEY, Lake
 from orderwire.pipeline.storage.conditional_put import put_if_absent
+from orderwire.pipeline.storage.snapshot import TRANSACTION_RETENTION, Snapshot
 from orderwire.pipeline.typed.kinds import Kind
 from orderwire.trace.locations import Location
 
@@ -160,6 +162,14 @@ class Records:
 
     def lost(self) -> LakeError:
         """Return the error for a missing record."""
+        table = self.lake.snapshot(self.table)
+        expires = table is not None and TRANSACTION_RETENTION in table.metadata().configuration
+        if expires and self.newest() is None:
+            return LakeError(
+                f"table {self.table} no longer records which offsets it holds, because its "
+                f"property {TRANSACTION_RETENTION} has let them expire. Ingest into a new table, "
+                "and give that none or a duration that exceeds any pause of the ingest"
+            )
         return LakeError(
             f"table {self.table} no longer records which offsets it holds. Restore the folder "
             f"{self.folder} from a backup, or ingest into a new table"
@@ -167,7 +177,37 @@ class Records:
 
     def newest(self) -> int | None:
         """Return the last committed batch."""
-        return self.lake.recorded(self.table, APPLICATION)
+        if (table := self.lake.snapshot(self.table)) is None:
+            return None
+        batch = table.transaction_version(APPLICATION)
+        if batch is None and TRANSACTION_RETENTION in table.metadata().configuration:
+            return self._newest_by_contents(table)
+        return batch
+
+    def _newest_by_contents(self, table: Snapshot) -> int | None:
+        """Find the last committed batch after its transaction version and its commit have expired.
+
+        Only the records that follow the last `previous` are in doubt. One of them was committed if
+        the table has one of its files or, after a compaction, its number of rows. Returns None if
+        the table shows neither that nor the opposite.
+        """
+        batches = sorted((int(file.stem) for file in self.folder.glob("[0-9]*.json")), reverse=True)
+        stored = (record for record in map(self.read, batches) if record)
+        written = (each for each in stored if each != Record(version=VERSION, batch=each.batch))
+        if (last := next(written, None)) is None:
+            return None
+        doubtful = [last, *takewhile(lambda each: each.previous == last.previous, written)]
+        live = {path.rpartition("/")[2] for path in table.files}
+        if shown := [each for each in doubtful if live & each.files.keys()]:
+            return shown[0].batch
+        rows = self.lake.rows_ever(self.table)
+        if last.previous is not None and (before := self.read(last.previous)):
+            doubtful.append(before)
+        # Upserts record no rows. Attempts with equal rows may cover different offsets.
+        matching = [each for each in doubtful if each.rows == rows > 0]
+        if matching and all(each.batch == last.previous for each in matching[1:]):
+            return matching[0].batch
+        return None
 
     def committed(self) -> Iterator[Record]:
         """Yield the records that count, newest first, as far as they are kept."""

@@ -18,7 +18,7 @@ from orderwire.pipeline.checkpoints import CHECKPOINTS, applications_of, end_off
 from orderwire.pipeline.errors import DataLossError, LakeError, PipelineError, TopicChangedError
 from orderwire.pipeline.ingestion.brokers import Brokers, Survey
 from orderwire.pipeline.ingestion.journal import RAW, Journal
-from orderwire.pipeline.ingestion.lineage import EXPIRED, effective_own_commit
+from orderwire.pipeline.ingestion.lineage import EXPIRED, effective_own_commit, effective_removals
 from orderwire.pipeline.ingestion.log import (
     IngestCommit,
     IngestLog,
@@ -31,6 +31,7 @@ from orderwire.pipeline.ingestion.state import named, replaced_logs
 from orderwire.pipeline.ingestion.topic_probe import TopicProbe
 from orderwire.pipeline.source import offsets
 from orderwire.pipeline.source.offsets import TopicPartition, Watermarks
+from orderwire.pipeline.storage import features
 from orderwire.trace.locations import (
     files_under,
 )
@@ -75,9 +76,11 @@ def resume(log: IngestLog, probe: TopicProbe, starting: str, recovery: Recovery)
 
 
 def check_table(journal: Journal, recovery: Recovery) -> None:
-    """Raise LakeError if the table has lost files, or rows without the operator's consent."""
+    """Raise LakeError if the table is unwritable, or has lost files, or rows without consent."""
     lake = journal.lake
     for table in journal.tables:
+        if (snapshot := lake.snapshot(table)) is not None:
+            features.check_writable(snapshot)
         files = lake.statistics(table)
         sizes = {str(path): size for path, (size, _) in files_under(lake.path(table)).items()}
         for path, file in files.items():
@@ -148,8 +151,13 @@ def _tallies(journal: Journal, topics: Iterable[str]) -> dict[str, dict[int, Tal
         return {}
     recorded = {topic: state.tallies for topic, state in journal.topics.items()}
     rows = sum(tally.rows for tally in named(recorded).values())
-    if last and rows == lake.rows(table) and not lake.removals(table, last.read_version)[0]:
-        return recorded
+    if last and not lake.removals(table, last.read_version)[0]:
+        if rows == lake.rows(table):
+            return recorded
+        if lake.expired_rows(table) and lake.rows_ever(table) >= last.rows:
+            return recorded  # they still count the rows that retention has removed
+    if (snapshot := lake.snapshot(table)) is not None:
+        features.check_readable(snapshot)
     return tally_topics(lake.statistics(table), {topic: {} for topic in topics})
 
 
@@ -220,8 +228,8 @@ def _removals(log: IngestLog, table: str, commit: IngestCommit) -> list[str]:
     """Return the operations since a commit that may have removed rows, newest first."""
     if table not in commit.read_versions:
         return []
-    operations, complete = log.lake.removals(table, commit.read_versions[table])
-    if not complete and (not log.trace or log.lake.rows(table) < commit.table_rows[table]):
+    operations, complete = effective_removals(log.lake, table, commit.read_versions[table])
+    if not complete and (not log.trace or log.lake.rows_ever(table) < commit.table_rows[table]):
         operations.append(EXPIRED)
     return operations
 
@@ -233,8 +241,8 @@ def _deletion_accepted(table: str, removals: list[str], recovery: Recovery) -> b
     what = f"table {table} was changed by {removals[0]} after the last ingest"
     if not recovery.accept_deleted_rows:
         raise LakeError(
-            f"{what}, so ingested rows may be missing. Restore the table to an earlier version, "
-            "or pass --accept-deleted-rows to continue without them"
+            f"{what}, so ingested rows may be missing. Restore the table to the version before "
+            "that change, or pass --accept-deleted-rows to continue without them"
         )
     _LOG.warning("%s; deleted rows are not ingested again", what)
     return True

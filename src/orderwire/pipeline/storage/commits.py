@@ -1,14 +1,16 @@
-"""Commit the addition and removal of data files.
+"""Commit the addition and removal of data files, and changes of a table's metadata.
 
 Readers identify a file by its path as the log spells it. deltalake escapes every path in its own
 way: where Spark has added `São%20Paulo`, it removes `S%C3%A3o%20Paulo`, and the file stays in the
-table. It also lists the whole log for each commit. Commits of files are therefore written here.
+table. It also lists the whole log for each commit, refuses tables with clustering or type widening,
+and adds `variantType` to a table's protocol when it sets a property. Commits are therefore written
+here.
 """
 
+import re
 import time
 import uuid
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -19,17 +21,17 @@ from deltalake.exceptions import CommitFailedError
 from deltalake.transaction import AddAction, RemoveAction
 
 from orderwire.kernel.files import sync_directory
-from orderwire.pipeline.errors import InterferenceError, LakeError
+from orderwire.pipeline.errors import InterferenceError
 from orderwire.pipeline.lake_files import sync_files
+from orderwire.pipeline.storage import features
 from orderwire.pipeline.storage.conditional_put import put_if_absent
-from orderwire.pipeline.storage.delta_log import commit_content, log_file, log_json
+from orderwire.pipeline.storage.delta_log import COMMIT_KEY, commit_content, log_file, log_json
+from orderwire.pipeline.storage.features import check_removable as check_removable
 from orderwire.pipeline.storage.retention import allows_cleanup
 from orderwire.pipeline.storage.snapshot import Snapshot, delta_arguments
 from orderwire.trace.locations import Location
 
 Action = AddAction | RemoveAction
-APPEND_ONLY = "delta.appendOnly"
-CHANGE_FEED = "delta.enableChangeDataFeed"
 CHECKPOINT_INTERVAL = "delta.checkpointInterval"
 MAINTAINED = "orderwire.retention"
 """A table property: the retention with which an ingest maintains the table."""
@@ -37,43 +39,16 @@ ALONE = CommitProperties(max_commit_retries=0)
 """Fails if there has been any commit since the table was opened."""
 _UNESCAPED = "/=+,;:@&$!~()'"
 """The punctuation that deltalake leaves as it is."""
-_FEATURES = {
-    *("appendOnly", "changeDataFeed", "checkConstraints", "generatedColumns", "invariants"),
-    *("timestampNtz", "v2Checkpoint", "vacuumProtocolCheck"),
-    "variantType",  # deltalake adds it when it sets a property of a table with `timestampNtz`
+_LEGACY_FEATURES = {
+    2: ("appendOnly", "invariants"),
+    3: ("checkConstraints",),
+    4: ("changeDataFeed", "generatedColumns"),
+    5: ("columnMapping",),
+    6: ("identityColumns",),
 }
-"""The table features that need nothing further in a commit."""
-
-
-def check_removable(name: str, table: Snapshot) -> None:
-    """Raise LakeError if the table forbids replacing its rows, or would misreport that."""
-    properties = table.metadata().configuration
-    if properties.get(APPEND_ONLY, "").lower() == "true":
-        raise LakeError(
-            f"table {name} has the property {APPEND_ONLY}=true, but upserts, erasures and changes "
-            "of a column's type replace rows; set it to false, or write to another table"
-        )
-    if properties.get(CHANGE_FEED, "").lower() == "true":
-        raise LakeError(
-            f"table {name} has the property {CHANGE_FEED}=true, but upserts, erasures and changes "
-            "of a column's type replace whole files, so the feed would report unchanged rows as "
-            "deleted and inserted; set it to false. To keep every change, also ingest the topic "
-            "into a table without --upsert"
-        )
-
-
-@contextmanager
-def only_conflicts(root: Location, table: DeltaTable) -> Iterator[None]:
-    """Raise LakeError in place of a CommitFailedError that no other commit has caused."""
-    following = log_file(root, table.version() + 1)
-    try:
-        yield
-    except CommitFailedError as error:
-        if following.exists():
-            raise
-        raise LakeError(
-            f"{root} refuses the commit: {error}. Turn that feature off, or write to another table"
-        ) from None
+"""What each writer version before 7 implies, in addition to the earlier ones."""
+_NAIVE_TIMESTAMP = re.compile(r'"(type|elementType|keyType|valueType)":\s*"timestamp_ntz"')
+_Entry = dict[str, Any]
 
 
 def commit(
@@ -87,13 +62,35 @@ def commit(
     Raises CommitFailedError if that version exists, and InterferenceError if the outcome is
     unknown because this version has expired meanwhile.
     """
-    root, version = table.root, table.version() + 1
-    if unknown := sorted(set(table.protocol().writer_features or ()) - _FEATURES):
-        raise LakeError(
-            f"{root} uses {', '.join(unknown)}, which this writer does not support; turn that "
-            "feature off, or write to another table"
-        )
-    entries = list(_entries(table, actions, properties, schema))
+    features.check_readable(table, (_absolute(table, action.path) for action in actions))
+    info = {
+        "operation": "WRITE",
+        "operationParameters": {"mode": "Append" if schema is None else "Overwrite"},
+    }
+    if actions and not any(action.data_change for action in actions):
+        info = {"operation": "OPTIMIZE", "operationParameters": {}}
+    entries = [] if schema is None else [*_definition(table, Schema.from_arrow(schema), {})]
+    entries += _entries(table, actions, properties)
+    return _write(table, info | (properties.custom_metadata or {}), entries)
+
+
+def alter(table: Snapshot, properties: Mapping[str, str], schema: Schema | None = None) -> Snapshot:
+    """Commit properties that need no table feature, or a schema with more fields. See `commit`."""
+    info = {
+        "operation": "SET TBLPROPERTIES" if schema is None else "ADD COLUMNS",
+        "operationParameters": {"properties": log_json(dict(properties))},
+        COMMIT_KEY: {},
+    }
+    return _write(table, info, [*_definition(table, schema or table.schema(), properties)])
+
+
+def _write(table: Snapshot, info: _Entry, entries: list[_Entry]) -> Snapshot:
+    features.check_writable(table)
+    root, version, now = table.root, table.version() + 1, _now_ms()
+    info = {"timestamp": now, "isBlindAppend": False, "txnId": str(uuid.uuid4()), **info}
+    if features.is_enabled(table, "delta.enableInCommitTimestamps"):
+        info["inCommitTimestamp"] = max(now, table.commit_timestamp() + 1)
+    entries = [{"commitInfo": info}, *entries]
     content = "".join(f"{log_json(entry)}\n" for entry in entries).encode()
     # The name of an expired commit is free again, but no reader would see a new one there.
     if not table.is_retained():
@@ -114,7 +111,8 @@ def commit(
         if MAINTAINED not in settings and allows_cleanup(table):
             checkpointed.cleanup_metadata()
         return Snapshot(root, version)
-    return table.after(entries, content) if schema is None else Snapshot(root, version)
+    is_redefined = any("metaData" in entry for entry in entries)
+    return Snapshot(root, version) if is_redefined else table.after(entries, content)
 
 
 def checkpoint(root: Location, version: int) -> DeltaTable:
@@ -126,43 +124,57 @@ def checkpoint(root: Location, version: int) -> DeltaTable:
     return table
 
 
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
+def _absolute(table: Snapshot, path: str) -> str:
+    """Return an action's path as a key of `Snapshot.files`."""
+    return path if path in table.files else f"{table.root}/{path}"
+
+
 def _spelling(table: Snapshot, path: str) -> str:
     """Return a path as the log has it, or else escaped as deltalake would."""
-    logged = table.files.get(f"{table.root}/{path}") or table.files.get(path)
+    logged = table.files.get(_absolute(table, path))
     return logged["path"] if logged else quote(path, _UNESCAPED)
 
 
-def _entries(
-    table: Snapshot,
-    actions: Sequence[Action],
-    properties: CommitProperties,
-    schema: pa.Schema | None,
-) -> Iterator[dict[str, Any]]:
-    """Yield the lines of the commit."""
-    about, now = table.metadata(), time.time_ns() // 1_000_000
-    info = {
-        "timestamp": now,
-        "operation": "WRITE",
-        "operationParameters": {"mode": "Append" if schema is None else "Overwrite"},
-        "isBlindAppend": False,
-        "txnId": str(uuid.uuid4()),
-    }
-    if actions and not any(action.data_change for action in actions):
-        info |= {"operation": "OPTIMIZE", "operationParameters": {}}
-    yield {"commitInfo": info | (properties.custom_metadata or {})}
-    if schema is not None:
+def _definition(table: Snapshot, schema: Schema, properties: Mapping[str, str]) -> Iterator[_Entry]:
+    """Yield the table's new metadata, and a protocol that allows its types."""
+    about, protocol, columns = table.metadata(), table.protocol(), schema.to_json()
+    if _NAIVE_TIMESTAMP.search(columns) and "timestampNtz" not in (protocol.reader_features or ()):
+        readers, writers = protocol.reader_features, protocol.writer_features
+        if writers is None:
+            versions = range(2, protocol.min_writer_version + 1)
+            writers = [each for version in versions for each in _LEGACY_FEATURES[version]]
+        if readers is None:
+            readers = [each for each in writers if each == "columnMapping"]
         yield {
-            "metaData": {
-                "id": about.id,
-                "name": about.name,
-                "description": about.description,
-                "format": {"provider": "parquet", "options": {}},
-                "schemaString": Schema.from_arrow(schema).to_json(),
-                "partitionColumns": about.partition_columns,
-                "createdTime": about.created_time,
-                "configuration": about.configuration,
+            "protocol": {
+                "minReaderVersion": 3,
+                "minWriterVersion": 7,
+                "readerFeatures": [*readers, "timestampNtz"],
+                "writerFeatures": [*writers, "timestampNtz"],
             }
         }
+    yield {
+        "metaData": {
+            "id": about.id,
+            "name": about.name,
+            "description": about.description,
+            "format": {"provider": "parquet", "options": {}},
+            "schemaString": columns,
+            "partitionColumns": about.partition_columns,
+            "createdTime": about.created_time,
+            "configuration": about.configuration | dict(properties),
+        }
+    }
+
+
+def _entries(
+    table: Snapshot, actions: Sequence[Action], properties: CommitProperties
+) -> Iterator[_Entry]:
+    now = _now_ms()
     for action in actions:
         file = {
             "path": _spelling(table, action.path),
@@ -171,8 +183,10 @@ def _entries(
             "dataChange": action.data_change,
         }
         if isinstance(action, AddAction):
-            yield {"add": file | {"modificationTime": now, "stats": action.stats}}
+            yield {
+                "add": file | {"modificationTime": action.modification_time, "stats": action.stats}
+            }
         else:
             yield {"remove": file | {"deletionTimestamp": now, "extendedFileMetadata": True}}
     for each in properties.app_transactions or ():
-        yield {"txn": {"appId": each.app_id, "version": each.version}}
+        yield {"txn": {"appId": each.app_id, "version": each.version, "lastUpdated": now}}

@@ -9,6 +9,7 @@ from deltalake import Schema
 
 from orderwire.pipeline.errors import LakeError, OptionError
 from orderwire.pipeline.storage import statistics
+from orderwire.pipeline.storage.delta_log import log_json
 from orderwire.pipeline.storage.snapshot import Snapshot
 from orderwire.pipeline.tables import TABLES
 
@@ -71,6 +72,36 @@ def check_unconstrained(name: str, table: Snapshot) -> None:
             f"table {name} has constraints that this writer cannot enforce ({', '.join(rules)}); "
             "drop them, or write to another table"
         )
+
+
+def extended(table: Snapshot, wanted: Schema, name: str) -> Schema | None:
+    """Return the table's schema with the fields that it lacks; None if it has them all.
+
+    Stored fields keep their position and their comments. Raises LakeError if a type differs.
+    """
+    have, want = pa.struct(table.columns), pa.struct(pa.schema(wanted.to_arrow()))
+    if have == want or not adds_fields(have, want, name):
+        return None
+    merged = _merged(json.loads(table.schema().to_json()), json.loads(wanted.to_json()))
+    return Schema.from_json(log_json(merged))
+
+
+def _merged(have: Any, want: Any) -> Any:
+    """Merge two compatible types of Delta's JSON schema."""
+    if not isinstance(have, dict):
+        return have
+    if have["type"] != "struct":
+        inner = have.keys() & {"elementType", "keyType", "valueType"}
+        return have | {key: _merged(have[key], want[key]) for key in inner}
+    fields = {field["name"]: field for field in have["fields"]}
+    for new in want["fields"]:
+        old = fields.get(new["name"], new)
+        metadata = new["metadata"] | old["metadata"]
+        fields[new["name"]] = old | {
+            "type": _merged(old["type"], new["type"]),
+            "metadata": metadata,
+        }
+    return have | {"fields": list(fields.values())}
 
 
 def adds_fields(have: pa.DataType, want: pa.DataType, path: str) -> bool:

@@ -1,13 +1,15 @@
 """Read from a Delta log what deltalake does not report."""
 
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 from urllib.parse import unquote
 
 import pyarrow.parquet as pq
 
 from orderwire.kernel.paths import local_path
+from orderwire.pipeline.errors import InterferenceError
 from orderwire.trace.locations import Location, locate, open_input
 
 COMMIT_KEY = "orderwire"
@@ -70,25 +72,60 @@ def removal(actions: Sequence[Mapping[str, Any]]) -> str | None:
     return operation if changes_data or operation == RESTORE else None
 
 
-def logged_statistics(root: Location, version: int, paths: Iterable[str]) -> dict[str, str | None]:
-    """Return the statistics of a version's files as JSON, where the log has them.
+def logged_transaction(root: Location, version: int, application: str) -> int | None:
+    """Return an application's last batch in the commits up to a version that have not expired."""
+    while version >= 0 and (actions := read_commit(root, version)) is not None:
+        for action in actions:
+            if (transaction := action.get("txn")) and transaction["appId"] == application:
+                return int(transaction["version"])
+        version -= 1
+    return None
 
-    deltalake omits those of every column that follows a struct.
+
+def logged_field(root: Location, version: int, paths: Iterable[str], field: str) -> dict[str, Any]:
+    """Return one field of the `add` action of each of these files, which a version must hold.
+
+    deltalake omits `deletionVector`, and the `stats` of every column that follows a struct.
+    Raises InterferenceError if the version expires meanwhile.
     """
-    wanted, found = set(paths), {}
-    for number in range(version, -1, -1):
-        if not wanted:
-            break
-        try:
-            with open_input(log_file(root, number, "checkpoint.parquet")) as opened:
-                actions = pq.ParquetFile(opened).read(["add.path", "add.stats"]).to_pylist()
-            complete = True
-        except FileNotFoundError:
-            actions, complete = read_commit(root, number), False
-        for action in actions or ():
-            if (add := action.get("add")) and add["path"] in wanted:
-                wanted.remove(add["path"])
-                found[add["path"]] = add.get("stats")
-        if complete or actions is None:
-            break
+    wanted, found = set(paths), dict[str, Any]()
+    additions = _additions(root, version, field)
+    while wanted:
+        if (add := next(additions, None)) is None:
+            raise InterferenceError(f"version {version} of {root} expired while it was read")
+        if add["path"] in wanted:
+            wanted.remove(add["path"])
+            found[add["path"]] = add.get(field)
     return found
+
+
+def _additions(root: Location, version: int, field: str) -> Iterator[Mapping[str, Any]]:
+    """Yield `add` actions, so that the first of each of a version's files is the one in effect."""
+    number = version
+    while number >= 0:
+        with suppress(FileNotFoundError):
+            yield from _in_checkpoint(root, log_file(root, number, "checkpoint.parquet"), field)
+        if (actions := read_commit(root, number)) is None:
+            break
+        yield from (action["add"] for action in actions if action.get("add"))
+        number -= 1
+    # Other writers' checkpoints may have several parts, or a UUID in their names.
+    for file in sorted((root / "_delta_log").glob("[0-9]*.checkpoint.*"), key=str, reverse=True):
+        is_in_range = number <= int(file.name.partition(".")[0]) <= version
+        if is_in_range and file.suffix in (".json", ".parquet"):
+            yield from _in_checkpoint(root, file, field)
+
+
+def _in_checkpoint(root: Location, file: Location, field: str) -> Iterator[Mapping[str, Any]]:
+    if file.suffix == ".json":
+        actions = [json.loads(line) for line in file.read_bytes().splitlines() if line.strip()]
+    else:
+        with open_input(file) as opened:
+            columns = ["add.path", f"add.{field}", "sidecar.path"]
+            actions = pq.ParquetFile(opened).read(columns).to_pylist()
+    for action in actions:
+        if add := action.get("add"):
+            yield add
+        elif sidecar := action.get("sidecar"):
+            name = unquote(sidecar["path"].rpartition("/")[2])
+            yield from _in_checkpoint(root, root / "_delta_log" / "_sidecars" / name, field)

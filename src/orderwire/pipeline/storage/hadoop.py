@@ -1,4 +1,4 @@
-"""Locations that Spark's JVM opens itself: the checkpoints of streaming queries."""
+"""Locations that Spark's JVM opens itself: checkpoints, and tables that Delta reads."""
 
 from typing import Any
 
@@ -16,10 +16,12 @@ def hadoop_path(spark: Any, location: Location) -> str:
     """
     if not isinstance(location, S3Path):
         return spark_path(location)
+    if not hasattr(spark, "_jsc"):  # a Spark Connect server has its own access
+        return f"s3a://{location.key}"
     apache = spark._jvm.org.apache
     if not apache.spark.util.Utils.classIsLoadable(f"{_S3A}.S3AFileSystem"):
         raise LakeLocationError(
-            f"the checkpoint {location} needs Hadoop's S3A connector; run this through "
+            f"Spark needs Hadoop's S3A connector to open {location}; run this through "
             "spark-submit --packages org.apache.hadoop:hadoop-aws:"
             f"{apache.hadoop.util.VersionInfo.getVersion()}"
         )

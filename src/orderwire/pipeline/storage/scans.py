@@ -1,70 +1,106 @@
 """A table version as a DataFrame that reads only the files and columns that a query needs.
 
-Spark passes a query's columns only to sources in the JVM, so LakeScan.java selects the files.
-Spark's own reader then reads local files, and Arrow tasks read those that the JVM cannot open.
+Delta does that where the session has it. Otherwise LakeScan.java selects the files, because Spark
+passes a query's columns only to sources in the JVM. Spark's own reader then reads local files, and
+Arrow tasks read those that the JVM cannot open.
 """
 
 import json
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache, partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import pyarrow as pa
 from py4j.protocol import Py4JJavaError  # type: ignore[import-untyped]
 from pyspark.java_gateway import ensure_callback_server_started
 from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import functions as F
 from pyspark.sql.pandas.types import from_arrow_schema
 from pyspark.sql.types import StructType
 
 from orderwire.pipeline.executors import prepare_executors
 from orderwire.pipeline.lake_files import read_parquet, spark_path
+from orderwire.pipeline.storage import delta_log, features
+from orderwire.pipeline.storage.hadoop import hadoop_path
 from orderwire.pipeline.storage.parts import PartitionValues
+from orderwire.pipeline.storage.snapshot import Snapshot
 from orderwire.pipeline.storage.statistics import partition_strings
-from orderwire.trace.locations import Location
 
 _LOG = logging.getLogger(__name__)
+_CATALOG = "spark.sql.catalog.spark_catalog"
+_DELTA_CATALOGS = ("DeltaCatalog", "UCSingleCatalog")
+_Partitions = Mapping[str, PartitionValues]
 
 
-class DataFile(NamedTuple):
-    """What the log records about a file."""
-
-    path: str
-    size: int
-    modified_ms: int
-    partition: PartitionValues
-    statistics: str | None
+def has_delta(spark: SparkSession) -> bool:
+    """Return whether a session, classic or through Spark Connect, is configured for Delta."""
+    return (spark.conf.get(_CATALOG, None) or "").endswith(_DELTA_CATALOGS)
 
 
-def scan(
-    spark: SparkSession, root: Location, schema: pa.Schema, files: Sequence[DataFile]
+def read_table(
+    spark: SparkSession, table: Snapshot | None, schema: pa.Schema, files: Sequence[str] | None
 ) -> DataFrame:
-    """Return the rows of these files. Without access to the JVM, every query opens all of them."""
-    if not files or not hasattr(spark, "_jsc") or not (source := _compiled(spark._jvm)):
-        ours = f"{root}/data/"  # these files hold their partition columns
-        lacking = {
-            f.path: f.partition for f in files if f.partition and not f.path.startswith(ours)
-        }
-        return read_parquet(spark, schema, [file.path for file in files], lacking)
+    """Return the rows of a version, or of some files. Raises LakeError; see `Lake.read`.
+
+    A session with Delta may lack Hadoop's S3A connector or its credentials. On S3, Delta therefore
+    reads only the tables that need it.
+    """
+    if table is None:
+        return read_parquet(spark, schema, files or ())
+    is_local = isinstance(table.root, Path)
+    if files is None and (is_local or features.needs_delta(table)) and has_delta(spark):
+        return _read_with_delta(spark, table, schema)
+    features.check_readable(table, files)
+    chosen = sorted(table.files) if files is None else files
+    partitions = {path: table.partition(path) for path in chosen if path in table.files}
+    is_logged = bool(chosen) and len(partitions) == len(chosen)
+    if is_logged and hasattr(spark, "_jsc") and (source := _compiled(spark._jvm)):
+        return _scan(spark, source.newInstance(), table, schema, partitions)
+    ours = f"{table.root}/data/"  # these files hold their partition columns
+    lacking = {path: at for path, at in partitions.items() if at and not path.startswith(ours)}
+    return read_parquet(spark, schema, chosen, lacking)
+
+
+def _read_with_delta(spark: SparkSession, table: Snapshot, schema: pa.Schema) -> DataFrame:
+    reader = spark.read.format("delta").option("versionAsOf", table.version())
+    rows = reader.load(hadoop_path(spark, table.root))
+    if schema.names == table.columns.names:
+        return rows
+    # A built-in table may be older than some of its columns.
+    wanted = from_arrow_schema(schema, prefer_timestamp_ntz=True)
+    lacking = [field for field in wanted if field.name not in table.columns.names]
+    nulls = {field.name: F.lit(None).cast(field.dataType) for field in lacking}
+    return rows.withColumns(nulls).select(*schema.names)
+
+
+def _scan(
+    spark: SparkSession, index: Any, table: Snapshot, schema: pa.Schema, files: _Partitions
+) -> DataFrame:
+    """Return the rows of these files through `index`, a new LakeScan."""
     prepare_executors(spark)
     jvm: Any = spark._jvm
     session = spark._jsparkSession
     columns = from_arrow_schema(schema, prefer_timestamp_ntz=True).toNullable()
     utf8 = jvm.System.getProperty("sun.jnu.encoding") == "UTF-8"
-    local = all(file.path.startswith("/") and (utf8 or file.path.isascii()) for file in files)
+    local = all(path.startswith("/") and (utf8 or path.isascii()) for path in files)
+    root, stored = table.root, table.files
+    logged = delta_log.logged_field(
+        root, table.version(), (stored[path]["path"] for path in files), "stats"
+    )
     listing = [
         (
-            spark_path(file.path) if local else file.path,
-            file.size,
-            file.modified_ms,
-            list(partition_strings(file.partition).values()),
-            file.statistics or "{}",
+            spark_path(path) if local else path,
+            stored[path]["size_bytes"],
+            stored[path]["modification_time"],
+            list(partition_strings(partition).values()),
+            logged[stored[path]["path"]] or "{}",
         )
-        for file in files
+        for path, partition in files.items()
     ]
-    partition_columns = StructType([columns[name] for name in files[0].partition])
-    (index := source.newInstance()).open(
+    partition_columns = StructType([columns[name] for name in next(iter(files.values()))])
+    index.open(
         spark_path(root) if isinstance(root, Path) else str(root),
         session.parseDataType(partition_columns.json()),
         json.dumps(listing),
@@ -78,12 +114,13 @@ def scan(
     return DataFrame(session.baseRelationToDataFrame(relation), spark)
 
 
-def _plan(spark: SparkSession, schema: pa.Schema, files: Sequence[DataFile], request: Any) -> None:
+def _plan(spark: SparkSession, schema: pa.Schema, files: _Partitions, request: Any) -> None:
     """Add to a request of the JVM the rows of the columns and files that it lists."""
     columns, indexes = json.loads(request.get(0))
     # Arrow batches without a column lose their length, so a count reads one that no file has.
     fields = [schema.field(at).with_nullable(True) for at in columns] or [("\0", pa.bool_())]
-    chosen = {files[at].path: files[at].partition for at in indexes}
+    listed = list(files.items())
+    chosen = dict(listed[at] for at in indexes)
     request.add(read_parquet(spark, pa.schema(fields), list(chosen), chosen)._jdf)
 
 

@@ -5,6 +5,7 @@ therefore take longer with each version that the table retains.
 """
 
 import copy
+import json
 from collections.abc import Iterable, Mapping
 from functools import cached_property
 from pathlib import Path
@@ -17,8 +18,19 @@ from deltalake.exceptions import DeltaError
 from deltalake.table import ProtocolVersions
 
 from orderwire.pipeline.storage import statistics
-from orderwire.pipeline.storage.delta_log import commit_content, data_file, log_file
+from orderwire.pipeline.storage.delta_log import (
+    commit_content,
+    data_file,
+    log_file,
+    logged_field,
+    logged_transaction,
+)
+from orderwire.pipeline.storage.parts import PartitionValues
 from orderwire.trace.locations import Location, S3Access
+
+DELETED = "deleted_records"
+"""The key of the rows that a deletion vector removes, in the entry of a file that has one."""
+TRANSACTION_RETENTION = "delta.setTransactionRetentionDuration"
 
 
 def delta_arguments(root: Location) -> dict[str, Any]:
@@ -58,12 +70,17 @@ class Snapshot:
         return self._opened.protocol()
 
     def transaction_version(self, application: str) -> int | None:
-        """Return the last batch of an application."""
+        """Return the last batch of an application.
+
+        If the table lets that entry expire, it counts as long as its commit is in the log.
+        """
         if application not in self._transactions:
             try:
                 batch = self._opened.transaction_version(application)
             except (DeltaError, FileNotFoundError):  # a later checkpoint has replaced its log files
                 batch = self.delta().transaction_version(application)
+            if batch is None and TRANSACTION_RETENTION in self._metadata.configuration:
+                batch = logged_transaction(self.root, self._version, application)
             self._transactions[application] = batch
         return self._transactions[application]
 
@@ -76,7 +93,24 @@ class Snapshot:
     def files(self) -> Mapping[str, dict[str, Any]]:
         """The log's entry of each data file, as `Lake.statistics` returns it."""
         entries = statistics.logged_files(self._opened)
+        if "deletionVectors" in (self.protocol().reader_features or ()):
+            paths = (entry["path"] for entry in entries)
+            vectors = logged_field(self.root, self._version, paths, "deletionVector")
+            for entry in entries:
+                if vector := vectors[entry["path"]]:
+                    entry[DELETED] = vector["cardinality"]
+                    entry["num_records"] -= vector["cardinality"]
         return {data_file(self.root, entry["path"]): entry for entry in entries}
+
+    def partition(self, path: str) -> PartitionValues:
+        """Return the values of the partition columns in a data file."""
+        named = ((key.partition("."), value) for key, value in self.files[path].items())
+        return {column: value for (prefix, _, column), value in named if prefix == "partition"}
+
+    def commit_timestamp(self) -> int:
+        """Return the `inCommitTimestamp` of this version, or 0 if it has none."""
+        first = json.loads(self._commit.partition(b"\n")[0]) if self._commit else {}
+        return int(first.get("commitInfo", {}).get("inCommitTimestamp", 0))
 
     def delta(self) -> DeltaTable:
         """Open this version with deltalake."""
