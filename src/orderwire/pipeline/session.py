@@ -28,6 +28,11 @@ from orderwire.pipeline.spark_home import use_installed_pyspark
 
 _LOCAL = re.compile(r"local(\[|$|-cluster)")
 _SOCKET_FOLDER_BYTES_MAX = 60  # a socket's path holds 104 bytes, and Spark's file names take 43
+_SMALL_JVM = (
+    *("-Xms32m", "-XX:MinHeapFreeRatio=20", "-XX:NewRatio=5"),
+    *("-XX:+UnlockExperimentalVMOptions", "-XX:TrimNativeHeapInterval=10000"),
+)
+"""Grow the heap only as needed, and return freed native memory. Spark ignores unknown flags."""
 _EXIT_OUT_OF_MEMORY = 52
 _EXIT_SECONDS = 30
 """Longest wait for the exit status of a JVM that is shutting down."""
@@ -40,7 +45,8 @@ class SessionSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     master: str = "local[2]"
     """`local[N]`, `local[N,RETRIES]`, or `spark://HOST:PORT`."""
     quick: bool = True
-    """Use C1 and the serial collector: half the startup CPU, but unsuited to minutes-long jobs."""
+    """Use C1, the serial collector and a small initial heap: half the startup CPU and less memory,
+    but unsuited to minutes-long jobs."""
     memory_mib: int = 768
     """Heap size of the driver's JVM and, on a cluster, of each executor's."""
     shuffle_partitions: int = 2
@@ -62,7 +68,7 @@ def spark_settings(settings: SessionSettings, scratch: Path) -> dict[str, str]:
     flags = [f"-Dlog4j2.configurationFile={_log_settings().as_uri()}"]
     flags += [f"-Djava.io.tmpdir={scratch / 'tmp'}", f"-Dderby.system.home={scratch / 'derby'}"]
     if settings.quick:
-        flags += ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xshare:auto"]
+        flags += ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xshare:auto", *_SMALL_JVM]
     ours = {
         "spark.app.name": settings.name,
         "spark.driver.memory": f"{settings.memory_mib}m",

@@ -12,6 +12,7 @@ from functools import cache
 from typing import Any, TypeVar
 from zipimport import zipimporter
 
+import pyarrow as pa
 from pyspark import TaskContext
 
 T = TypeVar("T")
@@ -23,6 +24,7 @@ def run_task(task: Callable[[Any], T], item: Any) -> T:
     if TaskContext.get() is not None:
         _freeze_libraries()
         _forget_archives()
+        pa.default_memory_pool().release_unused()
     return result
 
 
