@@ -58,9 +58,8 @@ class Ledger:
                 planned[table][application] = {plan.blocks[at] for at in indexes}
         for table, plans in planned.items():
             lake.declare(table)
-            delta = None if lake.version(table) is None else lake.delta(table)
             for application, blocks in plans.items():
-                if delta is not None and delta.transaction_version(application) is not None:
+                if lake.recorded(table, application) is not None:
                     self._held[table] |= blocks
                     self._committed[table][application] = blocks
                 else:

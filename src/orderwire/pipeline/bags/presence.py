@@ -108,12 +108,11 @@ def _matches(lake: Lake, name: str, blocks: Mapping[str, Expected]) -> Iterator[
     is_within = (pc.field("first") <= pc.field("time")) & (pc.field("time") <= pc.field("last"))
     if (table := lake.snapshot(name)) is None:
         return
-    values = lake.partitions(name, table.version())
     for file, about in table.files.items():
         low, high = (about.get(f"{bound}.{columns.names[0]}") for bound in ("min", "max"))
         if low is not None and high is not None and not any(low <= p <= high for p in partitions):
             continue
-        for batch in file_batches(file, columns, values[file]):
+        for batch in file_batches(file, columns, table.partition(file)):
             rows = pa.table(batch.columns, ["partition", "offset", "time"])
             rows = rows.append_column("block", pc.shift_right(rows["offset"], INDEX_BITS))
             joined = rows.join(wanted, ["partition", "block"], join_type="inner", use_threads=False)

@@ -49,10 +49,10 @@ def record_removal(lake: Lake, name: str, files: Iterable[str]) -> None:
         return
     if not (lake.root / FOLDER).exists():
         return
-    columns, partitions = POSITIONS if name == table else DEAD_POSITIONS, lake.partitions(name)
+    columns, own = POSITIONS if name == table else DEAD_POSITIONS, lake.existing(name)
     blocks: set[BlockId] = set()
     for file in files:
-        for rows in file_batches(file, columns, partitions[file]):
+        for rows in file_batches(file, columns, own.partition(file)):
             partition, offset, _ = rows.drop_null().columns
             ids = pa.table([partition, pc.shift_right(offset, INDEX_BITS)], ["partition", "block"])
             distinct = ids.group_by(ids.column_names).aggregate([])

@@ -17,6 +17,7 @@ import pyarrow.parquet as pq
 
 from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.lake_files import reported_files
+from orderwire.pipeline.storage import features
 from orderwire.pipeline.storage.commits import Action
 from orderwire.pipeline.storage.parts import (
     ROW_GROUP_BYTES,
@@ -24,7 +25,7 @@ from orderwire.pipeline.storage.parts import (
     PartWriter,
     file_batches,
 )
-from orderwire.pipeline.storage.snapshot import Snapshot
+from orderwire.pipeline.storage.snapshot import DELETED, Snapshot
 from orderwire.pipeline.storage.statistics import add_action, listed_columns, removal_action
 from orderwire.pipeline.typed.target import UPSERT
 from orderwire.trace.locations import locate, open_input
@@ -109,6 +110,8 @@ def _by_partition(table: Snapshot, files: Iterable[str], by_day: bool = False) -
     stored, columns = table.files, table.metadata().partition_columns
     partitions = defaultdict(list)
     for file in sorted(files, key=lambda each: (stored[each]["modification_time"], each)):
+        if DELETED in stored[file]:  # only Delta itself can apply a deletion vector
+            continue
         day = stored[file]["modification_time"] // DAY_MS if by_day else None
         partitions[day, *(stored[file][f"partition.{name}"] for name in columns)].append(file)
     return list(partitions.values())
@@ -154,7 +157,9 @@ def _large_rows_bytes(file: str) -> int:
 def merge(lake: Lake, name: str, table: Snapshot, groups: Sequence[Sequence[str]]) -> None:
     """Replace each group of one partition's files by one file. Raises CommitFailedError."""
     root, schema, partition_by = table.root, table.columns, table.metadata().partition_columns
-    stored, partitions = table.files, lake.partitions(name, table.version())
+    replaced = {file for files in groups for file in files}
+    features.check_readable(table, replaced)
+    stored, partitions = table.files, {file: table.partition(file) for file in replaced}
     columns = listed_columns(table) or []
 
     def replace(files: Sequence[str]) -> list[Action]:
@@ -174,7 +179,6 @@ def merge(lake: Lake, name: str, table: Snapshot, groups: Sequence[Sequence[str]
     with ThreadPoolExecutor(min(THREADS_MAX, os.cpu_count() or 1)) as pool:
         actions = [action for each in pool.map(replace, groups) for action in each]
     if actions:
-        replaced = {file for files in groups for file in files}
         lake.commit_actions(
             name, table, actions, is_unaffected=lambda newer: replaced <= newer.files.keys()
         )

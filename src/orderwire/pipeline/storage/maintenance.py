@@ -232,7 +232,9 @@ def _unused(
 
     A file that the log does not mention must be older than `unlisted_seconds`.
     """
-    candidates = {str(file): file for file in stored if str(file) not in table.files}
+    # deltalake takes live deletion vectors for unused files, so they are left to Delta's VACUUM.
+    data = (file for file in stored if not file.name.startswith("deletion_vector_"))
+    candidates = {str(file): file for file in data if str(file) not in table.files}
     hours = ceil(unlisted_seconds / 3_600)
     listed = table.delta().vacuum(hours, dry_run=True, enforce_retention_duration=False, full=True)
     # deltalake escapes the paths that it takes from the log, but not those that it finds on disk.

@@ -179,6 +179,8 @@ class LogFiles:
 
 def allows_cleanup(table: Snapshot) -> bool:
     """Return whether files may be deleted from the table's log."""
+    if "checkpointProtection" in (table.protocol().writer_features or ()):
+        return False  # only Delta's own clean-up knows which checkpoints must go together
     return table.metadata().configuration.get(LOG_CLEANUP, "true").lower() == "true"
 
 
