@@ -25,25 +25,30 @@ class ScriptedConnection:
     def __init__(self, disk, spool):
         self.protocol, self.session_present, self.limits = Protocol.V5, False, {}
         self.peer, self.own_host = ("127.0.0.1", 1883), "127.0.0.1"
+        self.has_identifiers, self.is_throttled = True, False
         self.read_at = time.monotonic()
         self.closed = asyncio.get_running_loop().create_future()
         self.subscribed = asyncio.Event()
         self.acknowledgements = asyncio.Queue()
         self._disk, self._spool = disk, spool
 
-    def attach(self, server, protocol, on_message, on_acknowledged):
-        self._on_message = on_message
+    def attach(self, server, protocol, on_messages, on_acknowledged):
+        self._on_messages = on_messages
         return self
 
     def deliver(self, packet_id, payload, *, dup=False):
-        self._on_message(Message(packet_id, 1, False, dup, "a", payload))
+        self._on_messages([Message(packet_id, 1, False, dup, "a", payload)])
 
-    def acknowledge(self, message):
-        self.acknowledgements.put_nowait((message, self._disk.synced_image(self._spool)))
+    def acknowledge(self, messages):
+        for message in messages:
+            self.acknowledgements.put_nowait((message, self._disk.synced_image(self._spool)))
 
-    async def subscribe(self, filters, identifier):
+    async def subscribe(self, topic_filter, identifier, qos, replay):
         self.subscribed.set()
-        return 1
+        return qos
+
+    async def catch_up(self):
+        return True
 
     async def open(self):
         pass

@@ -8,12 +8,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from orderwire import Fifo, LocalProtocolError, Sample, Topic
-from orderwire.bridges.mqtt.adapter import Echoes
+from orderwire.bridges.mqtt.echoes import Echoes
 from orderwire.bridges.mqtt.names import (
     check_shared,
     filters_for,
     is_shortened,
     is_topic,
+    merged_filters,
     pattern_of,
     to_mqtt,
 )
@@ -61,7 +62,21 @@ def test_no_outgoing_name_makes_the_server_disconnect(name):
         (["/hall 1/#", "%/hall%202/*"], ["/hall 1/#", "/hall 2/+"]),
     ],
 )
-def test_filters_cover_the_patterns_without_overlap(patterns, filters):
+def test_the_filters_of_earlier_releases_are_known(patterns, filters):
+    assert merged_filters(map(pattern_of, patterns)) == filters
+
+
+@pytest.mark.parametrize(
+    ("patterns", "filters"),
+    [
+        (["plant/**", "plant/+/temp", "plant", "plant/**/x"], ["plant/#"]),
+        (["a/*", "*/b", "c/d/e"], ["+/b", "a/+", "c/d/e"]),
+        (["#", "$SYS/#", "+/+"], ["#", "$SYS/#"]),
+        (["a/+/#", "a/+", "a"], ["a", "a/+/#"]),
+        (["**/temp"], ["+/" * count + "temp" for count in range(31, -1, -1)]),
+    ],
+)
+def test_filters_select_no_more_than_the_patterns(patterns, filters):
     assert filters_for(map(pattern_of, patterns)) == filters
 
 

@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from orderwire.bridges.adapter import Selection
+from orderwire.bridges.mqtt.copies import INDEX_BITS
 from orderwire.bridges.mqtt.names import filters_matching, matches
 from orderwire.bridges.mqtt.packets import Message, parse_publish
 from orderwire.bridges.mqtt.sessions import Sessions
@@ -68,7 +69,8 @@ def test_an_unusable_state_directory_is_reported(start, tmp_path, caplog):
 def test_equal_messages_are_copies_only_through_different_filters(arrivals, publications):
     """`c` has the current identifier, `o` has none, and `0` overtakes the queue at QoS 0."""
     subscription = Subscription(Selection(["a"]), Report(), lasts=True)
-    current, connection = (subscription._identifier,), SimpleNamespace(session_present=True)
+    current = (subscription._filter_set << INDEX_BITS,)
+    connection = SimpleNamespace(session_present=True)
     messages = [
         Message(1, int(each != "0"), False, False, "a", b"1", None, () if each == "o" else current)
         for each in arrivals

@@ -144,8 +144,9 @@ async def send_log(
                 sample = reader.read_nowait() or await reader.read(left)
             except TimeoutError:
                 break
-            if not any(other.pattern.matches(sample.topic) for other in earlier):
-                topic = sample.topic.removeprefix(prefix and f"{prefix}/")
+            topic = sample.topic.removeprefix(prefix and f"{prefix}/")
+            is_left = any(other.pattern.matches(sample.topic) for other in earlier)
+            if not is_left and not adapter.topics_out.excludes(topic):
                 stamp = group_stamp(sample)
                 await adapter.send(replace(sample, topic=topic, stamp=stamp, meta=FROM_LOG))
             taken += 1

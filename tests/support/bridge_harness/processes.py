@@ -1,9 +1,11 @@
 """Bridges and Mosquitto as child processes."""
 
+import contextlib
 import getpass
 import os
 import re
 import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -24,6 +26,15 @@ def program(name):
     if path is None:
         (pytest.fail if os.environ.get("CI") else pytest.skip)(f"needs {name}")
     return path
+
+
+@contextlib.contextmanager
+def suspended(pid):
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
 
 
 class Bridge:
@@ -74,16 +85,19 @@ class Bridge:
 
 
 class Mosquitto:
-    """Listens on loopback, and saves its sessions after every change if `durable`."""
+    """Listens on loopback, and saves its sessions after every change if `durable`.
 
-    def __init__(self, stack, folder, *settings, durable=False):
+    `queued` limits each client's queue. Mosquitto's default is 1,000.
+    """
+
+    def __init__(self, stack, folder, *settings, durable=False, queued=0):
         self.address = free_members("mqtt")["mqtt"]
         self.port = int(self.address.partition(":")[2])
         self.url = f"mqtt://{self.address}"
         lines = [
             f"user {getpass.getuser()}",
             f"listener {self.port} 127.0.0.1",
-            "max_queued_messages 0",
+            f"max_queued_messages {queued}",
             "log_type error",
             *(settings or ["allow_anonymous true"]),
         ]

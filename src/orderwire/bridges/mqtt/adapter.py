@@ -7,8 +7,8 @@ import math
 import socket
 import ssl
 import time
-from collections import OrderedDict, deque
-from functools import lru_cache
+from collections.abc import Coroutine
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
@@ -22,9 +22,9 @@ from orderwire.bridges.mqtt.connection import (
     RefusedError,
     Server,
     UnsupportedError,
-    pack,
 )
-from orderwire.bridges.mqtt.names import is_shortened, is_topic, to_mqtt, unshared
+from orderwire.bridges.mqtt.echoes import Echoes
+from orderwire.bridges.mqtt.names import is_shortened, unshared
 from orderwire.bridges.mqtt.pacing import Pacer
 from orderwire.bridges.mqtt.packets import Message
 from orderwire.bridges.mqtt.properties import (
@@ -33,13 +33,14 @@ from orderwire.bridges.mqtt.properties import (
     RETAIN,
     TOPIC,
     headers_of,
-    properties_of,
 )
+from orderwire.bridges.mqtt.publishing import Publication, Publisher, topic_of
+from orderwire.bridges.mqtt.retained import FILE, Retained
 from orderwire.bridges.mqtt.sessions import Sessions
 from orderwire.bridges.mqtt.sparkplug import NAMESPACE, Sequences
 from orderwire.bridges.mqtt.subscription import Subscription
 from orderwire.bridges.names import topic_name
-from orderwire.kernel import NS_PER_S, MessageTooLargeError
+from orderwire.kernel import NS_PER_S
 from orderwire.kernel.backoff import Backoff
 from orderwire.participant import Sample
 from orderwire.participant.durability import TransientLocal
@@ -47,56 +48,22 @@ from orderwire.participant.durability import TransientLocal
 _LOG = logging.getLogger(__name__)
 
 RECONNECT_MIN_S, RECONNECT_MAX_S = 0.1, 5.0
-SEND_WINDOW = 20
-"""Unacknowledged publications, unless an MQTT 5 server states its limit."""
-SEND_WINDOW_MAX = 256
-ATTEMPTS_MAX = 5
-"""An MQTT 3.1.1 server can refuse a publication only by disconnecting."""
 ORDERED_TOPICS_MAX = 32
 """MQTT itself orders messages only within a topic."""
-ECHO_S = 30.0
-ECHOES_MAX = 65_536
-"""How long, and for how many publications, an MQTT 3.1.1 server's echo is expected."""
 LATE_S = 5.0
 """Without a maximum age, the bridge warns when it publishes an older live sample."""
 QUIET_S = 30.0
 """The bridge warns if it has been connected for this long without a first message."""
+RETAINED_S = 3.0
+"""How long the report of a connection waits for its retained messages."""
+ROUTES_MAX = 4 * WRITERS_MAX
 _WATCH_S = 1.0
-_PACKET_OVERHEAD_BYTES = 9
 _RETAINED = TransientLocal()
 _BRIEF_S = 2 * RECONNECT_MAX_S
 _STALL = (
     "messages from the MQTT server are not acknowledged",
     "the server drops what exceeds its queue, in Mosquitto max_queued_messages (default 1,000)",
 )
-
-_mqtt_name = lru_cache(WRITERS_MAX)(to_mqtt)
-
-
-class Echoes:
-    """Recognises own publications by topic and payload: each cancels one equal arrival."""
-
-    def __init__(self) -> None:
-        self._expected: OrderedDict[int, tuple[int, float]] = OrderedDict()
-
-    def expect(self, topic: str, payload: bytes) -> None:
-        """Record a publication."""
-        digest = hash((topic, payload))
-        count, until = self._expected.pop(digest, (0, 0.0))
-        now = time.monotonic()
-        self._expected[digest] = (count + 1 if now < until else 1), now + ECHO_S
-        if len(self._expected) > ECHOES_MAX:
-            self._expected.popitem(last=False)
-
-    def cancel(self, topic: str, payload: bytes) -> bool:
-        """Return whether this arrival is an echo."""
-        if not self._expected:
-            return False
-        digest = hash((topic, payload))
-        count, until = self._expected.pop(digest, (0, 0.0))
-        if count > 1:
-            self._expected[digest] = count - 1, until
-        return time.monotonic() < until
 
 
 class MqttAdapter(Adapter):
@@ -115,25 +82,31 @@ class MqttAdapter(Adapter):
         retained: Selection | None = None,
         sessions: Sessions | None = None,
         max_age_s: float = 0,
+        destination: str = "",
     ) -> None:
         """`protocols` are tried in order. `origin` names the server for loop prevention.
 
         All samples of the `retained` topics are published as retained. `sessions` chooses the
         client id, instead of `server`. Unless `max_age_s` is 0, older samples are not published.
+        `destination` identifies where messages are logged; a new one gets all retained values.
         """
         import paho.mqtt.client  # noqa: F401 (a missing extra fails before joining)
 
-        super().__init__(Selection([*map(unshared, topics_in.patterns)]), topics_out)
+        selected = Selection([*map(unshared, topics_in.patterns)], topics_in.excluded)
+        super().__init__(selected, topics_out)
         self._server, self._protocols = server, protocols
         self._address = join_address(server.host, server.port)
         self._given_origin = origin
         self._origins: list[bytes] = []
         self._aliases: set[bytes] = set()
         """All names of the server, including those that it has without `origin`."""
-        self._retained, self._sessions = retained, sessions
+        self._retained_out, self._sessions = retained, sessions
         self._max_age_s = max_age_s
         self.holds_writers = not max_age_s
-        self._subscription = Subscription(topics_in, self.report, lasts=bool(server.session_s))
+        self._subscription = Subscription(
+            topics_in, self.report, lasts=bool(server.session_s), restore=self._restore
+        )
+        self._retained = Retained(self.report, f"{self._address} {destination}", self._write_extra)
         self._sequences = Sequences(self.report, self._subscription.receives_all)
         self._served_until_ns = time.monotonic_ns()
         """Earlier samples predate this bridge, or reached it before it joined again."""
@@ -141,6 +114,7 @@ class MqttAdapter(Adapter):
         self._named: Connection | None = None
         """The connection from which `_origins` derive."""
         self._has_connected = self._has_received = self._subscribed = self._stopping = False
+        self._is_serving = False
         self._routes: dict[str, tuple[Channel, dict[str, bytes]] | None] = {}
         self._owed: dict[int, Message] = {}
         """Written and not acknowledged, by packet id. A resumed session delivers them again."""
@@ -148,13 +122,7 @@ class MqttAdapter(Adapter):
         """What the next round acknowledges on the current connection."""
         self._pacer = Pacer(0)
         self._arrived, self._settled = asyncio.Event(), asyncio.Event()
-        self._in_flight: dict[int, Sample] = {}
-        self._resend: deque[Sample] = deque()
-        self._attempts = 0
-        """Connections that ended while the oldest publication was unacknowledged."""
-        self._window = 0
-        """0 while there is no connection to publish on."""
-        self._progress = asyncio.Event()
+        self._publisher = Publisher(self.report, self._published, self._answered)
         self._echoes = Echoes()
         self.report.set_connected("mqtt", False)
 
@@ -165,6 +133,7 @@ class MqttAdapter(Adapter):
         self._inbound, self._subscribed = inbound, False
         inbound.ordered_topics_max = ORDERED_TOPICS_MAX
         self._routes.clear()
+        self._retained.forget()
         if (spool := inbound.participant.spool) is not None:
             self._sequences.load(spool.directory)
             self._pacer = Pacer(spool.sync_ms / 1_000)
@@ -177,6 +146,7 @@ class MqttAdapter(Adapter):
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
+            self._retained.values.save(self.report.recording.stored_s)
             self._sequences.expire(math.inf)
             if spool is not None:
                 self._sequences.save(spool.directory)
@@ -187,7 +157,8 @@ class MqttAdapter(Adapter):
         while True:
             await asyncio.sleep(_WATCH_S)
             self._sequences.expire(time.monotonic())
-            if self.topics_in and self._window and not self._has_received:
+            self._retained.values.save(self.report.recording.stored_s)
+            if self.topics_in and self._is_serving and not self._has_received:
                 quiet_s += _WATCH_S
                 if quiet_s >= QUIET_S:
                     self.report.warn(
@@ -206,12 +177,13 @@ class MqttAdapter(Adapter):
                 final = RefusedError | UnsupportedError | ssl.SSLCertVerificationError
                 if isinstance(error, final) and not self._has_connected:
                     raise OSError(text) from None
-                if self._window and self._server.session_s and time.monotonic() < began + _BRIEF_S:
+                was_brief = self._is_serving and time.monotonic() < began + _BRIEF_S
+                if was_brief and self._server.session_s:
                     self.report.warn(
                         "if disconnections continue, another client may be using this session; "
                         "give each bridge its own --mqtt-client-id"
                     )
-                if text != reported or self._window:
+                if text != reported or self._is_serving:
                     _LOG.warning("%s; reconnecting", reported := text)
             finally:
                 self._disconnect()
@@ -225,24 +197,53 @@ class MqttAdapter(Adapter):
             self._owed.clear()
             if self._has_connected and lasts and self.topics_in:
                 self.report.gap("the MQTT server has lost the session and the messages in it")
-        # Subscribing again would repeat the retained messages.
         if not (self._subscribed and connection.session_present):
             self._subscribed = False  # the connection may end after some of the filters
-            await self._subscription.establish(connection)
+            await self._subscription.establish(connection, self._retained.expect_replay)
         if self._sessions is not None:
             self._sessions.save(connection.session_present or self._has_connected)
         kept_s = connection.limits.get("SessionExpiryInterval", self._server.session_s)
         if kept_s < self._server.session_s:
             self.report.warn(f"the MQTT server keeps the session for only {kept_s} s")
         self._has_connected = self._subscribed = True
-        self.report.set_connected("mqtt", True)
         self.report.recording.connected()
+        tasks = [*map(asyncio.ensure_future, self._work_of(connection))]
+        try:
+            waiting: set[asyncio.Future[Any]] = {connection.closed, *tasks}
+            while not connection.closed.done():
+                done, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+                for each in done:
+                    each.result()
+            raise connection.closed.result()
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _work_of(self, connection: Connection) -> list[Coroutine[Any, Any, None]]:
+        """Return the tasks that last as long as a connection at most."""
+        subscription, has_values = self._subscription, asyncio.Event()
+        work = [self._start_serving(connection, has_values)]
+        if filters := subscription.retaining:
+            replay = partial(subscription.request_replay, connection)
+            work += [self._retained.complete(connection, self._server, filters, replay, has_values)]
+        else:
+            has_values.set()
+        if not connection.has_identifiers:
+            work += [subscription.unlabelled.end_runs(connection)]
+        if connection.protocol is not Protocol.V5:
+            work += [self._publisher.watch(connection), self._echoes.test_server(connection)]
+        return work
+
+    async def _start_serving(self, connection: Connection, has_values: asyncio.Event) -> None:
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(has_values.wait(), RETAINED_S)
+        self._is_serving = True
+        self.report.set_connected("mqtt", True)
         state = "resumed" if connection.session_present else "new"
-        session = f", {state} session {self._server.client_id}" if lasts else ""
+        session = f", {state} session {self._server.client_id}" if self._server.session_s else ""
         _LOG.info("connected to %s with %s%s", self._address, connection.protocol.value, session)
-        self._window = min(connection.limits.get("ReceiveMaximum", SEND_WINDOW), SEND_WINDOW_MAX)
-        self._publish_again()
-        raise await connection.closed
+        self._publisher.connect(connection)
 
     async def _resume(self) -> Connection:
         """Connect with the first of the possible client ids that has a session."""
@@ -250,7 +251,11 @@ class MqttAdapter(Adapter):
             return await self._open(self._server)
         while True:
             self._server = replace(self._server, client_id=sessions.current.client_id)
-            self._subscription.earlier = sessions.current.patterns
+            self._subscription.resume(sessions.current)
+            if self._inbound.persistent:
+                spool = self._inbound.participant.spool
+                path = spool.directory / FILE if spool else sessions.path("retained")
+                self._retained.values.load(path)
             try:
                 connection = await self._open(self._server)
             except RefusedError:
@@ -269,7 +274,7 @@ class MqttAdapter(Adapter):
 
     async def _open(self, server: Server) -> Connection:
         for protocol in self._protocols:
-            connection = Connection(server, protocol, self._receive, self._acknowledged)
+            connection = Connection(server, protocol, self._receive, self._publisher.acknowledged)
             self._connection = connection
             try:
                 await connection.open()
@@ -295,52 +300,88 @@ class MqttAdapter(Adapter):
         if self._connection is not None:
             self.report.recording.disconnected(self._connection.read_at)
             self._connection.close()
-        self._connection, self._window = None, 0
+        self._connection, self._is_serving = None, False
         self._due = []
-        self._attempts += bool(self._in_flight)
-        self._resend.extendleft(reversed(self._in_flight.values()))
-        self._in_flight.clear()
-        if self._attempts >= ATTEMPTS_MAX:
-            self._attempts, topic = 0, self._resend.popleft().topic
-            text = f"dropping a sample of {topic!r}: the server disconnects whenever it is sent"
-            self.report.drop("out", "refused", text)
+        self._publisher.disconnect()
+        self._retained.end_replay()
         self.report.set_connected("mqtt", False)
 
     # From MQTT to Orderwire.
 
-    def _receive(self, message: Message) -> None:
-        connection, inbound = self._connection, self._inbound
+    def _receive(self, messages: list[Message]) -> None:
+        """Write the messages of one read, and acknowledge those that need not be stored."""
+        connection, inbound, owed = self._connection, self._inbound, self._owed
         assert connection is not None
-        is_redelivery = message.dup and message.has_content_of(self._owed.get(message.mid))
-        if self._stopping and self._server.session_s and message.qos and not is_redelivery:
-            return  # the session keeps it for the next run
-        if is_redelivery or self._subscription.is_copy(message, connection):
-            self.report.events["in", "duplicate"] += 1
-        elif message.problem:
-            text = f"dropping malformed messages of {message.topic!r}: {message.problem}"
-            self.report.lose(inbound.full_name(topic_name(message.topic)), "invalid", text)
-        else:
-            topic = message.topic
-            if route := self._routes[topic] if topic in self._routes else self._route(topic):
-                self._forward(message, connection, *route)
+        subscription, due, size = self._subscription, [], 0
+        leaves_to_session = self._stopping and self._server.session_s
+        for message in messages:
+            if message.dup and message.has_content_of(owed.get(message.mid)):
+                self.report.events["in", "duplicate"] += 1
+            elif leaves_to_session and message.qos and not subscription.awaits(message):
+                continue
+            elif message.retain:
+                self._receive_retained(message, connection)
+            elif subscription.is_copy(message, connection):
+                self.report.events["in", "duplicate"] += 1
             else:
-                self.report.events["in", "unselected"] += 1
+                self._write(message, connection)
+            if message.qos:
+                due.append(message)
+                size += len(message.payload)
         if inbound.backlog:
             connection.pause()
             self._arrived.set()
-        if message.qos and (inbound.persistent or inbound.backlog or self._owed):
-            self._owed[message.mid] = message
-            self._due.append(message)
-            self._pacer.add(len(message.payload), time.monotonic())
+        if due and (inbound.persistent or inbound.backlog or owed):
+            owed.update({message.mid: message for message in due})
+            self._due += due
+            self._pacer.add(size, time.monotonic(), len(due))
             self._arrived.set()
-        elif message.qos:
-            connection.acknowledge(message)
+        else:
+            connection.acknowledge(due)
+
+    def _receive_retained(self, message: Message, connection: Connection) -> None:
+        # Without identifiers, the copies of a replay cannot be counted as those of live messages.
+        is_replayed = not message.subscriptions and self._retained.is_replayed(message)
+        if not is_replayed and self._subscription.is_copy(message, connection):
+            self.report.events["in", "duplicate"] += 1
+            return
+        if message.subscriptions:
+            is_replayed = self._retained.is_replayed(message)
+        if is_replayed and message in self._retained.values:
+            self.report.events["in", "unchanged"] += 1
+        else:
+            self._write(message, connection)
+
+    def _restore(self, message: Message) -> None:
+        """Write a message that was taken for a copy."""
+        self.report.events["in", "duplicate"] -= 1
+        self._write_extra(message)
+
+    def _write_extra(self, message: Message) -> None:
+        """Write a message that needs no acknowledgement."""
+        assert self._connection is not None
+        self._write(message, self._connection)
+        if self._inbound.backlog:
+            self._arrived.set()
+
+    def _write(self, message: Message, connection: Connection) -> None:
+        topic = message.topic
+        if message.problem:
+            text = f"dropping malformed messages of {topic!r}: {message.problem}"
+            self.report.lose(self._inbound.full_name(topic_name(topic)), "invalid", text)
+        elif route := self._routes[topic] if topic in self._routes else self._route(topic):
+            self._forward(message, connection, *route)
+            # Plain MQTT 3.1.1 clears the retain flag of live messages.
+            if message.retain or connection.protocol is Protocol.V311:
+                self._retained.add(message)
+        else:
+            self.report.events["in", "unselected"] += 1
 
     def _route(self, topic: str) -> tuple[Channel, dict[str, bytes]] | None:
         assert self._connection is not None
         if self._named is not self._connection:  # a session's messages can follow CONNACK at once
             self._name_origin(self._connection)
-        if len(self._routes) >= 4 * WRITERS_MAX:
+        if len(self._routes) >= ROUTES_MAX:
             self._routes = {k: v for k, v in self._routes.items() if v and v[0].writer}
         name, route = topic_name(topic), None
         if self._subscription.selects(name, topic, self._connection):
@@ -371,11 +412,10 @@ class MqttAdapter(Adapter):
                 via = b" ".join(dict.fromkeys([*earlier, *self._origins]))
                 headers = own | headers | {VIA: via}
         else:
-            looped = self._echoes.cancel(message.topic, payload)
+            looped = bool(self._echoes) and self._echoes.cancel(message.topic, payload)
         if looped:
             self.report.events["in", "looped"] += 1
             return
-        # Plain MQTT 3.1.1 clears the retain flag of live messages.
         keep = message.retain or connection.protocol is Protocol.V311 or bool(inbound.durability)
         if message.retain and not payload:
             inbound.clear(channel)
@@ -396,10 +436,11 @@ class MqttAdapter(Adapter):
                     self._connection.resume()
                 if due:
                     await self._inbound.flush()
+                    self._retained.values.save(self.report.recording.stored_s)
             if connection is not None and not connection.closed.done():
                 for message in due:
                     self._owed.pop(message.mid, None)
-                    connection.acknowledge(message)
+                connection.acknowledge(due)
             self._settled.set()
 
     async def _fill_batch(self) -> None:
@@ -427,15 +468,15 @@ class MqttAdapter(Adapter):
 
     async def send(self, sample: Sample) -> None:
         """See `Adapter.send`."""
-        while len(self._in_flight) >= self._window or self._resend:
-            self._progress.clear()
-            await self._progress.wait()
+        await self._publisher.wait_ready()
         if not self._aliases.isdisjoint(sample.headers.get(VIA, b"").split()):
             self.report.events["out", "looped"] += 1
         elif sample.replayed and self._is_old(sample) and not self._retains(sample):
             self.report.events["out", "old"] += 1
         else:
-            self._publish(sample)
+            name, retain = self._inbound.participant.name, self._retains(sample)
+            expires_s = time.monotonic() + self._lifetime_s(sample)
+            self._publisher.publish(Publication(sample, topic_of(sample), retain, name, expires_s))
 
     def _is_old(self, sample: Sample) -> bool:
         """Return whether it is a last value from before the start, such as a past command."""
@@ -443,7 +484,7 @@ class MqttAdapter(Adapter):
         return sample.meta != FROM_LOG and age_ns > time.monotonic_ns() - self._served_until_ns
 
     def _retains(self, sample: Sample) -> bool:
-        if self._retained and sample.topic in self._retained:
+        if self._retained_out and sample.topic in self._retained_out:
             return True
         flag = sample.headers.get(RETAIN)
         return is_transient_local(sample) if flag is None else flag == b"1"
@@ -462,70 +503,42 @@ class MqttAdapter(Adapter):
             )
         return math.inf
 
-    def _publish(self, sample: Sample) -> None:
-        connection = self._connection
-        assert connection is not None
-        if (lifetime_s := self._lifetime_s(sample)) <= 0:
-            self._attempts = 0
-            text = f"dropping samples of {sample.topic!r} that are older than --max-age-ms"
-            self.report.drop("out", "stale", text)
-            return
-        topic, limits, properties = _mqtt_name(sample.topic), connection.limits, None
-        if TOPIC in sample.headers:
-            whole = sample.headers[TOPIC].decode(errors="replace")
-            topic = whole if topic_name(whole) == sample.topic and is_topic(whole) else topic
-        if connection.protocol is Protocol.V5:
-            try:
-                attributes = properties_of(sample, self._inbound.participant.name)
-                if lifetime_s < math.inf:  # it also expires in the queue of an absent subscriber
-                    attributes["MessageExpiryInterval"] = math.ceil(lifetime_s)
-                properties = pack("PUBLISH", attributes)
-            except MessageTooLargeError as error:
-                self.report.drop("out", "too_large", f"dropping a sample of {topic!r}: {error}")
-                return
-            if largest := limits.get("MaximumPacketSize"):
-                size = len(topic.encode()) + len(properties.pack()) + len(sample.data)
-                if size + _PACKET_OVERHEAD_BYTES > largest:
-                    text = f"dropping samples of {topic!r} above the server's {largest} bytes"
-                    self.report.drop("out", "too_large", text)
-                    return
-        elif sample.topic in self.topics_in and (
-            # Bridge mode prevents no echo through a shared subscription.
-            connection.protocol is Protocol.V311 or not self._subscription.receives_all(topic)
-        ):
-            self._echoes.expect(topic, sample.data)
-        retain = self._retains(sample) and bool(limits.get("RetainAvailable", True))
-        qos = min(1, limits.get("MaximumQoS", 1))
-        if not qos:
-            self.report.warn("the MQTT server accepts only QoS 0, so it confirms no sample")
-        mid = connection.client.publish(topic, sample.data, qos, retain, properties).mid
-        self._in_flight[mid] = sample
+    def _may_echo(self, publication: Publication) -> bool:
+        """Return whether a publication may come back without a property that identifies it."""
+        assert self._connection is not None
+        protocol = self._connection.protocol
+        if protocol is Protocol.V5 or publication.sample.topic not in self.topics_in:
+            return False
+        return self._echoes.in_bridge_mode or not self._depends_on_bridge_mode(publication)
 
-    def _publish_again(self) -> None:
-        """Resend one sample at a time, which shows whether one causes the disconnections."""
-        while self._resend and self._window and not self._in_flight:
-            self._publish(self._resend.popleft())
-        self._progress.set()
+    def _depends_on_bridge_mode(self, publication: Publication) -> bool:
+        """Bridge mode prevents no echo through a shared subscription."""
+        assert self._connection is not None
+        in_bridge_mode = self._connection.protocol is Protocol.V311_BRIDGE
+        return in_bridge_mode and self._subscription.receives_all(publication.topic)
 
-    def _acknowledged(self, mid: int, reason: Any) -> None:
-        if (sample := self._in_flight.pop(mid, None)) is None:
+    def _published(self, publication: Publication) -> None:
+        if self._may_echo(publication):
+            self._echoes.expect(publication.topic, publication.sample.data)
+
+    def _answered(self, publication: Publication, is_accepted: bool) -> None:
+        if self._connection is None:
             return
-        self._attempts = 0
-        if reason.is_failure:
-            self.report.drop("out", "refused", f"the server refuses {sample.topic!r}: {reason}")
-        else:
-            self.report.events["out", "forwarded"] += 1
-        if self._resend:  # paho holds a lock during this callback
-            asyncio.get_running_loop().call_soon(self._publish_again)
-        self._progress.set()
+        topic, payload = publication.topic, publication.sample.data
+        if is_accepted and publication.retain and publication.sample.topic in self.topics_in:
+            self._retained.add(Message(0, 0, True, False, topic, payload))
+        if not self._may_echo(publication):
+            return
+        if not is_accepted:
+            self._echoes.withdraw(topic, payload)
+        elif self._depends_on_bridge_mode(publication):
+            self._echoes.accepted(topic, payload)
 
     async def flush(self) -> None:
         """See `Adapter.flush`."""
-        while self.unacknowledged:
-            self._progress.clear()
-            await self._progress.wait()
+        await self._publisher.flush()
 
     @property
     def unacknowledged(self) -> int:
         """See `Adapter.unacknowledged`."""
-        return len(self._in_flight) + len(self._resend)
+        return self._publisher.unacknowledged

@@ -2,10 +2,12 @@
 
 import asyncio
 import contextlib
+import io
 import socket
 import ssl
 import threading
 import time
+from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
 from enum import Enum
@@ -14,13 +16,22 @@ from typing import Any
 import msgspec
 
 from orderwire.bridges.mqtt.names import is_shared
-from orderwire.bridges.mqtt.packets import Message, parse_publish
+from orderwire.bridges.mqtt.packets import Message, acknowledgements, parse_publish, read_varint
 
 KEEPALIVE_S = 15
 CONNECT_S = 10.0
 RECEIVE_MAX = 4_096
 """Unacknowledged messages that an MQTT 5 server may send."""
-_TURN_PACKETS = 256
+PING_S = 3.0
+"""How long `ping` and each step of `catch_up` wait."""
+CATCH_UP_S = 60.0
+THROTTLING = {0x89: "Server busy", 0x96: "Message rate too high", 0x97: "Quota exceeded"}
+"""The reason codes after which the same publication can succeed."""
+_BUSY = ("Server unavailable", "Connection rate exceeded", *THROTTLING.values())
+_READ_BYTES = 1 << 16
+_CLOSING_READS = 256
+_LENGTH_BYTES_MAX = 4
+_PUBLISH, _PUBACK, _PUBREL, _PINGRESP, _DISCONNECT = 3, 4, 6, 13, 14
 _UNSUBSCRIBE_FILTERS_MAX = 8
 """Per packet. Some hosted servers disconnect above this."""
 
@@ -58,8 +69,10 @@ class UnsupportedError(ConnectionError):
 class Connection:
     """Acknowledges no message by itself.
 
+    It reads the socket in blocks, and passes only the rare packets on to paho.
+
     Attributes:
-        client (paho.mqtt.client.Client): For publishing.
+        is_throttled (bool): The server has disconnected because of a rate or a quota.
         closed (asyncio.Future): Its result is why the connection ended, or what a callback raised.
         limits (dict): The properties of the server's CONNACK.
     """
@@ -68,21 +81,30 @@ class Connection:
         self,
         server: Server,
         protocol: Protocol,
-        on_message: Callable[[Message], None],
-        on_acknowledged: Callable[[int, Any], None],
+        on_messages: Callable[[list[Message]], None],
+        on_acknowledged: Callable[[int, int], None],
     ) -> None:
+        """`on_acknowledged` gets the packet id of a publication and the reason code."""
         from paho.mqtt import client as paho
         from paho.mqtt.enums import CallbackAPIVersion
 
-        self.protocol, self._server, self._on_message = protocol, server, on_message
+        self.protocol, self._server = protocol, server
+        self._on_messages, self._on_acknowledged = on_messages, on_acknowledged
         self._loop = asyncio.get_running_loop()
         self.closed: asyncio.Future[Exception] = self._loop.create_future()
         self._response: asyncio.Future[Any] = self._loop.create_future()
         self.limits: dict[str, Any] = {}
-        self.session_present = False
+        self.session_present = self.is_throttled = False
         self.peer, self.own_host = ("", 0), ""
         self._descriptor = -1
-        self._packets = self._reads = self._reads_at_tick = self._unsubscribing = 0
+        self._reads = self._reads_at_tick = self._unsubscribing = 0
+        self._partial, self._packet_bytes = bytearray(), 0
+        """The start of a packet, and its whole size if that is known."""
+        self._unacknowledged = 0
+        self._held: list[Message] | None = None
+        """Acknowledgements that wait for the response to a `ping`."""
+        self._has_acknowledged, self._pinging = asyncio.Event(), asyncio.Lock()
+        self._pings: deque[asyncio.Future[int]] = deque()
         self._paused = False
         self._timer: asyncio.TimerHandle | None = None
         self.client: Any = paho.Client(
@@ -96,7 +118,6 @@ class Connection:
         self.read_at = time.monotonic()
         """When data last arrived. A broken connection may go unnoticed for a while."""
         client: Any = self.client
-        client.max_inflight_messages = 0  # the caller limits them
         if protocol is Protocol.V311_BRIDGE:
             client.enable_bridge_mode()
         if server.tls is not None:
@@ -104,18 +125,21 @@ class Connection:
         if server.username is not None:
             client.username_pw_set(server.username, server.password)
 
-        def acknowledged(_client: Any, _data: Any, mid: int, reason: Any, _properties: Any) -> None:
-            self._packets += 1
-            on_acknowledged(mid, reason)
+        def written(_client: Any, _data: Any, mid: int, *_: Any) -> None:
+            self._loop.call_soon(on_acknowledged, mid, 0)
+
+        def send_ping() -> Any:
+            self._pings.append(self._loop.create_future())
+            return paho.Client._send_pingreq(client)
 
         def unsubscribed(_client: Any, _data: Any, mid: int, *_: Any) -> None:
             if mid == self._unsubscribing:
                 self._response.set_result(None)
 
-        # paho disconnects on some legal messages, and the server then sends them again.
-        assert hasattr(client, "_handle_publish"), "unsupported version of paho-mqtt"
-        client._handle_publish, client._handle_pubrel = self._publish_arrived, self._pubrel_arrived
-        client.on_publish, client.on_unsubscribe = acknowledged, unsubscribed
+        for name in ("_send_pingreq", "_send_publish", "_packet_queue", "_sock_recv"):
+            assert hasattr(client, name), "unsupported version of paho-mqtt"
+        client._send_pingreq = send_ping  # also counts those of the keep-alive
+        client.on_publish, client.on_unsubscribe = written, unsubscribed
         client.on_connect = lambda _client, _data, *response: self._response.set_result(response)
         client.on_subscribe = client.on_connect
 
@@ -149,7 +173,7 @@ class Connection:
         if reason == "Unsupported protocol version":
             raise UnsupportedError(f"the server does not support {self.protocol.value}")
         if reason.is_failure:
-            busy = reason.getName() in ("Server unavailable", "Server busy")
+            busy = reason.getName() in _BUSY
             raise (ConnectionError if busy else RefusedError)(f"login refused: {reason}")
         self.session_present, self.limits = flags.session_present, vars(properties)
 
@@ -178,26 +202,41 @@ class Connection:
             if not self._paused and self._reads == reads:
                 raise TimeoutError(f"no response within {CONNECT_S:g} s")
 
-    async def subscribe(self, filters: list[str], identifier: int = 0) -> int:
-        """Subscribe at QoS 1, and return the lowest QoS granted. Raises OSError.
+    @property
+    def has_identifiers(self) -> bool:
+        """Whether the server labels each message with the identifiers of its subscriptions."""
+        available = self.limits.get("SubscriptionIdentifierAvailable", True)
+        return self.protocol is Protocol.V5 and bool(available)
 
-        A server that supports it labels the messages of these filters with `identifier`.
+    async def subscribe(
+        self,
+        topic_filter: str,
+        identifier: int = 0,
+        *,
+        qos: int = 1,
+        replay: bool = True,
+        keeps_flag: bool = True,
+    ) -> int:
+        """Return the QoS that the server grants. Raises OSError.
+
+        Without `replay`, an MQTT 5 server does not send the retained messages. Without
+        `keeps_flag`, it clears the retain flag of live ones. Each filter has its own packet,
+        because servers limit their number without advertising it.
         """
-        # Servers limit the filters in a packet without advertising it, and disconnect above that.
-        return min([await self._subscribe(each, identifier) for each in filters], default=1)
-
-    async def _subscribe(self, topic_filter: str, identifier: int) -> int:
         from paho.mqtt.subscribeoptions import SubscribeOptions
 
         shared = is_shared(topic_filter)
         if shared and not self.limits.get("SharedSubscriptionAvailable", True):
             raise RefusedError(f"it has no shared subscriptions such as {topic_filter!r}")
-        options: Any = 1
+        options: Any = qos
         properties = None
         if self.protocol is Protocol.V5:
+            handling = 0 if replay or shared else SubscribeOptions.RETAIN_DO_NOT_SEND
             # No Local on a shared subscription is a protocol error.
-            options = SubscribeOptions(qos=1, noLocal=not shared, retainAsPublished=True)
-            if identifier and self.limits.get("SubscriptionIdentifierAvailable", True):
+            options = SubscribeOptions(
+                qos, noLocal=not shared, retainAsPublished=keeps_flag, retainHandling=handling
+            )
+            if identifier and self.has_identifiers:
                 properties = pack("SUBSCRIBE", {"SubscriptionIdentifier": identifier})
         self._response = self._loop.create_future()
         self.client.subscribe([(topic_filter, options)], properties=properties)
@@ -228,12 +267,70 @@ class Connection:
             await self._await_response()
             self._unsubscribing = 0
 
-    def acknowledge(self, message: Message) -> None:
-        """Let the server discard a message. QoS 2 occurs in a session that another client made."""
-        if message.qos == 1:
-            self.client.ack(message.mid, 1)
-        else:
-            self.client._send_pubrec(message.mid)
+    def publish(
+        self, topic: str, payload: bytes, retain: bool, properties: Any, repeats: int = 0
+    ) -> int:
+        """Publish at QoS 1 if the server allows it, and return the packet id.
+
+        `repeats` is the id of an unacknowledged attempt. At QoS 0, a publication counts as
+        acknowledged once the socket has it.
+        """
+        client = self.client
+        if not self.limits.get("MaximumQoS", 1):
+            return int(client.publish(topic, payload, 0, retain, properties).mid)
+        mid = repeats or client._mid_generate()
+        name, dup = topic.encode(), bool(repeats)
+        client._send_publish(mid, name, payload, 1, retain, dup, properties=properties)
+        return int(mid)
+
+    def acknowledge(self, messages: list[Message]) -> None:
+        """Let the server discard these messages, with one write."""
+        if self._held is not None:
+            self._held += messages
+        elif messages:
+            self._unacknowledged -= len(messages)
+            self.client._packet_queue(_PUBACK << 4, acknowledgements(messages), 0, 1)
+            self._has_acknowledged.set()
+
+    async def ping(self) -> int | None:
+        """Wait for what the server sends in response to all earlier packets.
+
+        Return the number of messages that are unacknowledged then, or `None` after a timeout.
+        """
+        async with self._pinging:
+            if self.closed.done():
+                return None
+            self._held = []
+            try:
+                self.client._send_pingreq()
+                response = self._pings[-1]
+                waits: list[asyncio.Future[Any]] = [response, self.closed]
+                await asyncio.wait(waits, timeout=PING_S, return_when=asyncio.FIRST_COMPLETED)
+                self._has_acknowledged.clear()
+                return response.result() if response.done() else None
+            finally:
+                self._release()
+
+    async def catch_up(self) -> bool:
+        """Wait until the messages in the server's queue have arrived; return False if that stalls.
+
+        While the server has a queue, it refills its in-flight window after each acknowledgement.
+        The queue is therefore empty once fewer messages are unacknowledged than before.
+        """
+        before, deadline = 1, self._loop.time() + CATCH_UP_S
+        while (count := await self.ping()) is not None and self._loop.time() < deadline:
+            if count < before:
+                return True
+            before = count
+            try:
+                await asyncio.wait_for(self._has_acknowledged.wait(), PING_S)
+            except TimeoutError:
+                break
+        return False
+
+    def _release(self) -> None:
+        held, self._held = self._held, None
+        self.acknowledge(held or [])
 
     def pause(self) -> None:
         """Read nothing until `resume`, so that the server holds the messages."""
@@ -250,48 +347,97 @@ class Connection:
 
     async def sent(self) -> None:
         """Wait until the socket has taken all queued packets."""
-        while self._descriptor >= 0 and self.client.want_write():
+        while self._descriptor >= 0 and (self._held or self.client.want_write()):
             await asyncio.sleep(0.005)
 
     def close(self) -> None:
         """Send what the socket takes at once, including a DISCONNECT, and close it."""
         if self._descriptor >= 0:
             stream = self.client.socket()
+            self._release()
             self.client.disconnect()
             # Closing with unread data resets the connection, which may discard acknowledgements.
             with contextlib.suppress(OSError):
-                for _ in range(_TURN_PACKETS):
-                    stream.recv(1 << 16)
+                for _ in range(_CLOSING_READS):
+                    stream.recv(_READ_BYTES)
             self.client.loop_write()
             self._unwatch()
             stream.close()
         self._end(ConnectionError("connection closed"))
 
-    def _publish_arrived(self) -> int:
-        self._packets += 1
-        packet, is_v5 = self.client._in_packet, self.protocol is Protocol.V5
-        self._on_message(parse_publish(packet["command"], packet["packet"], is_v5))
-        return 0
-
-    def _pubrel_arrived(self) -> int:
-        return int(self.client.ack(int.from_bytes(self.client._in_packet["packet"][:2]), 2))
-
     def _read(self) -> None:
-        read = self.client.loop_read
-        self._reads += 1
+        if self._paused or self._descriptor < 0:
+            return
+        stream = self.client.socket()
         try:
-            for _ in range(_TURN_PACKETS):
-                before = self._packets
-                if self._paused or read() or self._packets == before:
-                    break
+            data = stream.recv(_READ_BYTES)
+        except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
+            return
+        except OSError:
+            data = b""
+        try:
+            if not data:
+                raise ConnectionError("connection closed")
+            self._reads, self.read_at = self._reads + 1, time.monotonic()
+            self._split(data)
         except Exception as error:
             self._end(error)
             self.pause()
-        if not self.closed.done():
-            self.read_at = time.monotonic()
-        stream = self.client.socket()
-        if not self._paused and isinstance(stream, ssl.SSLSocket) and stream.pending():
+        if self._descriptor >= 0 and isinstance(stream, ssl.SSLSocket) and stream.pending():
             self._loop.call_soon(self._read)
+
+    def _split(self, data: bytes) -> None:
+        """Handle the complete packets, and keep the rest for the next read."""
+        if self._partial:
+            self._partial += data
+            if len(self._partial) < self._packet_bytes:
+                return
+            data, self._partial = bytes(self._partial), bytearray()
+        messages: list[Message] = []
+        at, size, is_v5 = 0, len(data), self.protocol is Protocol.V5
+        self._packet_bytes = 0
+        while at + 1 < size:
+            header, length, start = data[at], data[at + 1], at + 2
+            if length > 127:
+                try:
+                    length, start = read_varint(data, at + 1, _LENGTH_BYTES_MAX)
+                except IndexError:
+                    if size - at > _LENGTH_BYTES_MAX:
+                        raise ConnectionError("malformed packet length") from None
+                    break
+            if (end := start + length) > size:
+                self._packet_bytes = end - at
+                break
+            if header >> 4 == _PUBLISH:
+                messages.append(parse_publish(header, data[start:end], is_v5))
+            else:
+                self._deliver(messages)
+                messages = []
+                self._handle(data[at:end], data[start:end])
+                if self._descriptor < 0:
+                    return
+            at = end
+        self._partial += data[at:]
+        self._deliver(messages)
+
+    def _deliver(self, messages: list[Message]) -> None:
+        if messages:
+            self._unacknowledged += len([each for each in messages if each.qos])
+            self._on_messages(messages)
+
+    def _handle(self, packet: bytes, body: bytes) -> None:
+        kind = packet[0] >> 4
+        if kind == _PUBACK:  # paho disconnects on a code that MQTT does not list for PUBACK
+            self._on_acknowledged(int.from_bytes(body[:2]), int.from_bytes(body[2:3]))
+        elif kind == _PUBREL:
+            self.client.ack(int.from_bytes(body[:2]), 2)
+        else:
+            if kind == _PINGRESP and self._pings:
+                self._pings.popleft().set_result(self._unacknowledged)
+            elif kind == _DISCONNECT:
+                self.is_throttled = int.from_bytes(body[:1]) in THROTTLING
+            self.client._sock_recv = io.BytesIO(packet).read
+            self.client.loop_read()
 
     def _write(self) -> None:
         self.client.loop_write()

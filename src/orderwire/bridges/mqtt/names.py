@@ -2,11 +2,12 @@
 
 import re
 from collections.abc import Iterable, Sequence
-from itertools import combinations
+from itertools import combinations, permutations
 from urllib.parse import unquote
 
 from orderwire.bridges.names import EMPTY, encode, escape
 from orderwire.kernel import LocalProtocolError
+from orderwire.kernel.names import LEVELS_MAX
 
 STRING_BYTES_MAX = 65_535
 _SHARED = re.compile(r"^(\$share/[^/*]+|\$queue)/")
@@ -90,23 +91,47 @@ def check_shared(patterns: Sequence[str]) -> None:
                 )
 
 
-def filters_for(patterns: Iterable[str]) -> list[str]:
-    """Return filters that cover the patterns and do not overlap, since that can duplicate messages.
+def filters_for(patterns: Iterable[str], *, wide: bool = False) -> list[str]:
+    """Return the filters of these patterns, except those that another one covers.
 
-    They may cover more: MQTT allows `#` only at the end.
+    MQTT allows `#` only at the end, so `a/**/b` becomes `a/b`, `a/+/b`, `a/+/+/b` and so on. With
+    `wide` it becomes `a/#`. A second `**` always ends the filter.
     """
-    filters = set()
-    for pattern in patterns:
-        levels = pattern.split("/")
-        if "**" in levels:
-            del levels[levels.index("**") + 1 :]
-        literal = to_mqtt("/".join("x" if "*" in level else level for level in levels)).split("/")
-        wildcards = {"*": "+", "**": "#"}
-        filters.add(tuple(wildcards.get(a, b) for a, b in zip(levels, literal, strict=True)))
+    filters = {_filter(each) for pattern in patterns for each in _expand(pattern.split("/"), wide)}
+    filters -= {narrow for broad, narrow in permutations(filters, 2) if _covers(broad, narrow)}
+    return sorted("/".join(levels) for levels in filters)
+
+
+def merged_filters(patterns: Iterable[str]) -> list[str]:
+    """Return the filters of releases up to 0.5.0, which widen overlapping ones into one."""
+    filters = {_filter(each) for pattern in patterns for each in _expand(pattern.split("/"), True)}
     while pair := next((p for p in combinations(sorted(filters), 2) if _overlap(*p)), None):
         filters -= set(pair)
         filters.add(_union(*pair))
     return sorted("/".join(levels) for levels in filters)
+
+
+def have_overlap(filters: Iterable[str]) -> bool:
+    """Return whether a topic can match two of these filters."""
+    return any(matches(*pair) for pair in combinations(filters, 2))
+
+
+def _expand(levels: list[str], wide: bool) -> list[list[str]]:
+    """Return patterns that have `**` only at their end."""
+    if "**" not in levels:
+        return [levels]
+    head, tail = levels[: (at := levels.index("**"))], levels[at + 1 :]
+    if wide or not tail or tail[0] == "**":
+        return [[*head, "**"]]
+    [tail] = _expand(tail, True)
+    counts = range(max(0, LEVELS_MAX - len(head) - len(tail)) + 1)
+    return [[*head, *["*"] * count, *tail] for count in counts]
+
+
+def _filter(levels: list[str]) -> tuple[str, ...]:
+    literal = to_mqtt("/".join("x" if "*" in level else level for level in levels)).split("/")
+    wildcards = {"*": "+", "**": "#"}
+    return tuple(wildcards.get(a, b) for a, b in zip(levels, literal, strict=True))
 
 
 def matches(topic_filter: str, topic: str) -> bool:
@@ -133,6 +158,10 @@ def _overlap(a: tuple[str, ...], b: tuple[str, ...]) -> bool:
         if mine != other and (None in (mine, other) or "+" not in (mine, other)):
             return False
     return True
+
+
+def _covers(broad: tuple[str, ...], narrow: tuple[str, ...]) -> bool:
+    return _overlap(broad, narrow) and _union(broad, narrow) == broad
 
 
 def _union(a: tuple[str, ...], b: tuple[str, ...]) -> tuple[str, ...]:

@@ -26,9 +26,9 @@ class Pacer:
         self._arrived_at = 0.0
         self._began_at = self._probe_at = -math.inf
 
-    def add(self, size: int, now_s: float) -> None:
-        """Add a message to the batch."""
-        self._messages += 1
+    def add(self, size: int, now_s: float, messages: int = 1) -> None:
+        """Add messages with this total size to the batch."""
+        self._messages += messages
         self._bytes += size
         self._arrived_at = now_s
 

@@ -1,5 +1,11 @@
-"""Parses PUBLISH packets. paho's parser rejects legal text, such as U+FEFF in a property."""
+"""Parses PUBLISH packets and encodes their acknowledgements.
 
+paho makes three system calls per packet, and rejects legal text, such as U+FEFF in a property.
+"""
+
+from collections.abc import Iterable
+from functools import lru_cache
+from struct import Struct
 from types import SimpleNamespace
 from typing import Any
 
@@ -9,9 +15,13 @@ _CORRELATION_DATA, _SUBSCRIPTION_IDENTIFIER, _USER_PROPERTY = 9, 11, 38
 _TEXTS = {3: "ContentType", 8: "ResponseTopic"}
 _IGNORED_BYTES = {1: 1, 2: 4, 35: 2}
 """Payload format, message expiry and topic alias."""
+_IDENTIFIER_BYTES_MAX = 5
+_ACKNOWLEDGEMENT = Struct(">HH")
+_PUBACK, _PUBREC = 0x4002, 0x5002
+"""The packet type and the remaining length."""
 
 
-class Message(msgspec.Struct):
+class Message(msgspec.Struct, gc=False):
     """An incoming message."""
 
     mid: int
@@ -37,19 +47,29 @@ class Message(msgspec.Struct):
         )
 
 
-def parse_publish(header: int, packet: bytes | bytearray, has_properties: bool) -> Message:
+def parse_publish(header: int, packet: bytes, has_properties: bool) -> Message:
     """Parse the first byte of a PUBLISH packet, and what follows its remaining length."""
-    qos, end = header >> 1 & 3, 2 + int.from_bytes(packet[:2])
-    at = end + 2 if qos else end
-    message = Message(int.from_bytes(packet[end:at]), qos, bool(header & 1), bool(header & 8))
+    qos = header >> 1 & 3
+    message = Message(0, qos, header & 1 != 0, header & 8 != 0)
     try:
-        message.topic = _slice(packet, 2, end).decode()
+        at = end = 2 + (packet[0] << 8 | packet[1])
+        if qos:
+            message.mid, at = packet[end] << 8 | packet[end + 1], end + 2
+        elif end > len(packet):
+            raise IndexError(end)
+        message.topic = packet[2:end].decode()
         if has_properties:
-            size, at = read_varint(packet, at)
-            if size:
-                _read_properties(_slice(packet, at, at + size), message)
-                at += size
-        message.payload = bytes(memoryview(packet)[at:])
+            size = packet[at]
+            if not size:
+                at += 1
+            elif size <= _IDENTIFIER_BYTES_MAX and at + size < len(packet):
+                start, at = at + 1, at + 1 + size
+                message.properties, message.subscriptions = _short_properties(packet[start:at])
+            else:
+                size, start = read_varint(packet, at)
+                at = start + size
+                message.properties, message.subscriptions = _properties(_slice(packet, start, at))
+        message.payload = packet[at:]
     except UnicodeDecodeError:
         message.problem = "the topic or a property is not UTF-8"
     except (IndexError, KeyError):
@@ -57,14 +77,15 @@ def parse_publish(header: int, packet: bytes | bytearray, has_properties: bool) 
     return message
 
 
-def _read_properties(data: bytes | bytearray, message: Message) -> None:
+def _properties(data: bytes) -> tuple[SimpleNamespace | None, tuple[int, ...]]:
+    """Return the properties that become headers, and the subscription identifiers."""
     found: dict[str, Any] = {}
-    at = 0
+    identifiers, at = [], 0
     while at < len(data):
         kind, at = data[at], at + 1
         if kind == _SUBSCRIPTION_IDENTIFIER:
             identifier, at = read_varint(data, at)
-            message.subscriptions += (identifier,)
+            identifiers.append(identifier)
         elif kind in _IGNORED_BYTES:
             at += _IGNORED_BYTES[kind]
         else:
@@ -73,12 +94,21 @@ def _read_properties(data: bytes | bytearray, message: Message) -> None:
                 second, at = _string(data, at)
                 found.setdefault("UserProperty", []).append((value.decode(), second.decode()))
             elif kind == _CORRELATION_DATA:
-                found["CorrelationData"] = bytes(value)
+                found["CorrelationData"] = value
             else:
                 name = _TEXTS[kind]
                 found[name] = value.decode()
-    if found:
-        message.properties = SimpleNamespace(**found)
+    return SimpleNamespace(**found) if found else None, tuple(identifiers)
+
+
+_short_properties = lru_cache(1_024)(_properties)
+"""Most messages have only the identifier of their subscription."""
+
+
+def acknowledgements(messages: Iterable[Message]) -> bytes:
+    """Encode a PUBACK per message. QoS 2, in a session that another client made, gets a PUBREC."""
+    pack = _ACKNOWLEDGEMENT.pack
+    return b"".join([pack(_PUBACK if each.qos == 1 else _PUBREC, each.mid) for each in messages])
 
 
 def read_varint(data: bytes | bytearray, at: int, bytes_max: int = 4) -> tuple[int, int]:
@@ -92,12 +122,12 @@ def read_varint(data: bytes | bytearray, at: int, bytes_max: int = 4) -> tuple[i
     raise IndexError(at)
 
 
-def _string(data: bytes | bytearray, at: int) -> tuple[bytes | bytearray, int]:
+def _string(data: bytes, at: int) -> tuple[bytes, int]:
     end = at + 2 + int.from_bytes(data[at : at + 2])
     return _slice(data, at + 2, end), end
 
 
-def _slice(data: bytes | bytearray, start: int, end: int) -> bytes | bytearray:
+def _slice(data: bytes, start: int, end: int) -> bytes:
     if end > len(data):
         raise IndexError(end)
     return data[start:end]

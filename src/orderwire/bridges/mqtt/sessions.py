@@ -41,7 +41,8 @@ class Session(msgspec.Struct, frozen=True):
     """`--me` or the host name; empty if the user chose the client id."""
     patterns: tuple[str, ...] | None
     """`None` if they are unknown."""
-    version: int = 1
+    version: int = 2
+    """1 if the session may have the patterns' `merged_filters`, as one without a file may."""
 
 
 def derived_id(owner: str, patterns: Sequence[str]) -> str:
@@ -80,7 +81,7 @@ class Sessions:
         else:
             ids = (derived_id(owner + "+" * salt, patterns) for salt in count())
             unused = next(each for each in ids if each not in self._known)
-            self.current = Session(server, unused, owner, self._patterns)
+            self.current = Session(server, unused, owner, self._patterns, version=1)
             if others := list(self._related()):
                 self._alternatives = [*others, self.current]
         self._own = self.current
@@ -95,6 +96,10 @@ class Sessions:
     def is_guess(self) -> bool:
         """Whether to try another client id if the server refuses this one."""
         return self.has_alternative and self.current is not self._own
+
+    def path(self, suffix: str) -> Path:
+        """Return the path of a further file that belongs to the current session."""
+        return self._path(self.current, suffix)
 
     def skip(self) -> None:
         """Continue with the next session that no running bridge uses."""
@@ -156,7 +161,7 @@ class Sessions:
         recorded = self._known.keys() | {each.client_id for each in self._mine}
         for subset in islice(subsets, GUESSES_MAX):
             if (client_id := derived_id(self._owner, subset)) not in recorded:
-                yield Session(self._server, client_id, self._owner, subset)
+                yield Session(self._server, client_id, self._owner, subset, version=1)
 
     def _read(self) -> Iterator[Session]:
         paths = []

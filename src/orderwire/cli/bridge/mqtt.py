@@ -1,7 +1,6 @@
 """`orderwire bridge mqtt`."""
 
 import os
-import secrets
 import socket
 import ssl
 from pathlib import Path
@@ -14,7 +13,8 @@ from orderwire.bridges.adapter import Selection
 from orderwire.bridges.mqtt.adapter import MqttAdapter
 from orderwire.bridges.mqtt.connection import Protocol, Server
 from orderwire.bridges.mqtt.names import pattern_of
-from orderwire.bridges.mqtt.sessions import CLIENT_ID_MAX, Sessions
+from orderwire.bridges.mqtt.retained import random_client_id
+from orderwire.bridges.mqtt.sessions import Sessions
 from orderwire.cli.bridge.config import BridgeCommand
 from orderwire.cli.bridge.running import Flow, carries_topics, run_bridge
 from orderwire.cli.options.joining import Joining, joins_group
@@ -172,7 +172,7 @@ def command(
     def create() -> MqttAdapter:
         topics_in, topics_out = flow.selections(pattern_of)
         retained, sessions = Selection([*map(pattern_of, retain)]), None
-        client_id = f"orderwire{secrets.token_hex()}"[:CLIENT_ID_MAX]
+        client_id = random_client_id()
         if mqtt_client_id or flow.durability == "persistent":
             owner = joining.me or socket.gethostname()
             sessions = Sessions(join_address(host, port), owner, topics_in.patterns, mqtt_client_id)
@@ -196,6 +196,7 @@ def command(
             retained=retained,
             sessions=sessions,
             max_age_s=max_age_ms / 1_000,
+            destination=f"{joining.brokers or joining.address} {flow.prefix} {flow.kafka_topic}",
         )
 
     run_bridge(joining, flow, create)

@@ -1,0 +1,331 @@
+"""Passes on each retained value once, although a server replays it for every subscription."""
+
+import asyncio
+import contextlib
+import hashlib
+import logging
+import secrets
+import time
+from collections import Counter, deque
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from orderwire.bridges.mqtt.connection import Connection, Protocol, Server
+from orderwire.bridges.mqtt.names import matches
+from orderwire.bridges.mqtt.packets import Message
+from orderwire.bridges.mqtt.sessions import CLIENT_ID_MAX
+from orderwire.bridges.report import Report
+from orderwire.kernel.files import make_directories, write_atomically
+
+_LOG = logging.getLogger(__name__)
+
+FILE = "mqtt-retained"
+HEADER = b"orderwire-ret-1\n"
+"""The file continues with pairs of digests, of a topic and of its value. The last pair counts."""
+TOPICS_MAX = 200_000
+"""Beyond this, the topic that has been unchanged for longest is forgotten."""
+QUIET_S = 2.0
+"""A replay has ended once no value has arrived for this long."""
+REPLAY_ROUNDS_MAX = 60
+QUEUE_MIN, QUEUE_DEFAULT = 100, 1_000
+"""The default queue per client in Mosquitto 1, and in Mosquitto 2 and EMQX."""
+_DIGEST_BYTES = 8
+_PAIR_BYTES = 2 * _DIGEST_BYTES
+_SPARE_PAIRS = 4_096
+
+
+def _digest(data: bytes) -> bytes:
+    return hashlib.blake2b(data, digest_size=_DIGEST_BYTES).digest()
+
+
+class Values:
+    """The digest of each topic's last retained value that the bridge has written."""
+
+    def __init__(self, scope: str) -> None:
+        """Values with another `scope` came from another server, or went to other topics."""
+        self._scope = scope
+        self._values: dict[bytes, bytes] = {}
+        self._unsaved: deque[tuple[float, bytes]] = deque()
+        self._path: Path | None = None
+        self._pairs = 0
+        """The pairs in the file, once this run has written to it."""
+
+    def _digests(self, message: Message) -> tuple[bytes, bytes]:
+        properties = repr(message.properties).encode() if message.properties else b""
+        topic = f"{self._scope}\0{message.topic}".encode()
+        return _digest(topic), _digest(message.payload + properties)
+
+    def __contains__(self, message: Message) -> bool:
+        topic, value = self._digests(message)
+        return self._values.get(topic) == value
+
+    def add(self, message: Message) -> None:
+        """Record a message that has just been written."""
+        topic, value = self._digests(message)
+        if self._values.get(topic) != value:
+            _put(self._values, topic, value)
+            if self._path is not None:
+                self._unsaved.append((time.monotonic(), topic + value))
+
+    def load(self, path: Path) -> None:
+        """Continue with the values in this file, and save further ones to it."""
+        if path == self._path:
+            return
+        self._path = path
+        try:
+            self._values, self._pairs = self._read(path), 0
+        except OSError as error:
+            self._fail(error)
+
+    def save(self, stored_s: float) -> None:
+        """Append the values that were written before `stored_s`, which the spool or the log has.
+
+        The file is not synced: if a power cut shortens it, those values are written again.
+        """
+        pairs = []
+        while self._unsaved and self._unsaved[0][0] < stored_s:
+            pairs.append(self._unsaved.popleft()[1])
+        if not pairs or self._path is None:
+            return
+        try:
+            if not self._pairs:  # the file may be missing, or end within a pair
+                make_directories(self._path.parent)
+                self._rewrite(self._path, self._read(self._path))
+            with self._path.open("ab") as file:
+                file.write(b"".join(pairs))
+            self._pairs += len(pairs)
+            if self._pairs > 2 * len(self._values) + _SPARE_PAIRS:
+                self._rewrite(self._path, self._read(self._path))
+        except OSError as error:
+            self._fail(error)
+
+    def _read(self, path: Path) -> dict[bytes, bytes]:
+        values: dict[bytes, bytes] = {}
+        data = path.read_bytes() if path.exists() else b""
+        if data.startswith(HEADER):
+            for at in range(len(HEADER), len(data) - _PAIR_BYTES + 1, _PAIR_BYTES):
+                middle = at + _DIGEST_BYTES
+                _put(values, data[at:middle], data[middle : at + _PAIR_BYTES])
+        return values
+
+    def _rewrite(self, path: Path, values: dict[bytes, bytes]) -> None:
+        pairs = b"".join(topic + value for topic, value in values.items())
+        write_atomically(path, HEADER + pairs, sync=False)
+        self._pairs = len(values)
+
+    def _fail(self, error: OSError) -> None:
+        assert self._path is not None
+        _LOG.warning("a restart will log retained messages again: %s", error)
+        with contextlib.suppress(OSError):
+            self._path.unlink()  # an outdated value could hide a change
+        self._path = None
+        self._unsaved.clear()
+
+
+def _put(values: dict[bytes, bytes], topic: bytes, value: bytes) -> None:
+    values.pop(topic, None)
+    values[topic] = value
+    if len(values) > TOPICS_MAX:
+        del values[next(iter(values))]
+
+
+class Replay:
+    """The retained messages that a server sends for new subscriptions.
+
+    They look like live ones. But there is one per topic and filter, so a device that repeats its
+    value meanwhile is still counted correctly.
+
+    Attributes:
+        count (int): The messages so far.
+        queued (int): Those that have passed through the server's limited queue.
+    """
+
+    def __init__(self, filters: Sequence[str], qos: int) -> None:
+        self._filters, self._qos = filters, qos
+        self._arrived: Counter[str] = Counter()
+        self.count = self.queued = 0
+
+    def takes(self, message: Message) -> bool:
+        """Return whether a message with the retain flag belongs to the replay."""
+        topic = message.topic
+        expected = sum(matches(each, topic) for each in self._filters)
+        if message.subscriptions:  # its copies have been removed
+            expected = min(1, expected)
+        if message.qos > self._qos or self._arrived[topic] >= expected:
+            return False
+        self._arrived[topic] += 1
+        self.count += 1
+        self.queued += bool(message.qos)
+        return True
+
+    async def wait(self, connection: Connection) -> None:
+        """Wait until the server has finished. Some send their retained messages gradually."""
+        for _ in range(REPLAY_ROUNDS_MAX):
+            before = self.count
+            await asyncio.sleep(QUIET_S)
+            if await connection.catch_up() and self.count == before:
+                break
+
+
+class Snapshot:
+    """Reads the retained values at QoS 0 on a second connection, and passes on the changed ones.
+
+    A session queues no change that was published at QoS 0, and a replay at QoS 1 is cut off at the
+    size of the server's queue. Changing the bridge's own subscriptions to QoS 0 instead would put
+    its live messages at risk.
+
+    Attributes:
+        outdated (set[str]): The caller adds the topics whose values the main connection delivers.
+    """
+
+    def __init__(self, main: Connection, values: Values, write: Callable[[Message], None]) -> None:
+        self._main, self._values, self._write = main, values, write
+        self.outdated: set[str] = set()
+        self._changed: dict[str, Message] = {}
+        self._topics: set[str] = set()
+
+    async def read(self, server: Server, filters: Sequence[str], started: asyncio.Event) -> int:
+        """Return the number of values, and set `started` after the first batch. Raises OSError."""
+        server = replace(server, client_id=random_client_id(), session_s=0)
+        protocol = Protocol.V5 if self._main.protocol is Protocol.V5 else Protocol.V311
+        connection = Connection(server, protocol, self._receive, lambda _mid, _code: None)
+        with contextlib.closing(connection):
+            await connection.open()
+            for each in filters:
+                await connection.subscribe(each, qos=0, keeps_flag=False)
+            before = -1
+            for _ in range(REPLAY_ROUNDS_MAX):
+                responds = await connection.ping() is not None
+                if connection.closed.done():
+                    raise connection.closed.result()
+                await self._write_changed()
+                started.set()
+                if responds and len(self._topics) == before:
+                    break
+                before = len(self._topics)
+                await asyncio.sleep(QUIET_S)
+        return len(self._topics)
+
+    def _receive(self, messages: list[Message]) -> None:
+        for message in messages:
+            if message.retain and not message.problem:
+                self._topics.add(message.topic)
+                if message not in self._values:
+                    self._changed[message.topic] = message
+
+    async def _write_changed(self) -> None:
+        changed, self._changed = self._changed, {}
+        while changed and not await self._main.catch_up():  # it may bring the same change
+            await asyncio.sleep(QUIET_S)
+        for topic, message in changed.items():
+            if topic not in self.outdated and message not in self._values:
+                self._write(message)
+
+
+class Retained:
+    """Decides which retained messages to write, and fetches those that the session lacks."""
+
+    def __init__(self, report: Report, scope: str, write: Callable[[Message], None]) -> None:
+        """`write` takes the values that do not come from the main connection."""
+        self._report, self._scope, self._write = report, scope, write
+        self.values = Values(scope)
+        self._replay: Replay | None = None
+        self._snapshot: Snapshot | None = None
+        self._snapshots_work = True
+
+    def forget(self) -> None:
+        """Call for a new participant, which has none of the last values."""
+        self.values = Values(self._scope)
+
+    def expect_replay(self, filters: Sequence[str], qos: int) -> Replay:
+        """Call before subscribing to these filters with their retained messages."""
+        self._replay = Replay(filters, qos)
+        return self._replay
+
+    def end_replay(self) -> None:
+        """Take all further messages as live ones."""
+        self._replay = None
+
+    def is_replayed(self, message: Message) -> bool:
+        """Count a message with the retain flag, and return whether a subscription has caused it."""
+        return self._replay is not None and self._replay.takes(message)
+
+    def add(self, message: Message) -> None:
+        """Record the value that a topic now has on the server."""
+        self.values.add(message)
+        if self._snapshot is not None:
+            self._snapshot.outdated.add(message.topic)
+
+    async def complete(
+        self,
+        connection: Connection,
+        server: Server,
+        filters: Sequence[str],
+        subscribe: Callable[[], Awaitable[object]],
+        started: asyncio.Event,
+    ) -> None:
+        """Get all values after connecting, and set `started` once those sent at once are written.
+
+        If there is no second connection, `subscribe` has to cause a replay on the main one.
+        """
+        while not await connection.catch_up():
+            await asyncio.sleep(QUIET_S)
+        replay = self._replay
+        if replay is not None and replay.queued < QUEUE_MIN:
+            started.set()
+            await replay.wait(connection)
+        count = 0
+        if replay is None or replay.queued >= QUEUE_MIN:
+            count = await self._read_snapshot(connection, server, filters, started)
+            if replay is None and not count:  # an ACL may hide them from another client id
+                replay = self.expect_replay(filters, 1)
+                await subscribe()
+                await connection.catch_up()
+            started.set()
+            if replay is not None:
+                await replay.wait(connection)
+        self.end_replay()
+        if replay is not None:
+            self._report_size(max(count, replay.count), 0 if count else replay.queued)
+        else:
+            self._report_size(count, 0)
+
+    async def _read_snapshot(
+        self, connection: Connection, server: Server, filters: Sequence[str], started: asyncio.Event
+    ) -> int:
+        if not self._snapshots_work:
+            return 0
+        self._snapshot = Snapshot(connection, self.values, self._write)
+        try:
+            return await self._snapshot.read(server, filters, started)
+        except OSError as error:
+            _LOG.info("cannot read the retained messages on a second connection: %s", error)
+            return 0
+        finally:
+            self._snapshot = None
+            # A server with one connection per user ends the main one.
+            self._snapshots_work = not connection.closed.done()
+
+    def _report_size(self, count: int, unchecked: int) -> None:
+        """`unchecked` counts the values of a replay at QoS 1 that no snapshot has completed."""
+        advice = "in Mosquitto, set max_queued_messages above their number"
+        text = (
+            f"retained messages may be missing: the server has sent {unchecked} through a queue "
+            f"that drops the excess, and a second client cannot read them; {advice}"
+        )
+        if unchecked >= QUEUE_DEFAULT:
+            self._report.gap(text)
+        elif unchecked >= QUEUE_MIN:
+            self._report.warn(text)
+        elif count >= QUEUE_DEFAULT:  # Mosquitto 2.0.16 and later also limit QoS 0
+            self._report.warn(
+                f"over {QUEUE_DEFAULT:,} retained messages: a server that sends them faster than "
+                f"they are read may drop some, and live messages with them; {advice}"
+            )
+
+
+def random_client_id() -> str:
+    """Return the id of a client without a session."""
+    return f"orderwire{secrets.token_hex()}"[:CLIENT_ID_MAX]
