@@ -16,35 +16,33 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import msgspec
 import pyarrow as pa
 import pyarrow.parquet as pq
 from deltalake import CommitProperties, DeltaTable, Schema, Transaction
-from deltalake.exceptions import CommitFailedError, DeltaError, TableNotFoundError
+from deltalake.exceptions import CommitFailedError
 from deltalake.transaction import AddAction
 
 from orderwire.kernel.files import make_directories
-from orderwire.kernel.paths import UnsupportedLocationError
 from orderwire.pipeline import lake_files
 from orderwire.pipeline.errors import (
     InterferenceError,
     LakeError,
-    LakeLocationError,
-    OptionError,
     TableChangedError,
 )
 from orderwire.pipeline.storage import (
     batches,
     commits,
     definition,
-    delta_log,
     features,
     parts,
     statistics,
 )
 from orderwire.pipeline.storage.batches import Describe as Describe
+from orderwire.pipeline.storage.catalog import EXPIRY as EXPIRY
+from orderwire.pipeline.storage.catalog import Catalog
 from orderwire.pipeline.storage.delta_log import COMMIT_KEY as COMMIT_KEY
 from orderwire.pipeline.storage.lease import leased
 from orderwire.pipeline.storage.snapshot import Snapshot, delta_arguments
@@ -54,7 +52,6 @@ from orderwire.trace.locations import (
     Location,
     S3Path,
     locate,
-    open_input,
     put,
 )
 
@@ -69,15 +66,10 @@ LOCK_SECONDS = 2.0
 CREATE_SECONDS = 60.0
 FILES_LOCK_SECONDS = 3_600.0
 """Longest wait for a vacuum, or for another trace topic's batch."""
-_MISREAD = re.compile(r"%[0-9A-Fa-f]{2}|[\\\x00-\x1f\x7f\udc80-\udcff]")
-"""deltalake decodes a path twice and turns backslashes into slashes: it opens another table."""
 CHECKPOINT_COMMITS = 100
 """Commits between checkpoints of a table's log. Opening a table reads those after the last one."""
-_TABLE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,199}")
 _APPLICATION = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,299}")
 REPAIR_ATTEMPTS_MAX = 10
-EXPIRY = "expiry"
-"""The application whose transaction version counts the rows that retention has removed."""
 _COMMIT_ATTEMPTS_MAX = 100
 _FOOTER_THREADS = 8
 
@@ -94,27 +86,8 @@ class Appended(msgspec.Struct, frozen=True):
     """The table's version that holds the batch."""
 
 
-class Lake:
+class Lake(Catalog):
     """A folder of tables.  One writer for each application id; any number of readers."""
-
-    def __init__(self, root: Location | str) -> None:
-        """Take a path, or a file:// or s3:// URL. Raises LakeLocationError for any other."""
-        try:
-            self.root = locate(root).absolute()
-        except UnsupportedLocationError as error:
-            raise LakeLocationError(str(error)) from None
-        self._names = set(TABLES)
-        self._newest: dict[str, Snapshot] = {}
-        resolved = self.root.resolve() if isinstance(self.root, Path) else self.root
-        if found := _MISREAD.search(str(resolved)):
-            raise LakeLocationError(
-                f"{str(self.root)!r}: the Delta library cannot use a path that contains "
-                f"{found[0]!r}; choose another folder"
-            )
-
-    def __getstate__(self) -> dict[str, Any]:
-        """Leave out the open tables, which cannot be pickled."""
-        return vars(self) | {"_newest": {}}
 
     def lock(
         self, name: str, activity: str, wait_seconds: float | None = None
@@ -130,140 +103,9 @@ class Lake:
         name = "events" if name == "dests" else name
         return self.lock(f"files.{name}", f"writer of table {name}", FILES_LOCK_SECONDS)
 
-    def declare(self, name: str) -> None:
-        """Accept the name of a user table that may not exist yet. Raises OptionError."""
-        if not _TABLE.fullmatch(name):
-            raise OptionError(
-                f"invalid table name {name!r}; expected up to 200 letters, digits, '.', '_' or "
-                "'-', starting with a letter or digit"
-            )
-        self._names.add(name)
-
-    def path(self, name: str) -> Location:
-        """The table's folder. Raises LakeError unless it is built in, declared or exists."""
-        if name not in self._names and name not in (known := self._discover()):
-            raise LakeError(f"the lake has no table {name!r}; its tables: {', '.join(known)}")
-        return self.root / name
-
-    def tables(self) -> list[str]:
-        """The tables that exist."""
-        return [name for name in self._discover() if self._load(name) is not None]
-
-    def _discover(self) -> list[str]:
-        for folder in self.root.glob("*"):
-            if _TABLE.fullmatch(folder.name) and (folder / "_delta_log").is_dir():
-                self._names.add(folder.name)
-        return [*TABLES, *sorted(self._names - set(TABLES))]
-
-    def delta(self, name: str, version: int | None = None) -> DeltaTable:
-        """Open a table with the `deltalake` package. Raises LakeError if it does not exist."""
-        try:
-            return DeltaTable(**delta_arguments(self.path(name)), version=version)
-        except TableNotFoundError:
-            raise self._missing(name) from None
-        except DeltaError as error:
-            raise self._unreadable(name, version, error) from None
-
     def schema(self, name: str, version: int | None = None) -> pa.Schema:
         """The table's columns."""
         return self._columns(name, None if name in TABLES else self._load(name, version))
-
-    def version(self, name: str) -> int | None:
-        """The table's newest version; None when there is no such table yet."""
-        table = self.snapshot(name)
-        return None if table is None else table.version()
-
-    def recorded(self, name: str, application: str) -> int | None:
-        """The last batch of this application that the table holds."""
-        table = self.snapshot(name)
-        return None if table is None else table.transaction_version(application)
-
-    def files(self, name: str, version: int | None = None) -> list[str]:
-        """The absolute paths of a version's data files, by default the newest version's.
-
-        Raises LakeError if the files alone would give wrong rows, as with deletion vectors.
-        """
-        return sorted(self.partitions(name, version))
-
-    def statistics(self, name: str, version: int | None = None) -> dict[str, dict[str, Any]]:
-        """Return `size_bytes`, `num_records`, `min.COLUMN` and `max.COLUMN` per data file.
-
-        A file with a deletion vector also has `deleted_records`, which `num_records` excludes.
-        """
-        if (table := self.snapshot(name, version)) is None:
-            return {}
-        return {path: dict(file) for path, file in table.files.items()}
-
-    def partitions(self, name: str, version: int | None = None) -> dict[str, parts.PartitionValues]:
-        """Return the values of the partition columns per data file. See `files` for errors."""
-        if (table := self.snapshot(name, version)) is None:
-            return {}
-        features.check_readable(table)
-        return {path: table.partition(path) for path in table.files}
-
-    def history(self, name: str) -> Iterator[dict[str, Any]]:
-        """Yield the `commitInfo` and `version` of the commits that have not expired, newest first.
-
-        Reads the log directly: `DeltaTable.history` finds nothing under a path that contains "#".
-        """
-        for version in range(self.version(name) or 0, -1, -1):
-            if (commit := self.commit_info(name, version)) is None:
-                return
-            yield commit
-
-    def commit_info(self, name: str, version: int) -> dict[str, Any] | None:
-        """Return one entry of `history`; None if the commit has expired or does not exist."""
-        if (actions := delta_log.read_commit(self.path(name), version)) is None:
-            return None
-        return {**delta_log.commit_info(actions), "version": version}
-
-    def removals(self, name: str, after: int) -> tuple[list[str], bool]:
-        """Return other programs' operations after a version that removed rows, and restores.
-
-        They are listed newest first, with whether the history still reaches back that far.
-        """
-        operations, newest = list[str](), self.version(name) or 0
-        for version in range(newest, after, -1):
-            if (actions := delta_log.read_commit(self.path(name), version)) is None:
-                return operations, False
-            if operation := delta_log.removal(actions):
-                operations.append(operation)
-        return operations, newest >= after
-
-    def files_where(self, name: str, keep: Callable[[dict[str, Any]], bool]) -> list[str]:
-        """The files whose statistics `keep` accepts.
-
-        `keep` receives `num_records`, and `min.COLUMN` and `max.COLUMN` for each column that has
-        statistics. See `files` for errors.
-        """
-        if (table := self.snapshot(name)) is None:
-            return []
-        files = sorted(path for path, file in table.files.items() if keep(dict(file)))
-        features.check_readable(table, files)
-        return files
-
-    def rows(self, name: str, version: int | None = None) -> int:
-        """How many rows the table has, from its log. Files without statistics are opened."""
-        if (table := self.snapshot(name, version)) is None:
-            return 0
-        total = 0
-        for path, file in table.files.items():
-            if file["num_records"] is None:
-                with open_input(locate(path)) as opened:
-                    total += pq.read_metadata(opened).num_rows
-            else:
-                total += file["num_records"]
-        return total
-
-    def expired_rows(self, name: str) -> int:
-        """Internal: return how many rows the table's retention has removed."""
-        return self.recorded(name, EXPIRY) or 0
-
-    def rows_ever(self, name: str) -> int:
-        """Internal: return the sum of `rows` and `expired_rows` in one version."""
-        if (table := self.snapshot(name)) is None:
-            return 0
-        return self.rows(name, table.version()) + (table.transaction_version(EXPIRY) or 0)
 
     def batch_files(self, name: str, application: str, batch: int) -> list[str]:
         """The files that one committed batch added, unless a compaction has replaced them."""
@@ -686,43 +528,6 @@ class Lake:
             f"the statistics of table {name} were not repaired, because other programs keep "
             "committing to it; pause them and run again"
         )
-
-    def _missing(self, name: str) -> LakeError:
-        return LakeError(f"the lake {self.root} has no table {name!r} yet")
-
-    def _unreadable(self, name: str, version: int | None, error: DeltaError) -> LakeError:
-        return LakeError(f"{self.path(name)}: version {version} cannot be opened: {error}")
-
-    def _load(self, name: str, version: int | None = None) -> Snapshot | None:
-        known = self._newest.get(name)
-        if known and version in (None, known.version()) and known.is_newest():
-            return known
-        try:
-            table = Snapshot(self.path(name), version)
-        except TableNotFoundError:
-            return None
-        except DeltaError as error:
-            raise self._unreadable(name, version, error) from None
-        if version is None:
-            self._newest[name] = table
-        return table
-
-    def existing(self, name: str, version: int | None = None) -> Snapshot:
-        """Internal: like `snapshot`, but raises LakeError if there is no such table."""
-        if (table := self.snapshot(name, version)) is None:
-            raise self._missing(name)
-        return table
-
-    def snapshot(self, name: str, version: int | None = None) -> Snapshot | None:
-        """Internal: return a version, by default the newest; None if there is no such table."""
-        if (table := self._load(name, version)) is None:
-            return None
-        if name in TABLES and table.metadata().partition_columns:
-            raise LakeError(
-                f"{self.path(name)} uses partition columns, which this reader does not support in "
-                "a built-in table; rewrite the table without them"
-            )
-        return table
 
 
 def spark_schema(name: str) -> "StructType":

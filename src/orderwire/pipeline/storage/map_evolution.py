@@ -7,6 +7,7 @@ import pyarrow.parquet as pq
 
 from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.storage.compaction import merge
+from orderwire.pipeline.storage.snapshot import DELETED
 from orderwire.trace.locations import locate, open_input
 
 _Path = tuple[str, ...]
@@ -18,7 +19,7 @@ def rewrite_outdated(lake: Lake, name: str) -> None:
     if not any((wanted := _map_fields(lake.schema(name, table.version()))).values()):
         return
     outdated = []
-    for file in lake.files(name, table.version()):
+    for file in sorted(path for path, entry in table.files.items() if DELETED not in entry):
         with open_input(locate(file)) as opened:
             stored = _map_fields(pq.read_schema(opened))
         if any(wanted.get(path) != fields for path, fields in stored.items()):
