@@ -138,6 +138,7 @@ class Journal:
         """Return an unused batch number. Its local folders belong to this writer alone."""
         for table in self.tables:
             self.number_after(self.lake.recorded(table, APPLICATION))
+        self.number_after(self._recorded)  # in case the transaction version has expired
         self._claimed_at = self.versions()
         self._claimed += 1
         while self.records.file(self._claimed).exists() or not _create(self.folder(self._claimed)):

@@ -5,8 +5,9 @@ dead-letter files, and a second commit, repeated after a crash, adds them here.
 """
 
 from collections.abc import Collection, Mapping
-from functools import partial
+from functools import partial, reduce
 from itertools import takewhile
+from operator import and_
 
 import pyarrow as pa
 import pyarrow.dataset as ds
@@ -18,6 +19,7 @@ from orderwire.pipeline.ingestion.records import APPLICATION
 from orderwire.pipeline.ingestion.writer import TopicWriter
 from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.lake_files import reported_files
+from orderwire.pipeline.storage.snapshot import TRANSACTION_RETENTION
 from orderwire.pipeline.tables import DEAD_SUFFIX
 from orderwire.pipeline.typed.advice import warn_of_dead_letters
 from orderwire.pipeline.typed.task import DEAD_LETTERS
@@ -57,6 +59,8 @@ def _publish(
         delete(lake, dead_table, f"topic in ({topics}) and batch < {batch}")
     if not files or not lake.batch_folder(dead_table, application, batch).exists():
         return 0  # without the folder, they were compacted or their table was removed
+    if _outlived_transaction(lake, dead_table, application, batch, min(files)):
+        return 0
     write = partial(reported_files, rows=files)
     try:
         added = lake.append_files(dead_table, DEAD_LETTERS, write, application, batch)
@@ -68,6 +72,23 @@ def _publish(
     if added.rows:
         warn_of_dead_letters(added.rows, table, dead_table, added.files)
     return added.rows
+
+
+def _outlived_transaction(
+    lake: Lake, dead_table: str, application: str, batch: int, file_name: str
+) -> bool:
+    """Return whether a batch's file was published, although its transaction version has expired."""
+    table = lake.snapshot(dead_table)
+    if table is None or TRANSACTION_RETENTION not in table.metadata().configuration:
+        return False
+    if table.transaction_version(application) is not None:
+        return False
+    if not (file := lake.batch_folder(dead_table, application, batch) / file_name).exists():
+        return True  # it was compacted, and then vacuumed
+    identity = ["topic", "partition", "offset", "batch"]
+    (first,) = parquet_dataset([str(file)], DEAD_LETTERS).head(1, identity).to_pylist()
+    same = reduce(and_, (ds.field(column) == value for column, value in first.items()))
+    return bool(table.files and parquet_dataset([*table.files], DEAD_LETTERS).count_rows(same))
 
 
 def delete(lake: Lake, dead_table: str, predicate: str) -> None:
