@@ -1,9 +1,11 @@
 """Gaps in the sequence numbers of Sparkplug nodes."""
 
 import math
+import random
 
 import pytest
 from registry_harness.sparkplug import metric, payload
+from registry_harness.sparkplug_sessions import REORDERINGS, delayed, sessions, shuffled
 
 from orderwire.bridges.adapter import Selection
 from orderwire.bridges.mqtt.packets import Message
@@ -22,6 +24,12 @@ class Node:
         topic = f"spBv1.0/hall/{kind}/{name}" + "/pump" * kind.startswith("D")
         data = payload(metric("x" * 200, value=3), sent_ms=1_710_000_000_123, seq=seq)
         return self.sequences.check(Message(0, 0, retain, False, topic, data), 0)
+
+    def receive(self, sent, step_s=0.005):
+        for at, each in enumerate(sent):
+            self.sequences.check(each.as_mqtt(), at * step_s)
+            self.sequences.expire(at * step_s)
+        return self.lost()
 
     def lost(self, now_s=math.inf):
         self.sequences.expire(now_s)
@@ -50,6 +58,42 @@ def test_only_missing_numbers_count_as_lost(numbers, lost):
         node.send("NDATA", at % 256, name="other")
         node.send("NCMD", 99)
     assert node.lost(REORDER_S) == lost
+
+
+@pytest.mark.parametrize("step_ms", [1, 0])
+@pytest.mark.parametrize("case", REORDERINGS)
+def test_reordering_around_a_birth_is_no_loss_and_hides_none(case, step_ms, caplog):
+    lengths, delays = REORDERINGS[case]
+    arriving = delayed(sent := sessions(*lengths, step_ms=step_ms), delays)
+    assert (Node().receive(arriving), caplog.messages) == (0, [])
+    assert Node().receive(each for each in arriving if each not in sent[-4:-2]) == 2
+
+
+def test_shuffled_sessions_have_exactly_their_losses():
+    for seed in range(60):
+        rng = random.Random(seed)
+        sent = sessions(*(rng.choice([0, 1, 5, 40, 254, 255, 256, 300]) for _ in range(3)))
+        # A loss at the end of a session leaves no gap.
+        inner = [sent[at] for at in range(len(sent) - 1) if sent[at].name and sent[at + 1].name]
+        lost = set(rng.sample(inner, min(len(inner), seed % 4)))
+        arriving = [each for each in shuffled(sent, rng, 12) if each not in lost]
+        assert Node().receive(arriving) == len(lost), seed
+
+
+@pytest.mark.parametrize("set_back_ms", [30_000, -3_600_000])
+def test_a_clock_that_is_set_at_a_rebirth_is_no_loss(set_back_ms):
+    for delays in ({}, {22: 4, 23: 4}):
+        assert Node().receive(delayed(sessions(20, 20, set_back_ms=set_back_ms), delays)) == 0
+
+
+def test_a_message_may_be_overtaken_by_more_than_all_numbers():
+    assert Node().receive(delayed(sessions(900), {6: 700}), step_s=0.001) == 0
+
+
+def test_a_lost_birth_and_a_message_after_its_timeout_count_once():
+    sent = sessions(50, 20)
+    assert Node().receive(sent[:52] + sent[53:]) == 1
+    assert Node().receive(delayed(sent, {6: 30}), step_s=0.1) == 1
 
 
 def test_a_rebirth_and_an_old_retained_birth_are_no_loss():

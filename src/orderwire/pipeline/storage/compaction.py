@@ -178,7 +178,9 @@ def merge(lake: Lake, name: str, table: Snapshot, groups: Sequence[Sequence[str]
 
     with ThreadPoolExecutor(min(THREADS_MAX, os.cpu_count() or 1)) as pool:
         actions = [action for each in pool.map(replace, groups) for action in each]
+
+    def is_unaffected(newer: Snapshot) -> bool:
+        return all(file in newer.files and DELETED not in newer.files[file] for file in replaced)
+
     if actions:
-        lake.commit_actions(
-            name, table, actions, is_unaffected=lambda newer: replaced <= newer.files.keys()
-        )
+        lake.commit_actions(name, table, actions, is_unaffected=is_unaffected)

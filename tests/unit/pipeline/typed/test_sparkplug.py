@@ -27,8 +27,11 @@ from registry_harness.sparkplug import (
     metric,
     payload,
 )
+from registry_harness.sparkplug_sessions import REORDERINGS, delayed, sessions, shuffled
 
+from orderwire.bridges.mqtt.sparkplug import Sequences
 from orderwire.bridges.names import topic_name
+from orderwire.bridges.report import Report
 from orderwire.persistence.names import kafka_name
 from orderwire.persistence.records import HEADER, RecordHeader, encode_header, with_correction
 from orderwire.pipeline.errors import LakeError
@@ -62,13 +65,28 @@ class Plant:
         name = "STATE/scada" if kind == "STATE" else f"Hall 1/{kind}/edge{device}"
         return kafka_name(topic_name(f"spBv1.0/{name}"))
 
-    def publish(self, kind, *metrics, value=None, time_ms=None, burst=None, **more):
+    def publish(self, kind, *metrics, value=None, time_ms=None, burst=None, headers=(), **more):
         self.client.create(topic := self.topic(kind), 1)
         self.client.append(topic, 0, payload(*metrics, **more) if value is None else value)
         header = burst and encode_header(RecordHeader(1, 1, 1, "", topic, "", 5, number=burst))
         log = self.client.logs[TopicPartition(topic, 0)]
         pairs = ((HEADER, header),) if header else ()
-        log[-1] = replace(log[-1], time_ms=time_ms or next(self.clock), pairs=pairs)
+        log[-1] = replace(log[-1], time_ms=time_ms or next(self.clock), pairs=(*pairs, *headers))
+
+    def receive(self, arriving, *, checked=True):
+        """Log messages, with the headers of a bridge that checks their order."""
+        sequences = Sequences(Report(), lambda _: checked)
+        for at, each in enumerate(arriving):
+            headers = sequences.headers(each.as_mqtt(), at / 1_000)
+            self.publish(each.kind, value=each.data, headers=headers.items())
+
+    def check_names(self, sent):
+        found = {}
+        for kind in {each.kind for each in sent if each.name}:
+            rows, reasons = self.decode(kind, "long_value", "name")
+            assert reasons == {}
+            found.update(rows)
+        assert found == {at: each.name for at, each in enumerate(sent) if each.name}
 
     def decode(self, kind, *columns):
         """Return the chosen columns of a topic's rows, and the reasons by offset."""
@@ -218,6 +236,58 @@ def test_an_obsolete_birth_is_not_used(plant, kind, value, reason):
     rows, reasons = plant.decode("DDATA", "name")
     assert rows == [("a",)] * (1 if reason else 2)
     assert not reason or reason in reasons[1]
+
+
+@pytest.mark.parametrize(("step_ms", "checked"), [(1, True), (1, False), (0, True)])
+@pytest.mark.parametrize("case", REORDERINGS)
+def test_reordered_data_takes_the_names_of_its_own_birth(plant, case, step_ms, checked):
+    lengths, delays = REORDERINGS[case]
+    plant.receive(delayed(sent := sessions(*lengths, step_ms=step_ms), delays), checked=checked)
+    plant.check_names(sent)
+
+
+@pytest.mark.ci_cases("0", "1", "2", "3")
+@pytest.mark.parametrize("seed", range(40))
+def test_shuffled_sessions_keep_their_names(plant, seed):
+    rng = random.Random(seed)
+    sent = sessions(*(rng.choice([0, 1, 5, 40, 254, 255, 256, 300]) for _ in range(3)))
+    plant.receive(shuffled(sent, rng, 12), checked=seed % 2 == 0)
+    plant.check_names(sent)
+
+
+@pytest.mark.parametrize("checked", [True, False])
+@pytest.mark.parametrize("clock", [{"step_ms": 0}, {"set_back_ms": 30_000}])
+def test_a_wrong_clock_does_not_reorder_messages(plant, clock, checked):
+    plant.receive(sent := sessions(20, 20, **clock), checked=checked)
+    plant.check_names(sent)
+
+
+def test_a_will_may_overtake_data_but_ends_a_session_without_a_birth(plant):
+    sent = sessions(10, 2)
+    will = sent[0]._replace(kind="NDEATH", data=payload(session(0)))
+    plant.receive([*sent[:10], will, *sent[10:12], *sent[14:]])
+    rows, reasons = plant.decode("DDATA", "name")
+    assert (rows, list(reasons)) == ([("D0",)] * 8, [8, 9])
+
+
+@pytest.mark.parametrize("saved_without_types", [False, True])
+def test_a_template_parameter_takes_its_type_from_the_birth(plant, saved_without_types):
+    def motor(name, alias, more, **parameters):
+        listed = (field(1, key) + field(2, t) + field(3, v) for key, (t, v) in parameters.items())
+        return metric(
+            name, alias, name and 19, b"".join(field(3, p) for p in listed) + more, TEMPLATE
+        )
+
+    plant.publish("NBIRTH", motor("Motor", None, field(5, 1), poles=(5, 2), trim=(5, 0)))
+    plant.publish("DBIRTH", motor("m1", 1, field(4, "Motor"), trim=(INT32, 0)))
+    plant.publish("DDATA", motor(None, 1, b"", trim=(None, 2**32 - 1), poles=(None, 4)))
+    plant.decode("DDATA")
+    for file in (plant.folder / FOLDER).iterdir() if saved_without_types else ():
+        saved = json.loads(file.read_bytes()) | {"reads_parameters": False}
+        saved["metrics"] = {key: [m[:5] for m in own] for key, own in saved["metrics"].items()}
+        file.write_text(json.dumps(saved))
+    [(name, value)], reasons = plant.decode("DDATA", "name", "json_value")
+    assert (name, json.loads(value)["parameters"], reasons) == ("m1", {"trim": -1, "poles": 4}, {})
 
 
 def test_a_rebirth_at_the_time_of_a_record_is_not_guessed(plant):

@@ -14,16 +14,16 @@ import pyarrow.compute as pc
 from orderwire.kernel.names import decode
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.persistence.names import split_key
-from orderwire.persistence.records import HEADER
 from orderwire.pipeline.typed import kinds
 from orderwire.pipeline.typed.kinds import Kind
 from orderwire.pipeline.typed.source_columns import Sourced
 from orderwire.pipeline.typed.sparkplug.births import (
     NAMESPACE,
     Birth,
+    Definition,
     History,
     Lifecycle,
-    arrival,
+    event_at,
     lifecycle_of,
 )
 from orderwire.pipeline.typed.sparkplug.payloads import (
@@ -132,8 +132,8 @@ class MetricRows:
         payload, complete = parse(record["value"])
         birth = Birth(f"{kind} messages must name their metrics and data types")
         if kind.endswith(("DATA", "CMD")):
-            header = {each["key"]: each["value"] for each in record["headers"] or ()}.get(HEADER)
-            birth = lifecycle.birth_at(arrival(header, record["timestamp_ms"], payload.timestamp))
+            headers = {each["key"]: each["value"] for each in record["headers"] or ()}
+            birth = lifecycle.birth_of(event_at(payload, headers, record["timestamp_ms"]))
         message = _Message(birth, complete, kind.endswith("BIRTH"))
         if payload.HasField("seq") and payload.seq < 2**63:
             shared["seq"] = payload.seq
@@ -212,6 +212,8 @@ class _Message:
             row["is_historical"], row["is_transient"] = own
             number = metric.datatype or (defined.datatype if defined else 0)
             try:
+                if metric.template.parameters:
+                    self._type_parameters(metric.template, defined)
                 row |= _value_columns(metric, number, defined.properties if defined else {})
             except (UndecodableError, ValueError) as error:
                 # A missing birth can explain the error, and then the names are in doubt too.
@@ -231,6 +233,12 @@ class _Message:
                 yield row
             if members:
                 yield from self.rows(members, name, row["timestamp"], own)
+
+    def _type_parameters(self, template: Any, defined: Definition | None) -> None:
+        """Only a birth has to give the data types of a template's parameters."""
+        types = self.birth.parameter_types(defined, template.template_ref)
+        for parameter in template.parameters:
+            parameter.datatype = parameter.datatype or types.get(parameter.name, 0)
 
 
 def _value_columns(metric: Any, number: int, property_types: dict[str, int]) -> _Row:

@@ -22,6 +22,7 @@ from orderwire.pipeline.typed.sparkplug.births import (
     lifecycle_of,
     origin_of,
 )
+from orderwire.pipeline.typed.sparkplug.payloads import DATATYPES
 from orderwire.trace.locations import Location, put
 
 FOLDER = "_sparkplug"
@@ -87,9 +88,7 @@ def _update(
     refuse_unanswered(partitions, bounds)
     known = position.ends if topic_id == position.topic_id else {}
     ends = {where.partition: marks.high for where, marks in bounds.items()}
-    reread = not position.reads_latin1 and any(
-        not event.metrics for history in histories.values() for event in history.events
-    )
+    reread = any(_is_outdated(each, position) for each in histories.values())
     if ends == known and not reread:
         return False
     added: dict[str, list[Event]] = defaultdict(list)
@@ -108,13 +107,22 @@ def _update(
                 )
     for name, events in added.items():
         history = histories[name]
-        history.events = _newest([*history.events, *events])
+        again = {event.at for event in events} if reread else set()
+        history.events = _newest([*(e for e in history.events if e.at not in again), *events])
         history.metrics = {
             e.metrics: history.metrics[e.metrics] for e in history.events if e.metrics
         }
     position.topic_id, position.ends = topic_id, ends
-    position.reads_latin1 = True
+    position.reads_latin1 = position.reads_parameters = True
     return True
+
+
+def _is_outdated(history: History, position: History) -> bool:
+    """Return whether an earlier release has left out a part of these births."""
+    if not position.reads_latin1 and not all(event.metrics for event in history.events):
+        return True
+    types = (each.datatype for metrics in history.metrics.values() for each in metrics)
+    return not position.reads_parameters and "Template" in map(DATATYPES.get, types)
 
 
 def _newest(events: Iterable[Event]) -> list[Event]:
