@@ -33,7 +33,7 @@ _SKIP = "Pass --skip-bad-records to save such records in LAKE/_rejected and cont
 _ADVICE = {"TraceError": _SKIP, "TraceVersionError": _SKIP}
 _TYPED_OPTIONS = (
     *("declared_only", "epoch_unit", "base64_decimals", "dead_letters_max"),
-    *("retry_dead_letters", "partition_by", "upsert"),
+    *("retry_dead_letters", "partition_by", "upsert", "freeze_types"),
     *("decimal_comma", "charset", "time_field", "time_zone", "bad_fields", "csv_delimiter"),
     *(
         "schema_registry",
@@ -175,7 +175,7 @@ def _ingest_files(
         "Files instead of topics": "--file --types --robot",
         "Decoding": "--format --schema* --key-schema-file --message-type --unframed --decode-keys "
         "--declared-only --epoch-unit --base64-decimals --decimal-comma --charset --time-* "
-        "--csv-delimiter --bad-fields --dead-letters-max --retry-dead-letters",
+        "--csv-delimiter --bad-fields --dead-letters-max --retry-dead-letters --freeze-types",
         "Expert: batches and maintenance": "--rows-max --retain-hours --override-retention "
         "--target-mib "
         "--no-maintenance",
@@ -333,6 +333,12 @@ def _ingest_files(
     type=click.Choice(["reject", "null"]),
     help="A value that does not fit its declared type makes the record a dead letter (reject, the "
     "default), or becomes null, with the record in _raw.",
+)
+@click.option(
+    "--freeze-types/--no-freeze-types",
+    default=None,
+    help="Never change a stored type, so that no record rewrites the table under its streaming "
+    "readers. New numeric fields start as double. The table remembers it.",
 )
 @click.option(
     "--csv-delimiter",
@@ -560,11 +566,14 @@ def command(
     if as_json:
         emit_json(
             {"lake": str(lake.root), "added": added, "versions": versions, "skipped": skipped}
+            | {"strays": service.strays}
         )
         return
     printed = Table("table", "rows added", "version")
     for name, rows in added.items():
         printed.add_row(name, f"{rows:,}", str(versions.get(name, "–")))
     plain_console().print(printed)
+    for name, count in service.strays.items():
+        emit(f"{name}: {count:,} stray values are beside their column, as in NAME__text")
     for each in skipped:
         emit(f"skipped {each}")

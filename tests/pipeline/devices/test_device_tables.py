@@ -37,7 +37,7 @@ def test_tags_of_mixed_types_keep_their_numbers(table, caplog):
     tags = {"speed": 630, "count": 1200, "state": "RUN"}
     payload = json.dumps({"values": [{"id": name, "v": v} for name, v in tags.items()]}).encode()
     table.ingest(payload)
-    assert "--bad-fields null" in warnings(caplog, "field values.v")[0]
+    assert "--bad-fields null" in warnings(caplog, "'values.v__text'")[0]
     assert table.ingest(payload, schema=struct(values=types.ArrayType(struct(v=DOUBLE)))) == (0, 1)
     assert table.reasons() == ["$.values[].v: 'RUN' does not fit type double"]
     assert "--bad-fields null" in warnings(caplog, "undecodable")[0]

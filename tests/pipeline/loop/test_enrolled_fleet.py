@@ -167,7 +167,7 @@ def test_extreme_status_records_stop_neither_the_ingest_nor_its_report(site):
     assert {gap["source"] for gap in json.loads(printed)["gaps"]} == {source}
 
 
-def test_a_stored_column_keeps_its_type_until_the_operator_retries(site):
+def test_a_robots_values_change_no_stored_type(site):
     large = 2**60 + 1
     value = f'{{"x": 1, "y": 1, "at": {large}, "to": {large}, "p": {{"z": [1]}}}}'
     site.log("good", "pos", value=value)
@@ -183,13 +183,18 @@ def test_a_stored_column_keeps_its_type_until_the_operator_retries(site):
     ):
         site.log("bad", "pos", value=value)
     site.log("good", "pos", value='{"x": 2, "y": 2.5, "p": {"z": [2], "new": true}}')
-    assert site.ingest() == {"pos": 1, "pos_dead_letters": 6}
-    assert [site.column("pos", name) for name in ("x", "y", "at", "p")] == [
-        [1, 2],
-        [1.0, 2.5],
-        [large, None],
-        [{"z": [1], "new": None}, {"z": [2], "new": True}],
-    ]
-    assert site.gaps().total() == 6
-    assert site.ingest(retry_dead_letters=True) == {"pos": 6}
-    assert site.column("pos", "x")[:2] == ["1", '"far"']
+    assert site.ingest() == {"pos": 7}
+    x, y, at = ([v for v in site.column("pos", name) if v is not None] for name in ("x", "y", "at"))
+    assert (x, y, at) == ([1, 2], [1.0, 2.5], [large])
+    assert "far" in site.column("pos", "x__text")
+    assert site.gaps().total() == 0
+
+
+def test_a_schema_changes_no_stored_type_until_the_operator_retries(site):
+    for robot, kind, value in (("good", "integer", "1"), ("bad", "boolean", "true")):
+        schema = json.dumps({"type": "object", "properties": {"x": {"type": kind}}})
+        site.log(robot, "pos", value=f'{{"x": {value}}}', headers={SCHEMA_HEADER: schema})
+        site.ingest()
+    assert (site.column("pos", "x"), site.gaps().total()) == ([1], 1)
+    assert site.ingest(retry_dead_letters=True) == {"pos": 1}
+    assert site.column("pos", "x") == ["1", "true"]

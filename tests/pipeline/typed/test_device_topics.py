@@ -64,7 +64,7 @@ def rows(lake, table, *columns):
     return [tuple(map(row.__getitem__, columns)) for row in stored]
 
 
-def test_text_by_mqtt_names(ingest, publish, lake, caplog):
+def test_text_by_mqtt_names(ingest, publish, lake):
     hall = f"/hall {uuid.uuid4().hex[:8]}"
     publish(*((f"{hall}/temp", each) for each in (b"true", b"21.50", b"")))
     assert ingest("--topic", f"{hall}/+", "--table=text", "--format=text") == (3, 0)
@@ -75,7 +75,6 @@ def test_text_by_mqtt_names(ingest, publish, lake, caplog):
     ]
     assert ingest("--topic", f"{hall}/temp", "--table=numbers") == (3, 0)
     assert rows(lake, "numbers", "value", "value_text")[:2] == [(None, "true"), (21.5, None)]
-    assert "are in column value_text" in caplog.text
 
 
 def test_sparkplug_aliases_across_runs_rebirths_and_retention(ingest, publish, lake, servers):

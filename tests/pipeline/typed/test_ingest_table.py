@@ -162,12 +162,12 @@ def test_new_fields_evolve_the_table(orders):
     orders.ingest()
     orders.write({"id": 1, "to": {"City": 7}, "lines": [{"m": [2]}], "at": "2024-01-01", **odd})
     orders.ingest(schema="at timestamp_ntz")
-    columns = ("id", "to", "lines", "e", "E_2", "_offset_2", "a.b c=`é`", "_2", "at")
+    columns = ("id", "to", "lines", "e", "E__upper", "_offset_2", "a.b c=`é`", "_2", "at")
     expected = [
-        (0, {"city": "Oslo", "City_2": None}, [{"n": 1, "m": None}], *odd.values(), None),
+        (0, {"city": "Oslo", "City__title": None}, [{"n": 1, "m": None}], *odd.values(), None),
         (
             1,
-            {"city": None, "City_2": 7},
+            {"city": None, "City__title": 7},
             [{"n": None, "m": [2]}],
             *odd.values(),
             datetime(2024, 1, 1),
@@ -182,15 +182,16 @@ def test_new_fields_evolve_the_table(orders):
 
 def test_tasks_agree_on_the_inferred_types(orders, monkeypatch):
     monkeypatch.setattr("orderwire.pipeline.ingestion.shares.ONE_TASK_ROWS_MAX", 0)
-    orders.write({"id": "x"}, {"id": 0, "price": 1.5, "E": 1})
-    orders.write({"id": 1, "price": 1, "e": 2}, {"id": 2}, partition=1)
-    assert orders.ingest() == TableIngested(4, 0)
-    assert orders.rows("id", "price", "E", "e_2") == [
-        ('"x"', None, None, None),
-        ("0", 1.5, 1, None),
-        ("1", 1.0, None, 2),
-        ("2", None, None, None),
-    ]
+    orders.write({"id": 0, "price": 1, "E": 1}, {"id": 1}, partition=1, timestamp=EARLIER_MS)
+    orders.write({"id": "x"}, {"id": 2, "price": 1.5, "e": 2})
+    assert orders.ingest() == TableIngested(4, 0, strays=1)
+    rows = orders.rows("_partition", "id", "id__text", "price", "E", "e__lower")
+    assert {row[1:] for row in rows} == {
+        (0, None, 1.0, 1, None),
+        (1, None, None, None, None),
+        (None, "x", None, None, None),
+        (2, None, 1.5, None, 2),
+    }
 
 
 def crashing(monkeypatch, doomed, attempt):
@@ -215,14 +216,14 @@ def test_types_widen_exactly_once(orders, monkeypatch):
     for doomed in ("widen", "ingest"):
         crashing(monkeypatch, lambda _, by, doomed=doomed: by.startswith(doomed), orders.ingest)
         vacuum(orders.lake, TABLE, 0)
-    assert orders.ingest() == TableIngested(1, 1)  # the table remembers the declaration
-    assert orders.rows("id", "celsius", "big") == [(0, 20.0, str(2**53 + 1)), (1, 20.5, "0.5")]
+    assert orders.ingest() == TableIngested(1, 1, strays=1)  # it remembers the declaration
+    assert orders.rows("id", "celsius", "big") == [(0, 20.0, 2**53 + 1), (1, 20.5, None)]
     orders.ingest(schema="n decimal(5, 2)")
     assert orders.rows("id", "n") == [(0, Decimal("1.00")), (1, None)]
 
 
 def test_dead_letters_are_limited_and_retried_exactly_once(orders, monkeypatch):
-    orders.write({"id": 0, "at": "2024-03-09"}, {"id": 1, "at": 1_000, "more": 1}, "junk")
+    orders.write({"id": 0, "at": "2024-03-09"}, {"id": 1, "at": 1_000, "more": 1}, "{junk")
     options = {"schema": "id long, at timestamp", "declared_only": True}
     with pytest.raises(DeadLetterLimitError, match=r"limit of 1, such as .* offset 1 \(\$\.at"):
         orders.ingest(**options, dead_letters_max=1)
@@ -233,7 +234,7 @@ def test_dead_letters_are_limited_and_retried_exactly_once(orders, monkeypatch):
         crashing(monkeypatch, lambda name, _, doomed=doomed: name == doomed, retry)
     assert retry().rows == 0
     assert orders.rows("id", "at")[1:] == [(1, datetime(1970, 1, 1, 0, 0, 1, tzinfo=UTC))]
-    assert orders.rows("value", table=DEAD) == [(b"junk",)]
+    assert orders.rows("value", table=DEAD) == [(b"{junk",)]
     assert "more" not in orders.lake.schema(TABLE).names
     orders.lake.delta(TABLE).restore(before)
     with pytest.raises(LakeError, match="restored to a version before dead letters"):
@@ -289,7 +290,7 @@ def test_a_transform_sees_each_record_once(orders):
 
     orders.write({"lines": [1, 2], "note": "a"}, {"lines": []})
     assert orders.ingest(transform=lines) == TableIngested(2, 0)
-    orders.write({"lines": [3]}, b"junk")
+    orders.write({"lines": [3]}, b"{junk")
     with pytest.raises(LakeError, match=r"orders\.line has type int64, not string"):
         orders.ingest(transform=lambda rows: rows.selectExpr("note line"))
     assert orders.ingest(transform=lines) == TableIngested(1, 1)

@@ -66,7 +66,7 @@ def test_types_change_through_a_transform(lake, ingest, avro):
     at, u = (logical("long", "timestamp-millis"), 0), (["long", "string"], "a")
     new = avro(**same, t=(MICROS, 1_000), u=u, at=at, n=("boolean", True))
     assert ingest(new, transform=transform) == (1, 0)
-    assert columns(lake, "level") == [[None, "1", '"high"', None]]
+    assert columns(lake, "level") == [[None, 1, None, None]]
     assert [each[::3] for each in columns(lake, "_type_name", "id", "t", "u", "at", "renamed")] == [
         ["Order"] * 2,
         [1] * 2,
@@ -91,11 +91,11 @@ def test_a_transform_does_not_hide_a_change_of_unit(lake, ingest, avro):
 @pytest.mark.ci_cases
 @pytest.mark.parametrize("transform", [None, lambda rows: rows])
 def test_a_declaration_narrows_a_column(spark, lake, ingest, transform):
-    ingest(b'{"price": 1.5}', b'{"price": "n/a"}', transform=transform)
+    ingest(b'{"price": "low"}', b'{"price": 1.5}', transform=transform)
     assert ingest(
         b'{"price": 2}', b'{"price": []}', schema="price double", transform=transform
     ) == (1, 1)
-    assert columns(lake, "price", "_raw") == [[1.5, None, 2], [None, b'{"price":"n/a"}', None]]
+    assert columns(lake, "price", "_raw") == [[None, 1.5, 2], [b'{"price":"low"}', None, None]]
     assert lake.read(spark, "t").where("price > 1").count() == 2
 
 

@@ -11,7 +11,7 @@ from lake_harness.inline_spark import inline_spark
 from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.lake_files import reported_files, reset_folder
 from orderwire.pipeline.storage.parts import PartWriter
-from orderwire.pipeline.typed import kinds, landing
+from orderwire.pipeline.typed import evolution, kinds, landing
 from orderwire.pipeline.typed.encodings.sources import SchemaSources
 from orderwire.pipeline.typed.target import Target
 from orderwire.pipeline.typed.task import RECORD, DecodeTask
@@ -63,7 +63,7 @@ class Table:
                 kind, done = run.decode(task, parts)
                 if not (inexact := run.prepare(task.schema(kind), kind)):
                     break
-                task = replace(task, kind=landing.as_text(kind, inexact))
+                task = replace(task, kind=evolution.loosened(kind, inexact))
         files = {name: rows for each in done for name, rows in each.files.items()}
         write = partial(reported_files, rows=files)
         self.lake.append_files("t", task.schema(kind), write, "test", self.offset)

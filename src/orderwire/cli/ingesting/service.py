@@ -37,6 +37,11 @@ class IngestService:
             return ["starting"]
         return [progress.outage] if progress.outage else []
 
+    @property
+    def strays(self) -> dict[str, int]:
+        """The values that this run has stored beside their field's column, by table."""
+        return self._progress.strays if self._progress else {}
+
     def metrics(self) -> list[Family]:
         """Return the lag and the totals of this run, once they are known."""
         if (progress := self._progress) is None:
@@ -46,6 +51,7 @@ class IngestService:
         tables = sorted({name.removesuffix(SUFFIX) for name in progress.rows})
         rows = {name: progress.rows.get(name, 0) for name in tables}
         dead = {name: progress.rows.get(name + SUFFIX, 0) for name in tables}
+        strays = {name: progress.strays.get(name, 0) for name in tables}
         skipped = {"gap": 0, "bad_record": 0, "corrupt": 0}
         for each in progress.skipped:
             skipped[each.reason] += each.records
@@ -55,6 +61,7 @@ class IngestService:
             gauge("ingest_lag_seconds", "Time since the tables were last complete.", lag_s),
             counter("ingest_rows", "Rows added.", by("table", rows)),
             counter("ingest_dead_letters", "Undecodable records.", by("table", dead)),
+            counter("ingest_stray_values", "Values beside their column.", by("table", strays)),
             counter("ingest_skipped_records", "Records left out.", by("reason", skipped)),
             counter("ingest_batches", "Batches committed.", progress.batches),
         ]

@@ -91,4 +91,5 @@ class FleetTable:
                 append, number, {}, account=account, dead_letters=staged.dead_letters, **fields
             )
             self._totals.rows[landing.table] += added.rows
+            self._totals.strays[landing.table] += staged.strays
             self._totals.rows[landing.dead_table] += dead_letters.publish_last(journal)

@@ -268,5 +268,6 @@ class Loop:
                 lag_records=self._lag,
                 caught_up_at=self._caught_up_at,
                 outage=self._outage,
+                strays=dict(+self.totals.strays),
             )
             self.on_progress(progress)

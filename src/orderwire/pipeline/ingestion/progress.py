@@ -12,6 +12,7 @@ class Totals:
 
     def __init__(self) -> None:
         self.rows: Counter[str] = Counter()
+        self.strays: Counter[str] = Counter()
         self.skipped: list[Skipped] = []
         self.batches = 0
 
@@ -31,3 +32,5 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     """The `time.time()` of the last poll whose records are all committed, or else of the start."""
     outage: str
     """Why the ingest is waiting for the brokers or the object store; empty if it is not."""
+    strays: dict[str, int] = {}
+    """Values that this run has stored beside their field's column, by table."""

@@ -12,11 +12,12 @@ from dataclasses import dataclass, field
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.pipeline.typed.kinds import Kind, is_stored
+from orderwire.pipeline.typed.kinds import VALUE_TEXT, Kind, is_stored, split_key
 from orderwire.trace.locations import Location, parquet_dataset
 
 _LOG = logging.getLogger(__name__)
 UNREADABLE, AMBIGUOUS, OVERSIZED = "unreadable ", "ambiguous ", "oversized "
+STRAY = "stray "
 NO_TIME, WRONG_TIME, UNSURE_TIME = "no time ", "wrong time ", "unsure time "
 _NUMBERS, _WORDS = "numbers ", "words "
 REPEAT_S = 600
@@ -30,7 +31,11 @@ _WARNINGS = {
     AMBIGUOUS: "{count} local times in {names} were repeated or skipped by a change of the clocks. "
     "They have the offset from before the change, and their rows have the record in _raw",
     OVERSIZED: "{count} records have more fields than the table has room for, and are kept in "
-    "_raw. Declare the fields that you need with --schema, or leave out their topics",
+    "_raw. Declare the fields that you need with --schema, or leave out their topics with "
+    "--exclude",
+    STRAY: "{count} values are placeholders, or have another type than their field's column, and "
+    "are stored beside it in {names}. If a column has the wrong type, declare it with --schema and "
+    "--bad-fields null",
     NO_TIME: "{count} rows have no time in {names}, so their _time is the record's time",
     WRONG_TIME: "{count} times in {names} are unreadable, before 2001 or more than a day after "
     "their record's time, so their rows' _time is the record's time. Check the devices' clocks",
@@ -64,9 +69,9 @@ def _are_numbers(texts: pa.ChunkedArray) -> bool:
 def _text_columns(
     columns: Sequence[pa.ChunkedArray], struct: Kind, prefix: str
 ) -> Iterator[tuple[str, pa.ChunkedArray]]:
-    stored = [(name, kind) for name, kind in struct.fields.values() if is_stored(kind)]
-    for values, (name, kind) in zip(columns, stored, strict=True):
-        if kind.written:
+    stored = [(key, *field) for key, field in struct.fields.items() if is_stored(field[1])]
+    for values, (key, name, kind) in zip(columns, stored, strict=True):
+        if kind.written or split_key(key)[1] or prefix + key == VALUE_TEXT:
             continue
         while kind.name == "array" and kind.element:
             values, kind = pc.list_flatten(values), kind.element
@@ -108,6 +113,11 @@ class Advice:
                 self._warned_at[prefix] = now
                 text = warning.format(count=self._totals[prefix], names=_listed(counts))
                 _LOG.warning("table %s: so far, %s", table, text)
+
+
+def stray_count(of_tasks: Iterable[Counter[str]]) -> int:
+    """Return how many values of a batch are in stray columns."""
+    return sum(sum(_with_prefix(notes, STRAY).values()) for notes in of_tasks)
 
 
 def _with_prefix(notes: Counter[str], prefix: str) -> dict[str, int]:

@@ -1,7 +1,7 @@
 """Shares a table's columns among its records, so that large documents leave some for the others."""
 
 import sys
-from collections.abc import Iterable
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
@@ -32,15 +32,18 @@ def with_oversized(table: Kind, record: Kind) -> Kind:
     return widen(widened, replace(record, fields=scalars), LARGE_FIELDS_MAX)
 
 
-def combined(table: Kind, of_tasks: Iterable[Kind]) -> Kind:
-    """Merge the types that the tasks of a batch have reached.
+def combined(table: Kind, of_tasks: Sequence[tuple[int, Kind]]) -> Kind:
+    """Merge the types that the tasks of a batch have reached, given each one's number of rows.
 
     Each task has applied the limit only to its own records. One whose fields no longer fit is left
-    out, and so runs again with the result. The first task that adds fields is never left out.
+    out, and so runs again with the result. The largest task that adds fields is never left out.
     """
-    initial = field_count(table)
-    for kind in of_tasks:
-        before, needed = field_count(table), field_count(widen(table, kind, sys.maxsize))
+    initial, trial, kept = field_count(table), table, []
+    for at, (_, kind) in sorted(enumerate(of_tasks), key=lambda each: -each[1][0]):
+        before, needed = field_count(trial), field_count(widen(trial, kind, sys.maxsize))
         if before == initial or needed <= LARGE_FIELDS_MAX or needed - before <= LARGE_FIELDS:
-            table = widen(table, kind, FIELDS_MAX)
+            trial = widen(trial, kind, FIELDS_MAX)
+            kept.append(at)
+    for at in sorted(kept):  # the order of the log, even if timestamps go backwards
+        table = widen(table, of_tasks[at][1], FIELDS_MAX)
     return table

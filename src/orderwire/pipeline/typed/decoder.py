@@ -6,24 +6,24 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from decimal import Decimal
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.json
-from msgspec.structs import replace
 
-from orderwire.pipeline.typed import column_limit
-from orderwire.pipeline.typed.advice import OVERSIZED
+from orderwire.pipeline.typed import column_limit, kinds
+from orderwire.pipeline.typed.advice import OVERSIZED, STRAY
 from orderwire.pipeline.typed.evolution import Writer, with_writer
+from orderwire.pipeline.typed.inference import bare_payloads, screening
+from orderwire.pipeline.typed.inference.places import Places
+from orderwire.pipeline.typed.inference.rules import Inference, is_placeholder
 from orderwire.pipeline.typed.kinds import (
     DECIMAL_DIGITS,
     EPOCH_MICROSECONDS,
     FIELDS_MAX,
-    NUMBERS,
     SCALARS,
-    VALUE,
     VALUE_TEXT,
     Kind,
     arrow_fields,
@@ -33,22 +33,12 @@ from orderwire.pipeline.typed.kinds import (
     widen,
 )
 from orderwire.pipeline.typed.numbers import joined_lines, rounded_records
-from orderwire.pipeline.typed.spellings import is_non_finite
 from orderwire.pipeline.typed.text_values import parse_text
-from orderwire.pipeline.typed.values import (
-    Converter,
-    UndecodableError,
-    infer,
-    parse,
-    parse_leniently,
-    to_json,
-)
+from orderwire.pipeline.typed.values import Converter, UndecodableError, parse, parse_leniently
 
 PIECES = 8
 _BULK_ROWS_MIN = 64
 _PLAIN_NAME = re.compile(r"\w+", re.ASCII)
-_PLAIN_TEXT = re.compile(rb"[^{\0-\x1f][^\0-\x08\x0e-\x1f]*")
-_BARE_COMMA = re.compile(rb'"\s*:\s*-?\d+,\d+\s*[,}]|^\s*-?\d+,\d+\s*$')
 _ZONE_RULES_END = "2038"
 """From this year on, Arrow may not apply daylight saving time."""
 _PARSED_AS = {
@@ -57,6 +47,24 @@ _PARSED_AS = {
     "float": pa.float64(),
     "unknown": pa.null(),
 }
+
+
+class _Batch(NamedTuple):
+    """Some of the values of a call to `Decoder.decode`, with its arguments."""
+
+    values: pa.Array
+    places: Places
+    indexes: np.ndarray
+    reasons: dict[int, str]
+    """All parts add to it."""
+    text: bool
+    words: bool
+
+    def part(self, rows: np.ndarray | slice) -> "_Batch":
+        values = self.values[rows] if isinstance(rows, slice) else self.values.take(rows)
+        return self._replace(
+            values=values, places=self.places.take(rows), indexes=self.indexes[rows]
+        )
 
 
 class Decoder:
@@ -68,6 +76,8 @@ class Decoder:
         """The writers' types that were declared, in order."""
         self.notes = Counter[str]()
         """What the driver should warn about; see `advice`."""
+        self.inference = Inference(starts_double=kind.frozen, ignores_new=declared_only)
+        self._counted = 0
         self._use(kind)
 
     def declare(self, kind: Kind, *, text: bool = True) -> None:
@@ -79,27 +89,42 @@ class Decoder:
             if evolved != self.kind:
                 self._use(evolved)
 
-    def decode(self, values: pa.Array, *, text: bool = False) -> tuple[pa.Table, dict[int, str]]:
+    def decode(
+        self,
+        values: pa.Array,
+        *,
+        text: bool = False,
+        words: bool = True,
+        places: Places | None = None,
+    ) -> tuple[pa.Table, dict[int, str]]:
         """Return the fields and `_raw` of the accepted values, and a reason per rejected index.
 
-        With `text`, each value is plain text for the field `VALUE`, instead of JSON.
+        Args:
+            values: The payloads.
+            text: Each value is plain text for the field `VALUE`, instead of JSON.
+            words: Plain text such as `Online` is accepted among the JSON.
+            places: By default, the values follow those of the last call.
         """
-        earlier_notes = self.notes
+        earlier_notes, places = self.notes, places or self._next_places(len(values))
         while True:
             before, self.notes = self.kind, earlier_notes.copy()
-            reasons: dict[int, str] = {}
-            if text:
-                pieces = [self._singly(values, 0, reasons, text=True)]
-            else:
-                pieces = list(self._pieces(values, 0, reasons))
+            batch = _Batch(values, places, np.arange(len(values)), {}, text, words)
+            rows = self._singly(batch) if text else self._screened(batch)
             if self.kind is before:
-                return pa.concat_tables(pieces), reasons
+                return rows, batch.reasons
+
+    def _next_places(self, count: int) -> Places:
+        self._counted += count
+        return Places.counted(self._counted - count, count)
 
     def _use(self, kind: Kind) -> None:
         self._convert_as(kind)
         self._schema = pa.schema([*arrow_fields(kind), ("_raw", pa.binary())])
         self._configure_parser()
-        self._has_comma = _has_comma(kind)
+        parts = list(_parts(kind))
+        self._has_comma = any(each.comma for each in parts)
+        self._is_provisional = any(each.since for each in parts)
+        self._has_strays = any(kinds.strays_of(each) for each in parts if each.fields)
         declared, only = [each for _, each in kind.fields.values() if each.declared], of_value(kind)
         self._takes_text = declared == [only] and not only.fields and not only.element
 
@@ -107,12 +132,13 @@ class Decoder:
         self.kind, self._converter = kind, self._converter_of(kind)
         # Without room for large records, it would be a waste to infer the type of each.
         is_full = not self._declared_only and field_count(kind) >= column_limit.LARGE_FIELDS_MAX
-        self._of_large = Converter(kind, "raw") if is_full else None
+        self._of_large = Converter(kind, "raw", self.inference) if is_full else None
 
     def _converter_of(self, kind: Kind) -> Converter:
         if self._declared_only:
-            return Converter(kind, "ignore")
-        return Converter(kind, "refuse" if field_count(kind) < FIELDS_MAX else "raw")
+            return Converter(kind, "ignore", self.inference)
+        has_room = field_count(kind) < FIELDS_MAX
+        return Converter(kind, "refuse" if has_room else "raw", self.inference)
 
     def _configure_parser(self) -> None:
         parsed = _parsed_type(self.kind, "$", self._converter.respelled)
@@ -130,18 +156,44 @@ class Decoder:
         names = "|".join(map(re.escape, _names(parsed))) if parsed and self._declared_only else ""
         self._names = names and rf'"(?:{names})"\s*:'
 
-    def _pieces(self, values: pa.Array, first: int, reasons: dict[int, str]) -> Iterator[pa.Table]:
+    def _screened(self, batch: _Batch) -> pa.Table:
+        """Take out the records that are known to need `_singly`, so that they slow no others."""
+        if len(batch.values) < _BULK_ROWS_MIN or (not self._options and self.kind.fields):
+            return self._singly(batch)
+        if (rows := self._in_bulk(batch)) is not None:
+            return rows
+        before, suspect = self.kind, screening.suspects(batch.values, self.kind)
+        if suspect.any():
+            odd, regular = batch.part(np.flatnonzero(suspect)), batch.part(np.flatnonzero(~suspect))
+            pieces = [*self._pieces(regular), self._singly(odd)]
+        else:
+            pieces = list(self._divided(batch))
+        if self.kind is not before:
+            return pa.table({})  # `decode` starts again
+        rows = pa.concat_tables(pieces)
+        if not suspect.any():
+            return rows
+        order = np.concatenate([regular.indexes, odd.indexes])
+        return rows.take(order[~np.isin(order, list(batch.reasons))].argsort())
+
+    def _pieces(self, batch: _Batch) -> Iterator[pa.Table]:
         """Narrow down the records that the bulk parser refuses."""
-        if len(values) < _BULK_ROWS_MIN or (not self._options and self.kind.fields):
-            yield self._singly(values, first, reasons)
-        elif (rows := self._in_bulk(values)) is not None:
+        if len(batch.values) < _BULK_ROWS_MIN or (not self._options and self.kind.fields):
+            yield self._singly(batch)
+        elif (rows := self._in_bulk(batch)) is not None:
             yield rows
         else:
-            step = -(-len(values) // PIECES)
-            for at in range(0, len(values), step):
-                yield from self._pieces(values.slice(at, step), first + at, reasons)
+            yield from self._divided(batch)
 
-    def _in_bulk(self, values: pa.Array) -> "pa.Table | None":
+    def _divided(self, batch: _Batch) -> Iterator[pa.Table]:
+        before, step = self.kind, -(-len(batch.values) // PIECES)
+        for at in range(0, len(batch.values), step):
+            yield from self._pieces(batch.part(slice(at, at + step)))
+            if screening.has_more_strays(self.kind, before):
+                return  # `decode` starts again, and takes them out
+
+    def _in_bulk(self, batch: _Batch) -> "pa.Table | None":
+        values = batch.values
         if not self._options or values.null_count:
             return None
         whole, lossy = values, np.zeros(len(values), bool)
@@ -174,17 +226,21 @@ class Decoder:
             columns = _stored_fields([c.combine_chunks() for c in parsed.columns], self.kind, lossy)
         except (pa.ArrowException, ValueError, OverflowError):
             return None
+        if self._is_provisional and screening.has_earlier(columns, self.kind, batch.places):
+            return None
+        if self._has_strays:
+            self.notes.update({STRAY + c: n for c, n in screening.counted(columns, self.kind)})
         return pa.table([*columns, pc.if_else(lossy, whole, None)], self._schema)
 
-    def _singly(
-        self, values: pa.Array, first: int, reasons: dict[int, str], *, text: bool = False
-    ) -> pa.Table:
+    def _singly(self, batch: _Batch) -> pa.Table:
         before, rows = self.kind, []
-        for index, value in enumerate(values.to_pylist(), first):
+        records = batch.indexes.tolist(), batch.values.to_pylist(), batch.places.each()
+        for index, value, place in zip(*records, strict=True):
+            self.inference.place = place
             try:
-                rows.append({} if value is None else self._row(value, text))
+                rows.append({} if value is None else self._row(value, batch))
             except UndecodableError as error:
-                reasons[index] = str(error)
+                batch.reasons[index] = str(error)
         if self.kind is not before:
             self._use(self.kind)
             return pa.table({})  # `decode` starts again
@@ -192,7 +248,7 @@ class Decoder:
             self._configure_parser()
         return pa.Table.from_pylist(rows, self._schema)
 
-    def _parse(self, value: bytes, notes: list[str]) -> tuple[Any, bool]:
+    def _parse(self, value: bytes, notes: list[str], *, words: bool) -> tuple[Any, bool]:
         """Return a record, and whether it is exact. A declared `VALUE` also takes plain text."""
         try:
             record = parse(value)
@@ -202,29 +258,31 @@ class Decoder:
             try:
                 return parse_leniently(value, comma=self._has_comma, notes=notes), False
             except ValueError:
-                raise UndecodableError(f"{error}{_format_advice(value)}") from None
+                if words and bare_payloads.is_word(value, self.kind):
+                    return parse_text(value, Kind("string"))
+                advice = bare_payloads.advice_for(value) if words else ""
+                raise UndecodableError(f"{error}{advice}") from None
         if self._takes_text and type(record) in (int, Decimal):
             with suppress(UndecodableError):  # UTF-16
                 if (kind := of_value(self.kind)).name == "string" or kind.comma:
                     return parse_text(value.strip(), kind)  # 1e3 and 1.234 as they are spelled
         return record, True
 
-    def _row(self, value: bytes, text: bool) -> dict[str, Any]:
+    def _row(self, value: bytes, batch: _Batch) -> dict[str, Any]:
         notes: list[str] = []
-        if text:
+        if batch.text:
             record, exact = parse_text(value, of_value(self.kind))
+            record = {kinds.VALUE: record}
         else:
-            record, exact = self._parse(value, notes)
-        if bare := not isinstance(record, dict):
-            if self._declared_only and VALUE not in self.kind.fields:
-                raise UndecodableError(f"not a JSON object, and the field {VALUE} is not declared")
+            record, exact = self._parse(value, notes, words=batch.words)
+        if not isinstance(record, dict):
             exact &= record is not None
-            column = of_value(self.kind)
-            is_number = type(record) not in (bool, str, list) or is_non_finite(record)
-            if column.widens and column.name in NUMBERS and not is_number:
-                record = {VALUE_TEXT: record if isinstance(record, str) else _json_text(record)}
-            else:
-                record = {VALUE: record}
+            record = bare_payloads.as_record(record, self.kind, self.inference)
+            if VALUE_TEXT in record and not kinds.is_stored(
+                kinds.field_kind(self.kind, VALUE_TEXT)
+            ):
+                text = struct_of([(VALUE_TEXT, Kind("string", widens=True))])
+                self._convert_as(widen(self.kind, text, FIELDS_MAX + 1))
         converter = self._converter
         if self._of_large and len(record) > column_limit.LARGE_FIELDS:
             converter = self._of_large
@@ -235,26 +293,23 @@ class Decoder:
         except UndecodableError as error:
             if self._declared_only:
                 raise
-            row, complete = self._widen_for(record, error, notes, bare=bare)
+            row, complete = self._widen_for(record, error, notes)
         else:
             notes += converter.notes
-        if complete and exact:
-            return row
-        self.notes.update(notes)
-        return row | {"_raw": value}
+        if notes:
+            self.notes.update(notes)
+        return row if complete and exact else row | {"_raw": value}
 
     def _widen_for(
-        self, record: dict[str, Any], refusal: UndecodableError, notes: list[str], *, bare: bool
+        self, record: dict[str, Any], refusal: UndecodableError, notes: list[str]
     ) -> tuple[dict[str, Any], bool]:
         """Convert a record that the type has refused. The type changes only if that succeeds."""
         kind = self.kind
         while True:
-            inferred = infer(record, kind)
-            if bare and VALUE in inferred.fields and (own := of_value(inferred)).provisional:
-                inferred = struct_of([(VALUE, replace(own, bare=True))])
+            inferred = self.inference.infer(record, kind)
             if oversized := column_limit.is_oversized(kind, inferred):
                 wider = column_limit.with_oversized(kind, inferred)
-                converter = Converter(wider, "raw")
+                converter = Converter(wider, "raw", self.inference)
             elif (wider := widen(kind, inferred, FIELDS_MAX)) == kind:
                 raise refusal
             else:
@@ -274,29 +329,10 @@ class Decoder:
         return converted
 
 
-def _has_comma(kind: Kind) -> bool:
-    if kind.element:
-        return _has_comma(kind.element)
-    return kind.comma or any(_has_comma(each) for _, each in kind.fields.values())
-
-
-def _format_advice(value: bytes) -> str:
-    """Name the options for a payload that is not JSON."""
-    advice = ""
-    if _BARE_COMMA.search(value):
-        advice += "; for a decimal comma, declare the number and pass --decimal-comma"
-    if _PLAIN_TEXT.fullmatch(value):
-        advice += "; for plain text, pass --format text"
-        if re.search(rb"[,;\t|]", value):
-            advice += "; for CSV, pass --format csv and --schema"
-    return advice
-
-
-def _json_text(value: Any) -> str:
-    try:
-        return to_json(value).decode()
-    except (UnicodeEncodeError, RecursionError) as error:
-        raise UndecodableError(f"invalid JSON: {error}") from None
+def _parts(kind: Kind) -> Iterator[Kind]:
+    yield kind
+    for each in [kind.element] if kind.element else (field for _, field in kind.fields.values()):
+        yield from _parts(each)
 
 
 def _overflowing(scale: int, names: set[str]) -> list[str]:
@@ -332,7 +368,7 @@ def _parsed_type(kind: Kind, path: str, respelled: Mapping[str, str]) -> "pa.Dat
     if arrow_fields(kind):
         fields = [
             (respelled.get(f"{path}.{name}", name), _parsed_type(each, f"{path}.{name}", respelled))
-            for name, (_, each) in kind.fields.items()
+            for name, each in _parsed_fields(kind).items()
         ]
         return None if any(parsed is None for _, parsed in fields) else pa.struct(fields)
     if kind.name == "decimal":
@@ -340,11 +376,31 @@ def _parsed_type(kind: Kind, path: str, respelled: Mapping[str, str]) -> "pa.Dat
     return pa.int64() if kind.encoding in EPOCH_MICROSECONDS else _PARSED_AS.get(kind.name)
 
 
+def _parsed_fields(struct: Kind) -> dict[str, Kind]:
+    """Leave out stray columns, but read a field that has had only placeholders as text."""
+    fields = {key: kind for key, (_, kind) in struct.fields.items() if not kinds.split_key(key)[1]}
+    for name, keys in kinds.strays_of(struct).items():
+        if fields.get(name) == kinds.UNKNOWN and kinds.stray_key(name, "text") in keys:
+            fields[name] = Kind("string")
+    return fields
+
+
 def _stored_fields(columns: list[pa.Array], struct: Kind, lossy: np.ndarray) -> list[pa.Array]:
-    pairs = zip(columns, struct.fields.values(), strict=True)
-    return [
-        stored_column(column, kind, lossy) for column, (_, kind) in pairs if kind.name != "unknown"
-    ]
+    parsed, stored = dict(zip(_parsed_fields(struct), columns, strict=True)), []
+    for key, (_, kind) in struct.fields.items():
+        name, suffix = kinds.split_key(key)
+        if kind.name == "unknown":
+            continue
+        if not suffix:
+            stored.append(stored_column(parsed[name], kind, lossy))
+        elif suffix == "text" and name in parsed and struct.fields[name][1] == kinds.UNKNOWN:
+            texts = parsed[name].unique().drop_null()
+            if not all(is_placeholder(each.as_py()) for each in texts):
+                raise ValueError("text decides the type of a field")
+            stored.append(parsed[name])
+        elif (nulls := kinds.arrow_type(kind)) is not None:
+            stored.append(pa.nulls(len(lossy), nulls))
+    return stored
 
 
 def stored_column(parsed: pa.Array, kind: Kind, lossy: np.ndarray) -> pa.Array:

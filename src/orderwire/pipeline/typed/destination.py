@@ -78,6 +78,7 @@ class _Rows:
     upserts: list[Upserts] = field(default_factory=list)
     keys: dict[str, KeyOrder] = field(default_factory=dict)
     arrivals: list[Parcel] = field(default_factory=list)
+    strays: int = 0
 
 
 @dataclass(kw_only=True)
@@ -124,6 +125,7 @@ class TypedTable(Landing, Destination):
         planner.totals.rows[self.dead_table] += added
         remove_folder(self.lake.path(self.table) / STAGING)
         self.use(self._initial_kind([journal.last.kind if journal.last else None]))
+        self.apply_freezing()
         if self.declared.fields and self.transform is None and self.target.columns:
             self.prepare(kinds.row_schema(self.kind, self.target.occupied_names()), self.kind)
 
@@ -230,6 +232,7 @@ class TypedTable(Landing, Destination):
                     staged.kind, task.schema(staged.kind), staged.files, staged.dead_letters
                 )
                 rows.arrivals = [each for report in staged.reports for each in report.arrivals]
+                rows.strays = staged.strays
             batch.arrivals = rows.arrivals
             for topic in topics:
                 typed = TypedBatch(number, {}, None, upsert=upsert, keys=rows.keys.get(topic))
@@ -245,6 +248,7 @@ class TypedTable(Landing, Destination):
             )
         self.use(rows.kind)
         self.committed = rows.kind
+        planner.totals.strays[self.table] += rows.strays
         planner.totals.rows[self.dead_table] += dead_letters.publish_last(planner.journal)
 
     def _task(self, number: int, topics: Sequence[str]) -> DecodeTask:
@@ -304,6 +308,7 @@ class TypedTable(Landing, Destination):
             merged.upserts += rows.upserts
             merged.keys |= rows.keys
             merged.arrivals += rows.arrivals
+            merged.strays += rows.strays
         return merged
 
     def _latest(
@@ -314,7 +319,7 @@ class TypedTable(Landing, Destination):
         ends, again = {each.partition: each.end for each in ranges}, set[tuple[int, int]]()
         while True:
             rereads = chooser.rereads(self._client, again, self.planner.surveyed.bounds[topic])
-            kind, reports, files, letters, dead = self.stage(task, [*parts, *rereads])
+            kind, reports, files, letters, dead = staged = self.stage(task, [*parts, *rereads])
             if self.mirror:
                 files = self.mirror.complete(task, kind, reports, topic, files, retried=not ends)
             elif not self.advised:
@@ -323,7 +328,9 @@ class TypedTable(Landing, Destination):
             if not chosen.missing:
                 break
             again |= chosen.missing
-        rows = _Rows(kind, task.schema(kind), [], dead, keys={topic: chosen.state})
+        rows = _Rows(
+            kind, task.schema(kind), [], dead, keys={topic: chosen.state}, strays=staged.strays
+        )
         rows.arrivals = [each for report in reports for each in report.arrivals]
         if len(chosen.rows):
             unindexed = not ends and not chosen.state.complete

@@ -60,12 +60,14 @@ def _adapted(stored: Kind, written: Kind) -> Kind:
     """Make those changes for a writer that need more than a wider type."""
     if "unknown" in (stored.name, written.name) or written.branch == "null":
         return stored
+    if stored.frozen and not (stored.fields or stored.element):
+        return stored
     if stored.branch == "null" and not stored.declared:
         return UNKNOWN
     if is_union(stored, written):
         return _with_branches(replace(stored, union=True), written)
     if written.union:
-        if stored.declared or stored.name == "json":
+        if stored.declared or stored.frozen or stored.name == "json":
             return stored
         name = branch_of(stored, written)
         only = {name: (name, replace(stored, branch=name))}
@@ -216,8 +218,10 @@ def loosened(kind: Kind, column: tuple[str, ...], only: str = "") -> Kind:
     """
 
     def change(each: Kind, path: tuple[str, ...]) -> Kind:
-        if path != column or each.declared or only not in ("", each.name):
+        if path != column or each.declared or each.frozen or only not in ("", each.name):
             return each
+        if each.widens and each.name == "double" and not only:  # fractions become strays
+            return replace(each, name="long", frozen=True)
         if each.name in TEMPORAL and each.unit:
             return replace(each, name="long")
         return kinds.JSON if each.unit or each.name == "double" else each

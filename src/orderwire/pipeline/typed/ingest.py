@@ -38,6 +38,8 @@ class TableIngested(msgspec.Struct, frozen=True):
     rows: int
     dead_letters: int
     skipped: tuple[Skipped, ...] = ()
+    strays: int = 0
+    """Values that are stored beside their field's column, such as `""` in `power__text`."""
 
 
 def ingest_table(
@@ -74,6 +76,7 @@ def ingest_table(
     bad_fields: Literal["reject", "null"] | None = None,
     csv_delimiter: str | None = None,
     time_field: Iterable[str] | str = (),
+    freeze_types: bool | None = None,
     maintenance: Maintenance | None = None,
     on_progress: Callable[[Progress], None] | None = None,
     exclude: Iterable[str] | str = (),
@@ -135,6 +138,8 @@ def ingest_table(
         time_field: The field, such as `params.ts`, whose value becomes `_time`: ISO 8601, or
             seconds to nanoseconds since 1970. Of several, the first with a plausible time counts.
             A row without one has the record's time, and is reported. The table remembers them.
+        freeze_types: Never change a stored type, so that no record rewrites the table. New
+            numeric fields start as `double`. The table remembers the setting.
         maintenance: With `interval_s`, how to compact the tables and delete their old versions.
         on_progress: Called on the ingest's thread after each batch and poll, also in an outage.
         exclude: Names or patterns of topics to leave out, also within a shared Kafka topic.
@@ -192,6 +197,7 @@ def ingest_table(
         sources,
         source=source,
         declared=declared,
+        freeze_types=freeze_types,
         transform=transform,
         declared_only=declared_only,
         dead_letters_max=dead_letters_max,
@@ -202,5 +208,5 @@ def ingest_table(
     )
     with closing(sources):
         loop.run((Wanted(names, topic_pattern, excluded=Exclusion(exclude)), destination))
-    rows = loop.totals.rows
-    return TableIngested(rows[table], rows[destination.dead_table], tuple(loop.totals.skipped))
+    rows, skipped, strays = loop.totals.rows, tuple(loop.totals.skipped), loop.totals.strays
+    return TableIngested(rows[table], rows[destination.dead_table], skipped, strays[table])

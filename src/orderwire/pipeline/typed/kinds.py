@@ -1,7 +1,8 @@
 """The type of a topic's records, and how it maps to columns and evolves."""
 
 import unicodedata
-from collections import Counter
+import zlib
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from decimal import Decimal
@@ -15,6 +16,7 @@ from msgspec.structs import replace
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.order.columns import CAUSAL, ORDER
 from orderwire.pipeline.source.arrow import HEADERS_TYPE
+from orderwire.pipeline.typed.inference.places import Place, overrules
 from orderwire.schemas import FieldType, Schema, SchemaError
 
 FIELDS_MAX = 1_000
@@ -23,7 +25,7 @@ DECIMAL_DIGITS = 38
 VALUE = "value"
 """The field of a record that is an array or a scalar."""
 VALUE_TEXT = "value_text"
-"""The field of such a record if it is not a number, but `VALUE` is a column of numbers."""
+"""The field of a record that is a word, such as `Online` or `true`."""
 _ROLE = b"orderwire.metadata"
 TYPE_COLUMNS = tuple(
     pa.field(name, pa.string(), metadata={_ROLE: name}) for name in ("_type_name", "_schema_id")
@@ -114,6 +116,10 @@ _PATH, _ENCODING = b"orderwire.path", b"orderwire.encoding"
 """Column metadata: `$.NAME` of a field whose column has another name; `json` for JSON text."""
 _UNIT, _UNION = b"orderwire.unit", b"orderwire.union"
 """Column metadata: `Kind.unit` and `Kind.union`, which must change together with the rows."""
+_STRAY = b"orderwire.stray"
+"""Column metadata: the suffix of a stray column, which holds a field's values of another type."""
+_BEFORE_SUFFIX = "\0"
+"""No field with a column has this character in its name."""
 
 
 class Notation(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -149,7 +155,7 @@ class Kind(msgspec.Struct, frozen=True, omit_defaults=True):
     `unknown` while only nulls have been seen."""
     element: "Kind | None" = None
     fields: "dict[str, tuple[str, Kind]]" = {}
-    """The column name and type of each field of a struct."""
+    """The column name and type of each field of a struct, and of each `stray_key`."""
     digits: tuple[int, int] = (0, 0)
     """Precision and scale of a decimal."""
     provisional: bool = False
@@ -157,13 +163,15 @@ class Kind(msgspec.Struct, frozen=True, omit_defaults=True):
     declared: bool = False
     """The user specified this type."""
     widens: bool = False
-    """A value that does not fit changes the type, instead of being rejected."""
+    """An inferred type. A value that does not fit widens it or goes to a stray column."""
     encoding: str = ""
     """The unit in which a time may be a number, or `base64` for a decimal of Kafka Connect."""
-    bare: bool = False
-    """A provisional type of `VALUE` that only records without fields have contributed to."""
-    non_finite: bool = False
-    """A provisional string that was inferred from text for NaN or an infinity."""
+    since: Place | None = None
+    """The record that decided a provisional type."""
+    refined: Place | None = None
+    """The record of this batch with the first number that only `long` or only `double` holds."""
+    frozen: bool = False
+    """No record changes this type. In that of a whole record: the table's types are frozen."""
     written: bool = False
     """A writer's schema gave this type, so only another schema can change it."""
     unit: str = ""
@@ -189,6 +197,54 @@ ANY_DECIMAL = Kind("decimal", digits=(DECIMAL_DIGITS, 18))
 def struct_of(fields: Iterable[tuple[str, Kind]]) -> Kind:
     """Return a struct for `merge`, which chooses its column names."""
     return Kind("struct", fields={name: (name, kind) for name, kind in fields})
+
+
+def field_kind(struct: Kind, name: str) -> Kind:
+    """Return the type of a field, which may be missing."""
+    return struct.fields.get(name, ("", UNKNOWN))[1]
+
+
+def stray_key(name: str, suffix: str) -> str:
+    """Return the key in `Kind.fields` of one of a field's stray columns."""
+    return f"{name}{_BEFORE_SUFFIX}{suffix}"
+
+
+def split_key(key: str) -> tuple[str, str]:
+    """Invert `stray_key`. The suffix of a field's own column is empty."""
+    name, _, suffix = key.partition(_BEFORE_SUFFIX)
+    return name, suffix
+
+
+def strays_of(struct: Kind) -> dict[str, list[str]]:
+    """Return the keys of the stray columns of each field that has some."""
+    found = defaultdict(list)
+    for key in struct.fields:
+        if _BEFORE_SUFFIX in key:
+            found[split_key(key)[0]].append(key)
+    return dict(found)
+
+
+def takes_strays(kind: Kind) -> bool:
+    """Return whether a value that does not fit goes to a stray column instead of being rejected."""
+    if kind.frozen and not (kind.declared or kind.union):
+        return kind.name in (*_INFERABLE, *INTEGERS)
+    return kind.widens or kind.name == "unknown"
+
+
+def field_name(column: pa.Field) -> str:
+    """Return the name that records have for a column's field."""
+    path = (column.metadata or {}).get(_PATH)
+    return str(column.name if path is None else path.decode()[2:])
+
+
+def is_stray(column: pa.Field) -> bool:
+    """Return whether a column holds the values that a field's own column cannot."""
+    return _STRAY in (column.metadata or {})
+
+
+def columns_of(fields: Iterable[pa.Field], name: str) -> list[pa.Field]:
+    """Return the columns of a table or struct that hold a field, in any case and of any type."""
+    return [column for column in fields if field_name(column).lower() == name.lower()]
 
 
 def of_value(record: Kind) -> Kind:
@@ -238,7 +294,31 @@ def _from_writer(common: Kind, old: Kind, new: Kind) -> Kind:
     alike = [k for k in (old, new) if k.name == common.name or {k.name, common.name} <= {*INTEGERS}]
     branch = next((k.branch for k in (old, new) if k.name == common.name and k.branch), "")
     unit = next((k.unit for k in alike if k.unit), "")
-    return replace(common, written=True, widens=False, provisional=False, branch=branch, unit=unit)
+    return replace(_committed(common), written=True, widens=False, branch=branch, unit=unit)
+
+
+def _without_parts(kind: Kind) -> Kind:
+    return replace(kind, element=kind.element and UNKNOWN, fields={})
+
+
+def _decided(old: Kind, new: Kind) -> Kind:
+    """Choose between two inferred types of a field, without merging their parts."""
+    is_overruled = overrules(new.since, old.since) or (bool(new.since) and not is_decided(old))
+    first = new if is_overruled else old
+    if {old.name, new.name} <= {"long", "double"}:
+        return _number(first, old if is_overruled else new)
+    if old.name != new.name:
+        return _without_parts(new) if is_overruled else old
+    return replace(old, provisional=True, since=new.since) if is_overruled else old
+
+
+def _number(first: Kind, later: Kind) -> Kind:
+    """Whole numbers stay open to the first number that only one of the two types holds."""
+    is_open = first.name == "long" and not first.frozen
+    if later.refined and (is_open or overrules(later.refined, first.refined)):
+        return replace(first, name=later.name, frozen=later.frozen, refined=later.refined)
+    is_committed_double = later.name == "double" and not later.provisional
+    return replace(first, name="double") if is_open and is_committed_double else first
 
 
 def _merge(
@@ -248,41 +328,103 @@ def _merge(
     room: Iterator[int] | None,
     evolving: bool = False,
 ) -> Kind:
+    if new.name == "unknown":
+        return old
     if old.name == "unknown":
-        old = replace(new, element=new.element and UNKNOWN, fields={})
+        old = _without_parts(new)
     differ = (old.name, old.digits) != (new.name, new.digits)
-    if evolving and not (old.declared or new.provisional or new.name == "unknown"):
+    if evolving and not (old.declared or new.provisional or (old.frozen and differ)):
         common = _common(old, new) if differ else old
         old = _from_writer(common, old, new) if new.written else common
         if differ:
             return old
     elif old.union and old.fields and room is not None and not evolving:
         return old  # only a schema adds branches
+    elif old.widens and room is not None and not evolving:
+        old = _decided(old, new)
     if old.name != new.name:
-        if room is None or not old.widens or new.name == "unknown":
-            return new if old.provisional and (old.name, new.name) == ("long", "double") else old
-        if {"double" if k.non_finite else k.name for k in (old, new)} <= {"long", "double"}:
-            return replace(old, name="double", non_finite=False)
-        if old.bare and new.bare and (old.name in NUMBERS) != (new.name in NUMBERS):
-            return old if old.name in NUMBERS else new  # the others move to `VALUE_TEXT`
-        # A stored string column takes any value as text; quotes would change its rows.
-        return old if old.name == "string" and not old.provisional else JSON
+        return old
     if old.element and new.element:
         return replace(old, element=_merge(old.element, new.element, [""], room, evolving))
     if not new.fields:
         return old
-    fields = dict(old.fields)
-    taken = {*reserved, *(column.lower() for column, _ in fields.values())}
-    for name, (_, kind) in new.fields.items():
-        if name not in fields:
-            if room is not None and next(room, None) is None:
+    return replace(old, fields=_merged_fields(old, new, reserved, room, evolving))
+
+
+def _merged_fields(
+    old: Kind, new: Kind, reserved: Iterable[str], room: Iterator[int] | None, evolving: bool
+) -> dict[str, tuple[str, Kind]]:
+    """Which values are strays depends on the deciding record, so its strays are those that stay."""
+    fields, strays = dict(old.fields), strays_of(old)
+    for key in sorted(new.fields, key=lambda each: _BEFORE_SUFFIX in each):
+        name, suffix = split_key(key)
+        if suffix and name in fields and name in new.fields:
+            if field_kind(new, name).since != fields[name][1].since:
                 continue
-            stem = _known_characters(name)
-            candidates = (f"{stem}_{number}" if number > 1 else stem for number in count(1))
-            fields[name] = next(each for each in candidates if each.lower() not in taken), UNKNOWN
-            taken.add(fields[name][0].lower())
-        fields[name] = fields[name][0], _merge(fields[name][1], kind, [""], room, evolving)
-    return replace(old, fields=fields)
+        elif suffix and name not in fields and name in new.fields:  # there was no room for it
+            continue
+        if key not in fields and room is not None and next(room, None) is None:
+            continue
+        column, before = fields.get(key) or (_kept_name(new, key, fields), UNKNOWN)
+        after = _merge(before, new.fields[key][1], [""], room, evolving)
+        fields[key] = column, after
+        if after.since != before.since:
+            for stray in strays.get(key, ()):
+                if fields[stray][1].provisional:
+                    del fields[stray]
+    return _named(Kind("struct", fields=fields), reserved)
+
+
+def _kept_name(struct: Kind, key: str, others: dict[str, tuple[str, Kind]]) -> str:
+    """Return the name that a stored column has in place of its field's, if that is free."""
+    column, kind = struct.fields[key]
+    if column == key or _may_move(kind):
+        return ""
+    return "" if any(column.lower() == other.lower() for other, _ in others.values()) else column
+
+
+def _named(struct: Kind, reserved: Iterable[str]) -> dict[str, tuple[str, Kind]]:
+    """Name the new columns. Of several spellings, the first with a value keeps its own name."""
+    fields, strays = dict(struct.fields), strays_of(struct)
+    spellings = Counter(map(str.lower, fields))
+    unnamed = [key for key, (column, _) in fields.items() if not column]
+    for name in (key for key in fields if spellings[key.lower()] > 1 and not split_key(key)[1]):
+        keys = [name, *strays.get(name, ())]
+        if all(_may_move(fields[key][1]) for key in keys):
+            unnamed += keys
+
+    def order(key: str) -> tuple[bool, bool, Place]:
+        own = [fields[each][1] for each in (key, *strays.get(key, ()))]
+        first = min((kind.since for kind in own if kind.since), default=(-1, 0, 0))
+        return _BEFORE_SUFFIX in key, not any(map(is_stored, own)), first
+
+    if not (moving := dict.fromkeys(unnamed)):
+        return fields
+    holders = {column.lower(): key for key, (column, _) in fields.items() if key not in moving}
+    taken = {*reserved, *holders}
+    for key in sorted(moving, key=order):
+        name, suffix = split_key(key)
+        stem = _known_characters(name)
+        if suffix:
+            stem = f"{fields[name][0] if name in fields else stem}__{suffix}"
+        elif spellings[name.lower()] > 1 and stem.lower() in holders:
+            stem = f"{stem}__{_case_of(name)}"
+        candidates = (f"{stem}_{number}" if number > 1 else stem for number in count(1))
+        column = next(each for each in candidates if each.lower() not in taken)
+        fields[key], holders[column.lower()] = (column, fields[key][1]), key
+        taken.add(column.lower())
+    return fields
+
+
+def _may_move(kind: Kind) -> bool:
+    """Return whether no stored column has this type, so that its name can still change."""
+    return kind.provisional or not is_stored(kind)
+
+
+def _case_of(name: str) -> str:
+    """Describe a spelling in a way that Delta, which ignores case, can tell from the others."""
+    cases = {name.capitalize(): "title", name.upper(): "upper", name.lower(): "lower"}
+    return cases.get(name) or f"{zlib.crc32(name.encode()):08x}"
 
 
 def _known_characters(name: str) -> str:
@@ -322,7 +464,9 @@ def _left_to_values(written: Kind, stored: Kind) -> bool:
     if written.name == "json":
         return not stored.written
     return (
-        stored.widens or names <= {*_IN_TEXT} or (stored.name == "decimal" and names <= {*NUMBERS})
+        takes_strays(stored)
+        or names <= {*_IN_TEXT}
+        or (stored.name == "decimal" and names <= {*NUMBERS})
     )
 
 
@@ -358,11 +502,21 @@ def transformed(
     return change(replace(kind, element=element, fields=fields), path)
 
 
+def _committed(kind: Kind) -> Kind:
+    return replace(kind, provisional=False, since=None, refined=None)
+
+
 def settled(kind: Kind) -> Kind:
     """Return the type after a commit."""
-    return transformed(
-        kind, lambda each, _: replace(each, provisional=False, bare=False, non_finite=False)
-    )
+    return transformed(kind, lambda each, _: _committed(each))
+
+
+def as_frozen(kind: Kind, *, frozen: bool) -> Kind:
+    """Let no record change the stored parts of a record's type, or undo that."""
+    if not (frozen or kind.frozen):
+        return kind
+    parts = transformed(kind, lambda each, _: replace(each, frozen=frozen and is_stored(each)))
+    return replace(parts, frozen=frozen)
 
 
 def as_declared(kind: Kind) -> Kind:
@@ -374,9 +528,23 @@ def as_inferred(kind: Kind) -> Kind:
     """Let the parts of a type widen that no schema gave, and that inference can produce."""
 
     def change(each: Kind, _: object) -> Kind:
-        return replace(each, widens=each.name in _INFERABLE and not (each.declared or each.written))
+        widens = each.name in _INFERABLE and not (each.declared or each.written)
+        return replace(each, widens=widens, fields=_as_strays_show(each))
 
     return transformed(kind, change)
+
+
+def _as_strays_show(struct: Kind) -> dict[str, tuple[str, Kind]]:
+    """Restore the fields that have only stray columns, and the integers that refuse fractions."""
+    fields = dict(struct.fields)
+    for name, keys in strays_of(struct).items():
+        column = fields[keys[0]][0].rpartition("__")[0]
+        if name not in fields:
+            is_taken = column.lower() in {each.lower() for each, _ in fields.values()}
+            fields |= {} if is_taken else {name: (column, UNKNOWN)}
+        elif fields[name][1].name == "long" and stray_key(name, "double") in keys:
+            fields[name] = fields[name][0], replace(fields[name][1], frozen=True)
+    return fields
 
 
 def as_written(kind: Kind) -> Kind:
@@ -450,14 +618,17 @@ def declare(stored: Kind, declared: Kind, reserved: Iterable[str] = RESERVED) ->
         with _inside("[]"):
             stored = replace(stored, element=declare(stored.element, declared.element, [""]))
     others = {name.lower(): name for name in stored.fields if name not in declared.fields}
-    fields, new = dict(stored.fields), []
+    fields, new, strays = dict(stored.fields), [], strays_of(stored)
     for given, (_, kind) in declared.fields.items():
         name = given if given in fields else others.pop(given.lower(), None)
         if name is None:
             new.append((given, kind))
             continue
+        column, own = fields[name]
+        if name in strays and own.name != kind.name and not own.declared:
+            own = UNKNOWN  # its first value may have been the odd one
         with _inside(f".{name}"):
-            fields[name] = fields[name][0], declare(fields[name][1], kind, [""])
+            fields[name] = column, declare(own, kind, [""])
     notation = declared.notation
     if stored.notation:
         notation = (notation or Notation()).after(stored.notation)
@@ -488,26 +659,9 @@ def shadowed(kind: Kind, path: str = "") -> Iterator[str]:
         kind = kind.element
     declared = {name.lower(): name for name, (_, each) in kind.fields.items() if each.declared}
     for name, (column, each) in kind.fields.items():
-        if not each.declared and name.lower() in declared:
+        if is_stored(each) and not each.declared and name.lower() in declared:
             yield f"field {path}{name} is in column {column}, not in {declared[name.lower()]}"
-        yield from shadowed(each, f"{path}{name}.")
-
-
-def mixed(before: Kind, after: Kind, path: str = "") -> Iterator[str]:
-    """Describe what values of several types have changed between two types of a table."""
-    if after.name == "json" != before.name and not after.declared:
-        yield (
-            f"field {path[1:]} has values that no single type holds, so it is stored as JSON text. "
-            "Its numbers are then compared as text, unless a query uses try_cast. To give it one "
-            "type again, declare it with --schema, and pass --bad-fields null to keep the records "
-            "with other values"
-        )
-    if after.element:
-        yield from mixed(before.element or UNKNOWN, after.element, path)
-    for name, (_, each) in after.fields.items():
-        if (path, name) == ("", VALUE_TEXT) and name not in before.fields and VALUE in after.fields:
-            yield f"payloads that are not numbers are in column {VALUE_TEXT}, not in {VALUE}"
-        yield from mixed(before.fields.get(name, ("", UNKNOWN))[1], each, f"{path}.{name}")
+        yield from shadowed(each, f"{path}{split_key(name)[0]}.")
 
 
 def field_count(kind: Kind) -> int:
@@ -527,6 +681,11 @@ def is_stored(kind: Kind) -> bool:
     return kind.name != "unknown"
 
 
+def is_decided(kind: Kind) -> bool:
+    """Return whether a field has had more than nulls, placeholders and empty containers."""
+    return kind.since is not None or is_stored(kind)
+
+
 def conflict(part: Kind, whole: Kind, *, columns: bool, path: str = "$") -> str | None:
     """Describe where `whole` does not include `part`, comparing column names if `columns`."""
     if part.name == "unknown":
@@ -537,9 +696,12 @@ def conflict(part: Kind, whole: Kind, *, columns: bool, path: str = "$") -> str 
         return f"{path} counts in {whole.unit or 'no unit'}, not in {part.unit}"
     if part.element and whole.element:
         return conflict(part.element, whole.element, columns=columns, path=f"{path}[]")
-    for name, (column, kind) in part.fields.items():
-        other_column, other = whole.fields.get(name, ("", UNKNOWN))
-        if columns and column != other_column:
+    for name in strays_of(part):
+        if field_kind(part, name).since != field_kind(whole, name).since:
+            return f"{path}.{name} was decided by another record"
+    for key, (column, kind) in part.fields.items():
+        name, (other_column, other) = split_key(key)[0], whole.fields.get(key, ("", UNKNOWN))
+        if columns and column != other_column and kind.name != "unknown":
             return f"{path}.{name} is in column {other_column!r}"
         if found := conflict(kind, other, columns=columns, path=f"{path}.{name}"):
             return found
@@ -569,9 +731,12 @@ def arrow_type(kind: Kind) -> "pa.DataType | None":
 def arrow_fields(struct: Kind) -> list[pa.Field]:
     """Return the columns of the fields that have a stored type."""
     fields = []
-    for name, (column, kind) in struct.fields.items():
+    for key, (column, kind) in struct.fields.items():
         if (stored := arrow_type(kind)) is not None:
+            name, suffix = split_key(key)
             metadata = {} if column == name else {_PATH: f"$.{name}"}
+            if suffix:
+                metadata[_STRAY] = suffix
             while kind.element:
                 kind = kind.element
             if kind.name == "json":
@@ -622,8 +787,9 @@ def from_arrow(stored: pa.DataType, *, json: bool = False) -> Kind:
             return JSON
         fields = {}
         for field in stored:
-            metadata = field.metadata or {}
-            name = metadata[_PATH].decode()[2:] if _PATH in metadata else field.name
+            metadata, name = field.metadata or {}, field_name(field)
+            if is_stray(field):
+                name = stray_key(name, metadata[_STRAY].decode())
             if name in fields or not field.nullable:
                 raise OptionError(f"field {name!r} must be declared once, and without NOT NULL")
             kind = from_arrow(field.type, json=_ENCODING in metadata)

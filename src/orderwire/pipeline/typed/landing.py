@@ -20,7 +20,7 @@ from orderwire.pipeline.lake_files import TASKS_PER_CORE, reported_files
 from orderwire.pipeline.storage.parts import dataset
 from orderwire.pipeline.tables import TABLES
 from orderwire.pipeline.typed import column_limit, evolution, kinds
-from orderwire.pipeline.typed.advice import Advice
+from orderwire.pipeline.typed.advice import Advice, stray_count
 from orderwire.pipeline.typed.dead_letters import SUFFIX
 from orderwire.pipeline.typed.encodings.framing import Reference
 from orderwire.pipeline.typed.encodings.readers import LIBRARIES
@@ -98,6 +98,11 @@ class StagedRows(NamedTuple):
     dead_letters: dict[str, int]
     """Rows per name of the files in `letters`."""
 
+    @property
+    def strays(self) -> int:
+        """The number of values in stray columns."""
+        return stray_count(report.notes for report in self.reports)
+
 
 @dataclass
 class Landing:
@@ -115,6 +120,8 @@ class Landing:
     guessed: set[str] = field(default_factory=set)
     """The partition columns of a new table that the schema does not declare."""
     advice: Advice = field(default_factory=Advice)
+    freeze_types: bool | None = None
+    """By default, the table's setting applies."""
 
     @property
     def dead_table(self) -> str:
@@ -158,7 +165,7 @@ class Landing:
             staged = StagedRows(kind, reports, reported_files(task.folder, rows), letters, dead)
             if not (inexact := self.accept(task.schema(kind), staged)):
                 return staged
-            task = replace(task, kind=as_text(kind, inexact))
+            task = replace(task, kind=evolution.loosened(kind, inexact))
 
     def accept(self, schema: pa.Schema, staged: StagedRows) -> ColumnPath:
         """Make the table ready for decoded rows; see `prepare`."""
@@ -178,6 +185,13 @@ class Landing:
             return stored
         self._remember(written=(written := kinds.as_written(stored)))
         return written
+
+    def apply_freezing(self) -> None:
+        """Let the table remember `freeze_types`, even if no batch follows."""
+        if self.freeze_types not in (None, self.target.remembered.frozen):
+            self._remember(frozen=self.freeze_types)
+            if self.target.columns:
+                self.target.save_settings()
 
     def _remember(self, **changes: Any) -> None:
         self.target.remembered = msgspec.structs.replace(self.target.remembered, **changes)
@@ -219,7 +233,7 @@ class Landing:
         if not (inexact := self.target.widen(schema, kind=kind)):
             self._remember(written=evolution.written_part(kind, self.target.remembered.written))
             self.target.create(schema, kinds.declared_part(kind))
-        elif as_text(kind, inexact) == kind:
+        elif evolution.loosened(kind, inexact) == kind:
             raise OptionError(
                 f"column {'.'.join(inexact)} of table {self.table} has values that its declared "
                 "type cannot hold; declare a wider type, or variant"
@@ -236,19 +250,18 @@ class Landing:
 
     def decode(self, task: DecodeTask, parts: Sequence[Part]) -> tuple[Kind, list[Decoded]]:
         """Decode the parts, and report what is unusual about them."""
-        kind, reports = self.infer(task, parts)
-        if not any(report.declared for report in reports):
-            for change in kinds.mixed(task.kind, kind):
-                _LOG.warning("table %s: %s", self.table, change)
+        start = kinds.as_frozen(task.kind, frozen=self.target.remembered.frozen)
+        kind, reports = self.infer(replace(task, kind=start), parts)
         self._remember(keys=self.sources.key_decoding)
         self._check_partitions(task.folder, reports)
         self.advice.report(self.table, [report.notes for report in reports])
-        return kinds.settled(kind), reports
+        return kinds.as_frozen(kinds.settled(kind), frozen=False), reports
 
     def infer(self, task: DecodeTask, parts: Sequence[Part]) -> tuple[Kind, list[Decoded]]:
         """Run the tasks, and repeat those that lacked a schema or whose types another has widened.
 
-        Each round that repeats a task has added a schema or extended the type, so the rounds end.
+        Each round that repeats a task has added a schema, extended the type or found an earlier
+        record that decides a type, so the rounds end.
         """
         typed = kind = task.kind
         self.writers = []
@@ -265,8 +278,9 @@ class Landing:
             # Schemas come first, so that no value decides a type that one of them gives.
             if typed != (typed := self._with_writers(typed, reports, task)):
                 kind = typed
-            by_rows = sorted(done.values(), key=lambda each: -sum(each.files.values()))
-            kind = column_limit.combined(kind, [report.kinds[-1] for report in by_rows])
+            in_order = (done[each] for each in parts)
+            reached = [(sum(report.files.values()), report.kinds[-1]) for report in in_order]
+            kind = column_limit.combined(kind, reached)
             kind = self._with_writers(kind, reports, task)
             done = {
                 each: report
@@ -285,8 +299,3 @@ class Landing:
         for column, name in sorted({each for report in reports for each in report.inexact}):
             kind = evolution.loosened(kind, column, name)
         return kind
-
-
-def as_text(kind: Kind, column: ColumnPath) -> Kind:
-    """Make an undeclared double JSON text; see `evolution.loosened`."""
-    return evolution.loosened(kind, column)

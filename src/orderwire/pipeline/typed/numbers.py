@@ -1,4 +1,8 @@
-"""Checks the text of many JSON numbers against the doubles that they become."""
+"""Checks JSON numbers against the integers and doubles that they become."""
+
+import math
+from decimal import Decimal
+from struct import pack, unpack
 
 import numpy as np
 import pyarrow as pa
@@ -10,6 +14,24 @@ _IN_NUMBER = np.isin(np.arange(256), list(b"0123456789.eE+-"))
 _FRACTION = r"^-?\d+(\.\d+([eE][-+]?\d+)?|[eE][-+]?\d+)$"
 _TINY = r"\d[eE]-\d{3,}\s*[,}\]]|0\.0{300}"
 _QUOTE = ord('"')
+
+
+def nearest_float(single: bool, value: int | Decimal | float) -> float:
+    """Round a number. Raises OverflowError if it is out of range, or an integer would change."""
+    nearest: float = unpack("<f", pack("<f", float(value)))[0] if single else float(value)
+    if isinstance(value, Decimal) and value.is_finite():
+        if math.isinf(nearest) or (value and not nearest):
+            raise OverflowError
+    elif nearest != value and not math.isnan(nearest) and Decimal(repr(nearest)) != value:
+        raise OverflowError
+    return nearest
+
+
+def exact_integer(bound: int, value: int | Decimal | float) -> int:
+    """Raises OverflowError unless a number is whole, and from `-bound` to below `bound`."""
+    if not -bound <= value < bound or value != int(value):
+        raise OverflowError
+    return int(value)
 
 
 def joined_lines(texts: pa.Array) -> pa.Array:

@@ -8,9 +8,10 @@ from orderwire.pipeline.typed.kinds import EMPTY, Kind
 from orderwire.schemas import Schema
 
 PROPERTY = "orderwire.schemas"
-FORMAT_VERSION = 2
-"""Version 1 has the same content. Its readers, up to 0.4.0, must refuse a table that a later
-release has written to, because they do not know all its positions and declarations."""
+FORMAT_VERSION = 3
+"""Versions 1 and 2 lack `own` and `frozen`. Their readers, up to 0.4.0 and 0.5.0, must refuse a
+table that a later release has written to. They do not know its stray columns, nor all its positions
+and declarations."""
 
 
 class KeyDecoding(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -38,6 +39,10 @@ class Remembered(_Versioned, frozen=True, omit_defaults=True):
     written: Kind = EMPTY
     """The fields whose type a writer's schema gave."""
     keys: KeyDecoding = KeyDecoding()
+    own: dict[str, str] | None = None
+    """The columns that an ingest has added; see `ownership.column_types`. None means all."""
+    frozen: bool = False
+    """No stored type may change."""
 
 
 def decode(content: str, table: str) -> Remembered:

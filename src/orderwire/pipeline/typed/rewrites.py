@@ -23,6 +23,8 @@ from orderwire.trace.locations import Location
 ColumnPath = tuple[str, ...]
 """The column names from the table down to a nested field."""
 StoredFile = tuple[str, PartitionValues]
+FROM_STRAYS = "stray"
+"""In `Rewritten.narrowed`, the old type of the values that came from stray columns."""
 _ANY = ("struct", "json")
 """The types that keep the branches of a union apart."""
 
@@ -100,8 +102,14 @@ class Widen(Rewrite):
         rows = columns.Rows(np.arange(len(batch)), np.zeros(len(batch), bool))
         arrays = dict(zip(self.schema.names, batch.columns, strict=True))
         narrowing = _Narrowing(rows, report.narrowed) if "_raw" in arrays else None
+        stored = {key: (arrays[column], kind) for key, (column, kind) in self.record.fields.items()}
+        keys = {column: key for key, (column, _) in self.record.fields.items()}
         for name, (old, new) in self.changes.items():
             arrays[name] = converted(arrays[name], old, new, (name,), narrowing)
+            if name in keys:
+                arrays[name] = _with_strays(
+                    arrays[name], stored, keys[name], new, (name,), narrowing
+                )
         if rows.lossy.any():
             wanted = pc.and_(rows.lossy, arrays["_raw"].is_null())
             fields = batch.select([column for column, _ in self.record.fields.values()])
@@ -169,13 +177,45 @@ def _struct(
         targets = evolution.branches(msgspec.structs.replace(old, union=True), new)
         children = {targets[name][0]: child for name, child in children.items()}
     arrays = [
-        converted(*children[name], kind, (*path, column), narrowing)
+        _with_strays(
+            converted(*children[name], kind, (*path, column), narrowing),
+            children,
+            name,
+            kind,
+            (*path, column),
+            narrowing,
+        )
         if name in children
         else pa.nulls(len(values), stored)
         for name, (column, kind) in new.fields.items()
         if (stored := arrow_type(kind)) is not None
     ]
     return pa.StructArray.from_arrays(arrays, fields=arrow_fields(new), mask=values.is_null())
+
+
+def _with_strays(
+    values: pa.Array,
+    siblings: Mapping[str, tuple[pa.Array, Kind]],
+    name: str,
+    new: Kind,
+    path: ColumnPath,
+    narrowing: _Narrowing | None,
+) -> pa.Array:
+    """Fill a column whose type the user has changed with the field's strays that fit it."""
+    if not new.declared or new.name == siblings[name][1].name:
+        return values
+    for key, (strays, kind) in siblings.items():
+        if key != name and kinds.split_key(key)[0] == name:
+            if (kind.name, new.name) == ("double", "string"):  # 4711, not 4711.0
+                numbers = strays.to_pylist()
+                texts = [n if n is None else repr(n).removesuffix(".0") for n in numbers]
+                strays, kind = pa.array(texts, pa.string()), new
+            unused = columns.Rows(np.arange(len(strays)), np.zeros(len(strays), bool))
+            fitting = _narrowed(strays, kind, new, path, _Narrowing(unused, Counter()))
+            values = pc.coalesce(values, fitting)
+            if narrowing:
+                narrowing.counts[path, FROM_STRAYS, True] += len(fitting) - fitting.null_count
+    return values
 
 
 def _scalars(values: pa.Array, old: Kind, new: Kind) -> pa.Array:
@@ -246,7 +286,7 @@ def plain(value: Any, kind: Kind) -> Any:
         return [plain(each, kind.element) for each in value]
     if kind.fields:
         fields = ((name, value.get(column), each) for name, (column, each) in kind.fields.items())
-        return {name: plain(v, each) for name, v, each in fields if v is not None}
+        return {kinds.split_key(n)[0]: plain(v, each) for n, v, each in fields if v is not None}
     if isinstance(value, float):
         return Decimal(repr(value))  # which keeps NaN
     return msgspec.Raw(value) if kind.name == "json" else value

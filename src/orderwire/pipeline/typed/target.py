@@ -8,16 +8,25 @@ from typing import Protocol, TypeVar
 
 import msgspec
 import pyarrow as pa
-from deltalake import DeltaTable, Schema, TableFeatures
+from deltalake import DeltaTable
 
-from orderwire.pipeline.errors import LakeError, OptionError
+from orderwire.pipeline.errors import InterferenceError, LakeError, OptionError
 from orderwire.pipeline.ingestion.shares import make_folder
 from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.order.columns import CAUSAL
+from orderwire.pipeline.storage import commits
 from orderwire.pipeline.storage.snapshot import Snapshot
 from orderwire.pipeline.typed import evolution, kinds, remembered
+from orderwire.pipeline.typed.inference import ownership
 from orderwire.pipeline.typed.kinds import Kind
-from orderwire.pipeline.typed.rewrites import ColumnPath, Rewritten, StoredFile, Widen, added_files
+from orderwire.pipeline.typed.rewrites import (
+    FROM_STRAYS,
+    ColumnPath,
+    Rewritten,
+    StoredFile,
+    Widen,
+    added_files,
+)
 
 _LOG = logging.getLogger(__name__)
 DECLARED, UPSERT = "orderwire.declared", "orderwire.upsert"
@@ -55,6 +64,10 @@ class Target:
         """`create` stores it."""
         self.is_legacy = False
         """The table is older than what it remembers."""
+        self._expected: dict[str, str] = {}
+        """The `ownership.column_types` of the table, unless another program has changed it."""
+        self._checked = self.columns
+        self._foreign: frozenset[str] = frozenset()
         if lake.version(name) is None:
             return
         about, self.columns = lake.existing(name).metadata(), lake.schema(name)
@@ -75,13 +88,42 @@ class Target:
         self.is_legacy = remembered.PROPERTY not in about.configuration
         if not self.is_legacy:
             self.remembered = remembered.decode(about.configuration[remembered.PROPERTY], name)
+        self._expect(self.columns)
+        own = self.remembered.own
+        if self.is_legacy and "_raw" not in self.columns.names:
+            own = None if any((lake.path(name) / "data").glob("*")) else {}
+        if own is not None:
+            self._foreign = ownership.foreign_paths(self._expected, own)
+
+    def _expect(self, columns: pa.Schema) -> None:
+        self._checked, self._expected = columns, ownership.column_types(columns)
+
+    def check_columns(self, version: int | None = None) -> None:
+        """Raise InterferenceError if another program has changed the columns.
+
+        Records must then be decoded again, with a new `Target`.
+        """
+        if self.lake.version(self.name) is None:
+            return
+        if (columns := self.lake.schema(self.name, version)).equals(self._checked):
+            return
+        found = ownership.column_types(columns)
+        if not (changed := found.items() ^ self._expected.items()):
+            self._checked = columns
+            return
+        if self.remembered.own is None and self._expected:  # or the new ones would pass as ours
+            self._store(columns, self._owned({}))
+        raise InterferenceError(
+            f"another program has changed column {min(changed)[0]} of table {self.name}; run again"
+        )
 
     def stored_kind(self) -> Kind:
         """Return the type of the records that the columns hold."""
         stored = self._kind_of(self.columns)
         if "_raw" not in self.columns.names:  # another program has created the table
             return kinds.as_declared(stored)
-        declared = kinds.declare(kinds.as_inferred(stored), self.declared)
+        stored = kinds.as_inferred(ownership.with_foreign_declared(stored, self._foreign))
+        declared = kinds.declare(stored, ownership.still_declared(self.declared, stored))
         return evolution.annotated(declared, self.remembered.written)
 
     def occupied_names(self) -> frozenset[str]:
@@ -125,16 +167,63 @@ class Target:
             derived -= {*CAUSAL.names}
         if {*columns.names} >= (named := {column.name for column in kinds.NAME_COLUMNS}):
             derived |= named
+        if "_raw" in columns.names:
+            derived |= {c.name for c in columns if c.name in self._foreign and not _is_decodable(c)}
         stored = kinds.from_arrow(pa.struct(c for c in columns if c.name not in derived))
         return evolution.annotated(stored, self.remembered.written)
 
     def create(self, schema: pa.Schema, declared: Kind) -> None:
-        """Create the table or add columns, and record its settings."""
+        """Create the table or add columns, and record its settings. Raises InterferenceError."""
+        version = self.lake.version(self.name)
+        self.check_columns(version)
         properties = {UPSERT: "true"} if self.upsert else {}
-        properties[remembered.PROPERTY] = msgspec.json.encode(self.remembered).decode()
         if declared.fields or declared.notation:
             properties[DECLARED] = msgspec.json.encode(declared).decode()
-        self.lake.prepare(self.name, schema, partition_by=self.partition_by, properties=properties)
+        wanted = ownership.column_types(schema)
+        try:
+            table = self._store(schema, self._owned(wanted), properties)
+        except LakeError:
+            self.check_columns()
+            raise
+        if version is not None and not wanted.keys() <= self._expected.keys():
+            self._check_added(version, table)
+        if not table.columns.equals(self._checked):
+            known, found = wanted | self._expected, ownership.column_types(table.columns)
+            self._expected = {path: name for path, name in found.items() if path in known}
+
+    def _check_added(self, version: int, table: Snapshot) -> None:
+        """Give up the columns that another program has added after a version, just before us."""
+        ours = table.metadata().configuration[remembered.PROPERTY]
+        later = (self.lake.existing(self.name, v) for v in range(version + 1, table.version()))
+        theirs = {
+            path
+            for each in later
+            if each.metadata().configuration.get(remembered.PROPERTY) != ours
+            for path in ownership.column_types(each.columns).keys() - self._expected.keys()
+        }
+        if theirs:
+            self._foreign |= theirs
+            self._store(table.columns, self._owned(self.remembered.own or {}))
+            self.check_columns()
+
+    def save_settings(self) -> None:
+        """Store `remembered` without a batch."""
+        self.check_columns()
+        self._store(self.lake.schema(self.name), self._owned({}))
+
+    def _owned(self, changes: dict[str, str]) -> dict[str, str]:
+        columns = self._expected | changes
+        return {path: columns[path] for path in sorted(columns) if path not in self._foreign}
+
+    def _store(
+        self, schema: pa.Schema, own: dict[str, str], properties: dict[str, str] | None = None
+    ) -> Snapshot:
+        self.remembered = msgspec.structs.replace(self.remembered, own=own)
+        settings = {remembered.PROPERTY: msgspec.json.encode(self.remembered).decode()}
+        settings |= properties or {}
+        return self.lake.prepare(
+            self.name, schema, partition_by=self.partition_by, properties=settings
+        )
 
     def widen(
         self,
@@ -161,7 +250,8 @@ class Target:
         def plan(schema: pa.Schema) -> tuple[pa.Schema, _Changes, Kind]:
             old = before or (self._kind_of(schema) if kind.fields else kinds.EMPTY)
             passed = _passed_on(old, schema)
-            wider, changes = _changes(schema, wanted, to_text, passed, _passed_on(kind, wanted))
+            allowed = wanted if before is None else self._without_foreign(wanted)
+            wider, changes = _changes(schema, allowed, to_text, passed, _passed_on(kind, allowed))
             for path in evolution.rescaled(old, kind):
                 if not _has_field(wider, kind, path[0]) and lake.rows(name):
                     raise LakeError(
@@ -171,14 +261,21 @@ class Target:
                     )
             return wider, changes, passed
 
-        if lake.version(name) is None or not plan(lake.schema(name))[1]:
+        self.check_columns()
+        if lake.version(name) is None or not (planned := plan(lake.schema(name)))[1]:
             return ()
+        self._begin_rewrite(*planned[:2])
         with lake.files_lock(name):
             table = lake.delta(name)
+            self.check_columns(table.version())
             schema = lake.schema(name, table.version())
             wider, changes, record = plan(schema)
-            self._allow_types(table, wider)
-            _LOG.warning("rewriting table %s to change the type of %s", name, ", ".join(changes))
+            _LOG.warning(
+                "rewriting table %s to change the type of %s. A stream that reads the table fails "
+                "at this commit, and needs a new checkpoint. With --freeze-types, no record "
+                "changes a stored type",
+                *(name, ", ".join(changes)),
+            )
             used = (lake.path(name) / "data" / WIDENING).glob("[0-9]*")  # the log may forget them
             batch = 1 + max(
                 [table.transaction_version(WIDENING) or 0, *(int(f.name) for f in used)]
@@ -190,20 +287,46 @@ class Target:
                 return inexact
             if inexact := _too_narrow(name, reports):
                 return inexact
-            lake.rewrite(name, table, added_files(folder, reports), WIDENING, batch, schema=wider)
+            files = added_files(folder, reports)
+            done = lake.rewrite(name, table, files, WIDENING, batch, schema=wider)
+        self._expect(lake.schema(name, done.version))
         return ()
 
-    def _allow_types(self, table: DeltaTable, schema: pa.Schema) -> None:
-        """A commit of files does not add the table feature that `timestamp_ntz` needs."""
-        has_feature = "timestampNtz" in (table.protocol().reader_features or ())
-        if not has_feature and '"timestamp_ntz"' in Schema.from_arrow(schema).to_json():
-            feature = TableFeatures.TimestampWithoutTimezone
-            table.alter.add_feature(feature, allow_protocol_versions_increase=True)
-            self.lake.sync_log(self.name, [table.version()])
+    def _without_foreign(self, columns: pa.Schema) -> pa.Schema:
+        """Leave out the columns with a type that another program has chosen."""
+        return pa.schema(
+            column
+            for column in columns
+            if self._foreign.isdisjoint(ownership.column_types(pa.schema([column])))
+        )
+
+    def _begin_rewrite(self, wider: pa.Schema, changes: _Changes) -> None:
+        """Check that types may change, and keep the columns ours if a crash follows the rewrite."""
+        if self.remembered.frozen:
+            raise OptionError(
+                f"the types of table {self.name} are frozen, so that of column {min(changes)} "
+                "cannot change; keep its type, or pass --no-freeze-types to rewrite the table"
+            )
+        try:
+            commits.check_removable(self.name, self.lake.existing(self.name))
+        except LakeError as error:
+            raise LakeError(f"{error}. With --freeze-types, no record changes a type") from None
+        if self.remembered.own is not None:
+            changed = dict(ownership.column_types(wider).items() - self._expected.items())
+            own = self._owned(dict.fromkeys(changed, ownership.ANY_TYPE))
+            self._store(self.lake.schema(self.name), own)
 
     def files(self, table: DeltaTable | Snapshot) -> list[StoredFile]:
         """Return the files of this version."""
         return sorted(self.lake.partitions(self.name, table.version()).items())
+
+
+def _is_decodable(column: pa.Field) -> bool:
+    try:
+        kinds.from_arrow(pa.struct([column]))
+    except OptionError:
+        return False
+    return True
 
 
 def _passed_on(record: Kind, schema: pa.Schema) -> Kind:
@@ -250,8 +373,7 @@ def _changes(
             if (new := kinds.retyped(old, new, to_text=to_text)) == old:
                 continue
         (field,) = kinds.arrow_fields(Kind("struct", fields={name: (column.name, new)}))
-        kept = {k: v for k, v in (column.metadata or {}).items() if not k.startswith(b"orderwire.")}
-        field = field.with_metadata(kept | (field.metadata or {}))
+        field = ownership.with_comments(field, column)
         if not field.equals(column, check_metadata=True):  # or a crash followed the rewrite
             stored, changes[column.name] = stored.set(at, field), (old, new)
     return stored, changes
@@ -262,7 +384,8 @@ def _too_narrow(table: str, reports: Sequence[Rewritten]) -> ColumnPath:
     counts = sum((report.narrowed for report in reports), Counter[tuple[ColumnPath, str, bool]]())
     misfits = {(path, old): count for (path, old, fits), count in counts.items() if not fits}
     for (path, old), count in misfits.items():
-        if counts[path, old, True] < (1 if old == "json" else count):
+        needed = 0 if counts[path, FROM_STRAYS, True] else 1 if old == "json" else count
+        if counts[path, old, True] < needed:
             return path
     for (path, _), count in misfits.items():
         _LOG.warning(

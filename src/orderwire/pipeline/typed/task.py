@@ -31,6 +31,7 @@ from orderwire.pipeline.typed.encodings.framing import Framing, Grouper, Referen
 from orderwire.pipeline.typed.encodings.keys import key_columns
 from orderwire.pipeline.typed.encodings.payloads import Group, PayloadDecoder
 from orderwire.pipeline.typed.evolution import Writer
+from orderwire.pipeline.typed.inference.places import Places
 from orderwire.pipeline.typed.kinds import (
     DATE,
     KEY_IDENTITY,
@@ -408,7 +409,7 @@ def _decode(
     if refused:
         others = [group._replace(rows=np.setdiff1d(group.rows, list(refused))) for group in groups]
         groups = [group for group in others if len(group.rows)]
-    fields, reasons = decoder.decode_groups(values, groups)
+    fields, reasons = decoder.decode_groups(values, groups, Places.of(records))
     return fields, reasons | refused
 
 

@@ -1,42 +1,37 @@
-"""One record at a time: parse it, infer its type, and convert it without changing a value."""
+"""One record at a time: parse it, and convert it without changing a value."""
 
 import base64
 import io
 import json
-import math
 import re
 from collections import Counter
 from collections.abc import Callable
-from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import MAX_PREC, ROUND_FLOOR, Context, Decimal, Inexact, InvalidOperation
 from functools import partial
-from struct import pack, unpack
 from typing import Any, Literal
 
 import msgspec
 import numpy as np
-from msgspec.structs import replace
 
-from orderwire.pipeline.typed.advice import AMBIGUOUS, UNREADABLE
+from orderwire.pipeline.typed.advice import AMBIGUOUS, STRAY, UNREADABLE
+from orderwire.pipeline.typed.inference.places import is_earlier
+from orderwire.pipeline.typed.inference.rules import NOT_TEXT, Inference, given_spellings
 from orderwire.pipeline.typed.json_repair import repaired
 from orderwire.pipeline.typed.kinds import (
     ANY_DECIMAL,
     BASE64,
-    DEPTH_MAX,
     EPOCH_MICROSECONDS,
-    FIELDS_MAX,
-    JSON,
     NUMBERS,
     SCALARS,
     TEMPORAL,
-    UNKNOWN,
     Kind,
     is_stored,
-    struct_of,
+    stray_key,
+    takes_strays,
     type_name,
-    widen,
 )
+from orderwire.pipeline.typed.numbers import exact_integer, nearest_float
 from orderwire.pipeline.typed.spellings import (
     is_non_finite,
     is_number,
@@ -50,32 +45,11 @@ DOUBLE_DIGITS = 17
 """Significant digits that identify a double. A number with more was not a double."""
 _SHOWN_MAX = 80
 CHARSET_ADVICE = "declare its character set, such as --charset cp1252"
-_INFERRED = {
-    type(None): UNKNOWN,
-    **{
-        python: Kind(name, provisional=True, widens=True)
-        for name, *types in (
-            ("boolean", bool),
-            ("long", int),
-            ("double", Decimal, float),
-            ("string", str),
-        )
-        for python in types
-    },
-}
+_ANY_VALUE = (bool, int, Decimal, float, str, list, dict)
 _NUMBER = re.compile(r"-?\d+(\.\d+)?")
-_NOT_TEXT = re.compile("[\0\ud800-\udfff]")
 _WIDE = Context(60)
 _ROUNDING = Context(ANY_DECIMAL.digits[0], traps=[])
 _ANY_DECIMAL_UNIT = Decimal(1).scaleb(-ANY_DECIMAL.digits[1])
-_SHAPES: dict[type, tuple[str, ...]] = {
-    bool: ("boolean",),
-    int: ("byte", "short", "int", "long", "float", "double", "decimal"),
-    Decimal: ("float", "double", "decimal"),
-    str: ("string", "date", "timestamp", "timestamp_ntz"),
-    dict: ("struct", "map"),
-    list: ("array",),
-}
 _CONTAINERS: dict[type, str] = {dict: "an object", list: "an array"}
 to_json = msgspec.json.Encoder(decimal_format="number").encode
 
@@ -149,72 +123,20 @@ def _unframed(value: bytes) -> bytes:
     return value[5:] if value[:2] == b"\0\0" and value[5:6] in (b"{", b"[") else value
 
 
-def infer(value: Any, known: Kind, depth: int = 0) -> Kind:
-    """Return the type of a value, with which to widen `known`."""
-    if known.name == "json":
-        return known
-    if depth >= DEPTH_MAX and isinstance(value, list | dict):
-        return JSON
-    if isinstance(value, dict) and known.name != "map":
-        spellings = _spellings(known)
-        named = {_field_of(name, value, known, spellings) or name: value[name] for name in value}
-        fields = (
-            (name, infer(each, known.fields.get(name, ("", UNKNOWN))[1], depth + 1))
-            for name, each in named.items()
-            if not _NOT_TEXT.search(name)
-        )
-        return replace(struct_of(fields), provisional=True, widens=True)
-    if isinstance(value, list | dict):
-        element = known.element or UNKNOWN
-        for each in value.values() if isinstance(value, dict) else value:
-            element = widen(element, infer(each, element, depth + 1), FIELDS_MAX, [""])
-        name = "map" if isinstance(value, dict) else "array"
-        return Kind(name, element, provisional=True, widens=name == "array")
-    if is_non_finite(value):
-        return replace(_INFERRED[str], non_finite=True)
-    if type(value) not in (int, Decimal):
-        return _INFERRED.get(type(value), UNKNOWN)
-    whole = known.name == "long" or (isinstance(value, int) and known.name != "double")
-    with suppress(ArithmeticError, ValueError):
-        if whole:
-            return _INFERRED[type(_integer(1 << 63, value))]
-    with suppress(ArithmeticError):
-        if isinstance(value, Decimal) or known.name == "double":
-            return _INFERRED[type(_nearest(False, value))]
-    return JSON
-
-
-def _spellings(struct: Kind) -> dict[str, str]:
-    """Return the declared and the committed fields by their names in lower case."""
-    fields = reversed(struct.fields.items())
-    return {n.lower(): n for n, (_, kind) in fields if not kind.provisional and kind != UNKNOWN}
-
-
-def _field_of(
-    name: str, record: dict[str, Any], struct: Kind, spellings: dict[str, str]
-) -> str | None:
-    """Return the field of this name; in another case if the record has only one spelling."""
-    if name in struct.fields:
-        return name
-    if (field := spellings.get(folded := name.lower())) is None:
-        return None
-    kind, value = struct.fields[field][1], record[name]
-    fits = kind.declared or value is None or kind.name in ("json", *_SHAPES.get(type(value), ()))
-    return field if fits and list(map(str.lower, record)).count(folded) == 1 else None
-
-
 class Converter:
     """Converts parsed records of one type to the values of its columns."""
 
-    def __init__(self, record: Kind, new_fields: NewFields = "refuse") -> None:
-        self._new_fields = new_fields
+    def __init__(
+        self, record: Kind, new_fields: NewFields = "refuse", inference: Inference | None = None
+    ) -> None:
+        self._new_fields, self._inference = new_fields, inference or Inference()
         self._complete = True
         self._nulls_bad_fields = bool(record.notation and record.notation.bad_fields == "null")
         self.notes: list[str] = []
         """What the last record's columns do not hold as it was meant; see `advice`."""
         self.respelled: dict[str, str] = {}
         """How records last spelled a declared field, by its path, if in another case."""
-        self._convert = self._of_struct(record, "$")
+        self._convert = self._of_struct(record, "$", "")
 
     def convert(self, record: dict[str, Any]) -> tuple[dict[str, Any], bool]:
         """Return the columns, and whether they hold all of the record. Raises UndecodableError."""
@@ -222,8 +144,8 @@ class Converter:
         self.notes.clear()
         return self._convert(record), self._complete
 
-    def _of(self, kind: Kind, path: str) -> Convert:
-        accepted, convert = self._conversion(kind, path)
+    def _of(self, kind: Kind, path: str, column: str) -> Convert:
+        accepted, convert = self._conversion(kind, path, column)
         stored = is_stored(kind)
         takes_quoted = kind.declared and kind.name in NUMBERS and kind.encoding != BASE64
 
@@ -244,12 +166,7 @@ class Converter:
             if kind.declared and self._nulls_bad_fields:
                 self._note(UNREADABLE, path)
                 return None
-            shown = _CONTAINERS.get(type(value)) or (
-                repr(value) if isinstance(value, str) else str(value)
-            )
-            raise UndecodableError(
-                f"{path}: {shown[:_SHOWN_MAX]} {problem} {type_name(kind)}{_remedy(value, kind)}"
-            )
+            raise _misfit(path, value, problem, kind)
 
         return checked
 
@@ -257,18 +174,18 @@ class Converter:
         self._complete = False
         self.notes.append(prefix + path.removeprefix("$."))
 
-    def _conversion(self, kind: Kind, path: str) -> tuple[tuple[type, ...], Convert]:
+    def _conversion(self, kind: Kind, path: str, column: str) -> tuple[tuple[type, ...], Convert]:
         if kind.element:
-            element = self._of(kind.element, f"{path}[]")
+            element = self._of(kind.element, f"{path}[]", column)
             if kind.name == "map":
                 return (dict,), lambda value: [(k.encode(), element(v)) for k, v in value.items()]
             return (list,), lambda value: list(map(element, value))
         match kind.name:
             case "struct":
-                return (dict,), self._of_struct(kind, path)
+                return (dict,), self._of_struct(kind, path, f"{column}.")
             case "byte" | "short" | "int" | "long":
                 return (int, Decimal, float), partial(
-                    _integer, 1 << SCALARS[kind.name].bit_width - 1
+                    exact_integer, 1 << SCALARS[kind.name].bit_width - 1
                 )
             case "float" | "double":
                 return (int, Decimal, float, str), partial(self._floating, kind.name == "float")
@@ -288,37 +205,77 @@ class Converter:
             case "binary":
                 return (str,), partial(base64.b64decode, validate=True)
             case "string":
-                accepted = (str,) if kind.provisional else (*_INFERRED, list, dict)
+                accepted = (str,) if takes_strays(kind) else _ANY_VALUE
                 return accepted, partial(self._text, kind)
             case "json":
-                return (*_INFERRED, list, dict), partial(self._json, kind)
+                return _ANY_VALUE, partial(self._json, kind)
             case "boolean" if kind.declared:
                 return (bool, int, str), parse_boolean
             case name:
                 return (bool,) if name == "boolean" else (), bool
 
-    def _of_struct(self, kind: Kind, path: str) -> Convert:
-        fields: dict[str, tuple[str, Convert]] = {}  # built on demand: the type may change often
-        spellings = _spellings(kind)
+    def _of_struct(self, kind: Kind, path: str, prefix: str) -> Convert:
+        """Paths consist of the names of fields, and `prefix` of those of the enclosing columns."""
+        fields: dict[str, tuple[str, Kind, Convert]] = {}  # on demand: the type may change often
+        spellings, inference = given_spellings(kind), self._inference
+        own_fields: set[str] = set()
+        """Those that need no search for a field in another case."""
 
-        def convert(value: dict[str, Any]) -> dict[str, Any]:
-            row = {}
-            for given, each in value.items():
-                name = given if given in fields else _field_of(given, value, kind, spellings)
-                if name is None:
-                    if self._new_fields == "refuse" and not _NOT_TEXT.search(given):
-                        raise UndecodableError(f"{path} has the new field {given[:_SHOWN_MAX]!r}")
-                    self._complete &= self._new_fields == "ignore"
+        def prepared(key: str, name: str) -> tuple[str, Kind, Convert]:
+            if key not in fields:
+                column, field = kind.fields[key]
+                fields[key] = column, field, self._of(field, f"{path}.{name}", prefix + column)
+            return fields[key]
+
+        def find(given: str, record: dict[str, Any]) -> str | None:
+            if (name := inference.field_of(given, record, kind, spellings)) is None:
+                if self._new_fields == "refuse" and not NOT_TEXT.search(given):
+                    raise UndecodableError(f"{path} has the new field {given[:_SHOWN_MAX]!r}")
+                self._complete &= self._new_fields == "ignore"
+                return None
+            if name == given == spellings.get(given.lower(), given):
+                own_fields.add(given)
+            elif name != given and not kind.fields[name][1].declared:  # it may be another field
+                self._complete = False
+            elif given not in kind.fields:
+                self.respelled[f"{path}.{name}"] = given
+            prepared(name, name)
+            return name
+
+        def store_stray(row: dict[str, Any], name: str, suffix: str | None, value: Any) -> None:
+            if suffix is None:
+                self._complete = False
+            elif (key := stray_key(name, suffix)) not in kind.fields:
+                if self._new_fields != "raw":
+                    raise _misfit(f"{path}.{name}", value, "is not of type", kind.fields[name][1])
+                self._complete = False
+            else:
+                column, field, convert_field = prepared(key, name)
+                if suffix == "object" and inference.overrules(value, field):
+                    raise UndecodableError(f"{path}.{name} has an earlier value")
+                row[column] = convert_field(value)
+                self.notes.append(STRAY + prefix + column)
+
+        def convert(record: dict[str, Any]) -> dict[str, Any]:
+            row: dict[str, Any] = {}
+            for given, value in record.items():
+                if (name := given if given in own_fields else find(given, record)) is None:
                     continue
-                if name not in fields:
-                    column, field = kind.fields[name]
-                    fields[name] = column, self._of(field, f"{path}.{name}")
-                if name != given and kind.fields[name][1].declared:
-                    self.respelled[f"{path}.{name}"] = given
-                elif name != given:  # it may be another field
-                    self._complete = False
-                column, convert_field = fields[name]
-                row[column] = convert_field(each)
+                column, field, convert_field = fields[name]
+                if field.since and is_earlier(inference.place, field.since):
+                    if (suffix := inference.stray_suffix(value, field)) != "":
+                        store_stray(row, name, suffix, value)
+                        continue
+                    if takes_strays(field) and inference.overrules(value, field):
+                        raise UndecodableError(f"{path}.{name} has an earlier value")
+                was_complete = self._complete
+                try:
+                    row[column] = convert_field(value)
+                except UndecodableError:
+                    if (suffix := inference.stray_suffix(value, field)) == "":
+                        raise
+                    self._complete = was_complete
+                    store_stray(row, name, suffix, value)
             return row
 
         return convert
@@ -349,7 +306,7 @@ class Converter:
             if not is_non_finite(value):
                 raise ValueError(value)
             return float(parse_number(value))
-        nearest = _nearest(single, value)
+        nearest = nearest_float(single, value)
         if isinstance(value, Decimal) and value.is_finite():
             self._complete &= value == Decimal(
                 str(np.float32(nearest)) if single else repr(nearest)
@@ -367,7 +324,7 @@ class Converter:
                 return date.fromisoformat(iso_day(value))
             return self._timestamp(kind, path, value)
         exact = _WIDE.multiply(Decimal(value), Decimal(EPOCH_MICROSECONDS[kind.encoding]))
-        whole = _integer(1 << 63, exact.to_integral_value(ROUND_FLOOR))
+        whole = exact_integer(1 << 63, exact.to_integral_value(ROUND_FLOOR))
         self._complete &= whole == exact
         moment = datetime(1970, 1, 1) + timedelta(microseconds=whole)
         if kind.name == "date" and moment.time() != time():
@@ -383,6 +340,13 @@ class Converter:
         if is_ambiguous:
             self._note(AMBIGUOUS, path)
         return value
+
+
+def _misfit(path: str, value: Any, problem: str, kind: Kind) -> UndecodableError:
+    shown = _CONTAINERS.get(type(value)) or (repr(value) if isinstance(value, str) else str(value))
+    return UndecodableError(
+        f"{path}: {shown[:_SHOWN_MAX]} {problem} {type_name(kind)}{_remedy(value, kind)}"
+    )
 
 
 def _remedy(value: Any, kind: Kind) -> str:
@@ -404,23 +368,6 @@ def rounded(value: Decimal) -> Decimal | None:
     """Return the nearest value of `ANY_DECIMAL`, or None if it is out of range."""
     nearest = _ROUNDING.quantize(value, _ANY_DECIMAL_UNIT)
     return None if nearest.is_nan() else nearest
-
-
-def _nearest(single: bool, value: int | Decimal | float) -> float:
-    """Round a number. Raises OverflowError if it is out of range, or an integer would change."""
-    nearest: float = unpack("<f", pack("<f", float(value)))[0] if single else float(value)
-    if isinstance(value, Decimal) and value.is_finite():
-        if math.isinf(nearest) or (value and not nearest):
-            raise OverflowError
-    elif nearest != value and not math.isnan(nearest) and Decimal(repr(nearest)) != value:
-        raise OverflowError
-    return nearest
-
-
-def _integer(bound: int, value: int | Decimal | float) -> int:
-    if not -bound <= value < bound or value != int(value):
-        raise OverflowError
-    return int(value)
 
 
 def _decimal(exact: Context, unit: Decimal, packed: bool, value: int | Decimal | str) -> Decimal:

@@ -25,6 +25,7 @@ from orderwire.pipeline.typed.kinds import (
     from_json_schema,
     settled,
     shadowed,
+    split_key,
 )
 
 PADDING = [b"{}"] * 64
@@ -120,7 +121,7 @@ def test_a_value_that_would_change_is_rejected(name, texts):
     "bad",
     [
         [b"", b'{"a": 1}\n{"a": 2}'],
-        [b'{"a": 1}{"a":', b"2}"],
+        [b'{"a": 1}{"a":', b'"2"}'],
         [b'{"a": 1}\0}'],
         [b'{"a": "\xff"}', b"\x93NUMPY", b"{'a: 1}"],
         [b'{"b":' * 100_000 + b"1" + b"}" * 100_000],
@@ -198,13 +199,14 @@ def test_a_declared_name_matches_in_any_case():
         [1],
     )
     (decoder := Decoder(kind)).decode(pa.array([b'{"orderid": 1, "orderId": 2}']))
-    assert list(shadowed(decoder.kind)) == ["field orderId is in column orderId_2, not in orderid"]
+    (warning,) = shadowed(decoder.kind)
+    assert warning == "field orderId is in column orderId__fa237437, not in orderid"
 
 
 def test_a_stored_name_matches_in_any_case_if_the_type_agrees():
     stored = from_arrow(pa.struct([("ID", pa.int64())]))
     assert decode(['{"id": 1}'], stored) == ([{"ID": 1, "_raw": b'{"id": 1}'}], {})
-    assert decode(['{"id": "x"}'], stored) == ([{"id_2": "x"}], {})
+    assert decode(['{"id": "x"}'], stored) == ([{"id__lower": "x"}], {})
     declared = declare(stored, as_declared(from_arrow(pa.struct([("Id", pa.int64())]))))
     assert decode(['{"id": 1}'], declared) == ([{"ID": 1}], {})
 
@@ -265,14 +267,16 @@ def original(value, kind):
     if not isinstance(value, dict):
         return value
     fields = kind.fields if kind else {name: (name, None) for name in value}
-    return {n: original(value[c], k) for n, (c, k) in fields.items() if value.get(c) is not None}
+    present = {n: original(value[c], k) for n, (c, k) in fields.items() if value.get(c) is not None}
+    return {split_key(name)[0]: each for name, each in present.items()}
 
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.dictionaries(NAMES, VALUES), min_size=1, max_size=4))
 def test_every_record_can_be_rebuilt_from_its_row(records):
     values, decoder = list(map(json.dumps, records)), Decoder(EMPTY)
-    decoder.decode(pa.array(values, pa.binary()))
+    for _ in range(2):  # after the commit, `[]` may need a stray column
+        (decoder := Decoder(settled(decoder.kind))).decode(pa.array(values, pa.binary()))
     rows, reasons = decode(values, settled(decoder.kind))
     assert not reasons
     for row, record in zip(rows, records, strict=True):

@@ -46,7 +46,7 @@ def decode(payloads, kind=kinds.EMPTY, reader=JSON, copies=64):
 def test_nan_and_infinity_are_numbers_in_any_spelling(word, quote):
     expected = str(float(word.partition("(")[0]))
     payloads = ['{"B":{"t":20}}', f'{{"A":{{"t":17.6}},"B":{{"t":{quote}{word}{quote}}}}}']
-    for step in (1, -1):
+    for step in (1,) if quote else (1, -1):  # quoted, it decides no type
         healthy, failed = decode(payloads[::step])[0][::step]
         assert (healthy["B"], failed["A"]) == ({"t": 20}, {"t": 17.6})
         assert repr(failed["B"]["t"]) == expected
@@ -55,8 +55,8 @@ def test_nan_and_infinity_are_numbers_in_any_spelling(word, quote):
 
 
 def test_words_in_strings_stay_as_they_are():
-    rows, _ = decode(['{"who":"Nan"}', '{"who":"a: nan, b:,}","t":[inf]}'])
-    assert [row["who"] for row in rows] == ["Nan", "a: nan, b:,}"]
+    rows, _ = decode(['{"who":"a: nan, b:,}","t":[inf]}', '{"who":"Nan"}'])
+    assert [row["who"] for row in rows] == ["a: nan, b:,}", "Nan"]
 
 
 @pytest.mark.parametrize(

@@ -253,20 +253,26 @@ def test_other_fields_and_other_schemas_still_widen(table, registry):
         framed(["number", "string"], {"a": "x", "b": "x"}),
     ):
         assert table.ingest([value]) == []
-    assert table.column("a") == table.column("b") == ["1.0", "1.5", '"x"']
+    assert table.column("a") == ["1.0", "1.5", '"x"']
+    assert (table.column("b"), table.column("b__text")) == ([1, 1.5, None], [None, None, "x"])
 
 
 @pytest.mark.parametrize(("name", "split", "step"), cases(["0.5", "1"], ["0.5"]))
 def test_text_for_a_number_that_json_lacks(table, name, split, step):
     texts = [name, '"NaN"', '"-Infinity"'][::step]
     ingest_as(table, split, [b'{"a": %s}' % each.encode() for each in texts], registry=None)
-    if (split, step) == ("runs", -1):  # the first batch has only text
-        table.ingest(schema=declared(a=pa.float64()))
-    assert [*map(str, table.column("a"))] == [str(float(name)), "nan", "-inf"][::step]
+    if step == -1:  # the text came before the column had a type
+        assert table.column("a__text") == ["-Infinity", "NaN", None]
+        assert table.column("a") == [None, None, float(name)]
+    else:
+        assert [*map(str, table.column("a"))] == [str(float(name)), "nan", "-inf"]
 
 
 def test_a_widened_column_is_narrowed_by_declaring_it(table, caplog):
     good = b'{"id": 1, "price": 1.5, "to": {"city": "Oslo"}, "name": "a"}'
+    text = Kind("json")  # as earlier releases stored fields with values of several types
+    mixed = struct_of([("id", text), ("price", text), ("to", text)])
+    table.lake.create("t", row_schema(mixed))
     table.ingest([good, STRAY], registry=None)
     assert table.column("price") == ["1.5", '"n/a"']
     to = pa.struct([("city", pa.string())])
@@ -298,11 +304,32 @@ def test_a_widened_column_is_narrowed_by_declaring_it(table, caplog):
 )
 def test_narrowing_loses_no_value(table, texts, kind, stored, kept):
     records = [b'{"a": %s}' % each.encode() for each in texts]
+    table.lake.create("t", row_schema(struct_of([("a", Kind("json"))])))
     table.ingest(records, registry=None)
     table.ingest(schema=declared(a=kind), registry=None)
     assert table.column("a") == stored
     raw = {at: json.loads(each) for at, each in enumerate(table.column("_raw")) if each}
     assert raw == {at: json.loads(records[at]) for at in kept}
+
+
+def test_a_declared_string_takes_the_numbers_beside_it(table):
+    table.ingest([b'{"a": true}', b'{"a": 4711}', b'{"a": 0.5}'], registry=None)
+    table.ingest(schema=declared(a=pa.string()), registry=None)
+    assert table.column("a") == ["true", "4711", "0.5"]
+
+
+def test_frozen_types_also_resist_a_writers_schema(table, avro):
+    table.ingest([avro("int", 1)])
+    settings = json.loads(table.lake.delta("t").metadata().configuration[remembered.PROPERTY])
+    assert (settings["version"], settings["own"]["a"]) == (3, "int32")
+    frozen = {remembered.PROPERTY: json.dumps(settings | {"frozen": True})}
+    table.lake.create("t", table.lake.schema("t"), properties=frozen)
+    later = avro("long", 2), avro("long", 2**40), avro("string", "x"), avro(["long", "string"], 3)
+    assert [table.ingest([each]) for each in later] == [[]] * 4
+    assert table.rows()["a"].type == pa.int32()
+    assert table.column("a")[:2] == [1, 2]
+    assert (table.column("a__double")[2], table.column("a__text")[3]) == (2**40, "x")
+    assert table.column("a__object")[4] == {"long": 3}
 
 
 def test_a_later_format_of_the_property_is_refused():
@@ -312,7 +339,7 @@ def test_a_later_format_of_the_property_is_refused():
     )
     found = remembered.decode(stored, "t")
     assert (found.written.fields["a"][1].unit, found.keys.topics) == ("ms", ("t",))
-    assert found.version == 2
-    for content, message in (('{"version":3,"keys":1}', "upgrade Orderwire"), ("{", "corrupt")):
+    assert found.version == 3
+    for content, message in (('{"version":4,"keys":1}', "upgrade Orderwire"), ("{", "corrupt")):
         with pytest.raises(LakeError, match=message):
             remembered.decode(content, "t")

@@ -39,28 +39,20 @@ def declared(epoch_unit=None, base64_decimals=False, **fields):
         (["20", "20.5", "21"], [20.0, 20.5, 21.0]),
         (["[1, 2]", "[2.5]"], [[1.0, 2.0], [2.5]]),
         (['[{"b": 1}]', '[{"b": 1.5}]'], [[{"b": 1.0}], [{"b": 1.5}]]),
-        (['"n/a"', "1", "2.50"], ['"n/a"', "1", "2.50"]),
-        (["true", "0"], ["true", "0"]),
-        (['{"b": 1}', "[1]"], ['{"b":1}', "[1]"]),
-        (['[7, ["a"], "trade"]'], [["7", '["a"]', '"trade"']]),
-        (['[{"default": 0}, {"default": "new"}]'], [[{"default": "0"}, {"default": '"new"'}]]),
-        (["1", "18446744073709551615"], ["1", "18446744073709551615"]),
-        (["9007199254740993", "0.5"], ["9007199254740993", "0.5"]),
         (["0.5", "123456789012345680000"], [0.5, 1.2345678901234568e20]),
-        (["0.5", "1e400"], ["0.5", "1E+400"]),
     ],
 )
 def test_an_undeclared_field_widens_in_either_order(texts, stored):
-    for step in (1, -1)[: 1 if "123456789012345680000" in texts else 2]:
+    for step in (1, -1):
         rows, reasons = decode([f'{{"a": {text}}}' for text in texts[::step]])
         assert (rows, reasons) == ([{"a": value} for value in stored[::step]], {})
 
 
-def test_a_stored_string_column_takes_other_values_without_changing():
+def test_a_stored_string_column_leaves_other_values_to_a_stray_column():
     kind = as_inferred(from_arrow(pa.struct([("a", pa.string())])))
     assert decode(['{"a": "x"}', '{"a": [1]}'], kind)[0] == [
         {"a": "x"},
-        {"a": "[1]", "_raw": b'{"a": [1]}'},
+        {"a__json": "[1]"},
     ]
 
 

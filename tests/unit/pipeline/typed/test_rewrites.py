@@ -57,9 +57,6 @@ def column(lake, name="a"):
             '[{"c": [2.5]}]',
             [[{"b": 1, "c": [2.0]}, None], None, [{"b": None, "c": [2.5]}]],
         ),
-        ("20", '"n/a"', ["20", None, '"n/a"']),
-        ("NaN", "true", ["NaN", None, "true"]),
-        ('{"e": "x", "E": [1, "y"], "n": null}', "1", ['{"e":"x","E":[1,"y"]}', None, "1"]),
     ],
 )
 def test_widening_keeps_the_stored_values(lake, old, new, stored):

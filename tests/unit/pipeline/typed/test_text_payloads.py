@@ -13,6 +13,7 @@ from orderwire.pipeline.typed.decoder import Decoder
 from orderwire.pipeline.typed.task import RECORD, DecodeTask
 
 TEXTS = ["ON", "Offline", "nan", "021", "+4.5", "2024-03-09", "1e3", "21.50", "[INFO] up", "21 °C"]
+WORDS = ("ON", "maybe", "yesterday", "1_0", "٣")
 
 
 def declared(**fields):
@@ -33,8 +34,8 @@ def test_a_declared_string_takes_plain_text(name):
 def test_broken_json_and_binary_data_are_not_text():
     broken = [b'{"value": "x', b"\xff", b"a\0b", b"\0\0\0\0\7x"]
     assert decode(broken, declared(value=pa.string()))[0] == []
-    rows, reasons = decode(["ON"], declared(id=pa.int64(), value=pa.string()))
-    assert (rows, "--format text" in reasons[0]) == ([], True)
+    assert decode(broken, kinds.EMPTY)[0] == []
+    assert decode(["ON"], declared(id=pa.int64(), value=pa.string())) == ([{"value": "ON"}], {})
 
 
 def test_the_text_format_does_not_interpret_json():
@@ -60,11 +61,15 @@ def test_the_text_format_does_not_interpret_json():
 @pytest.mark.parametrize("options", [{}, {"text": True}])
 def test_text_is_converted_to_the_declared_type(column, accepted, rejected, options):
     rows, reasons = decode([*accepted, *rejected], declared(value=column), **options)
-    assert [row["value"] for row in rows] == list(accepted.values())
-    assert len(reasons) == len(rejected)
+    words = [] if options else [each for each in rejected if each in WORDS]
+    assert rows == [
+        *({"value": each} for each in accepted.values()),
+        *({"value_text": each} for each in words),
+    ]
+    assert len(reasons) == len(rejected) - len(words)
 
 
-@pytest.mark.parametrize("other", ["true", '"n/a"', "[1]"])
+@pytest.mark.parametrize("other", ["true", '"n/a"', "Online"])
 def test_another_value_leaves_a_column_of_numbers_numeric(other):
     expected = {
         "20": {"value": 20},
@@ -75,21 +80,6 @@ def test_another_value_leaves_a_column_of_numbers_numeric(other):
         assert decode(payloads, kinds.EMPTY) == ([expected[each] for each in payloads], {})
     stored = kinds.as_inferred(kinds.from_arrow(pa.struct([("value", pa.float64())])))
     assert decode([other], stored) == ([expected[other]], {})
-
-
-def test_tasks_agree_on_the_column_of_numbers():
-    decoders = Decoder(kinds.EMPTY), Decoder(kinds.EMPTY)
-    for decoder, payload in zip(decoders, (b"true", b"1"), strict=True):
-        decoder.decode(pa.array([payload]))
-    for first, second in permutations(decoders):
-        assert kinds.widen(first.kind, second.kind, 10).fields["value"][1].name == "long"
-
-
-def test_a_field_that_becomes_text_is_reported():
-    (decoder := Decoder(kinds.EMPTY)).decode(pa.array([b'{"a": {"b": 1}}', b'{"a": {"b": true}}']))
-    (change,) = kinds.mixed(kinds.EMPTY, decoder.kind)
-    assert change.startswith("field a.b has values that no single type holds")
-    assert not list(kinds.mixed(decoder.kind, decoder.kind))
 
 
 class Batch(list):

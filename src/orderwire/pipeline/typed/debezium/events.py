@@ -441,6 +441,7 @@ def _changed(
         )
         for each, at in batch.layouts.items()
     ]
+    decoder.inference.has_placeholders = False
     fields, rejected = decoder.decode_groups(pa.array(batch.payloads, pa.binary()), groups)
     reasons |= rejected
     columns = {name.lower(): column for name, (column, _) in decoder.kind.fields.items()}

@@ -12,6 +12,7 @@ from orderwire.pipeline.typed import advice, evolution, kinds
 from orderwire.pipeline.typed.decoder import PIECES, Decoder, stored_column
 from orderwire.pipeline.typed.encodings.columns import Reader, Rows
 from orderwire.pipeline.typed.encodings.readers import reader_of
+from orderwire.pipeline.typed.inference.places import Places
 from orderwire.pipeline.typed.kinds import EPOCH_MICROSECONDS, Kind, Notation
 from orderwire.pipeline.typed.rewrites import ColumnPath, InexactError, converted, plain
 from orderwire.pipeline.typed.text_values import normalized
@@ -42,15 +43,16 @@ class PayloadDecoder(Decoder):
         super().__init__(kind, declared_only=declared_only)
         self.inexact: set[tuple[ColumnPath, str]] = set()
         """The columns that were loosened for a writer's value, with the types that they had."""
+        self._places = Places.counted(0, 0)
 
     def decode_groups(
-        self, values: pa.Array, groups: Sequence[Group]
+        self, values: pa.Array, groups: Sequence[Group], places: Places | None = None
     ) -> tuple[pa.Table, dict[int, str]]:
         """Like `decode`, for values that the groups divide among them."""
         for reader, _, _ in groups:
             if isinstance(reader, Reader):
                 self.declare(reader.kind, text=reader.read is None)
-        earlier_notes = self.notes
+        earlier_notes, self._places = self.notes, places or self._next_places(len(values))
         while True:
             before, self.notes = self.kind, earlier_notes.copy()
             pieces: list[tuple[pa.Table, np.ndarray]] = []
@@ -93,7 +95,8 @@ class PayloadDecoder(Decoder):
             if notation and (notation.charset or notation.csv_fields) and not reader.schema_id:
                 payloads, readable = _normalized(payloads, notation, rows, reasons)
                 whole, kept = whole.filter(readable), rows[readable]
-            yield self._from_json(payloads, whole, kept, reasons, text=reader is TEXT)
+            words = not (reader.schema_id or reader.kind.fields or reader.note)
+            yield self._from_json(payloads, whole, kept, reasons, text=reader is TEXT, words=words)
             if reader.note:
                 reasons.update(
                     {row: reasons[row] + reader.note for row in reasons.keys() & rows.tolist()}
@@ -146,8 +149,9 @@ class PayloadDecoder(Decoder):
         lossy: np.ndarray | None = None,
         *,
         text: bool = False,
+        words: bool = False,
     ) -> tuple[pa.Table, np.ndarray]:
-        table, rejected = self.decode(texts, text=text)
+        table, rejected = self.decode(texts, text=text, words=words, places=self._places.take(rows))
         reasons.update({int(rows[at]): reason for at, reason in rejected.items()})
         kept = np.delete(np.arange(len(rows)), list(rejected))
         if texts is not whole:

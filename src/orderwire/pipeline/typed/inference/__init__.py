@@ -1,0 +1,1 @@
+"""Types for the fields that neither the user nor a writer's schema has given one."""
