@@ -6,6 +6,7 @@ from collections import Counter
 from datetime import UTC, date, datetime, timedelta
 
 import fastavro
+import msgspec
 import numpy as np
 import pyarrow as pa
 import pytest
@@ -17,6 +18,7 @@ from orderwire.pipeline.typed.declarations import declared_kind
 from orderwire.pipeline.typed.encodings.framing import Reference
 from orderwire.pipeline.typed.encodings.payloads import Group, PayloadDecoder
 from orderwire.pipeline.typed.encodings.readers import reader_of
+from orderwire.pipeline.typed.kinds import Kind
 from orderwire.pipeline.typed.task import RECORD, Decoding, RowMaker
 from orderwire.schemas import Schema
 
@@ -148,6 +150,12 @@ def test_the_records_time_decides_the_repeated_hour(fields, local, recorded, exp
 
 def test_a_recorder_whose_clock_is_unset_does_not_overrule_the_payload():
     assert times(['{"ts":1719835200}'], declared(time_field="ts"), utc("1970-01-02"))[0] == [NOON]
+
+
+def test_the_stored_declaration_keeps_its_meaning():
+    content = b'{"name":"struct","notation":{"time_fields":["a.ts"],"time_zone":"+02:00"}}'
+    kind = msgspec.json.decode(content, type=Kind)
+    assert times(['{"a":{"ts":"2024-07-01T14:00:00"}}'], kind) == ([NOON], {})
 
 
 def test_csv_and_avro():
