@@ -1,12 +1,16 @@
-"""The same takeovers, crashes, outages, retention and new topics against every kind of ingest."""
+"""The same takeovers, crashes, outages, retention and new topics against every kind of ingest.
+
+Further runs add a platform that changes the tables meanwhile.
+"""
 
 from contextlib import closing
 
 import pytest
-from lake_harness.ingest_model import Model
+from lake_harness.ingest_model import Model, PlatformModel
 from lake_harness.plant import KINDS, Plant
+from lake_harness.platforms import Deltalake, DeltaSpark
 
-from orderwire.pipeline.ingestion import shares
+from orderwire.pipeline.ingestion import journal, shares
 from orderwire.pipeline.ingestion.selection import Selection
 
 pytestmark = pytest.mark.extended
@@ -52,3 +56,37 @@ def test_the_model_rejects_an_ingest_that_hides_expired_records(servers, tmp_pat
         pytest.raises(AssertionError, match=r"lost \[\d"),
     ):
         Model(plant, 0).run(30, ["retention"])
+
+
+@pytest.mark.ci_cases("2", "3")
+@pytest.mark.parametrize("seed", range(50))
+def test_a_following_ingest_shares_its_tables_with_a_platform(servers, tmp_path, seed):
+    with closing(Plant(servers, tmp_path, KINDS[seed % len(KINDS)])) as plant:
+        PlatformModel(plant, seed, Deltalake()).run()
+
+
+def test_the_model_rejects_a_commit_that_does_not_repeat_its_checks(servers, tmp_path, monkeypatch):
+    monkeypatch.setattr(journal, "Guarded", lambda describe, _: describe)
+    with (
+        closing(Plant(servers, tmp_path, "typed")) as plant,
+        pytest.raises(AssertionError, match="it continued after delete"),
+    ):
+        PlatformModel(plant, 0, Deltalake()).run(script=[("delete", "after the checks")])
+
+
+@pytest.mark.ci_cases("typed")
+@pytest.mark.spark
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_following_ingest_shares_its_tables_with_delta_spark(servers, tmp_path, delta_sql, kind):
+    script = [
+        ("comment", "after the checks"),
+        ("add_column", "after decoding", "decimal(9,2)"),
+        ("set_property", "after the checks", "delta.enableDeletionVectors"),
+        ("restore", "after the checks"),
+        ("optimize", "after decoding"),
+        ("delete", "after the checks"),
+        ("vacuum", "after decoding"),
+    ]
+    with closing(Plant(servers, tmp_path, kind)) as plant:
+        PlatformModel(plant, 0, DeltaSpark(delta_sql)).run(script=script)

@@ -1,22 +1,29 @@
 """A seeded model of any ingest: each record is one row, one dead letter, or in one reported gap.
 
 Faults strike before or after a random call to the brokers or the lake. Locks exclude no writer.
+`PlatformModel` adds another program that changes the tables while an ingest follows its topics.
 """
 
 import os
+import re
 from collections import Counter
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
+from decimal import Decimal
+from functools import partial
 from random import Random
 from unittest.mock import patch
 
+import pyarrow as pa
 from confluent_kafka import KafkaError, KafkaException
 
 from lake_harness.plant import Polls, expired_leases
 from lake_harness.recorders import totals
-from orderwire.pipeline import DataLossError, Lake, optimize, vacuum
+from orderwire.pipeline import DataLossError, Lake, Recovery, optimize, vacuum
 from orderwire.pipeline.account.lakes import find_gaps
-from orderwire.pipeline.errors import WriterConflictError
+from orderwire.pipeline.errors import LakeError, WriterConflictError
+from orderwire.pipeline.ingestion.records import batch_in
 from orderwire.pipeline.source.kafka_client import KafkaClient
+from orderwire.pipeline.storage import commits
 
 CALLS = {
     (KafkaClient, "bounds"): 2,
@@ -171,3 +178,240 @@ class Model:
         assert totals(report) == (self.plant.count - letters - lost, letters, lost, 0), self.steps
         assert {gap.reason for gap in report.gaps if gap.state != "dead_letter"} <= {"expired"}
         assert not report.warnings
+
+
+ACTIONS = ("optimize", "vacuum", "delete", "restore", "comment", "set_property", "add_column")
+MOMENTS = ("between polls", "after decoding", "after the checks", "at a random call")
+PROPERTIES = {
+    "owner.team": "platform",
+    "delta.checkpointInterval": "3",
+    "delta.enableDeletionVectors": "true",
+    "delta.logRetentionDuration": "interval 90 days",
+    "delta.setTransactionRetentionDuration": "interval 0 seconds",
+}
+ADDED_TYPES = {
+    "decimal(9,2)": (pa.decimal128(9, 2), 1.5, Decimal("1.50")),
+    "float": (pa.float32(), 1.5, 1.5),
+    "short": (pa.int16(), 7, 7),
+    "double": (pa.float64(), 7, 7.0),
+}
+"""For each type that the platform chooses: its Arrow type, a value as sent, and as stored."""
+ADVICE_MAX = 4
+
+
+class PlatformModel(Model):
+    """The ingest continues with the right rows, or stops before it commits with advice that works.
+
+    Only a deletion may stop it, or a restore of a fleet's table. `platform` is from `platforms`.
+    """
+
+    def __init__(self, plant, seed, platform):
+        super().__init__(plant, seed)
+        self.platform, self.lake = platform, Lake(plant.root)
+        self.key = "key" if plant.kind == "raw" else "_key"
+        self.oldest = {}
+        """Per table, the oldest version that no vacuum has made incomplete."""
+        self.blocked = None
+        """The table and the version of a change after which the ingest must not commit."""
+        self.deleted, self.ever_deleted = set(), set()
+        """The numbers that must be missing, and those that may be after a restore."""
+        self.chosen, self.comments = {}, {}
+        """The type and the comment per table and column."""
+
+    def run(self, count=5, script=None):
+        """Take random steps, or those of a list of actions, moments and further arguments."""
+        rng = self.rng
+        script = script or [(rng.choice(ACTIONS), rng.choice(MOMENTS)) for _ in range(count)]
+        with expired_leases():
+            self.plant.write(self.plant.add_topic(), 3)
+            self.plant.ingest()
+            for action, moment, *arguments in script:
+                self.steps.append(f"{action} {moment};")
+                self.follow(getattr(self, action)(*arguments), moment)
+                if rng.random() < 0.2:
+                    self.write()
+                    self.kill()
+            self.settle(self.plant.ingest)
+
+    def follow(self, act, moment):
+        """Let the platform act once on a table while the ingest follows."""
+        pending = [act]
+
+        def strike(table=None):
+            if pending:
+                pending.pop()(table or self.rng.choice(self.tables()))
+
+        def polls():
+            self.write()
+            with self.interrupted(moment, strike):
+                yield
+            strike()
+            self.write()
+            yield
+
+        with closing(polls()) as steps:
+            self.settle(partial(self.ingest, Polls(steps)))
+
+    def interrupted(self, moment, strike):
+        if moment == "between polls":
+            return nullcontext()
+        if moment == "at a random call":
+            return self.fault(lambda _: strike())
+        owner, name = (Lake, "_commit") if moment == "after decoding" else (commits, "commit")
+        original = getattr(owner, name)
+
+        def observed(*arguments, **options):
+            table = arguments[1] if owner is Lake else arguments[0].root.name
+            if table in self.tables():
+                strike(table)
+            return original(*arguments, **options)
+
+        return patch.object(owner, name, observed)
+
+    def settle(self, attempt):
+        """Run an ingest, and follow its advice until the lake can be compared with the topics."""
+        for _ in range(ADVICE_MAX):
+            try:
+                attempt()
+                if not self.blocked:
+                    return self.compare()
+                # A following fleet notices a change when the table next gets rows.
+                assert self.plant.kind == "fleet", f"it continued after {' '.join(self.steps)}"
+                self.check_uncommitted()
+                attempt = self.plant.ingest
+            except LakeError as error:
+                attempt = self.take_advice(str(error))
+        raise AssertionError(f"the advice did not work after {' '.join(self.steps)}")
+
+    def take_advice(self, message):
+        """Do what an error recommends, and return how to run the ingest then."""
+        self.steps.append(f"[{message}]")
+        accepting = partial(self.plant.ingest, recovery=Recovery(accept_deleted_rows=True))
+        if statement := re.search("REORG TABLE .*", message):
+            self.platform.run(statement[0])
+            return accepting
+        assert self.blocked, " ".join(self.steps)
+        self.check_uncommitted()
+        (table, version), self.blocked = self.blocked, None
+        if "Restore the table to the version before" in message and self.prefers_restore():
+            self.platform.restore(self.lake.path(table), version - 1)
+            self.deleted -= self.numbers(table)
+            self.ever_deleted -= self.numbers(table)
+            return self.plant.ingest
+        assert "pass --accept-deleted-rows" in message
+        return accepting
+
+    def prefers_restore(self):
+        return self.rng.random() < 0.5
+
+    def check_uncommitted(self):
+        table, version = self.blocked
+        later = [info for info in self.lake.history(table) if info["version"] > version]
+        assert all(batch_in(info) is None for info in later), " ".join(self.steps)
+
+    def tables(self):
+        return [name for name in self.lake.tables() if not name.endswith("_dead_letters")]
+
+    def numbers(self, table):
+        return set(map(int, self.lake.read_arrow(table)[self.key].to_pylist()))
+
+    def optimize(self):
+        return lambda table: self.platform.optimize(self.lake.path(table))
+
+    def vacuum(self):
+        def act(table):
+            self.oldest[table] = self.lake.version(table)
+            self.platform.vacuum(self.lake.path(table))
+
+        return act
+
+    def delete(self):
+        def act(table):
+            if self.lake.rows(table):
+                number = self.rng.choice(sorted(self.numbers(table)))
+                self.platform.delete(self.lake.path(table), self.key, str(number).encode())
+                self.blocked = table, self.lake.version(table)
+                self.deleted.add(number)
+                self.ever_deleted.add(number)
+
+        return act
+
+    def restore(self):
+        def act(table):
+            if not (versions := self.restorable(table)):
+                return
+            before, version = self.numbers(table), self.rng.choice(versions)
+            self.steps.append(f"(to {version} of {self.lake.version(table)})")
+            undone = (info for info in self.lake.history(table) if info["version"] > version)
+            undoes_batches = any(batch_in(info) is not None for info in undone)
+            self.platform.restore(self.lake.path(table), version)
+            self.deleted.clear()
+            self.chosen.pop(table, None)
+            self.comments.pop(table, None)
+            if self.plant.kind == "fleet" and undoes_batches:  # its position is in another table
+                self.ever_deleted |= before - self.numbers(table)
+                self.blocked = table, self.lake.version(table)
+
+        return act
+
+    def restorable(self, table):
+        """Return recent versions that an ingest committed, since the last vacuum and restore."""
+        versions = []
+        for info in self.lake.history(table):
+            if info["version"] < self.oldest.get(table, 0) or info["operation"] == "RESTORE":
+                break
+            if batch_in(info) is not None and info["version"] < self.lake.version(table):
+                versions.append(info["version"])
+        return versions[:4]
+
+    def comment(self):
+        def act(table):
+            column, text = self.rng.choice(self.lake.schema(table).names), f"c{len(self.steps)}"
+            self.platform.comment(self.lake.path(table), column, text)
+            self.comments.setdefault(table, {})[column] = text
+
+        return act
+
+    def set_property(self, key=None):
+        key = key or self.rng.choice(list(PROPERTIES))
+        self.steps.append(f"({key})")
+        return lambda table: self.platform.set_property(self.lake.path(table), key, PROPERTIES[key])
+
+    def add_column(self, kind=None):
+        """The devices already send the field, so a batch may have guessed another type."""
+        column, kind = f"added{len(self.steps)}", kind or self.rng.choice(list(ADDED_TYPES))
+        is_early = self.rng.random() < 0.5
+        if is_early:
+            self.plant.fields[column] = ADDED_TYPES[kind][1]
+
+        def act(table):
+            if column not in self.lake.existing(table).columns.names:
+                self.platform.add_column(self.lake.path(table), column, kind)
+                self.chosen.setdefault(table, {})[column] = kind, self.plant.count
+            self.plant.fields[column] = ADDED_TYPES[kind][1]
+
+        return act
+
+    def compare(self):
+        steps, found = " ".join(self.steps), Counter(self.plant.stored())
+        missing = set(range(self.plant.count)) - found.keys()
+        assert max(found.values(), default=1) == 1, f"repeated rows after {steps}"
+        assert self.deleted <= missing, f"deleted rows are back after {steps}"
+        assert missing <= self.ever_deleted, f"lost {missing - self.ever_deleted} after {steps}"
+        for table in self.tables():
+            self.compare_columns(table)
+        if not self.ever_deleted:
+            self.compare_account()
+        elif self.plant.kind != "upsert":  # whose rows do not show which records are missing
+            assert sum(totals(find_gaps(self.lake))[:2]) == len(found), steps
+
+    def compare_columns(self, table):
+        columns = self.lake.existing(table).columns
+        for column, text in self.comments.get(table, {}).items():
+            assert columns.field(column).metadata[b"comment"] == text.encode(), self.steps
+        for column, (kind, first) in self.chosen.get(table, {}).items():
+            arrow_type, _, value = ADDED_TYPES[kind]
+            assert columns.field(column).type == arrow_type, self.steps
+            if self.plant.kind != "raw":
+                rows = self.lake.read_arrow(table).to_pylist()
+                assert all(row[column] == value for row in rows if row["n"] >= first), self.steps
