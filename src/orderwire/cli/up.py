@@ -215,7 +215,8 @@ def command(
             found, url = Deployment.at(settings.local_host, ports), None
             if not no_web or settings.monitored:
                 page = None if no_web else web
-                options = (*_metrics_user(users, broker_options), *web_options)
+                lakes = [f"--lake={ingest.lake}" for ingest in ingests]
+                options = (*_console_users(users, broker_options), *lakes, *web_options)
                 url = await start_console(supervisor, settings, found, page, users, options)
             for ingest in ingests:
                 await ingest.start(supervisor, address if listed else found.brokers)
@@ -261,9 +262,12 @@ def command(
     run_until_stopped(work)
 
 
-def _metrics_user(users: Path | None, broker_options: tuple[str, ...]) -> list[str]:
-    """Prefer a super user, because ACLs would hide sources from the fleet's metrics."""
-    for name in read_users(users) if users else ():
-        if f"--super-user=User:{name}" in broker_options:
-            return [f"--metrics-user={name}"]
-    return []
+def _console_users(users: Path | None, broker_options: tuple[str, ...]) -> list[str]:
+    """With ACLs, only super users see the tables, and one reads the metrics of all topics."""
+    if "--authorize" not in broker_options:
+        return ["--table-user=*"]
+    names = read_users(users) if users else ()
+    exempt = [name for name in names if f"--super-user=User:{name}" in broker_options]
+    return [f"--metrics-user={name}" for name in exempt[:1]] + [
+        f"--table-user={name}" for name in exempt
+    ]

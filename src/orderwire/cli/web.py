@@ -16,6 +16,7 @@ from orderwire.aio.net.deployment import DEFAULT_DOMAIN, address_from_environmen
 from orderwire.cli.options.broker_security import read_users
 from orderwire.cli.options.client_config import CLIENT_CONFIG
 from orderwire.cli.options.gauges import checked_gauges, gauge_options
+from orderwire.cli.options.paths import StoragePath
 from orderwire.cli.options.protection import FILE, credentials, protected
 from orderwire.cli.options.server import is_monitored, monitor, server_command
 from orderwire.cli.options.zookeeper import ZookeeperOptions, zookeeper_options
@@ -37,7 +38,7 @@ JOIN_S = 5.0
 @server_command(
     "web",
     epilog="Example:  orderwire web --address localhost:9092 --audit traces",
-    sections={OWN: "--listen", "Security": "--allow-host --metrics-user"},
+    sections={OWN: "--listen", "Security": "--allow-host --metrics-user --table-user"},
 )
 @click.option(
     "--listen",
@@ -64,6 +65,21 @@ JOIN_S = 5.0
     multiple=True,
     metavar="SOURCE",
     help="Trace or replication history to offer, as for `orderwire audit`. Repeatable.",
+)
+@click.option(
+    "--lake",
+    "lakes",
+    multiple=True,
+    type=StoragePath(file_okay=False),
+    help="Folder or s3:// URL of a lake for the Tables page. Repeatable.",
+)
+@click.option(
+    "--table-user",
+    "table_users",
+    multiple=True,
+    metavar="NAME",
+    help="User who may see the tables, or * for all. Repeatable. Default: all users, but none if "
+    "logins are passed to the brokers.",
 )
 @click.option(
     "--follow",
@@ -143,9 +159,11 @@ def command(
     gauges: tuple[str, ...] = (),
     gauges_max: int = SERIES_MAX,
     gauge_file: Path | None = None,
+    lakes: tuple[str, ...] = (),
+    table_users: tuple[str, ...] = (),
     **discovery: Any,
 ) -> None:
-    """Serve a live, read-only page about participants, the fleet, brokers, messages and audits.
+    """Serve a live, read-only page about participants, the fleet, brokers, messages and tables.
 
     The --tls options authenticate the console to the participants, and --client-config to the
     brokers. Runs until SIGINT or SIGTERM.
@@ -159,6 +177,8 @@ def command(
     hosts = _hosts(listen, allow_host, is_protected=bool(tls and accounts))
     if metrics_user is not None and metrics_user not in accounts:
         raise click.UsageError(f"--metrics-user: --users does not list {metrics_user!r}")
+    if unknown := set(table_users) - {"*", *accounts}:
+        raise click.UsageError(f"--table-user: --users does not list {min(unknown)!r}")
     if metrics_only and not is_monitored():
         raise click.UsageError("--metrics-only needs --http HOST:PORT")
     selection = checked_gauges(gauges)
@@ -172,6 +192,8 @@ def command(
             audits=audits,
             users=accounts,
             follow=tuple(_grant(text, accounts) for text in follow),
+            lakes=lakes,
+            table_users=table_users,
         )
         if tied:
             end_with_input(asyncio.get_running_loop(), stop)

@@ -37,6 +37,7 @@ from orderwire.web.participants import Participants
 from orderwire.web.polling import Poller, Row, Snapshot, Source, UnavailableError
 from orderwire.web.rows import Headers, SchemaOf
 from orderwire.web.series import Charted, read_series
+from orderwire.web.tables.routes import Tables
 
 if TYPE_CHECKING:
     from orderwire.web.audits import HistoryAudit, TraceAudit
@@ -68,6 +69,11 @@ class ConsoleSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     follow: tuple[tuple[str | None, str], ...] = ()
     """Pairs of a user, or None for all, and a pattern whose live samples the user may see. If
     there are none, all users see all samples, unless the participants require certificates."""
+    lakes: tuple[str, ...] = ()
+    """The only folders or S3 URLs whose tables a browser can query."""
+    table_users: tuple[str, ...] = ()
+    """The users who may see those tables, or `*`. If there are none, all may, unless logins are
+    passed to the brokers, whose ACLs the tables would bypass."""
 
 
 class _Page(msgspec.Struct, kw_only=True):
@@ -180,6 +186,7 @@ class Console:
         }
         self._reading = ThreadPoolExecutor(READERS_MAX)
         self._auditing = ThreadPoolExecutor(1)  # Matplotlib's settings are global
+        self._tables = Tables(settings.lakes, self._may_see_tables)
         plotly, cached = _plotly(), {"Cache-Control": "private, max-age=3600"}
         self.app = Starlette(
             routes=[
@@ -195,6 +202,8 @@ class Console:
                 Route("/api/messages/live", self._live),
                 Route("/api/messages/causality", self._causality),
                 Route("/api/cluster/settings", self._topic_settings),
+                Route("/api/tables", self._lake_tables),
+                Route("/api/tables/{reader}", self._lake_table),
                 Route("/api/audit/sources", lambda _: _json(settings.audits)),
                 Route("/api/audit", self._audit),
                 Route("/api/audit/violations", self._violations),
@@ -209,6 +218,7 @@ class Console:
         """Leave discovery and disconnect from the brokers."""
         for pool in (self._reading, self._auditing):
             pool.shutdown(wait=False, cancel_futures=True)
+        self._tables.close()
         if self._gauges is not None:
             self._gauges.stop()
         pollers = self._participants, *self._pollers.values()
@@ -242,6 +252,11 @@ class Console:
             sasl and mechanism.startswith(("PLAIN", "SCRAM")) and "sasl.username" not in config
         )
         return user if forwards else None
+
+    def _may_see_tables(self, user: str | None) -> bool:
+        if allowed := self._settings.table_users:
+            return "*" in allowed or user in allowed
+        return self._principal(user) is None
 
     def _brokers(self, login: str | None) -> Brokers:
         settings, config = self._settings, dict(self._settings.client_config)
@@ -323,6 +338,12 @@ class Console:
             headers={"Content-Disposition": "attachment"},
             media_type="application/octet-stream",
         )
+
+    async def _lake_tables(self, request: Request) -> Response:
+        return _json(await self._tables.listing(request))
+
+    async def _lake_table(self, request: Request) -> Response:
+        return _json(await self._tables.read(request))
 
     async def _audited(
         self, request: Request, use: Callable[["TraceAudit | HistoryAudit", _AuditQuery], T]

@@ -39,6 +39,11 @@ def parse_path(path: str) -> list[str | int]:
         raise invalid from None
 
 
+def path_of(steps: Iterable[str | int]) -> str:
+    """Internal: invert `parse_path`."""
+    return "".join(map(_step, steps)).removeprefix(".") or WHOLE_VALUE
+
+
 def number_at(value: Any, steps: Iterable[str | int] = ()) -> float | None:
     """Return a field if it is a finite number, such a number as text, or a boolean."""
     for step in steps:

@@ -4,12 +4,15 @@ import json
 from contextlib import ExitStack
 from types import SimpleNamespace
 
+import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
+from deltalake import write_deltalake
 from loopback import free_members
 from playwright.sync_api import expect
 from web_harness.console import chromium, console
+from web_harness.lakes import ingest_with_a_gap, times
 
 from orderwire import DeltaCausal, Fifo, Persistent, Topic, Trace, Unordered
 from orderwire.aio.launch.broker import BrokerProcess
@@ -19,7 +22,7 @@ from orderwire.sync import Participant
 pytestmark = pytest.mark.extended
 MARKUP = "<img/src=x/onerror=alert(1)>"
 VIEWS = ("topology", "traffic", "brokers", "consumers", "messages?topic=log", "audit")
-VIEWS += ("messages", "brokers?topic=log")
+VIEWS += ("messages", "brokers?topic=log", "tables?table=marked&range=all")
 expect.set_options(timeout=60_000)
 
 
@@ -53,8 +56,11 @@ def system(tmp_path_factory):
         for number in range(12):
             ana.writer(Topic(f"{MARKUP}/{number}", Fifo(domain=MARKUP)))
         ben.reader(Topic(f"{MARKUP}/7", Unordered()))
-        api = stack.enter_context(console(f"--brokers={broker}", f"--audit={folder}/trace.parquet"))
-        yield SimpleNamespace(url=api.url, ana=ana, broker=broker)
+        marked = {"_time": times([10**12]), "_topic_name": [MARKUP], MARKUP * 3: [1.5]}
+        write_deltalake(folder / "lake/marked", pa.table(marked))
+        files = f"--audit={folder}/trace.parquet", f"--lake={folder}/lake"
+        api = stack.enter_context(console(f"--brokers={broker}", *files))
+        yield SimpleNamespace(url=api.url, ana=ana, broker=broker, lake=folder / "lake")
 
 
 @pytest.fixture
@@ -234,6 +240,55 @@ def test_each_violation_has_a_diagram(page, system):
     expect(page.locator(".violation")).to_have_count(0)
 
 
+def test_a_tables_history_with_its_gaps_and_its_view_in_the_url(page, system, tmp_path):
+    with BrokerProcess.start(tmp_path) as broker:
+        lossy, whole = ingest_with_a_gap(broker.address, system.lake)
+    page.goto(f"{system.url}#tables")
+    page.get_by_role("button", name="Show all rows").click()
+    page.get_by_role("checkbox", name=MARKUP, exact=True).check()
+    expect(card(page, f'["{MARKUP * 3}"]').locator("td")).to_have_text([MARKUP, *["1.5"] * 3, "1"])
+    expect(card(page, "Gaps")).to_contain_text("no account of this table")
+
+    page.locator("select[name=table]").select_option(label="plant")
+    chart = card(page, "n")
+    expect(chart.locator("td[data-label=Values]")).to_have_text("51")
+    page.get_by_role("checkbox", name=whole).check()
+    expect(card(page, "Gaps")).to_contain_text("No gaps are known")
+    expect(chart.locator(".shapelayer path")).to_have_count(0)
+    page.get_by_role("checkbox", name=lossy).check()
+    for _ in range(2):
+        expect(chart.locator("td[data-label=Mean]")).to_have_text(["15.5", "15.714"])
+        expect(chart.locator(".shapelayer path")).to_have_count(1)
+        expect(card(page, "Gaps").locator("td[data-label=Samples]")).to_have_text("9")
+        expect(page.get_by_role("checkbox", name=lossy)).to_be_checked()
+        page.reload()
+
+    expect(chart.locator(".shapelayer path")).to_have_count(1)
+    area = chart.locator(".nsewdrag").bounding_box()
+    page.mouse.move(area["x"] + area["width"] * 0.05, area["y"] + 50)
+    page.mouse.down()
+    page.mouse.move(area["x"] + area["width"] * 0.26, area["y"] + 50, steps=3)
+    page.mouse.up()
+    expect(chart.locator("td[data-label=Maximum]")).to_have_text(["8", "8"])
+    assert "&from=2023-11-14T22%3A13%3A22" in page.url
+    page.go_back()
+    expect(chart.locator("td[data-label=Maximum]")).to_have_text(["30", "30"])
+    page.get_by_label("From (UTC)").fill("2023-11-14T22:13:45")
+    page.get_by_role("button", name="Show", exact=True).click()
+    expect(chart.locator("td[data-label=Minimum]")).to_have_text(["25", "25"])
+
+
+def test_the_tables_page_explains_a_wrong_url(page, system):
+    for view, message in (
+        (f"table={MARKUP}", f"has no table '{MARKUP}'"),
+        ("table=marked&column=gone", "has no numeric column 'gone'"),
+        ("table=marked&from=soon", "A time in the URL is invalid"),
+        ("table=marked&from=2026-02-01&to=2026-01-01", "choose an end after its start"),
+    ):
+        page.goto(f"{system.url}#tables?{view}")
+        expect(page.get_by_role("alert")).to_contain_text(message)
+
+
 def test_no_view_overflows_a_phone(page, system):
     page.set_viewport_size({"width": 390, "height": 800})
     for view in VIEWS:
@@ -248,6 +303,8 @@ def test_error_states_and_recovery(page, tmp_path):
     with console(f"--brokers={ports['broker']}", f"--bootstrap={ports['discovery']}") as api:
         page.goto(api.url)
         expect(page.locator(".error")).to_contain_text("Discovery is unavailable")
+        page.get_by_role("link", name="Tables").click()
+        expect(page.get_by_role("heading", name="No lake")).to_be_visible()
         page.get_by_role("link", name="Brokers").click()
         expect(page.locator(".error")).to_contain_text("Connection refused")
         with BrokerProcess.start(tmp_path, listen=ports["broker"]):

@@ -49,7 +49,10 @@ class Api:
 
     def request(self, path, headers=(), method="GET", **query):
         """Return status, headers and body."""
-        url, headers = f"{self.url}{path}?{urlencode(query)}", self.headers | dict(headers)
+        url, headers = (
+            f"{self.url}{path}?{urlencode(query, doseq=True)}",
+            self.headers | dict(headers),
+        )
         handlers = urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=self.tls)
         try:
             request = urllib.request.Request(url, headers=headers, method=method)

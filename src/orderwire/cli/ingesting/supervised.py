@@ -18,6 +18,7 @@ class SupervisedIngest(NamedTuple):
     file: Path
     keys: frozenset[str]
     """The parameters that it sets."""
+    lake: str
 
     @property
     def name(self) -> str:
@@ -60,7 +61,7 @@ def _checked(file: Path, secured: bool) -> SupervisedIngest:
             "client's properties"
         )
     find_java("Spark")
-    return SupervisedIngest(file, keys)
+    return SupervisedIngest(file, keys, context.params["lake_path"])
 
 
 def _options(file: Path, brokers: str) -> list[str]:

@@ -84,16 +84,19 @@ def table_reports(lake: Lake, run: RunTasks = map, *, recompute: bool = False) -
     """Return a report for each ingest's table, and one for a fleet. Raises PipelineError."""
     if not lake.root.is_dir():
         raise LakeError(f"there is no lake at {lake.root}; check the path, or ingest a topic first")
-    reports = []
-    for home, table in ingests_of(lake):
-        for attempt in range(1, READ_ATTEMPTS_MAX + 1):
-            try:
-                reports.append(_table_report(home, table, run, recompute))
-                break
-            except (FileNotFoundError, FencedError, InterferenceError) as error:
-                if attempt == READ_ATTEMPTS_MAX:
-                    raise LakeError(f"cannot read the account of table {table}: {error}") from None
-    return reports
+    return [table_report(*each, run, recompute=recompute) for each in ingests_of(lake)]
+
+
+def table_report(
+    home: Lake, table: str, run: RunTasks = map, *, recompute: bool = False
+) -> GapReport:
+    """Return the report for one result of `ingests_of`. Raises PipelineError."""
+    for _ in range(READ_ATTEMPTS_MAX):
+        try:
+            return _table_report(home, table, run, recompute)
+        except (FileNotFoundError, FencedError, InterferenceError) as error:
+            cause = str(error)
+    raise LakeError(f"cannot read the account of table {table}: {cause}")
 
 
 def combined(reports: Sequence[GapReport]) -> GapReport:

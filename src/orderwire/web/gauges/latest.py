@@ -49,13 +49,12 @@ class Latest:
                 wanted = [each for each in wanted if (topic, each.path) not in self._restored]
             if not wanted:
                 return
-            content = content_of(record)
-            if content.value is None:  # a cleared retained message
+            if (payload := record.value()) is None:  # a cleared retained message
                 for field in wanted:
                     self.readings.pop((topic, field.path), None)
                 return
-            if _may_have(content, wanted):
-                parsed = content.parsed()
+            if _may_have(payload, wanted):
+                parsed = content_of(record).parsed()
                 for field in tuple(wanted):
                     if (value := number_at(parsed, field.steps)) is not None:
                         self._set(topic, field.path, value, record, current)
@@ -109,8 +108,11 @@ class Latest:
         ]
 
 
-def _may_have(content: Content, fields: Iterable[Field]) -> bool:
-    """Avoid parsing the JSON of topics that match a pattern but lack its fields."""
-    value = content.value or b""
-    is_opaque = content.schema is not None or b"\\u" in value
-    return is_opaque or any(field.marker in value for field in fields)
+def _may_have(value: bytes, fields: Iterable[Field]) -> bool:
+    """Avoid decoding the JSON objects of topics that match a pattern but lack its fields."""
+    if not value.startswith(b"{"):
+        return True
+    for field in fields:
+        if field.steps and field.marker in value:
+            return True
+    return b"\\u" in value

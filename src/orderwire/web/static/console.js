@@ -6,11 +6,12 @@ import { brokers, consumers } from "./cluster.js";
 import { h } from "./elements.js";
 import { fleet } from "./fleet.js";
 import { messages } from "./messages.js";
+import { tables } from "./tables.js";
 import { topology } from "./topology.js";
 import { traffic } from "./traffic.js";
 
 const REFRESH_MS = 2000;
-const VIEWS = { topology, traffic, fleet, brokers, consumers, messages, audit };
+const VIEWS = { topology, traffic, fleet, brokers, consumers, messages, tables, audit };
 const LINKED_VIEWS = { causality };
 const main = document.querySelector("main");
 const button = document.querySelector("#live");

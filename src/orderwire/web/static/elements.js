@@ -13,8 +13,9 @@ export const h = (tag, attributes = {}, ...children) => fill(document.createElem
 export const svg = (tag, attributes = {}, ...children) =>
   fill(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
 
+/** An array becomes a repeated parameter. */
 export const query = (values) =>
-  new URLSearchParams(Object.entries(values).filter(([, value]) => value != null)).toString();
+  new URLSearchParams(Object.entries(values).flatMap(([name, value]) => [value ?? []].flat().map((each) => [name, each]))).toString();
 export const link = (view, values, ...text) => h("a", { href: `#${view}?${query(values)}` }, text);
 export const go = (view, values) => (location.hash = `${view}?${query(values)}`);
 /** A Kafka topic, with the persistent topics that it stores if their names differ. */
@@ -23,8 +24,8 @@ export const badge = (text, tone = "") => h("span", { class: `badge ${tone}` }, 
 export const empty = (heading, ...text) => h("div", { class: "empty" }, h("h3", {}, heading), h("p", {}, text));
 export const failure = (error) => h("div", { class: "empty error", role: "alert" }, h("p", { class: "cause" }, error.message));
 
-export async function get(path, values = {}) {
-  const response = await fetch(new URL(`api/${path}?${query(values)}`, location.origin + location.pathname));
+export async function get(path, values = {}, signal = null) {
+  const response = await fetch(new URL(`api/${path}?${query(values)}`, location.origin + location.pathname), { signal });
   const isJson = response.headers.get("content-type") === "application/json";
   const body = isJson ? await response.json() : { error: await response.text() };
   if (!response.ok) throw Object.assign(new Error(body.error), body, { status: response.status });

@@ -10,7 +10,7 @@ export const noPlotly = () => empty("No chart", "plotly.js did not load; reload 
 export const colour = (name) => getComputedStyle(document.body).getPropertyValue(`--${name}`);
 
 /** Draw lines over time, in the page's colours. */
-export function drawLines(plot, traces, { xaxis, yaxis, ...layout }) {
+export function drawLines(plot, traces, { xaxis, yaxis, ...layout }, config = {}) {
   const axis = { gridcolor: colour("line"), zerolinecolor: colour("line") };
   Plotly.react(plot, traces, {
     width: plot.clientWidth,
@@ -20,5 +20,5 @@ export function drawLines(plot, traces, { xaxis, yaxis, ...layout }) {
     xaxis: { ...axis, type: "date", showgrid: false, ...xaxis },
     yaxis: { ...axis, ...yaxis },
     ...layout,
-  }, { displayModeBar: false, showTips: false });
+  }, { displayModeBar: false, showTips: false, ...config });
 }

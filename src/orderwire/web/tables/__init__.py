@@ -1,0 +1,1 @@
+"""The Tables page: the history of a lake's numbers."""

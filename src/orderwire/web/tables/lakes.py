@@ -1,0 +1,63 @@
+"""Finds and opens the table of a request. Everything here blocks."""
+
+from collections.abc import Callable, Sequence
+
+from deltalake import DeltaTable
+from deltalake.exceptions import DeltaError
+from pyarrow import ArrowException
+
+from orderwire.kernel import LocalProtocolError, OrderwireError
+from orderwire.pipeline.lake import Lake
+from orderwire.pipeline.storage.snapshot import delta_arguments
+from orderwire.pipeline.tables import TABLES
+from orderwire.web.polling import Row, UnavailableError
+from orderwire.web.tables.gaps import read_gaps
+from orderwire.web.tables.queries import Table
+from orderwire.web.tables.view import View
+
+_ERROR_CHARACTERS_MAX = 500
+_READERS: dict[str, Callable[[Table, View], Row]] = {
+    "columns": Table.columns,
+    "extent": Table.extent,
+    "devices": Table.devices,
+    "history": Table.history,
+    "gaps": read_gaps,
+}
+
+
+def listing(locations: Sequence[str]) -> Row:
+    """Return the tables of each lake, or why they cannot be listed."""
+    lakes: list[Row] = []
+    for location in locations:
+        try:
+            lakes.append({"lake": location, "tables": _table_names(Lake(location))})
+        except (OrderwireError, OSError) as error:
+            lakes.append({"lake": location, "tables": [], "error": str(error)})
+    return {"lakes": lakes}
+
+
+def read(locations: Sequence[str], reader: str, view: View) -> Row:
+    """Run a reader on the newest version of a table. Raises OrderwireError, OSError."""
+    if reader not in _READERS:
+        raise LocalProtocolError(f"invalid request: expected one of {', '.join(_READERS)}")
+    if view.lake not in locations:
+        raise LocalProtocolError(f"the console has no lake {view.lake!r}; add it with --lake")
+    lake = Lake(view.lake)
+    if view.table not in _table_names(lake):
+        raise LocalProtocolError(f"the lake {view.lake} has no table {view.table!r}")
+    try:
+        delta = DeltaTable(**delta_arguments(lake.root / view.table))
+        return _READERS[reader](Table(lake, view.table, delta), view)
+    except (DeltaError, ArrowException, OSError) as error:
+        cause = str(error).partition("\n")[0][:_ERROR_CHARACTERS_MAX]
+        raise UnavailableError(f"cannot read table {view.table}: {cause}") from None
+
+
+def _table_names(lake: Lake) -> list[str]:
+    """List the tables of typed rows without opening them."""
+    return sorted(
+        folder.name
+        for folder in lake.root.glob("*")
+        if folder.name not in TABLES and not folder.name.endswith("_dead_letters")
+        if (folder / "_delta_log").is_dir()
+    )

@@ -1,0 +1,58 @@
+"""Tables for the console's Tables page."""
+
+import base64
+import json
+import struct
+from contextlib import closing
+
+import pyarrow as pa
+from lake_harness.plant import Plant
+from lake_harness.recorders import Recorder
+
+from orderwire.pipeline.source.kafka_client import CLIENTS
+
+_Z85 = bytes.maketrans(
+    b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz!#$%&()*+-;<=>?@^_`{|}~",
+    b"0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ.-:+=^!/*?&<>()[]{}@%$#",
+)
+
+
+def times(milliseconds):
+    return pa.array(milliseconds, pa.timestamp("ms", "UTC")).cast(pa.timestamp("us", "UTC"))
+
+
+def ingest_with_a_gap(servers, root, kind="typed"):
+    """Ingest seconds 1 to 30 of two robots, but not 11 to 19 of `r1`. Return their topics."""
+    with closing(Plant(servers, root, kind)) as plant:
+        first, second = (Recorder(plant, name) for name in ("r1", "r2"))
+        first.write(*range(1, 11), *range(20, 31))
+        second.write(*range(1, 31))
+        for robot in (first, second):
+            robot.announce(30, 30)
+        plant.ingest()
+    CLIENTS.sweep(0)
+    return [robot.topic if kind == "fleet" else robot.kafka_topic for robot in (first, second)]
+
+
+def delete_by_vector(folder, rows):
+    """Mark rows of a new table's only file as deleted, in an inline deletion vector."""
+    log = folder / "_delta_log"
+    actions = map(json.loads, (log / f"{0:020}.json").read_text().splitlines())
+    (add,) = (action["add"] for action in actions if "add" in action)
+    # A magic number, and a portable 64-bit Roaring bitmap with one array container.
+    bitmap = struct.pack("<IQI", 1681511377, 1, 0)
+    bitmap += struct.pack(f"<IIHHI{len(rows)}H", 12346, 1, 0, len(rows) - 1, 16, *rows)
+    vector = {
+        "storageType": "i",
+        "pathOrInlineDv": base64.b85encode(bitmap, pad=True).translate(_Z85).decode(),
+        "sizeInBytes": len(bitmap),
+        "cardinality": len(rows),
+    }
+    features = {"readerFeatures": ["deletionVectors"], "writerFeatures": ["deletionVectors"]}
+    statistics = json.dumps(json.loads(add["stats"]) | {"tightBounds": False})
+    commit = [
+        {"protocol": {"minReaderVersion": 3, "minWriterVersion": 7, **features}},
+        {"remove": {"path": add["path"], "dataChange": True}},
+        {"add": add | {"deletionVector": vector, "stats": statistics}},
+    ]
+    (log / f"{1:020}.json").write_text("\n".join(map(json.dumps, commit)))
