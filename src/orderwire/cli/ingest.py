@@ -1,5 +1,6 @@
 """`orderwire ingest`: land topics in the lake, exactly once."""
 
+import math
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Literal
@@ -129,7 +130,12 @@ def check_options(context: click.Context) -> None:
     if not given["follow"]:
         _refuse(context, "needs --follow", ("trigger_ms", *_MAINTENANCE_OPTIONS).__contains__)
     if given["no_maintenance"]:
-        _refuse(context, "does not apply to --no-maintenance", _MAINTENANCE_OPTIONS.__contains__)
+        refused = ("keep_days", *_MAINTENANCE_OPTIONS)
+        _refuse(context, "does not apply to --no-maintenance", refused.__contains__)
+    if given["keep_days"] is not None and math.isnan(given["keep_days"]):
+        raise click.BadParameter("nan is not a number", param_hint="--keep-days")
+    if given["keep_days"] and not given["topics"] and given["topic_pattern"] is None:
+        raise click.UsageError("--keep-days does not apply to --trace-topic")
 
 
 def _ingest_files(
@@ -381,6 +387,13 @@ def _ingest_files(
     help="Time between batches with --follow, such as 500ms, 30s or '5 minutes'. Default: 1s.",
 )
 @click.option(
+    "--keep-days",
+    type=click.FloatRange(0, 100_000, min_open=True),
+    metavar="N",
+    help="Remove the rows and dead letters that are older than this many days. They are no gap. "
+    "Default: keep all.",
+)
+@click.option(
     "--retain-hours",
     type=click.FloatRange(0, 1_000_000),
     help="With --follow: how long a superseded version of a table stays readable, unless the "
@@ -467,6 +480,7 @@ def command(
     tied: bool = False,
     robot: str | None = None,
     excluded: tuple[str, ...] = (),
+    keep_days: float | None = None,
     **allowed: Any,
 ) -> None:
     """Copy topics or MCAP files into a lake of Delta tables, every record exactly once.
@@ -517,15 +531,16 @@ def command(
             "exclude": excluded,
             "recovery": Recovery(**allowed),
             "on_progress": service.report,
-        }
-        if follow:
-            common["stop"] = service.stop
-            common["maintenance"] = Maintenance(
+            "maintenance": Maintenance(
                 enabled=not no_maintenance,
                 retain_hours=retain_hours,
                 override_retention=override_retention,
                 target_mib=target_mib,
-            )
+                keep_days=keep_days,
+            ),
+        }
+        if follow:
+            common["stop"] = service.stop
             followed = filter(None, (*topics, topic_pattern, *trace_topics))
             progress(f"following {', '.join(followed)}; press Ctrl-C to stop")
         interval_s = trigger_ms / 1_000 if follow else None
@@ -566,7 +581,7 @@ def command(
     if as_json:
         emit_json(
             {"lake": str(lake.root), "added": added, "versions": versions, "skipped": skipped}
-            | {"strays": service.strays}
+            | {"strays": service.strays, "expired": service.expired}
         )
         return
     printed = Table("table", "rows added", "version")
@@ -577,3 +592,5 @@ def command(
         emit(f"{name}: {count:,} stray values are beside their column, as in NAME__text")
     for each in skipped:
         emit(f"skipped {each}")
+    for name, rows in service.expired.items():
+        emit(f"removed {rows:,} old rows from {name}")

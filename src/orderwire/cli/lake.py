@@ -14,9 +14,10 @@ from rich.table import Table
 from orderwire.cli.incidents import gaps
 from orderwire.cli.options.paths import StoragePath
 from orderwire.cli.options.spark import JSON
-from orderwire.cli.output import emit, emit_json, escape_controls, plain_console
+from orderwire.cli.options.times import TIME_HELP, time_ns
+from orderwire.cli.output import emit, emit_json, escape_controls, plain_console, progress
 from orderwire.cli.querying import sql
-from orderwire.kernel import OrderwireError
+from orderwire.kernel import NS_PER_MS, OrderwireError
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.storage import maintenance
@@ -36,7 +37,7 @@ _TABLES = click.option(
 
 @click.group()
 def command() -> None:
-    """Query, inspect or maintain a lake, or erase a device from it. Only `sql` needs Java."""
+    """Query, inspect or maintain a lake, or erase rows from it. Only `sql` needs Java."""
 
 
 command.add_command(gaps.command)
@@ -159,6 +160,13 @@ def _fields(
     help="The rows with this value, and undecoded JSON records with such a field. Repeatable.",
 )
 @click.option(
+    "--before",
+    "before_ns",
+    metavar="TIME",
+    callback=time_ns,
+    help=f"Instead of a device, remove all rows whose _time is earlier. {TIME_HELP}",
+)
+@click.option(
     "--forget-offsets",
     is_flag=True,
     help="Also erase the names and offsets of the Kafka topics of --topic. Delete these on the "
@@ -184,28 +192,45 @@ def erase(
     texts: tuple[str, ...],
     dry_run: bool,
     as_json: bool,
+    before_ns: int | None = None,
 ) -> None:
-    """Erase a device's records for good, and with them all old versions of the tables.
+    """Erase a device's records for good with all old versions of the tables, or remove old rows.
 
     A record is erased if any --key, --topic or --match selects it. Stop the lake's ingests first.
+
+    With --before, the ingests may be running, and older versions keep the rows until a vacuum.
 
     Example: orderwire lake erase --lake lake --key meter-17 --verify meter-17
     """
     from orderwire.pipeline.erasure.device import Device
     from orderwire.pipeline.erasure.erase import erase as erase_device  # imports Spark
+    from orderwire.pipeline.erasure.expiry import erase_before
     from orderwire.pipeline.erasure.search import files_with
 
     if forget_offsets and not topics:
         raise click.UsageError("--forget-offsets needs --topic")
     if not all(texts):
         raise click.UsageError("--verify is empty; give the text to search for")
+    if before_ns is not None and (keys or topics or fields):
+        raise click.UsageError("--before applies to all devices; omit --key, --topic and --match")
+    spared: dict[str, str] = {}
     with _opened(location, tables) as (lake, names):
         try:
-            device = Device(keys, topics, fields)
-            rows = erase_device(lake, names, device, forget_offsets=forget_offsets, dry_run=dry_run)
+            if before_ns is None:
+                device = Device(keys, topics, fields)
+                rows = erase_device(
+                    lake, names, device, forget_offsets=forget_offsets, dry_run=dry_run
+                )
+            else:
+                before_ms = -(-before_ns // NS_PER_MS)
+                rows, spared = erase_before(lake, names, before_ms, dry_run=dry_run)
         except OptionError as error:
             raise click.UsageError(str(error)) from None
         remaining = files_with(lake.root, texts)
+    for name, reason in spared.items():
+        progress(f"warning: table {name} keeps its rows, because {reason}")
+    if not rows:
+        raise click.UsageError("--before applies to none of these tables")
     results = {name: {"rows": count} for name, count in rows.items()}
     if as_json:
         emit_json({"lake": str(lake.root), "tables": results, "remaining": remaining})

@@ -172,14 +172,15 @@ def ingest(
     topic_pattern: str | None = None,
     on_progress: Callable[[Progress], None] | None = None,
     exclude: Iterable[str] | str = (),
+    maintenance: Maintenance | None = None,
 ) -> Ingested:
     """Add every record that the topics hold now and the lake lacks.
 
-    `topics`, `topic_pattern`, `exclude` and `on_progress` are as for `ingest_table`. Raises
-    PipelineError if a topic cannot be continued exactly once (see `Recovery`), and
+    `topics`, `topic_pattern`, `exclude`, `maintenance` and `on_progress` are as for `ingest_table`.
+    Raises PipelineError if a topic cannot be continued exactly once (see `Recovery`), and
     StreamingQueryException if a batch fails; `failures.cause_of` extracts the cause.
     """
-    loop = Loop(spark, source, recovery or Recovery(), None, Event(), None, on_progress)
+    loop = Loop(spark, source, recovery or Recovery(), None, Event(), maintenance, on_progress)
     raw = Wanted(list(topics), topic_pattern, excluded=Exclusion(exclude))
     return _run(loop, lake, raw, Wanted(list(trace_topics)))
 

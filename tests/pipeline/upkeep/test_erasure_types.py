@@ -150,3 +150,24 @@ def test_mixed_types_and_spellings_are_erased_from_every_table(devices):
     done = erase(devices.lake.root, *matches, f"--verify={IMEI}", "--verify=A17")
     assert done.exit_code == 0, done.output
     assert (devices.column("n"), devices.column("n", "other")) == ([2, 3, 4], [3])
+
+
+@pytest.mark.extended
+@pytest.mark.ci_cases("classic")
+@pytest.mark.parametrize("checkpoints", ["classic", "v2"])
+def test_a_deletion_vector_is_refused_with_advice_that_works(tmp_path, delta_sql, checkpoints):
+    table = f"delta.`{tmp_path / 't'}`"
+    properties = f"'delta.enableDeletionVectors' = true, 'delta.checkpointPolicy' = '{checkpoints}'"
+    rows = "values ('meter-x', 1L), ('meter-y', 2L), ('meter-z', 3L) as r(id, _timestamp_ms)"
+    delta_sql(
+        f"create table {table} using delta tblproperties ({properties}, "
+        f"'delta.checkpointInterval' = 1) as select /*+ coalesce(1) */ * from {rows}"
+    )
+    delta_sql(f"delete from {table} where id = 'meter-x'")
+    for option in "--before=2024-01-01", "--match=id=meter-y":
+        refused = erase(tmp_path, option)
+        assert (refused.exit_code, "deletionVectors" in refused.stderr) == (1, True)
+    delta_sql(refused.stderr[refused.stderr.index("REORG") :])
+    done = erase(tmp_path, "--match=id=meter-y", "--verify=meter-x", "--verify=meter-y")
+    assert done.exit_code == 0, done.output
+    assert [row["id"] for row in delta_sql(f"select id from {table}")] == ["meter-z"]

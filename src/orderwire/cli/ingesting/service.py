@@ -31,6 +31,11 @@ class IngestService:
         """Take the ingest's latest state."""
         self._progress = progress
 
+    @property
+    def expired(self) -> dict[str, int]:
+        """The rows that --keep-days has removed in this run, by table."""
+        return self._progress.expired if self._progress else {}
+
     def unready(self) -> list[str]:
         """Return why records do not reach their tables."""
         if (progress := self._progress) is None:
@@ -63,6 +68,7 @@ class IngestService:
             counter("ingest_dead_letters", "Undecodable records.", by("table", dead)),
             counter("ingest_stray_values", "Values beside their column.", by("table", strays)),
             counter("ingest_skipped_records", "Records left out.", by("reason", skipped)),
+            counter("ingest_expired_rows", "Rows removed by age.", by("table", self.expired)),
             counter("ingest_batches", "Batches committed.", progress.batches),
         ]
 

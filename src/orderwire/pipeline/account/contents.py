@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 
+from orderwire.pipeline.account import horizon
 from orderwire.pipeline.account.arrivals import NOTHING, Arrivals, union
 from orderwire.pipeline.account.evidence import Withheld
 from orderwire.pipeline.account.holdings import Holdings, changed
@@ -38,12 +39,17 @@ class Contents:
         self.warnings: list[str] = []
         self._data: list[DataFile] = []
         self._letters: list[str] = []
-        account = holdings.account()
+        account = holdings.after_expiry(holdings.account())
         arrivals = self._recorded(holdings, account)
         staged = holdings.staged_files()
         accounts = [account if staged is not None else changed(account)]
         accounts += [self._list_files(member) for member in holdings.members]
-        self.changes = [each for each in accounts if each.changed_ms is not None]
+        expired_ms = horizon.before_ms(holdings.root, horizon.WHOLE_TABLE)
+        self.changes = [
+            each
+            for each in accounts
+            if each.changed_ms is not None and not horizon.has_expired(each.changed_ms, expired_ms)
+        ]
         self.may_be_compacted = arrivals is None and not self.changes
         waiting, letters = scan_staged(staged or ()), scan_dead_letters(self._letters, run)
         rows = None
@@ -82,7 +88,7 @@ class Contents:
         self._letters += sorted(letters.keys() - damaged)
         if damaged:
             self.warnings.append(f"data file {min(damaged)} is missing or truncated")
-        if damaged or sum(letters.values()) < account.dead_letters:
+        if damaged or sum(letters.values()) + member.expired_letters() < account.dead_letters:
             return changed(account)
         return account
 

@@ -54,7 +54,7 @@ class Holdings:
         if account is None:
             typed = [state.typed for state in self.states.values() if state.typed]
             is_derived = any(each.upsert or each.record for each in typed)
-            letters = self.lake.rows(self._dead_table) if self._dead_table else 0
+            letters = self.lake.rows_ever(self._dead_table) if self._dead_table else 0
             letters += sum(self._unpublished().values())
             account = Account(
                 is_derived=is_derived or bool(record and record.kind), dead_letters=letters
@@ -63,8 +63,19 @@ class Holdings:
             rows = (state.table_rows.get(self.table, 0) for state in self.states.values())
             expected = 0 if account.is_derived else max(rows)
             removals = self.lake.removals(self.table, 0)[0]
-        removed = max(0, expected - self.lake.rows(self.table))
+        removed = max(0, expected - self.lake.rows_ever(self.table))
         return changed(account, removed) if removals or removed else account
+
+    def after_expiry(self, account: Account) -> Account:
+        """Note whether retention has removed rows, so that they no longer show what has arrived."""
+        for member in self.members:
+            if member.lake.expired_rows(member.table) or member.expired_letters():
+                return replace(account, is_derived=True)
+        return account
+
+    def expired_letters(self) -> int:
+        """Return the dead letters that retention has removed. The account still counts them."""
+        return self.lake.expired_rows(self._dead_table) if self._dead_table else 0
 
     @cached_property
     def states(self) -> dict[str, IngestCommit]:

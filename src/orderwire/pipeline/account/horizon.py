@@ -1,6 +1,7 @@
 """How far retention has got: `<table>/_account/horizon/<scope>.json`.
 
 The scope is the table, or else one selection, because several ingests share `raw_messages`.
+`lake erase --before` has a scope of its own, so that no two processes write one file.
 """
 
 import msgspec
@@ -11,7 +12,7 @@ from orderwire.pipeline.errors import LakeError
 from orderwire.trace.locations import Location, put
 
 VERSION = 1
-WHOLE_TABLE = "table"
+WHOLE_TABLE, REQUESTED = "table", "requested"
 EARLIEST_MS = 1_000_000_000_000
 """September 2001. Earlier times come from clocks that were never set, and show no age."""
 
@@ -57,7 +58,7 @@ def store(table: Location, scope: str, horizon: Horizon) -> None:
 
 def before_ms(table: Location, selection: str) -> int:
     """Return the horizon of one selection's topics. Raises LakeError."""
-    return max(load(table, scope).before_ms for scope in (WHOLE_TABLE, selection))
+    return max(load(table, scope).before_ms for scope in (WHOLE_TABLE, REQUESTED, selection))
 
 
 def _file(table: Location, scope: str) -> Location:

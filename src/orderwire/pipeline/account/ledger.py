@@ -28,6 +28,7 @@ from orderwire.pipeline.account.packing import CorruptAccountError
 from orderwire.pipeline.account.scans import DataFile, scan
 from orderwire.pipeline.account.segments import Account, Segments
 from orderwire.pipeline.account.spans import NO_TIME, Kind, Series, Span
+from orderwire.pipeline.account.trimming import Trimming
 from orderwire.pipeline.ingestion.journal import EVENTS, Journal
 from orderwire.pipeline.ingestion.records import Record
 from orderwire.pipeline.ingestion.state import IngestCommit, Skipped
@@ -54,6 +55,8 @@ class Ledger:
         """Set by a fleet that continues although one of its tables was deleted or restored."""
         self.is_filtered = False
         """Set by an ingest that leaves out some topics of a shared Kafka topic."""
+        self.trimming: Trimming | None = None
+        """Set by retention, for the next commit."""
 
     def account_after(
         self,
@@ -83,6 +86,7 @@ class Ledger:
             except CorruptAccountError as error:
                 journal.check_fence()
                 _LOG.warning("%s; rebuilding the account from the rows", error)
+        account = holdings.after_expiry(account)
         stored = NOTHING if account.is_derived else scan(_all_files(holdings))
         new += [
             rebuilt(holdings, account, stored),
@@ -118,6 +122,9 @@ class Ledger:
             stored = union(map(_plain_records, self._segments.parts(account)))
             known = [stored, *new, batch]
             new = [*new, _skipped_offsets(record.skipped, known)]
+        if trimming := self.trimming:
+            new = [trimming.applied(union([self._segments.load(account), *new]))]
+            account, self.trimming = replace(account, files=(), recent=b""), None
         return self._segments.added(account, new, record.batch)
 
 

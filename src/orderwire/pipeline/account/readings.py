@@ -16,9 +16,11 @@ from collections.abc import Iterable
 import msgspec
 from msgspec.structs import replace
 
+from orderwire.kernel import NS_PER_MS
 from orderwire.persistence.status.fold import TopicStatus
 from orderwire.persistence.status.runs import REPLACED_RUNS_KEPT, Run
 from orderwire.pipeline.account import packing
+from orderwire.pipeline.account.horizon import has_expired
 from orderwire.pipeline.errors import InterferenceError
 from orderwire.trace.locations import Location, put
 
@@ -178,6 +180,19 @@ class Readings:
         self._write(reading.serial, packing.pack(self._archived(reading)), list(self._sizes))
         while self._archives:
             self._archives.pop().unlink(missing_ok=True)
+
+    def remove_archives(self, before_ms: int) -> set[int]:
+        """Delete the archives whose runs ended before a time, and return their finished streams."""
+        finished = set()
+        for file in self.folder.glob(f"*{_ARCHIVE}"):
+            topics = self._decoded(file, file.read_bytes()).topics.values()
+            runs = [run for topic in topics for run in topic.runs.values()]
+            ends_ms = [run.covered_ns // NS_PER_MS for run in runs]
+            if runs and has_expired(max(ends_ms), before_ms):
+                streams = [each for run in runs for each in run.streams()]
+                finished |= {each.id for each in streams if each.held <= each.acknowledged}
+                file.unlink(missing_ok=True)
+        return finished
 
     def _archived(self, reading: Reading) -> Reading:
         """Archive a reading's past runs and return the rest, or the reading if they are too few."""

@@ -27,7 +27,7 @@ class AccountErasure:
         self.holdings = holdings = Holdings(journal)
         self._device, self._forget_offsets = device, forget_offsets
         self._segments, self._account = Segments(holdings.root), holdings.account()
-        if sum(holdings.dead_letter_files().values()) < self._account.dead_letters:
+        if self._letters() < self._account.dead_letters:
             self._account = changed(self._account)
         self._has_account = holdings.has_account
         try:
@@ -65,9 +65,11 @@ class AccountErasure:
         """Return what the erasure's commit records. Its dead letters have been erased by then."""
         if not self._has_account:
             return None
-        letters = sum(self.holdings.dead_letter_files().values())
-        account = replace(self._account, files=(), recent=b"", dead_letters=letters)
+        account = replace(self._account, files=(), recent=b"", dead_letters=self._letters())
         return self._segments.added(account, [Arrivals.of(self._kept)], record.batch)
+
+    def _letters(self) -> int:
+        return sum(self.holdings.dead_letter_files().values()) + self.holdings.expired_letters()
 
     def _is_named(self, *topics: str) -> bool:
         return self._is_whole and any(self._device.covers(each) for each in topics if each)

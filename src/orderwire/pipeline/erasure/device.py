@@ -29,7 +29,7 @@ class Device:
     ) -> None:
         """`fields` pairs columns, such as `meta.serial`, with values. Raises OptionError."""
         if not (keys or topics or fields):
-            raise OptionError("name the device with --key, --topic or --match")
+            raise OptionError("name the device with --key, --topic or --match, or give --before")
         if not all((*keys, *topics, *(text for pair in fields for text in pair))):
             raise OptionError("a key, topic, column or value is empty; fill it in or leave it out")
         self.matches = [Match(*each) for each in fields]

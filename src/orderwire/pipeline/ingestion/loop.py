@@ -18,6 +18,7 @@ from typing import NamedTuple
 from pyspark.sql import SparkSession
 
 from orderwire.pipeline.account.watch import StatusWatch
+from orderwire.pipeline.erasure.expiry import Expiry
 from orderwire.pipeline.errors import DataLossError, InterferenceError, OptionError
 from orderwire.pipeline.executors import prepare_executors
 from orderwire.pipeline.failures import FAILURES
@@ -103,6 +104,7 @@ class _Feed(NamedTuple):
     planner: Planner
     destination: Destination
     status: StatusWatch | None
+    expiry: Expiry | None
 
 
 @dataclass
@@ -123,6 +125,7 @@ class Loop:
             if value is not None and not value > 0:
                 raise OptionError(f"{name}={value} must be positive")
         self._upkeep = Upkeep(self.maintenance)
+        self._expiries: dict[str, Expiry] = {}
         self._lag, self._caught_up_at = 0, time.time()
         self._outage, self._has_connected = "", False
         self._lag_reporter = LagReporter(self.source, follows=self.interval_s is not None)
@@ -190,7 +193,15 @@ class Loop:
                 self.source, planner, wanted.id, patterns, wanted.excluded.patterns
             )
             held.callback(status.close)
-        return _Feed(selection, planner, destination, status)
+        expiry = None if table == EVENTS else self._expiry(wanted)
+        return _Feed(selection, planner, destination, status, expiry)
+
+    def _expiry(self, wanted: Wanted) -> Expiry | None:
+        """It outlasts an attempt, because it only remembers the clock and immutable files."""
+        if self.maintenance is None or (days := self.maintenance.keep_days) is None:
+            return None
+        new = Expiry(days, wanted.id, self.interval_s is not None, self.totals.expired)
+        return self._expiries.setdefault(wanted.id, new)
 
     def _poll(self, feeds: Sequence[_Feed]) -> None:
         """Commit everything that the topics hold now."""
@@ -209,7 +220,7 @@ class Loop:
         self._after_step(feeds)
 
     def _survey(self, feed: _Feed) -> None:
-        selection, planner, destination, status = feed
+        selection, planner, destination, status, _ = feed
         if status:
             status.read()
         if plans := selection.survey(planner):
@@ -224,7 +235,7 @@ class Loop:
 
     def _land_next(self, feed: _Feed) -> bool:
         """Commit the next batch of the backlog, and return whether there was one."""
-        selection, planner, destination, status = feed
+        selection, planner, destination, status, _ = feed
         starts, ends = planner.backlog()
         if not starts:
             return False
@@ -254,6 +265,9 @@ class Loop:
         for feed in feeds:
             if feed.status:
                 feed.status.save()
+            if feed.expiry:
+                tables, has_topic = feed.destination.tables(), feed.selection.has
+                feed.expiry.run(feed.planner, tables, has_topic, is_behind=self._lag > 0)
         if self.interval_s is not None:
             self._upkeep.run(each for feed in feeds for each in feed.destination.tables())
         self._report()
@@ -269,5 +283,6 @@ class Loop:
                 caught_up_at=self._caught_up_at,
                 outage=self._outage,
                 strays=dict(+self.totals.strays),
+                expired=dict(self.totals.expired),
             )
             self.on_progress(progress)

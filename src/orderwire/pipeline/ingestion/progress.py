@@ -15,6 +15,7 @@ class Totals:
         self.strays: Counter[str] = Counter()
         self.skipped: list[Skipped] = []
         self.batches = 0
+        self.expired: Counter[str] = Counter()
 
 
 class Progress(msgspec.Struct, frozen=True, kw_only=True):
@@ -34,3 +35,5 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     """Why the ingest is waiting for the brokers or the object store; empty if it is not."""
     strays: dict[str, int] = {}
     """Values that this run has stored beside their field's column, by table."""
+    expired: dict[str, int] = {}
+    """Rows that `Maintenance.keep_days` has removed in this run, by table."""

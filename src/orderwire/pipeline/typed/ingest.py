@@ -141,6 +141,7 @@ def ingest_table(
         freeze_types: Never change a stored type, so that no record rewrites the table. New
             numeric fields start as `double`. The table remembers the setting.
         maintenance: With `interval_s`, how to compact the tables and delete their old versions.
+            Its `keep_days` also applies without `interval_s`.
         on_progress: Called on the ingest's thread after each batch and poll, also in an outage.
         exclude: Names or patterns of topics to leave out, also within a shared Kafka topic.
 

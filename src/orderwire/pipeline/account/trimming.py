@@ -1,0 +1,48 @@
+"""Keeps an account as small as the period that its tables retain."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from itertools import takewhile
+
+from orderwire.pipeline.account.arrivals import Arrivals
+from orderwire.pipeline.account.horizon import has_expired
+from orderwire.pipeline.account.spans import Series, Span
+
+_OF_STREAMS = ("share", "acknowledged", "partitions")
+
+
+@dataclass
+class Trimming:
+    """What an account may forget."""
+
+    before_ms: int
+    has_topic: Callable[[str], bool]
+    """The Kafka topics that expire."""
+    ended: set[int] = field(default_factory=set)
+    """The streams that will have no further records."""
+
+    def applied(self, arrivals: Arrivals) -> Arrivals:
+        """Replace the expired beginning of each stream, with its holes, by one erased span.
+
+        That span keeps a stream that resumes from showing a loss, and goes when it has ended.
+        """
+        numbers, kept = arrivals.numbers(), dict[Series, list[Span]]()
+        for series, spans in numbers.items():
+            old = self._expired(series, spans)
+            # There, the count of all records tells compacted ones from lost ones.
+            if series.kind == "stream" and Series("compacted", series.kafka_topic) in numbers:
+                old = []
+            if old and series.kind == "stream":
+                kept.setdefault(series.erased(), []).append(old[-1]._replace(first=1))
+            if remaining := spans[len(old) :]:
+                kept.setdefault(series, []).extend(remaining)
+        gone = self.ended - {series.stream for series in kept if series.kind == "stream"}
+        leftovers = ("erased_stream", *_OF_STREAMS)
+        return Arrivals.of(
+            {s: own for s, own in kept.items() if s.kind not in leftovers or s.stream not in gone}
+        )
+
+    def _expired(self, series: Series, spans: list[Span]) -> list[Span]:
+        if series.kind not in ("stream", "publisher") or not self.has_topic(series.kafka_topic):
+            return []
+        return list(takewhile(lambda span: has_expired(span.last_ms, self.before_ms), spans))
