@@ -70,6 +70,7 @@ nav:
       - operating/console.md
       - operating/backup.md
       - operating/recovery.md
+      - operating/retention.md
       - operating/erasure.md
       - operating/upgrades.md
   - Reference: reference/*.md
