@@ -1,7 +1,7 @@
 """A Spark Connect client, in a process of its own, as `test_connect.py` starts it.
 
-Arguments: TOPIC@HOST:PORT, a trace in Parquet, a folder for the live audit.  Its session is at the
-address in SPARK_REMOTE.  It prints what it found as a line of JSON.
+Arguments: TOPIC@HOST:PORT, a trace in Parquet, a folder for the live audit, a topic of JSON.  Its
+session is at the address in SPARK_REMOTE.  It prints what it found as a line of JSON.
 """
 
 import json
@@ -16,7 +16,18 @@ from orderwire.pipeline.audit.live import LiveAudit, start_live_audit
 from orderwire.pipeline.ingest import TopicSource
 
 
-def main(topic_at: str, trace: str, folder: str) -> None:
+def typed_rows(
+    spark: SparkSession, servers: str, topic: str, checkpoint: str
+) -> list[list[object]]:
+    options = {"kafka.bootstrap.servers": servers, "topics": topic, "decode": "json"}
+    rows = spark.readStream.format("orderwire").options(**options).load()
+    writer = rows.withWatermark("_time", "1 minute").writeStream.trigger(availableNow=True)
+    writer = writer.format("memory").queryName("typed").option("checkpointLocation", checkpoint)
+    writer.start().awaitTermination()
+    return [list(row) for row in spark.sql("select n, string(_raw) from typed").collect()]
+
+
+def main(topic_at: str, trace: str, folder: str, json_topic: str) -> None:
     topic, _, servers = topic_at.partition("@")
     spark = SparkSession.builder.getOrCreate()
     source = TopicSource(bootstrap=servers)
@@ -32,6 +43,7 @@ def main(topic_at: str, trace: str, folder: str) -> None:
     )
     past = replay_order(causal_past(chain, chain["_stream"] == 3))
     told = {
+        "typed": typed_rows(spark, servers, json_topic, f"{folder}-typed"),
         "past": [row["_stream"] for row in past.collect()],
         "session": type(spark).__module__,
         "records": records.count(),

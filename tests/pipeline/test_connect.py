@@ -10,6 +10,7 @@ from pathlib import Path
 import pyarrow.compute as pc
 import pytest
 from confluent_kafka import Producer
+from lake_harness.frames import produce
 from pyspark.sql import SparkSession
 
 from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
@@ -47,10 +48,12 @@ def test_a_connect_client_reads_a_topic_and_audits_it(
             producer.produce(topic, record_bytes(batch), f"synthetic/{process}")
             records += 1
     assert producer.flush(30) == 0
+    produce(servers, json_topic := new_topic("typed", 1), b'{"n": 1}', b"{")
     client = subprocess.run(
         [
             *(sys.executable, str(CLIENT)),
             *(f"{topic}@{servers}", str(tmp_path / "trace.parquet"), str(tmp_path / "audit")),
+            json_topic,
         ],
         env={**os.environ, "SPARK_REMOTE": connect_address(spark)},
         capture_output=True,
@@ -62,6 +65,7 @@ def test_a_connect_client_reads_a_topic_and_audits_it(
     told = json.loads(client.stdout.splitlines()[-1])
     expected, _ = audit(TableSource(table))
     assert told == {
+        "typed": [[1, None], [None, "{"]],
         "session": "pyspark.sql.connect.session",
         "past": [1, 2],
         "records": records,

@@ -1,20 +1,50 @@
 """The Spark guide's examples print what the guide shows."""
 
 import pytest
+from lake_harness.frames import active
 from loopback import free_members
+from pyspark.sql import SparkSession
 from snippets import ROOT, Snippet, run_in_shell, snippets
 
+from orderwire.aio.launch.broker import BrokerProcess
 
-@pytest.mark.extended
-@pytest.mark.spark
-@pytest.mark.usefixtures("spark")  # the job's getOrCreate() returns the shared session
-def test_examples_read_and_ingest_the_topic(servers, tmp_path, capsys, monkeypatch):
+pytestmark = [pytest.mark.extended, pytest.mark.spark]
+
+FRAME_BLOCKS = 3
+"""The two jobs with typed rows, and the commands that write their records."""
+
+
+def guide(servers, tmp_path):
     page = (ROOT / "docs/guides/spark.md").read_text(encoding="utf-8")
     for port, address in free_members("7401", "7402").items():
         page = page.replace(f"127.0.0.1:{port}", address)
-    blocks = [each for each in snippets(page.replace("127.0.0.1:9092", servers)) if each.output]
+    page = page.replace('"checkpoints/', f'"{tmp_path}/')  # the JVM has another working directory
+    return [each for each in snippets(page.replace("127.0.0.1:9092", servers)) if each.output]
+
+
+def test_the_first_example_streams_into_a_delta_catalog_table(delta, tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr(SparkSession.Builder, "getOrCreate", lambda _: delta)
+    delta.conf.set("spark.sql.sources.default", "delta")
+    try:  # with its own broker, because other tests use plant/# too
+        with BrokerProcess.start(tmp_path / "data") as broker, active(delta):
+            *jobs, commands = guide(broker.address, tmp_path)[:FRAME_BLOCKS]
+            assert [job.file for job in jobs] == ["readings.py", "misfits.py"]
+            run([commands, *jobs], tmp_path, capsys)
+        assert delta.sql("describe detail plant.readings").first().format == "delta"
+    finally:
+        delta.conf.unset("spark.sql.sources.default")
+        delta.sql("drop schema if exists plant cascade")
+
+
+@pytest.mark.usefixtures("spark")  # the job's getOrCreate() returns the shared session
+def test_examples_read_and_ingest_the_topic(servers, tmp_path, capsys, monkeypatch):
+    blocks = guide(servers, tmp_path)[FRAME_BLOCKS:]
     assert {"totals.py", "large.py", "alarm.py"} <= {block.file for block in blocks}
     monkeypatch.chdir(tmp_path)
+    run(blocks, tmp_path, capsys)
+
+
+def run(blocks, tmp_path, capsys):
     for block in blocks:
         if block.language == "sh":
             run_in_shell([Snippet("sh", "", ". .venv/bin/activate\n", ""), block], tmp_path)

@@ -43,7 +43,8 @@ def align(
     Args:
         left: The result has each of its rows once, with nulls where there is no match.
         others: DataFrames, or a dictionary of them by name. A column whose name is taken gets the
-            suffix `_NAME`, or else the table's position: `_2`, `_3` and so on.
+            suffix `_NAME`, or else the table's position: `_2`, `_3` and so on. The data source's
+            rows for records that did not fit its schema match nothing.
         on: The timestamp, date, integer or floating-point column of all tables.
         by: The columns that must be equal; null equals null. By default `_robot`, if the tables
             have it. `[]` matches across robots.

@@ -44,6 +44,16 @@ class _Table(NamedTuple):
             )
         return found[0]
 
+    def has_robots(self) -> bool:
+        """A DataFrame of the data source has the column even if no row has a robot."""
+        return not self.frame.where(F.col(ROBOT).isNotNull()).isEmpty()
+
+    def decoded(self) -> "_Table":
+        """Leave out the data source's rows for records that did not fit its schema."""
+        if not {("_error", "string"), ("_raw", "binary")} <= set(self.frame.dtypes):
+            return self
+        return self._replace(frame=self.frame.where("_error is null or _raw is null"))
+
 
 class Inputs:
     """The tables to align. Raises OptionError."""
@@ -54,6 +64,7 @@ class Inputs:
         self._tables = list(_labelled([left, *others]))
         if len(self._tables) < 2:
             raise OptionError("align needs at least two tables")
+        self._tables[1:] = [table.decoded() for table in self._tables[1:]]
         if by is None:
             by = self._default_keys()
         self._on, self._by = on, [by] if isinstance(by, str) else list(by)
@@ -123,7 +134,7 @@ class Inputs:
 
     def _default_keys(self) -> list[str]:
         lacking = [table.label for table in self._tables if not table.indexes(ROBOT)]
-        if 0 < len(lacking) < len(self._tables):
+        if lacking and any(table.indexes(ROBOT) and table.has_robots() for table in self._tables):
             raise OptionError(
                 f"table {lacking[0]} has no column {ROBOT}, but another has; select it, or pass "
                 "by=[] to match rows of any robot"

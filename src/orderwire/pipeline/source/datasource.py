@@ -7,6 +7,7 @@ Spark starts two processes only to find and instantiate this class, so numpy, Ar
 client are imported lazily.
 """
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 from pyspark.sql.datasource import DataSource
@@ -16,8 +17,13 @@ from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.source.options import parse_options
 
 if TYPE_CHECKING:
-    from orderwire.pipeline.source.readers import OrderwireReader, OrderwireStreamReader
+    from orderwire.pipeline.source.readers import (
+        MakeReading,
+        OrderwireReader,
+        OrderwireStreamReader,
+    )
     from orderwire.pipeline.source.sink import OrderwireStreamWriter, OrderwireWriter
+    from orderwire.pipeline.typed.kinds import Kind
 
 SCHEMA = (
     "key binary, value binary, topic string, partition int, offset long, timestamp timestamp, "
@@ -38,7 +44,14 @@ class OrderwireDataSource(DataSource):
     A user schema chooses columns: `.schema("partition int, offset long")` builds only those. It
     may also name `timestampMs long`, the record's exact timestamp: `timestamp` is null when the
     value is beyond Spark's range, for example because the producer sent nanoseconds.
+
+    With the option `decode`, the columns are the records' fields and the metadata of a typed table.
+    Spark takes a user schema as it is, without calling the source, so only the option `schema` can
+    declare fields and still have the metadata added.
     """
+
+    _inferred: "Kind | None" = None
+    """What `schema` has inferred. Spark sends this object to the readers afterwards."""
 
     @classmethod
     def name(cls) -> str:
@@ -48,19 +61,35 @@ class OrderwireDataSource(DataSource):
     def schema(self) -> str:
         """All columns."""
         options = parse_options(self.options)
-        return SCHEMA + HEADERS_SCHEMA * options.headers + ORDER_SCHEMA * options.order
+        if options.decode is None:
+            return SCHEMA + HEADERS_SCHEMA * options.headers + ORDER_SCHEMA * options.order
+        from orderwire.pipeline.frames import columns, inference
+
+        if (fields := options.decode.schema) is None:
+            self._inferred = inference.infer(options, options.decode)
+            fields = columns.as_ddl(columns.fields_of(self._inferred))
+        return columns.all_columns(fields, options.decode)
+
+    def _reading(self) -> "MakeReading":
+        from orderwire.pipeline.source.reading import Reading
+
+        if parse_options(self.options).decode is None:
+            return Reading
+        from orderwire.pipeline.frames.reading import TypedReading
+
+        return partial(TypedReading, inferred=self._inferred)
 
     def reader(self, schema: StructType) -> "OrderwireReader":
         """Make the batch reader."""
         from orderwire.pipeline.source.readers import OrderwireReader
 
-        return OrderwireReader(parse_options(self.options), schema)
+        return OrderwireReader(parse_options(self.options), schema, reading=self._reading())
 
     def streamReader(self, schema: StructType) -> "OrderwireStreamReader":
         """Make the stream reader."""
         from orderwire.pipeline.source.readers import OrderwireStreamReader
 
-        return OrderwireStreamReader(parse_options(self.options), schema)
+        return OrderwireStreamReader(parse_options(self.options), schema, reading=self._reading())
 
     def writer(self, schema: StructType, overwrite: bool) -> "OrderwireWriter":
         """Make the batch writer."""

@@ -21,6 +21,40 @@ _UNIT_SECONDS = {"us": 1e-6, "ms": 1e-3, "s": 1, "m": 60, "min": 60, "h": 3_600,
 _Natural = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
 
+FORMATS = ("json", "avro", "protobuf", "text", "csv", "sparkplug", "debezium")
+REGISTRY_PREFIX = "schemaregistry."
+
+
+class DecodeOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """`decode` and its options. Most have the meaning of the same argument of `ingest_table`."""
+
+    format: str
+    schema: str | None = None
+    registry: tuple[tuple[str, str], ...] = ()
+    """`schemaRegistry` as `url`, and the `schemaRegistry.*` options without the prefix."""
+    schema_files: tuple[str, ...] = ()
+    """Each is `FILE` or `ID=FILE`."""
+    key_schema_files: tuple[str, ...] = ()
+    message_type: str = ""
+    unframed: bool = False
+    decode_keys: bool = False
+    types: tuple[str, ...] = ()
+    declared_only: bool = False
+    epoch_units: tuple[str, ...] = ()
+    """Each is `UNIT` or `FIELD=UNIT`."""
+    base64_decimals: bool = False
+    decimal_comma: bool = False
+    charset: str | None = None
+    time_zone: str | None = None
+    time_fields: tuple[str, ...] = ()
+    bad_fields: str | None = None
+    csv_delimiter: str | None = None
+    sample_rows: int = 100_000
+    """`sampleRecords`: about how many records inference reads."""
+    births_location: str | None = None
+    """`birthsLocation`: a folder that keeps Sparkplug's births beyond the log's retention."""
+
+
 class SourceOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A reader's validated options."""
 
@@ -69,9 +103,39 @@ class SourceOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """`maxRecordsPerPartition`."""
     checks_corruption: bool = True
     """`checkCorruption`: whether to look for the losses that `log repair` has accepted."""
+    named: tuple[str, ...] = ()
+    """`topics`, in place of `subscribe`: names in any notation, and patterns with wildcards."""
+    excluded: tuple[str, ...] = ()
+    """`exclude`."""
+    decode: DecodeOptions | None = None
 
 
+_DECODING = {
+    "schema",
+    "schemaregistry",
+    "schemafile",
+    "keyschemafile",
+    "messagetype",
+    "unframed",
+    "decodekeys",
+    "types",
+    "declaredonly",
+    "epochunit",
+    "base64decimals",
+    "decimalcomma",
+    "charset",
+    "timezone",
+    "timefield",
+    "badfields",
+    "csvdelimiter",
+    "samplerecords",
+    "birthslocation",
+}
 _OWN = {
+    *_DECODING,
+    "topics",
+    "exclude",
+    "decode",
     "subscribe",
     "startingoffsets",
     "endingoffsets",
@@ -120,6 +184,11 @@ def client_settings(given: Mapping[str, str], others: Collection[str]) -> dict[s
 def parse_options(options: Mapping[str, str]) -> SourceOptions:
     """Check the options given to `spark.read` or `spark.readStream`.  Raises OptionError."""
     given = {name.lower(): value for name, value in options.items()}
+    registry = {
+        name.removeprefix(REGISTRY_PREFIX): given.pop(name)
+        for name in sorted(given)
+        if name.startswith(REGISTRY_PREFIX)
+    }
     client = client_settings(given, _OWN)
     if "groupidprefix" in given:
         client.setdefault("group.id", f"{given['groupidprefix']}-{os.getpid()}")
@@ -155,14 +224,88 @@ def parse_options(options: Mapping[str, str]) -> SourceOptions:
         rows_min=rows_min,
         trigger_delay_s=_seconds(given, "maxTriggerDelay", "15m"),
         task_rows_max=_number(given, "maxRecordsPerPartition", None, least=1),
+        named=_listed(given, "topics"),
+        excluded=_listed(given, "exclude"),
+        decode=_decode_options(given, registry),
     )
+
+
+def _decode_options(given: Mapping[str, str], registry: dict[str, str]) -> DecodeOptions | None:
+    if "decode" not in given:
+        if unused := sorted(_DECODING.intersection(given)) or ["schemaRegistry.*"] * len(registry):
+            raise OptionError(f"option {unused[0]} needs the option decode, such as decode=json")
+        return None
+    if (name := given["decode"].strip().lower()) not in FORMATS:
+        raise OptionError(
+            f"option decode={given['decode']!r}; expected {', '.join(FORMATS)}. Records that name "
+            "their type, such as those of ROS 2, are decoded with json too"
+        )
+    if "schemaregistry" in given:
+        registry["url"] = given["schemaregistry"]
+    options = DecodeOptions(
+        format=name,
+        schema=given.get("schema"),
+        registry=tuple(registry.items()),
+        schema_files=_listed(given, "schemaFile"),
+        key_schema_files=_listed(given, "keySchemaFile"),
+        message_type=given.get("messagetype", ""),
+        unframed=_truth(given, "unframed", False),
+        decode_keys=_truth(given, "decodeKeys", False),
+        types=_listed(given, "types"),
+        declared_only=_truth(given, "declaredOnly", False),
+        epoch_units=_listed(given, "epochUnit"),
+        base64_decimals=_truth(given, "base64Decimals", False),
+        decimal_comma=_truth(given, "decimalComma", False),
+        charset=given.get("charset"),
+        time_zone=given.get("timezone"),
+        time_fields=_listed(given, "timeField"),
+        bad_fields=given.get("badfields"),
+        csv_delimiter=given.get("csvdelimiter"),
+        sample_rows=_number(given, "sampleRecords", 100_000, least=1) or 0,
+        births_location=given.get("birthslocation"),
+    )
+    _check_format(options)
+    return options
+
+
+def _check_format(options: DecodeOptions) -> None:
+    name, has_schemas = options.format, options.registry or options.schema_files
+    if options.schema is not None and not options.schema.strip():
+        raise OptionError("option schema is empty; expected fields such as 'celsius double'")
+    if name == "avro" and not has_schemas:
+        raise OptionError("decode=avro needs the option schemaRegistry or schemaFile")
+    if name in ("text", "csv", "sparkplug") and (has_schemas or options.key_schema_files):
+        raise OptionError(f"decode={name} takes no schema registry or schema file")
+    if name == "sparkplug" and (options.schema is not None or options.declared_only):
+        raise OptionError("decode=sparkplug has fixed columns; omit schema and declaredOnly")
+    if name != "sparkplug" and options.births_location is not None:
+        raise OptionError("option birthsLocation needs decode=sparkplug")
+
+
+def _listed(given: Mapping[str, str], name: str) -> tuple[str, ...]:
+    """Read items that commas separate, or a JSON array if an item has a comma itself."""
+    if (text := given.get(name.lower())) is None:
+        return ()
+    if re.match(r'\s*\[\s*["\]]', text):
+        items = _json(given, name, list[str], '["a", "b"]')
+    else:
+        items = map(str.strip, text.split(","))
+    if not (listed := tuple(dict.fromkeys(filter(None, items)))):
+        raise OptionError(f"option {name}={text!r} is empty; separate its items by commas")
+    return listed
 
 
 def _subscription(
     given: Mapping[str, str],
 ) -> tuple[tuple[str, ...], re.Pattern[str] | None, frozenset[TopicPartition] | None]:
-    if sum(name in given for name in ("subscribe", "subscribepattern", "assign")) != 1:
-        raise OptionError("set exactly one of the options subscribe, subscribePattern and assign")
+    if sum(name in given for name in ("topics", "subscribe", "subscribepattern", "assign")) != 1:
+        raise OptionError(
+            "set exactly one of the options topics, subscribe, subscribePattern and assign"
+        )
+    if "topics" in given:
+        return (), None, None
+    if "exclude" in given:
+        raise OptionError("option exclude needs the option topics")
     if (text := given.get("subscribepattern")) is not None:
         try:
             if text.strip():

@@ -17,6 +17,7 @@ class _Logs(msgspec.Struct):
     version: int
     ids: dict[str, str] = {}
     last: dict[str, dict[str, Anchor]] = {}
+    columns: list[tuple[str, str]] | msgspec.UnsetType = msgspec.UNSET
 
 
 class StreamPosition(msgspec.Struct, frozen=True):
@@ -25,6 +26,8 @@ class StreamPosition(msgspec.Struct, frozen=True):
     offsets: Offsets
     topic_ids: Mapping[str, str]
     anchors: Anchors
+    columns: Mapping[str, str] = {}
+    """See `Reading.inferred_columns`."""
 
     @classmethod
     def decode(cls, stored: Mapping[str, Any]) -> "StreamPosition":
@@ -41,12 +44,15 @@ class StreamPosition(msgspec.Struct, frozen=True):
             for topic, partitions in logs.last.items()
             for number, anchor in partitions.items()
         }
-        return cls(offsets.decode(stored), logs.ids, anchors)
+        return cls(offsets.decode(stored), logs.ids, anchors, dict(logs.columns or ()))
 
     def encode(self) -> dict[str, Any]:
         """Return Spark's JSON. Spark compares its text, so the keys are sorted."""
         logs = _Logs(FORMAT_VERSION, dict(sorted(self.topic_ids.items())))
         for (topic, number), anchor in sorted(self.anchors.items()):
             logs.last.setdefault(topic, {})[str(number)] = anchor
-        known = {LOGS_KEY: msgspec.to_builtins(logs)} if logs.ids or logs.last else {}
+        if self.columns:
+            logs.columns = list(self.columns.items())
+        is_known = logs.ids or logs.last or logs.columns
+        known = {LOGS_KEY: msgspec.to_builtins(logs)} if is_known else {}
         return {**offsets.encode(self.offsets), **known}

@@ -8,7 +8,6 @@ from typing import Any, TypeAlias
 
 import pyarrow as pa
 from pyspark.sql.datasource import DataSourceReader, DataSourceStreamReader, InputPartition
-from pyspark.sql.pandas.types import to_arrow_schema
 from pyspark.sql.streaming.datasource import (
     ReadAllAvailable,
     ReadLimit,
@@ -21,52 +20,23 @@ from orderwire.pipeline.errors import (
     DataLossError,
     OffsetsWentBackError,
     OptionError,
-    PipelineError,
-    UnknownTopicError,
 )
 from orderwire.pipeline.source import anchors
 from orderwire.pipeline.source import offsets as plan
-from orderwire.pipeline.source.arrow import check_columns, record_batches, sliced
-from orderwire.pipeline.source.client import ReadLimits, TopicClient, fewer_collections, replaced
-from orderwire.pipeline.source.corruption import lost_ranges
-from orderwire.pipeline.source.kafka_client import CLIENTS, KafkaClient
+from orderwire.pipeline.source.client import TopicClient, replaced
 from orderwire.pipeline.source.offsets import Bounds, OffsetRange, Offsets, TopicPartition
 from orderwire.pipeline.source.offsets import refuse_unanswered as refuse_unanswered
 from orderwire.pipeline.source.options import SourceOptions
 from orderwire.pipeline.source.positions import StreamPosition
+from orderwire.pipeline.source.reading import Connect, Reading, connect
 
 _LOG = logging.getLogger(__name__)
 
 MISSING_ANSWERS_MAX = 5
 """Consecutive micro-batches in which a known partition may be missing before it counts as lost."""
 
-Connect: TypeAlias = Callable[[SourceOptions], TopicClient]
+MakeReading: TypeAlias = Callable[[SourceOptions, StructType, Connect], Reading]
 _Nested: TypeAlias = dict[str, Any]
-
-
-class RangePartition(InputPartition):
-    """The range of offsets that one task reads."""
-
-    def __init__(self, wanted: OffsetRange, epoch_max: int | None = None) -> None:
-        super().__init__(str(wanted))
-        self.wanted, self.epoch_max = wanted, epoch_max
-
-
-def connect(options: SourceOptions) -> KafkaClient:
-    """Take a client of this configuration from the process's cache."""
-    return CLIENTS.borrow(options.client)
-
-
-def _offsets_at(client: TopicClient, side: str, times_ms: int | Offsets, bounds: Bounds) -> Offsets:
-    if isinstance(times_ms, int):
-        times_ms = dict.fromkeys(bounds, times_ms)
-    plan.require_all(f"{side}OffsetsByTimestamp", times_ms, bounds)
-    found = client.offsets_for_times(times_ms) if times_ms else {}
-    refuse_unanswered(bounds, found)
-    if side == "starting":
-        return found
-    # The log may have grown since `bounds` was read.
-    return {p: min(offset, bounds[p].high) for p, offset in found.items()}
 
 
 def _limits(wanted: Sequence[OffsetRange]) -> tuple[Offsets, Offsets]:
@@ -74,165 +44,40 @@ def _limits(wanted: Sequence[OffsetRange]) -> tuple[Offsets, Offsets]:
     return {p: r.start for p, r in by_name.items()}, {p: r.end for p, r in by_name.items()}
 
 
-class _Reading:
-    """The logic that the batch and stream readers share, from options to Arrow batches."""
-
-    def __init__(
-        self, options: SourceOptions, schema: StructType, connect: Connect = connect
-    ) -> None:
-        self.options = options
-        self.skipped = 0
-        """Missing records that the driver has skipped (`failOnDataLoss=false`)."""
-        self._connect = connect
-        self._schema: pa.Schema = to_arrow_schema(schema, timezone="UTC")
-        check_columns(self._schema, headers=options.headers)
-
-    def read_range(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
-        """Read one range; runs in a worker and uses nothing but its argument and the options."""
-        if partition.value is None:
-            return  # Spark's stand-in for "no partitions"
-        if not isinstance(partition, RangePartition):
-            raise PipelineError(
-                f"cannot read {partition!r} of {type(partition).__module__}: driver and workers "
-                "run different versions of Orderwire"
-            )
-        options, wanted = self.options, partition.wanted
-        limits = ReadLimits(
-            chunk_messages=options.batch_rows,
-            stuck_ms=options.stuck_ms,
-            fail_on_data_loss=options.fail_on_data_loss,
-            epoch_max=partition.epoch_max if options.fail_on_data_loss else None,
-        )
-        client, count = self._connect(options), 0
-        try:
-            with fewer_collections(limits):
-                for messages in client.read(wanted, limits):
-                    count += len(messages)
-                    for batch in record_batches(
-                        wanted.topic, wanted.partition, messages, self._schema
-                    ):
-                        yield from sliced(batch)
-            if options.checks_corruption and count < wanted.end - wanted.start:
-                self._report_corruption(client, wanted)
-        finally:
-            self.release(client)
-
-    def _report_corruption(self, client: TopicClient, read: OffsetRange) -> None:
-        """Report losses that `log repair` has accepted. A consumer skips them like markers."""
-        where = TopicPartition(read.topic, read.partition)
-        if not self.options.fail_on_data_loss and where not in client.partitions([read.topic]):
-            return  # it was deleted
-        if not (lost := lost_ranges(client.offsets_for_times, [read])):
-            return
-        losses = "; ".join(
-            f"{where}: offsets {each.start} to {each.end - 1} were lost to corruption"
-            for each in lost[:10]
-        )
-        if self.options.fail_on_data_loss:
-            raise DataLossError(
-                f"{losses}. Start after them, or set failOnDataLoss=false to skip them"
-            )
-        _LOG.warning("skipped (failOnDataLoss=false): %s", losses)
-
-    def release(self, client: TopicClient) -> None:
-        """Return a client to the process's cache."""
-        if isinstance(client, KafkaClient):
-            CLIENTS.give_back(client, self.options.idle_ms)
-
-    def subscribed(self, client: TopicClient) -> list[TopicPartition]:
-        """Return the existing partitions that `subscribe`, `subscribePattern` or `assign` name."""
-        options = self.options
-        if options.pattern is not None:
-            return client.partitions(list(filter(options.pattern.fullmatch, client.topics())))
-        names = client.partitions(options.topics)
-        return [p for p in names if options.assigned is None or p in options.assigned]
-
-    def start(self, client: TopicClient, bounds: Bounds, default: plan.Wanted) -> Offsets:
-        """Return the first offsets to read. Raises OptionError."""
-        options = self.options
-        wanted = options.starting or default
-        if options.starting_ms is not None:
-            wanted = found = _offsets_at(client, "starting", options.starting_ms, bounds)
-            unmatched = sorted(p for p in found if found[p] == plan.LATEST)
-            if unmatched and not options.unmatched_starts_at_end:
-                raise OptionError(
-                    f"{unmatched[0]} has no record at or after the starting timestamp; give "
-                    "milliseconds since 1970, or set startingOffsetsByTimestampStrategy=latest"
-                )
-        return plan.resolve("startingOffsets", wanted, bounds)
-
-    def end(self, client: TopicClient, bounds: Bounds) -> Offsets:
-        """Return the offsets at which a batch ends. Raises OptionError."""
-        wanted = self.options.ending
-        if self.options.ending_ms is not None:
-            wanted = _offsets_at(client, "ending", self.options.ending_ms, bounds)
-        return plan.resolve("endingOffsets", wanted, bounds)
-
-    def known_bounds(self, client: TopicClient) -> Bounds:
-        """Watermarks of every partition of the topics.  Raises UnknownTopicError."""
-        names = self.subscribed(client)
-        if absent := sorted(set(self.options.assigned or ()) - set(names)):
-            raise UnknownTopicError(f"option assign names {absent[0]}, which does not exist")
-        missing = set(self.options.topics) - {p.topic for p in names}
-        if missing:
-            raise UnknownTopicError(
-                f"topic {', '.join(sorted(missing))} does not exist on "
-                f"{dict(self.options.client)['bootstrap.servers']}; create it first"
-            )
-        bounds = client.bounds(names)
-        refuse_unanswered(names, bounds)
-        return bounds
-
-    def there(self, wanted: Sequence[OffsetRange], bounds: Bounds) -> list[OffsetRange]:
-        """Remove missing records from the ranges. Raises DataLossError with `failOnDataLoss`."""
-        gone = plan.losses(wanted, bounds)
-        if not gone:
-            return list(wanted)
-        told = "; ".join(map(str, gone[:10]))
-        if self.options.fail_on_data_loss:
-            raise DataLossError(
-                f"{told}. Start from offsets that exist, or set failOnDataLoss=false to skip them"
-            )
-        self.skipped += sum(loss.end - loss.start for loss in gone)
-        _LOG.warning("skipped (failOnDataLoss=false): %s", told)
-        return plan.clip(wanted, bounds)
-
-    def tasks(self, wanted: Sequence[OffsetRange], last: anchors.Anchors) -> list[InputPartition]:
-        """One input partition for each piece of the ranges, which end with the `last` records."""
-        pieces = plan.limit_size(wanted, self.options.task_rows_max)
-        epochs: dict[tuple[str, int], int | None] = {p: anchor.epoch for p, anchor in last.items()}
-        pieces = plan.split(pieces, self.options.partitions_min)
-        return [RangePartition(r, epochs.get((r.topic, r.partition))) for r in pieces]
-
-
 class OrderwireReader(DataSourceReader):
     """Reads a batch: the range between two offsets of each partition."""
 
     def __init__(
-        self, options: SourceOptions, schema: StructType, connect: Connect = connect
+        self,
+        options: SourceOptions,
+        schema: StructType,
+        connect: Connect = connect,
+        reading: MakeReading = Reading,
     ) -> None:
         if options.starting == "latest" and options.starting_ms is None:
             raise OptionError("option startingOffsets=latest reads nothing in a batch")
         if options.ending == "earliest" and options.ending_ms is None:
             raise OptionError("option endingOffsets=earliest reads nothing in a batch")
-        self.reading = _Reading(options, schema, connect)
+        self.reading = reading(options, schema, connect)
 
     def partitions(self) -> Sequence[InputPartition]:
         """Resolve the offsets and cut them into tasks."""
-        reading, options = self.reading, self.reading.options
-        client = reading._connect(options)
+        reading = self.reading
+        client = reading.connect()
         try:
             bounds = reading.known_bounds(client)
+            reading.check_matches(may_appear=False)
             start, end = reading.start(client, bounds, "earliest"), reading.end(client, bounds)
             wanted = reading.there(plan.ranges(start, end), bounds)
             last = anchors.find(client.last_records, *_limits(wanted))
+            return reading.tasks(client, wanted, last)
         finally:
+            reading.close()
             reading.release(client)
-        return reading.tasks(wanted, last)
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
-        """Read one range as Arrow batches."""
-        return self.reading.read_range(partition)
+        """Read a task's ranges as Arrow batches."""
+        return self.reading.read_task(partition)
 
 
 class OrderwireStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
@@ -243,11 +88,16 @@ class OrderwireStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow)
     """
 
     def __init__(
-        self, options: SourceOptions, schema: StructType, connect: Connect = connect
+        self,
+        options: SourceOptions,
+        schema: StructType,
+        connect: Connect = connect,
+        reading: MakeReading = Reading,
     ) -> None:
         if options.ending != "latest" or options.ending_ms is not None:
             raise OptionError("an ending timestamp or endingOffsets applies only to batch queries")
-        self.reading = _Reading(options, schema, connect)
+        self.reading = reading(options, schema, connect)
+        self.reading.check_stream()
         self._client: TopicClient | None = None
         self._target: dict[TopicPartition, int] | None = None
         self._latest: Offsets = {}
@@ -263,7 +113,10 @@ class OrderwireStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow)
     def initialOffset(self) -> _Nested:
         """Where a query without a checkpoint begins."""
         bounds = self.reading.known_bounds(self._open())
-        start = self.reading.start(self._open(), bounds, "latest")
+        self.reading.check_matches(may_appear=True)
+        options = self.reading.options
+        default: plan.Wanted = "earliest" if options.named or options.decode else "latest"
+        start = self.reading.start(self._open(), bounds, default)
         return self._advance(StreamPosition({}, {}, {}), start, bounds).encode()
 
     def getDefaultReadLimit(self) -> ReadLimit:
@@ -283,6 +136,7 @@ class OrderwireStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow)
         begin = dict(position.offsets)
         bounds = self._bounds(begin)
         if self._planned is None:
+            self._check_columns(position)
             self._check(position, begin, bounds)
         latest: dict[TopicPartition, int] = {p: marks.high for p, marks in bounds.items()}
         if self._target is not None:
@@ -337,15 +191,17 @@ class OrderwireStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow)
             bounds = client.bounds(moved)
         wanted = self.reading.there(wanted, bounds)
         if planned != self._planned:  # a replay after a restart
+            self._check_columns(planned)
             self._check(planned, until, bounds)
-        return self.reading.tasks(wanted, planned.anchors)
+        return self.reading.tasks(client, wanted, planned.anchors)
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
-        """Read one range as Arrow batches."""
-        return self.reading.read_range(partition)
+        """Read a task's ranges as Arrow batches."""
+        return self.reading.read_task(partition)
 
     def stop(self) -> None:
         """Return the driver's client to the cache."""
+        self.reading.close()
         if self._client is not None:
             self.reading.release(self._client)
             self._client = None
@@ -362,7 +218,20 @@ class OrderwireStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow)
         }
         floors = {p: max(bounds[p].low, old.offsets[p] if p in old.anchors else 0) for p in stale}
         found = anchors.find(client.last_records, floors, stale)
-        return StreamPosition(ends, {**old.topic_ids, **ids}, {**old.anchors, **found})
+        inferred = self.reading.inferred_columns
+        columns = {} if inferred is None else {**old.columns, **inferred}
+        return StreamPosition(ends, {**old.topic_ids, **ids}, {**old.anchors, **found}, columns)
+
+    def _check_columns(self, position: StreamPosition) -> None:
+        """Raise OptionError if inference has changed a type, which a sink might silently cast."""
+        for name, now in (self.reading.inferred_columns or {}).items():
+            if (before := position.columns.get(name, now)) != now:
+                raise OptionError(
+                    f"the records now suggest the column {now}, but this checkpoint's query had "
+                    f"{before}. To keep its columns, set the option schema to "
+                    f"{', '.join(position.columns.values())!r}. To change the type, set that "
+                    "option too, and change the table"
+                )
 
     def _check(self, position: StreamPosition, ends: Offsets, bounds: Bounds) -> None:
         """Raise OffsetsWentBackError if the logs before `ends` are not those that were read."""
@@ -390,7 +259,7 @@ class OrderwireStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow)
 
     def _open(self) -> TopicClient:
         if self._client is None:
-            self._client = self.reading._connect(self.reading.options)
+            self._client = self.reading.connect()
         return self._client
 
     def _bounds(self, begin: Offsets) -> Bounds:

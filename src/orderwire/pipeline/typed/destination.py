@@ -341,17 +341,11 @@ class TypedTable(Landing, Destination):
         return rows
 
     def _metric_rows(self, topics: Iterable[str]) -> ExpandByTopic:
-        from orderwire.pipeline.typed.sparkplug.rows import MetricRows
-        from orderwire.pipeline.typed.sparkplug.store import read_lifecycle, read_shared
+        from orderwire.pipeline.typed.sparkplug.topics import metric_rows
 
         prepare_executors(self.spark, "google.protobuf")
-        folder, found = self.lake.path(self.table), {}
-        for topic in topics:
-            if topic in self.planner.shared:
-                found[topic] = MetricRows(None, read_shared(self._kafka, folder, topic))
-            else:
-                found[topic] = MetricRows(read_lifecycle(self._kafka, folder, topic))
-        return ExpandByTopic(found)
+        folder = self.lake.path(self.table)
+        return ExpandByTopic(metric_rows(self._kafka, folder, topics, self.planner.shared))
 
     def _check_limit(self, count: int, files: Sequence[Location]) -> None:
         total = self.planner.totals.rows[self.dead_table] + self._staged_letters + count

@@ -54,7 +54,7 @@ _VIA = "orderwire-via"
 """The header in which a bridge names the system that a record came from."""
 _KEPT = ("topic", "partition", "offset", "timestamp_ms", "key", "headers")
 RECORD = pa.schema(map(TABLES["raw_messages"].schema.field, (*_KEPT, "value")))
-_READ = RECORD.set(_KEPT.index("timestamp_ms"), pa.field("timestampMs", pa.int64()))
+READ = RECORD.set(_KEPT.index("timestamp_ms"), pa.field("timestampMs", pa.int64()))
 DEAD_LETTERS = pa.schema([*RECORD, ("reason", pa.string()), ("batch", pa.int64())])
 REFUSAL = "refusal"
 """Records with this further column become dead letters, with its values as their reasons."""
@@ -276,7 +276,8 @@ class RowMaker:
         self._declared |= any(
             not isinstance(group.reader, str) and group.reader.kind.fields for group in groups
         )
-        if expanded := decoding.expand and decoding.expand(records.rename_columns(RECORD.names)):
+        plain = records.select(range(len(RECORD))).rename_columns(RECORD.names)
+        if expanded := decoding.expand and decoding.expand(plain):
             self._declared, reasons = True, expanded.reasons
             fields = decoder.conform(expanded.values, expanded.kind, _raw(records, expanded))
         elif changed:
@@ -323,8 +324,8 @@ class RowMaker:
         schema = decoding.schema(self.decoder.kind)
         order = order_columns(records["topic"], records["partition"], records["headers"])
         given = {name: records[name] for name in records.schema.names[len(RECORD) :]}
-        if decoding.extra == NAME_COLUMNS and not given:
-            given = name_columns(records, order["_stream_topic"], shared=decoding.shared)
+        if NAME_COLUMNS[0] in decoding.extra and NAME_COLUMNS[0].name not in given:
+            given |= name_columns(records, order["_stream_topic"], shared=decoding.shared)
         extra = [given.pop(column.name) for column in decoding.extra]
         order = {**order, **given}
         ordering = [order[name] for name in schema.names[len(own) :] if name in order]
@@ -391,7 +392,7 @@ def read_range(
     try:
         with fewer_collections(limits):
             for messages in client.read(wanted, limits):
-                yield from record_batches(wanted.topic, wanted.partition, messages, _READ)
+                yield from record_batches(wanted.topic, wanted.partition, messages, READ)
     finally:
         CLIENTS.give_back(client, CLIENT_IDLE_MS)
 

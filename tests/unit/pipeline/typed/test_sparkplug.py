@@ -42,7 +42,7 @@ from orderwire.pipeline.typed.kinds import EMPTY
 from orderwire.pipeline.typed.sparkplug.births import arrival
 from orderwire.pipeline.typed.sparkplug.rows import MetricRows
 from orderwire.pipeline.typed.sparkplug.store import FOLDER, read_lifecycle
-from orderwire.pipeline.typed.task import _READ, DecodeTask
+from orderwire.pipeline.typed.task import READ, DecodeTask
 
 AT_MS, AT = 1_710_000_000_123, datetime(2024, 3, 9, 16, 0, 0, 123000, UTC)
 INT32, TEXT = 3, 12
@@ -94,7 +94,7 @@ class Plant:
         expand = MetricRows(read_lifecycle(self.client, self.folder, topic))
         task = DecodeTask((), EMPTY, 0, self.folder, self.folder, expand=expand)
         messages = self.client.logs[TopicPartition(topic, 0)]
-        done = task(Batches(record_batches(topic, 0, messages, _READ)))
+        done = task(Batches(record_batches(topic, 0, messages, READ)))
         rows, dead = (
             ds.dataset([str(self.folder / name) for name in names]).to_table().to_pylist()
             for names in (done.files, done.dead_letters)

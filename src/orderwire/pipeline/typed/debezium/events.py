@@ -6,7 +6,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from functools import cached_property
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
 import msgspec
 import numpy as np
@@ -36,7 +36,7 @@ from orderwire.pipeline.typed.encodings.payloads import Group, PayloadDecoder
 from orderwire.pipeline.typed.kinds import Kind
 from orderwire.pipeline.typed.name_columns import header_arrays
 from orderwire.pipeline.typed.source_columns import Sourced
-from orderwire.pipeline.typed.task import Changed
+from orderwire.pipeline.typed.task import Changed, Decoding
 from orderwire.pipeline.typed.values import UndecodableError, to_json
 from orderwire.schemas import Schema
 
@@ -53,6 +53,7 @@ _KEY_CHANGE = ("__debezium.newkey", "__debezium.oldkey")
 """The headers of its delete and its insert."""
 _NULL = msgspec.Raw(b"null")
 _RESERVED = (INEXACT.name, CHANGE.name)
+_Decoding = TypeVar("_Decoding", bound=Decoding)
 
 
 class _Event(msgspec.Struct):
@@ -199,6 +200,8 @@ class Changes:
     declared: Kind
     value_framing: Framing
     key_framing: Framing
+    mirrors: bool = True
+    """Whether the rows update a table, which cannot apply a truncation. Otherwise it is refused."""
     _layouts: dict[bytes, _Layout] = field(default_factory=dict)
     """By the text of their schemas."""
 
@@ -220,6 +223,8 @@ class Changes:
         for at, (value, key) in enumerate(zip(read_values, read_keys, strict=True)):
             try:
                 event, layout = self._event(*value)
+                if event.op == "t" and not self.mirrors:
+                    raise UndecodableError("not a change of a row: the table was truncated")
                 if event.op == "t":
                     raise _truncation(records.slice(at, 1).to_pylist()[0])
                 keys[at], names[at] = (
@@ -358,6 +363,13 @@ class Changes:
             return _key_text({name: source.key(name, value) for name, value in key.items()})
         except INVALID:
             raise UndecodableError("the key does not match its schema or declared type") from None
+
+
+def with_changes(plain: _Decoding, *, mirrors: bool) -> _Decoding:
+    """Return a decoding of change events; see `Changes.mirrors`."""
+    keys = plain.key_framing or ("confluent" if plain.value_framing == "confluent" else "")
+    changes = Changes(kinds.declared_part(plain.kind), plain.value_framing, keys, mirrors)
+    return replace(plain, changes=changes, key_framing="confluent", extra=(INEXACT, CHANGE))
 
 
 def _add_row(batch: _Batch, at: int, layout: _Layout, event: _Event, *, moved: bool) -> None:

@@ -3,7 +3,7 @@
 import logging
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 import msgspec
 import pyarrow.compute as pc
@@ -21,7 +21,7 @@ from orderwire.pipeline.typed.debezium.events import (
     KEYED_BY,
     KEYLESS,
     SCHEMALESS,
-    Changes,
+    with_changes,
 )
 from orderwire.pipeline.typed.debezium.marks import CHANGE, INEXACT
 from orderwire.pipeline.typed.debezium.unchanged import Complete, Fill, Find
@@ -102,9 +102,7 @@ class Mirror:
 
     def task(self, plain: DecodeTask) -> DecodeTask:
         """Make a task decode change events."""
-        keys = plain.key_framing or ("confluent" if plain.value_framing == "confluent" else "")
-        changes = Changes(kinds.declared_part(plain.kind), plain.value_framing, keys)
-        return replace(plain, changes=changes, key_framing="confluent", extra=(INEXACT, CHANGE))
+        return with_changes(plain, mirrors=True)
 
     def complete(
         self,

@@ -1,4 +1,4 @@
-"""Schemas from a registry with Confluent's REST interface. Only the driver connects to it."""
+"""Schemas from a registry with Confluent's REST interface."""
 
 import base64
 import binascii
@@ -27,7 +27,7 @@ class Registry:
     """A client that distinguishes an unknown schema from a registry that does not work."""
 
     def __init__(self, settings: Mapping[str, Any] | str) -> None:
-        given = {"url": settings} if isinstance(settings, str) else settings
+        given = self._settings = {"url": settings} if isinstance(settings, str) else dict(settings)
         config = {name.removeprefix("schema.registry."): value for name, value in given.items()}
         config.pop("basic.auth.credentials.source", None)  # only the Java client needs it
         self.url = re.sub(r"(?<=//)[^/,]*@", "", str(config.get("url")))
@@ -44,6 +44,10 @@ class Registry:
             raise OptionError(
                 f"invalid settings for the schema registry {self.url}: {error}"
             ) from None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A task of the data source makes its own connection."""
+        return Registry, (self._settings,)
 
     def close(self) -> None:
         """Close the connections."""

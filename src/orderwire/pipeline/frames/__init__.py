@@ -1,0 +1,1 @@
+"""Typed rows as a DataFrame: the option `decode` of the data source."""

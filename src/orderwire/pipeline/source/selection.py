@@ -1,0 +1,106 @@
+"""The source's option `topics`: names in any notation, and patterns with wildcards."""
+
+import logging
+from collections.abc import Callable, Collection, Sequence
+from functools import lru_cache
+from itertools import product
+
+from orderwire.kernel import names as bridged
+from orderwire.persistence.names import split_key
+from orderwire.pipeline.errors import OptionError
+from orderwire.pipeline.source import names
+from orderwire.pipeline.source.client import Message, TopicClient
+from orderwire.pipeline.source.exclusion import Exclusion
+
+_LOG = logging.getLogger(__name__)
+_WILDCARDS = {"+": "*", "#": "**", "*": "*", "**": "**"}
+
+
+class NamedTopics:
+    """Finds the Kafka topics that hold the wanted topics, and their records in shared ones.
+
+    An ingest records one position per Kafka topic, so it reads a shared one only as a whole. A
+    query has its own position, so the source reads every shared topic that has a wanted one.
+    """
+
+    def __init__(self, wanted: Sequence[str], excluded: Sequence[str]) -> None:
+        self._wanted, self._exclusion = tuple(wanted), Exclusion(excluded)
+        self._catalog: names.Catalog | None = None
+        self._found: dict[str, set[str]] = {}
+        """The Kafka topics of each wanted name or pattern."""
+        self.required: set[str] = set()
+        """The Kafka topics that must exist, because they were named."""
+
+    def close(self) -> None:
+        """Forget the catalog, which refers to a client."""
+        self._catalog = None
+
+    def select(self, client: TopicClient) -> list[str]:
+        """Return the Kafka topics to read now. Raises OptionError."""
+        if self._catalog is None or self._catalog.refresh():
+            self._catalog = catalog = self._catalog or names.Catalog(client)
+            left_out = self._exclusion.kafka_topics(catalog)
+            self.required = set()
+            self._found = {each: self._holding(each, catalog) - left_out for each in self._wanted}
+            self.required -= left_out
+        return sorted(set().union(*self._found.values()))
+
+    def _holding(self, wanted: str, catalog: names.Catalog) -> set[str]:
+        shared = {
+            topic
+            for topic, written in catalog.shared.items()
+            if any(bridged.overlap(*pair) for pair in product(_spellings(wanted), written))
+        }
+        topic = names.resolve(wanted, catalog.names)
+        if topic not in catalog.names and names.has_wildcard(wanted):
+            matches = names.matcher(wanted)
+            return shared | {each for each, name in catalog.names.items() if matches(each, name)}
+        if topic in catalog.names or not shared:
+            self.required.add(topic)
+            return shared | {topic}
+        return shared
+
+    def check_matches(self, *, may_appear: bool) -> None:
+        """Report the patterns that `select` has found nothing for. Raises OptionError."""
+        for wanted in (each for each, topics in self._found.items() if not topics):
+            if not may_appear and not any(self._found.values()):
+                raise OptionError(f"no topic matches {wanted!r}; check the option topics")
+            _LOG.warning("so far, no topic matches %r", wanted)
+
+    def shared(self, client: TopicClient) -> Collection[str]:
+        """Return the Kafka topics that are keyed by name.
+
+        A writer registers such a topic before its first record, so this covers all known offsets.
+        """
+        self.select(client)
+        assert self._catalog is not None
+        return self._catalog.shared.keys()
+
+    def kept(self, kafka_topic: str, messages: Sequence[Message]) -> Sequence[Message]:
+        """Leave out the records of a shared Kafka topic whose keys name other topics."""
+        is_whole = any(names.resolve(each, [kafka_topic]) == kafka_topic for each in self._wanted)
+
+        def is_kept(name: str) -> bool:
+            is_wanted = is_whole or any(_matcher(each)(name) for each in self._wanted)
+            return not name or (is_wanted and not self._exclusion.covers(name))
+
+        keys = [each.key() for each in messages]
+        kept = {key for key in set(keys) if is_kept(split_key(key)[0])}
+        return [each for each, key in zip(messages, keys, strict=True) if key in kept]
+
+
+def _spellings(wanted: str) -> set[str]:
+    """Return the Orderwire names or patterns that an Orderwire, MQTT or ROS 2 one may mean."""
+    found = {wanted}
+    for each in (wanted, wanted.removeprefix("/")):
+        levels = (_WILDCARDS.get(level) or bridged.encode(level) for level in each.split("/"))
+        found.add("/".join(levels) if names.has_wildcard(each) else bridged.topic_name(each))
+    return found
+
+
+@lru_cache(1_024)
+def _matcher(wanted: str) -> Callable[[str], bool]:
+    if not names.has_wildcard(wanted):
+        return _spellings(wanted).__contains__
+    matches = names.matcher(wanted)
+    return lambda name: matches("\0", name)

@@ -1,0 +1,89 @@
+"""Helpers for typed DataFrames. `Frame` calls the data source as Spark does, but without a JVM."""
+
+import pickle
+from contextlib import contextmanager
+
+import pyarrow as pa
+from confluent_kafka import Producer
+from pyspark.sql.datasource import CaseInsensitiveDict
+from pyspark.sql.pandas.types import from_arrow_schema, to_arrow_schema
+from pyspark.sql.streaming.datasource import ReadAllAvailable
+from pyspark.sql.types import StructType
+
+from orderwire.pipeline.frames import columns
+from orderwire.pipeline.source.datasource import OrderwireDataSource
+from orderwire.pipeline.source.options import parse_options
+
+
+def struct(**types):
+    """Return a Spark schema, given Arrow's types. Parsing DDL would need a JVM."""
+    return from_arrow_schema(pa.schema(types))
+
+
+def produce(servers, topic, *values, key=None):
+    producer = Producer({"bootstrap.servers": servers, "log_level": 0, "linger.ms": 0})
+    producer.list_topics(topic, 30)
+    for value in values:
+        producer.produce(topic, value, key, 0)
+    assert producer.flush(30) == 0
+
+
+@contextmanager
+def active(session):
+    """Make a session the JVM's active one. In any other, `toTable` fails for a Delta table."""
+    sessions = session._jvm.SparkSession
+    before = sessions.active()
+    sessions.setActiveSession(session._jsparkSession)
+    try:
+        yield
+    finally:
+        sessions.setActiveSession(before)
+
+
+def _sent(value):
+    return pickle.loads(pickle.dumps(value))
+
+
+class Frame:
+    """A loaded source. `fields` stands for the option `schema`, and `only` for `.schema()`."""
+
+    def __init__(self, servers, topics, fields=None, only=None, **options):
+        given = {"kafka.bootstrap.servers": servers, "topics": topics, "decode": "json"} | options
+        given = {name: str(value) for name, value in given.items() if value is not None}
+        source = OrderwireDataSource(CaseInsensitiveDict(given))
+        if only is None:
+            if fields is None:
+                source.schema()
+                fields = columns.fields_of(source._inferred)
+            metadata = from_arrow_schema(columns.metadata_columns(parse_options(given).decode))
+            only = StructType([*fields, *metadata])
+        self.source, self.schema = _sent(source), only
+        self.fields = fields.names if fields else []
+        self._stream = self.position = None
+
+    def tasks(self):
+        return self.source.reader(self.schema).partitions()
+
+    def read(self):
+        """Return the rows of a batch query."""
+        reader = self.source.reader(self.schema)
+        tasks = reader.partitions()
+        return self._rows(reader, tasks)
+
+    def trigger(self):
+        """Return the rows of the next micro-batch. Set `position` first to restart a query."""
+        stream = self._stream = self._stream or self.source.streamReader(self.schema)
+        start = stream.initialOffset() if self.position is None else self.position
+        self.position = stream.latestOffset(start, ReadAllAvailable())
+        tasks = stream.partitions(start, self.position)
+        return self._rows(self.source.streamReader(self.schema), tasks)
+
+    def stop(self):
+        if self._stream:
+            self._stream.stop()
+
+    def _rows(self, reader, tasks):
+        expected = to_arrow_schema(self.schema, timezone="UTC")
+        batches = [batch for task in tasks for batch in _sent(reader).read(_sent(task))]
+        assert all(batch.schema.equals(expected) for batch in batches)
+        return pa.Table.from_batches(batches, expected)
