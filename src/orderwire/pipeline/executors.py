@@ -9,6 +9,7 @@ import sys
 import sysconfig
 import tempfile
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 from threading import Lock
 from typing import Any
@@ -16,6 +17,7 @@ from weakref import WeakKeyDictionary
 from zipfile import ZipFile
 
 from py4j.protocol import Py4JJavaError  # type: ignore[import-untyped]
+from pyspark.errors import AnalysisException
 from pyspark.sql import SparkSession
 
 from orderwire.pipeline.errors import PipelineError
@@ -48,7 +50,7 @@ def source_format(spark: SparkSession) -> str:
 
 
 def prepare_executors(spark: SparkSession, *libraries: str) -> bool:
-    """Give tasks this code, its libraries and the S3 settings. Return whether this is a cluster.
+    """Give tasks this code, its libraries and the S3 settings. Return whether code was sent.
 
     It affects the DataFrames that are created afterwards. All executors are assumed to have the
     same packages. Raises PipelineError if they lack one that cannot be sent.
@@ -58,7 +60,7 @@ def prepare_executors(spark: SparkSession, *libraries: str) -> bool:
     context = spark.sparkContext
     with _lock:
         context.environment.update({n: os.environ[n] for n in S3_VARIABLES if n in os.environ})
-        if str(context.master).partition("[")[0] == "local":
+        if str(context.master).partition("[")[0] == "local" and _use_this_python(spark):
             return False
         if context not in _available:
             package = Path(__file__).parents[1]
@@ -72,6 +74,28 @@ def prepare_executors(spark: SparkSession, *libraries: str) -> bool:
                 _ship(context, f"orderwire-{name}.zip", Path(str(installed.locate_file(""))), files)
             _available[context] |= wanted
     return True
+
+
+def _use_this_python(spark: SparkSession) -> bool:
+    """Let local workers run in this environment, unless PYSPARK_PYTHON names another one.
+
+    Spark's default is the `python3` on the PATH, which lacks this package in a notebook whose
+    environment is not activated. Spark has then not found the data source either.
+    """
+    context = spark.sparkContext
+    if (python := shutil.which(context.pythonExec)) and _is_this_python(python):
+        return True
+    if "PYSPARK_PYTHON" in os.environ:
+        return False
+    context.pythonExec = sys.executable
+    with suppress(AnalysisException):  # PYSPARK_DRIVER_PYTHON has found it
+        spark.dataSource.register(OrderwireDataSource)
+    return True
+
+
+def _is_this_python(path: str) -> bool:
+    """Environments link to the same program, so only their folders differ."""
+    return Path(path).parent.resolve() == Path(sys.executable).parent.resolve()
 
 
 def _missing(context: Any, modules: list[str]) -> list[str]:

@@ -1,6 +1,7 @@
 """Runs the tasks of a typed ingest in this process, for tests that make thousands of batches."""
 
 import pickle
+import sys
 from types import SimpleNamespace
 
 
@@ -14,6 +15,7 @@ class _Broadcast:
 
 class _Context:
     master, defaultParallelism = "local[2]", 2
+    pythonExec = sys.executable
 
     def __init__(self):
         self.environment, self._properties = {}, {}
