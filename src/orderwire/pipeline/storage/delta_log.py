@@ -110,7 +110,7 @@ def _additions(root: Location, version: int, field: str) -> Iterator[Mapping[str
         yield from (action["add"] for action in actions if action.get("add"))
         number -= 1
     # Other writers' checkpoints may have several parts, or a UUID in their names.
-    for file in sorted((root / "_delta_log").glob("[0-9]*.checkpoint.*"), key=str, reverse=True):
+    for file in (root / "_delta_log").glob("[0-9]*.checkpoint.*"):
         is_in_range = number <= int(file.name.partition(".")[0]) <= version
         if is_in_range and file.suffix in (".json", ".parquet"):
             yield from _in_checkpoint(root, file, field)
