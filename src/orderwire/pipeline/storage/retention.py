@@ -7,7 +7,7 @@ from array import array
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
-from math import inf
+from math import ceil, inf
 from pathlib import Path
 from typing import NamedTuple
 
@@ -24,13 +24,14 @@ LOG_RETENTION = "delta.logRetentionDuration"
 LOG_CLEANUP = "delta.enableExpiredLogCleanup"
 MAINTAINED = "orderwire.retention"
 """A table property, which is present if an ingest cleans up the table's log."""
-WEEK_S = 7 * 86_400
+DAY_S = 86_400
+WEEK_S = 7 * DAY_S
 RETAIN_HOURS_MAX = 1_000_000
-_DELTA_DEFAULTS_S = {FILE_RETENTION: WEEK_S, LOG_RETENTION: 30 * 86_400}
+_DELTA_DEFAULTS_S = {FILE_RETENTION: WEEK_S, LOG_RETENTION: 30 * DAY_S}
 _FORMER_DEFAULT = "interval 3600 seconds"
 """Release 0.5.0 wrote this to `FILE_RETENTION` and `MAINTAINED` without being asked."""
 _RESTORED_DEFAULT = "interval 7 days"
-"""Takes the place of `_FORMER_DEFAULT` in both properties, as deltalake cannot unset one."""
+"""Takes the place of `_FORMER_DEFAULT` in both properties."""
 RECENT_CHECKPOINTS = 5
 """The newest checkpoints, which readers may be opening."""
 EXPIRY_STEPS = 8
@@ -39,6 +40,7 @@ _REQUESTS_MAX = 16
 """Concurrent requests to an object store."""
 _COMMITS_PER_READ = 256
 _VERSIONED = re.compile(r"\.?(\d{20})\.(.+)")
+_PLAIN_INTERVAL = re.compile(r"interval \d+ [a-z]+")
 _CHECKPOINT = ".checkpoint.parquet"
 
 
@@ -89,6 +91,25 @@ def without_former_default(table: Snapshot) -> dict[str, str]:
     present, keys = table.metadata().configuration, (FILE_RETENTION, MAINTAINED)
     is_set = all(present.get(key) == _FORMER_DEFAULT for key in keys)
     return dict.fromkeys(keys, _RESTORED_DEFAULT) if is_set else {}
+
+
+def respelled(table: Snapshot) -> dict[str, str]:
+    """Return the retentions that deltalake would take for shorter ones, spelled so that it cannot.
+
+    It reads only the first part of an interval, and uses its default for `90 days`. Its checkpoint
+    would then forget removed files too early, and its clean-up delete commits.
+    """
+    properties = {}
+    for key, default_s in _DELTA_DEFAULTS_S.items():
+        text = table.metadata().configuration.get(key, "")
+        if (seconds := interval_seconds(text)) is None or _PLAIN_INTERVAL.fullmatch(text):
+            continue
+        if seconds > default_s or text.split()[0] == "interval":
+            count, unit = (
+                (ceil(seconds), "seconds") if seconds % DAY_S else (seconds / DAY_S, "days")
+            )
+            properties[key] = f"interval {count:.0f} {unit}"
+    return properties
 
 
 def _stated_seconds(table: Snapshot, key: str) -> float | None:
