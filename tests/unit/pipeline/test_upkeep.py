@@ -12,7 +12,7 @@ from deltalake import DeltaTable, QueryBuilder, write_deltalake
 from lake_filters import append, fill, write
 
 from orderwire.pipeline import Lake, Maintenance, OptionError, PipelineError, vacuum
-from orderwire.pipeline.storage import commits, maintenance, retention, settings, upkeep
+from orderwire.pipeline.storage import commits, compaction, maintenance, retention, settings, upkeep
 from orderwire.pipeline.storage.upkeep import Upkeep
 
 FILES, LOG = retention.FILE_RETENTION, retention.LOG_RETENTION
@@ -115,7 +115,7 @@ def test_by_default_files_stay_for_a_week_and_the_log_for_thirty_days(table):
     [
         (Maintenance(retain_hours=1), {FILES: "interval 90 days"}, True),
         (Maintenance(enabled=False), {}, True),
-        (None, {FILES: "12 WEEKS 6 days"}, True),
+        (None, {FILES: "interval 13 weeks"}, True),
         (None, {FILES: "interval 90 days", LOG: "interval 1 day"}, True),
         (Maintenance(retain_hours=1), {LOG: "interval 90 days"}, False),
         (None, {retention.LOG_CLEANUP: "false"}, False),
@@ -211,6 +211,22 @@ def test_a_vacuum_refuses_a_retention_that_delta_refuses(table, text):
     table.set({FILES: text})
     with pytest.raises(PipelineError, match="set it to a duration"):
         vacuum(table.lake, "t")
+
+
+@pytest.mark.parametrize("text", ["90 days", "interval 6 days 12 weeks"])
+def test_a_checkpoint_and_its_clean_up_understand_every_spelling(table, text, monkeypatch):
+    table.set({FILES: text, LOG: text})
+    table.add(2, Maintenance(enabled=False))
+    with monkeypatch.context() as patch:
+        patch.setattr(commits, "_now_ms", lambda: int(time.time() - 40 * 86_400) * 1_000)
+        compaction.merge(table.lake, "t", table.lake.existing("t"), [table.lake.files("t")[:1]])
+        table.lake.set_properties("t", table.lake.existing("t"), {"other": "1"})
+    table.age(40 * 24)
+    table.add(6, Maintenance(enabled=False))
+    newest = max(table.root.rglob("*.checkpoint.parquet"))
+    assert len(pq.read_table(newest)["remove"].drop_null()) == 1
+    assert table.lake.commit_info("t", 0) is not None
+    assert table.properties()[FILES] == table.properties()[LOG] == "interval 90 days"
 
 
 def test_a_longer_vacuum_is_remembered(table):

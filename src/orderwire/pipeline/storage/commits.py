@@ -27,14 +27,12 @@ from orderwire.pipeline.storage import features
 from orderwire.pipeline.storage.conditional_put import put_if_absent
 from orderwire.pipeline.storage.delta_log import COMMIT_KEY, commit_content, log_file, log_json
 from orderwire.pipeline.storage.features import check_removable as check_removable
-from orderwire.pipeline.storage.retention import allows_cleanup
+from orderwire.pipeline.storage.retention import MAINTAINED, allows_cleanup, respelled
 from orderwire.pipeline.storage.snapshot import Snapshot, delta_arguments
 from orderwire.trace.locations import Location
 
 Action = AddAction | RemoveAction
 CHECKPOINT_INTERVAL = "delta.checkpointInterval"
-MAINTAINED = "orderwire.retention"
-"""A table property: the retention with which an ingest maintains the table."""
 ALONE = CommitProperties(max_commit_retries=0)
 """Fails if there has been any commit since the table was opened."""
 _UNESCAPED = "/=+,;:@&$!~()'"
@@ -90,7 +88,9 @@ def _write(table: Snapshot, info: _Entry, entries: list[_Entry]) -> Snapshot:
     info = {"timestamp": now, "isBlindAppend": False, "txnId": str(uuid.uuid4()), **info}
     if features.is_enabled(table, "delta.enableInCommitTimestamps"):
         info["inCommitTimestamp"] = max(now, table.commit_timestamp() + 1)
-    entries = [{"commitInfo": info}, *entries]
+    settings = table.metadata().configuration
+    is_checkpoint = (version + 1) % int(settings.get(CHECKPOINT_INTERVAL, "100")) == 0
+    entries = [{"commitInfo": info}, *(_respelling(table, entries) if is_checkpoint else entries)]
     content = "".join(f"{log_json(entry)}\n" for entry in entries).encode()
     # The name of an expired commit is free again, but no reader would see a new one there.
     if not table.is_retained():
@@ -105,14 +105,23 @@ def _write(table: Snapshot, info: _Entry, entries: list[_Entry]) -> Snapshot:
         )
     if isinstance(file, Path):
         sync_directory(file.parent)
-    settings = table.metadata().configuration
-    if (version + 1) % int(settings.get(CHECKPOINT_INTERVAL, "100")) == 0:
+    if is_checkpoint:
         checkpointed = checkpoint(root, version)
         if MAINTAINED not in settings and allows_cleanup(table):
             checkpointed.cleanup_metadata()
         return Snapshot(root, version)
     is_redefined = any("metaData" in entry for entry in entries)
     return Snapshot(root, version) if is_redefined else table.after(entries, content)
+
+
+def _respelling(table: Snapshot, entries: list[_Entry]) -> list[_Entry]:
+    """Let a commit spell the table's retention as deltalake needs it for a checkpoint."""
+    for entry in entries:
+        if about := entry.get("metaData"):
+            about["configuration"] |= respelled(about["configuration"])
+            return entries
+    changed = respelled(table.metadata().configuration)
+    return [*_definition(table, table.schema(), changed), *entries] if changed else entries
 
 
 def checkpoint(root: Location, version: int) -> DeltaTable:

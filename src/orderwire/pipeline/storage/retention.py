@@ -4,7 +4,7 @@ import os
 import re
 import time
 from array import array
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 from math import ceil, inf
@@ -93,7 +93,7 @@ def without_former_default(table: Snapshot) -> dict[str, str]:
     return dict.fromkeys(keys, _RESTORED_DEFAULT) if is_set else {}
 
 
-def respelled(table: Snapshot) -> dict[str, str]:
+def respelled(configuration: Mapping[str, str]) -> dict[str, str]:
     """Return the retentions that deltalake would take for shorter ones, spelled so that it cannot.
 
     It reads only the first part of an interval, and uses its default for `90 days`. Its checkpoint
@@ -101,7 +101,7 @@ def respelled(table: Snapshot) -> dict[str, str]:
     """
     properties = {}
     for key, default_s in _DELTA_DEFAULTS_S.items():
-        text = table.metadata().configuration.get(key, "")
+        text = configuration.get(key, "")
         if (seconds := interval_seconds(text)) is None or _PLAIN_INTERVAL.fullmatch(text):
             continue
         if seconds > default_s or text.split()[0] == "interval":

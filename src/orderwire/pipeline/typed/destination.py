@@ -12,6 +12,7 @@ import pyarrow as pa
 from pyspark.errors import AnalysisException
 from pyspark.sql import DataFrame
 
+from orderwire.persistence.sparkplug import REORDER_S
 from orderwire.pipeline.account.arrivals import Parcel
 from orderwire.pipeline.errors import (
     DeadLetterLimitError,
@@ -61,7 +62,7 @@ STAGING = "_staging"
 """A folder in the table's, for decoded records that are not yet its rows."""
 UPSERT_ROWS = 2_000_000
 """Default size of a batch of upserts. Every task holds its keys."""
-BIRTH_DELAY_S = 1.0
+BIRTH_DELAY_S = REORDER_S
 """How much later than its node's data a Sparkplug birth may reach the log."""
 
 Transform = Callable[[DataFrame], DataFrame]
