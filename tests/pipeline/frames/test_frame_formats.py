@@ -226,6 +226,9 @@ def test_sparkplug(site, publish, load, ingested, is_shared):
     only = struct(name=pa.string(), long_value=pa.int64())
     rows = load(f"{group}/NDATA/+", None, only, decode="sparkplug").read()
     assert rows.to_pylist()[0] == {"name": "a", "long_value": 5}
+    kafka_topic = table[0][-1]["_topic"]
+    rows = load(None, None, only, decode="sparkplug", subscribe=kafka_topic).read()
+    assert {"name": "a", "long_value": 5} in rows.to_pylist()
 
 
 @pytest.mark.usefixtures("_no_delay")

@@ -45,6 +45,9 @@ def test_tasks_need_no_other_library():
     for encoding in ("avro", "protobuf"):  # their libraries are sent when a schema needs them
         graph.remove_module(f"orderwire.pipeline.typed.encodings.{encoding}")
     graph.remove_module("orderwire.pipeline.typed.debezium.avro")
+    for module in graph.find_children("orderwire.pipeline.frames"):  # they need an installation
+        graph.remove_module(module)
+    graph.remove_module("orderwire.pipeline.frames")
     allowed = {"orderwire", "py4j", "pyspark", "scipy", *_LIBRARIES, *_REQUIRED}
     for module in TASK_MODULES:
         used = {

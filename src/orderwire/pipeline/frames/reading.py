@@ -18,6 +18,7 @@ from orderwire.pipeline.frames.columns import ERROR
 from orderwire.pipeline.frames.lookups import Lookups
 from orderwire.pipeline.frames.rows import FixedRows, Projection
 from orderwire.pipeline.source.client import TopicClient
+from orderwire.pipeline.source.names import Catalog
 from orderwire.pipeline.source.offsets import OffsetRange
 from orderwire.pipeline.source.options import SourceOptions
 from orderwire.pipeline.source.reading import Connect, Piece, Reading, connect
@@ -93,7 +94,7 @@ class TypedReading(Reading):
         if wanted != self._delayed_for:  # Spark plans a micro-batch more than once
             self._delayed_for = wanted
             time.sleep(BIRTH_DELAY_S)
-        shared = {each.wanted.topic for each in pieces if each.is_shared}
+        shared = Catalog(client).shared
         rows = metric_rows(client, self._births(), {each.topic for each in wanted}, shared)
         return [each._replace(context=rows[each.wanted.topic]) for each in pieces]
 
