@@ -57,3 +57,14 @@ def test_a_small_window_keeps_its_throughput(window, interval_s):
     rate = int(0.8 * window / SYNC_S)
     _, longest_s = simulate(evenly(rate)[:20_000], window, interval_s)
     assert longest_s * rate < 500  # half of Mosquitto's default queue
+
+
+@pytest.mark.parametrize(
+    ("rate", "batch_s", "pauses"), [(20, 0.1, False), (1_000, 0.1, True), (10_000, 0.002, False)]
+)
+def test_reads_are_delayed_only_in_a_fast_flow_with_a_large_window(rate, batch_s, pauses):
+    pacer = Pacer(0.1)
+    pacer.end_batch(-batch_s)
+    pacer.end_batch(0)
+    delays = [pacer.read_pause_s(1, number / rate) for number in range(50)]
+    assert (delays[0], delays[-1] > 0) == (0, pauses)

@@ -56,7 +56,8 @@ QUIET_S = 30.0
 """The bridge warns if it has been connected for this long without a first message."""
 RETAINED_S = 3.0
 """How long the report of a connection waits for its retained messages."""
-ROUTES_MAX = 4 * WRITERS_MAX
+ROUTES_MAX, SHARED_ROUTES_MAX = 4 * WRITERS_MAX, 8_192
+"""Cached topics. In a shared Kafka topic, memory should not grow with their number."""
 _WATCH_S = 1.0
 _RETAINED = TransientLocal()
 _BRIEF_S = 2 * RECONNECT_MAX_S
@@ -328,13 +329,16 @@ class MqttAdapter(Adapter):
             if message.qos:
                 due.append(message)
                 size += len(message.payload)
+        now_s = time.monotonic()
+        if inbound.persistent and not self._publisher.unacknowledged:
+            connection.read_pause_s = self._pacer.read_pause_s(len(messages), now_s)
         if inbound.backlog:
             connection.pause()
             self._arrived.set()
         if due and (inbound.persistent or inbound.backlog or owed):
             owed.update({message.mid: message for message in due})
             self._due += due
-            self._pacer.add(size, time.monotonic(), len(due))
+            self._pacer.add(size, now_s, len(due))
             self._arrived.set()
         else:
             connection.acknowledge(due)
@@ -381,7 +385,7 @@ class MqttAdapter(Adapter):
         assert self._connection is not None
         if self._named is not self._connection:  # a session's messages can follow CONNACK at once
             self._name_origin(self._connection)
-        if len(self._routes) >= ROUTES_MAX:
+        if len(self._routes) >= (SHARED_ROUTES_MAX if self._inbound.shares_log else ROUTES_MAX):
             self._routes = {k: v for k, v in self._routes.items() if v and v[0].writer}
         name, route = topic_name(topic), None
         if self._subscription.selects(name, topic, self._connection):
@@ -392,8 +396,7 @@ class MqttAdapter(Adapter):
             if (name != topic and is_shortened(name, topic)) or not channel.name.endswith(name):
                 headers[TOPIC] = topic.encode()
             route = channel, headers
-        if not self._inbound.shares_log:  # then memory does not grow with the number of topics
-            self._routes[topic] = route
+        self._routes[topic] = route
         return route
 
     def _forward(

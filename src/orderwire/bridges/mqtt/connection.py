@@ -72,6 +72,7 @@ class Connection:
     It reads the socket in blocks, and passes only the rare packets on to paho.
 
     Attributes:
+        read_pause_s (float): `on_messages` may set this to delay the next read.
         is_throttled (bool): The server has disconnected because of a rate or a quota.
         closed (asyncio.Future): Its result is why the connection ended, or what a callback raised.
         limits (dict): The properties of the server's CONNACK.
@@ -105,7 +106,9 @@ class Connection:
         """Acknowledgements that wait for the response to a `ping`."""
         self._has_acknowledged, self._pinging = asyncio.Event(), asyncio.Lock()
         self._pings: deque[asyncio.Future[int]] = deque()
-        self._paused = False
+        self._paused = self._is_watching = False
+        self.read_pause_s = 0.0
+        self._next_read: asyncio.TimerHandle | None = None
         self._timer: asyncio.TimerHandle | None = None
         self.client: Any = paho.Client(
             CallbackAPIVersion.VERSION2,
@@ -158,7 +161,7 @@ class Connection:
         client.on_socket_close = lambda *_: self._unwatch()
         client.on_disconnect = self._disconnected
         client.on_socket_register_write = lambda *_: self._loop.call_soon(self._write)
-        self._loop.add_reader(self._descriptor, self._read)
+        self._watch(True)
         self._write()
         self._tick()
         try:
@@ -336,13 +339,12 @@ class Connection:
         """Read nothing until `resume`, so that the server holds the messages."""
         if not self._paused and self._descriptor >= 0:
             self._paused = True
-            self._loop.remove_reader(self._descriptor)
+            self._watch(False)
 
     def resume(self) -> None:
         """Read again."""
         if self._paused and self._descriptor >= 0:
             self._paused = False
-            self._loop.add_reader(self._descriptor, self._read)
             self._loop.call_soon(self._read)
 
     async def sent(self) -> None:
@@ -365,26 +367,37 @@ class Connection:
             stream.close()
         self._end(ConnectionError("connection closed"))
 
+    def _watch(self, wanted: bool) -> None:
+        """Choose whether arriving data causes a read."""
+        if wanted != self._is_watching and self._descriptor >= 0:
+            self._is_watching = wanted
+            if wanted:
+                self._loop.add_reader(self._descriptor, self._read)
+            else:
+                self._loop.remove_reader(self._descriptor)
+
     def _read(self) -> None:
+        if self._next_read is not None:
+            self._next_read.cancel()
         if self._paused or self._descriptor < 0:
             return
-        stream = self.client.socket()
+        stream, self.read_pause_s = self.client.socket(), 0.0
         try:
-            data = stream.recv(_READ_BYTES)
-        except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
-            return
-        except OSError:
-            data = b""
-        try:
-            if not data:
-                raise ConnectionError("connection closed")
-            self._reads, self.read_at = self._reads + 1, time.monotonic()
-            self._split(data)
+            if data := _receive(stream):
+                self._reads, self.read_at = self._reads + 1, time.monotonic()
+                self._split(data)
         except Exception as error:
             self._end(error)
             self.pause()
-        if self._descriptor >= 0 and isinstance(stream, ssl.SSLSocket) and stream.pending():
-            self._loop.call_soon(self._read)
+        if self._paused or self._descriptor < 0:
+            return
+        if isinstance(stream, ssl.SSLSocket) and stream.pending():
+            self._next_read = self._loop.call_later(0, self._read)
+        elif self.read_pause_s and len(data) < _READ_BYTES:
+            self._watch(False)
+            self._next_read = self._loop.call_later(self.read_pause_s, self._read)
+        else:
+            self._watch(True)
 
     def _split(self, data: bytes) -> None:
         """Handle the complete packets, and keep the rest for the next read."""
@@ -470,6 +483,23 @@ class Connection:
             self._descriptor = -1
         if self._timer is not None:
             self._timer.cancel()
+
+
+def _receive(stream: socket.socket) -> bytes:
+    """Return what has arrived, up to about `_READ_BYTES`. Raises ConnectionError at the end."""
+    data = b""
+    try:
+        while len(data) < _READ_BYTES and (more := stream.recv(_READ_BYTES)):
+            data += more
+            if not isinstance(stream, ssl.SSLSocket):  # which returns one record at a time
+                break
+    except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        return data
+    except OSError:
+        pass
+    if not data:
+        raise ConnectionError("connection closed")
+    return data
 
 
 def pack(packet: str, attributes: dict[str, Any]) -> Any:

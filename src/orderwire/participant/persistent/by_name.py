@@ -6,6 +6,7 @@ replay the log wants it, so that unread topics cost no memory.
 
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
+from functools import lru_cache, partial
 
 from orderwire.kernel import LocalProtocolError
 from orderwire.kernel.names import overlap
@@ -24,6 +25,17 @@ from orderwire.persistence.records import Cause
 
 DECLARED_MAX = TOPICS_MAX // 4
 """Topics that one writer keeps declared. Beyond it, the least recently written is withdrawn."""
+_CACHED_KEYS = 2_048
+
+
+def _name_in(pattern: Pattern, key: bytes | None) -> str:
+    name, _ = split_key(key)
+    if not (name and pattern.matches(name)):
+        raise LocalProtocolError(
+            f"key={key!r} is not a topic that matches {pattern.text!r}; a writer of a "
+            "pattern needs the sample's topic as key="
+        )
+    return name
 
 
 class ByName:
@@ -37,6 +49,7 @@ class ByName:
         self._stream, self._permit, self._pattern = stream, permit, Pattern(topic.name)
         coalescer = domain.coalescer
         self._send = domain.write_envelopes if coalescer is None else coalescer.write_many
+        self._name_in = lru_cache(_CACHED_KEYS)(partial(_name_in, self._pattern))
         self._outlets: OrderedDict[str, Outlet] = OrderedDict()
         self._wanted: PatternIndex[None] = PatternIndex()
         self._changes = -1
@@ -80,12 +93,7 @@ class ByName:
         return sent
 
     def _name_of(self, envelopes: Sequence[Envelope]) -> str:
-        name, _ = split_key(key := envelopes[0].key)
-        if not (name and self._pattern.matches(name)):
-            raise LocalProtocolError(
-                f"key={key!r} is not a topic that matches {self._pattern.text!r}; a writer of a "
-                "pattern needs the sample's topic as key="
-            )
+        name = self._name_in(envelopes[0].key)
         if len(envelopes) > 1 and any(split_key(each.key)[0] != name for each in envelopes):
             raise LocalProtocolError(
                 f"a batch for {self._pattern.text!r} names several topics; write one per topic"
