@@ -5,7 +5,7 @@ import contextlib
 import time
 from collections import deque
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -17,6 +17,7 @@ from orderwire.kernel import (
     LocalProtocolError,
     MembershipLostError,
     MessageTooLargeError,
+    OrderwireError,
     PermissionDeniedError,
     PersistenceError,
     SpoolFullError,
@@ -49,6 +50,7 @@ LARGE_TOPICS_MAX = 64
 _SMALL_BYTES_MAX = SMALL_RECORD_BYTES_MAX * 3 // 4
 """Leaves space for a record's headers."""
 _HOLD_PAUSE_S = 0.02
+_SHORTCUT_HEADER_BYTES_MAX = 1_024
 
 
 class Channel:
@@ -76,6 +78,16 @@ class Channel:
         """If not 0, a larger message waits until the writer knows its Kafka topic's size limit."""
         self.appends: _Appends | None = None
         self.refusal: Refusal | None = None
+
+
+class Shortcut(NamedTuple):
+    """What `Inbound.write` derives for each keyless message of a persistent topic."""
+
+    name: str
+    channel: Channel
+    """The one with the writer."""
+    key: bytes | None
+    headers: dict[str, bytes]
 
 
 class _Appends:
@@ -220,6 +232,32 @@ class Inbound:
             channel, key = shared, name if key is None else b"%s %s" % (name, key)
         if self.backlog or not self._write(channel, data, key, headers, keep):
             self.backlog.append((channel, data, key, headers, keep))
+
+    def shortcut(self, channel: Channel, headers: dict[str, bytes]) -> Shortcut | None:
+        """Prepare `write_directly` for a topic's messages with these headers, if it is possible."""
+        if not self.persistent or sum(map(len, headers.values())) > _SHORTCUT_HEADER_BYTES_MAX:
+            return None
+        if self._prefix:
+            headers = headers | self._prefix_header
+        key = None if channel.shared is None else channel.name.encode()
+        return Shortcut(channel.name, channel.shared or channel, key, headers)
+
+    def write_directly(self, shortcut: Shortcut, data: bytes) -> bool:
+        """Do the common case of `write`. Return False if the message needs `write` instead."""
+        name, channel, key, headers = shortcut
+        appends: Any = channel.appends
+        if appends is None or channel.refusal or self.backlog:
+            return False
+        if len(data) > _SMALL_BYTES_MAX or name in self._large:
+            return False
+        try:
+            appends.writer.write_checked(data, key, headers)
+        except OrderwireError:
+            return False
+        self._events["in", "forwarded"] += 1
+        appends.unflushed.append((data, key, headers))
+        self._unflushed[appends] = None
+        return True
 
     def _write(
         self, channel: Channel, data: bytes, key: Any, headers: Any, keep: bool, again: bool = False

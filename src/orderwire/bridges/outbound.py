@@ -108,6 +108,8 @@ class Outbound:
         def progress() -> int:
             return sum(n for (way, _), n in adapter.report.events.items() if way == "out")
 
+        if not adapter.topics_out:
+            await asyncio.Future()
         while True:
             before = progress()
             await asyncio.sleep(WATCH_S)

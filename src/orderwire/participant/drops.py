@@ -59,7 +59,8 @@ class DropWatch:
         self._reported: WeakKeyDictionary[object, dict[str, int]] = WeakKeyDictionary()
         self._freed: deque[tuple[dict[str, int], ReaderCounters, str, str]] = deque()
         self._loop = asyncio.get_running_loop()
-        self._timer = self._loop.call_later(LOOK_PAUSE_S, self._on_timer)
+        self.pause_s = LOOK_PAUSE_S
+        self._timer = self._loop.call_later(self.pause_s, self._on_timer)
 
     def track(self, reader: Reader) -> None:
         """Report this reader's last drops even if it is freed before the next poll."""
@@ -91,7 +92,7 @@ class DropWatch:
         self.look()
 
     def _on_timer(self) -> None:
-        self._timer = self._loop.call_later(LOOK_PAUSE_S, self._on_timer)
+        self._timer = self._loop.call_later(self.pause_s, self._on_timer)
         self.look()
 
     def _compare_reader(

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from orderwire.aio.net.addresses import is_loopback, join_address
 from orderwire.bridges.adapter import FROM_LOG, VIA, Adapter, Selection, is_transient_local
-from orderwire.bridges.inbound import WRITERS_MAX, Channel, Inbound
+from orderwire.bridges.inbound import WRITERS_MAX, Channel, Inbound, Shortcut
 from orderwire.bridges.mqtt.connection import (
     Connection,
     Protocol,
@@ -58,7 +58,7 @@ RETAINED_S = 3.0
 """How long the report of a connection waits for its retained messages."""
 ROUTES_MAX, SHARED_ROUTES_MAX = 4 * WRITERS_MAX, 8_192
 """Cached topics. In a shared Kafka topic, memory should not grow with their number."""
-_WATCH_S = 1.0
+_WATCH_S, _TIMER_SLACK_S = 1.0, 0.001
 _RETAINED = TransientLocal()
 _BRIEF_S = 2 * RECONNECT_MAX_S
 _STALL = (
@@ -117,11 +117,14 @@ class MqttAdapter(Adapter):
         self._has_connected = self._has_received = self._subscribed = self._stopping = False
         self._is_serving = False
         self._routes: dict[str, tuple[Channel, dict[str, bytes]] | None] = {}
+        self._shortcuts: dict[str, Shortcut] = {}
+        """For the routes whose messages need only be written, unless they have properties."""
         self._owed: dict[int, Message] = {}
         """Written and not acknowledged, by packet id. A resumed session delivers them again."""
         self._due: list[Message] = []
         """What the next round acknowledges on the current connection."""
         self._pacer = Pacer(0)
+        self._batch_timer: asyncio.TimerHandle | None = None
         self._arrived, self._settled = asyncio.Event(), asyncio.Event()
         self._publisher = Publisher(self.report, self._published, self._answered)
         self._echoes = Echoes()
@@ -134,10 +137,13 @@ class MqttAdapter(Adapter):
         self._inbound, self._subscribed = inbound, False
         inbound.ordered_topics_max = ORDERED_TOPICS_MAX
         self._routes.clear()
+        self._shortcuts.clear()
         self._retained.forget()
         if (spool := inbound.participant.spool) is not None:
             self._sequences.load(spool.directory)
             self._pacer = Pacer(spool.sync_ms / 1_000)
+        if not self.topics_out and (drops := inbound.participant._drops) is not None:
+            drops.pause_s = _WATCH_S  # without readers, its reports are only logged
         work = self._stay_connected(), self._acknowledge(), self._watch()
         tasks = [*map(asyncio.ensure_future, work)]
         try:
@@ -315,6 +321,7 @@ class MqttAdapter(Adapter):
         assert connection is not None
         subscription, due, size = self._subscription, [], 0
         leaves_to_session = self._stopping and self._server.session_s
+        may_take_shortcuts = connection.protocol is not Protocol.V311 and not self._echoes
         for message in messages:
             if message.dup and message.has_content_of(owed.get(message.mid)):
                 self.report.events["in", "duplicate"] += 1
@@ -324,7 +331,12 @@ class MqttAdapter(Adapter):
                 self._receive_retained(message, connection)
             elif subscription.is_copy(message, connection):
                 self.report.events["in", "duplicate"] += 1
-            else:
+            elif not (
+                may_take_shortcuts
+                and not (message.properties or message.problem)
+                and (shortcut := self._shortcuts.get(message.topic))
+                and inbound.write_directly(shortcut, message.payload)
+            ):
                 self._write(message, connection)
             if message.qos:
                 due.append(message)
@@ -339,7 +351,7 @@ class MqttAdapter(Adapter):
             owed.update({message.mid: message for message in due})
             self._due += due
             self._pacer.add(size, now_s, len(due))
-            self._arrived.set()
+            self._check_batch()
         else:
             connection.acknowledge(due)
 
@@ -387,6 +399,7 @@ class MqttAdapter(Adapter):
             self._name_origin(self._connection)
         if len(self._routes) >= (SHARED_ROUTES_MAX if self._inbound.shares_log else ROUTES_MAX):
             self._routes = {k: v for k, v in self._routes.items() if v and v[0].writer}
+            self._shortcuts = {k: v for k, v in self._shortcuts.items() if k in self._routes}
         name, route = topic_name(topic), None
         if self._subscription.selects(name, topic, self._connection):
             channel, headers = (
@@ -396,6 +409,8 @@ class MqttAdapter(Adapter):
             if (name != topic and is_shortened(name, topic)) or not channel.name.endswith(name):
                 headers[TOPIC] = topic.encode()
             route = channel, headers
+            if NAMESPACE not in topic and (shortcut := self._inbound.shortcut(channel, headers)):
+                self._shortcuts[topic] = shortcut
         self._routes[topic] = route
         return route
 
@@ -430,8 +445,8 @@ class MqttAdapter(Adapter):
     async def _acknowledge(self) -> None:
         while True:
             await self._arrived.wait()
-            await self._fill_batch()
             self._arrived.clear()
+            self._pacer.end_batch(time.monotonic())
             connection, due, self._due = self._connection, self._due, []
             with self.report.waiting(*_STALL):
                 await self._inbound.drain()
@@ -446,16 +461,22 @@ class MqttAdapter(Adapter):
                 connection.acknowledge(due)
             self._settled.set()
 
-    async def _fill_batch(self) -> None:
-        """Let further messages share the next sync of the spool."""
-        while not (self._stopping or self._inbound.backlog):
-            if not (delay_s := self._pacer.delay_s(time.monotonic())):
-                break
-            self._arrived.clear()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(delay_s):
-                    await self._arrived.wait()
-        self._pacer.end_batch(time.monotonic())
+    def _check_batch(self) -> None:
+        """Start a round of acknowledgements, unless further messages may share its sync."""
+        loop, timer = asyncio.get_running_loop(), self._batch_timer
+        delay_s = 0 if self._stopping else self._pacer.delay_s(time.monotonic())
+        if timer is not None:
+            if delay_s and timer.when() <= loop.time() + delay_s + _TIMER_SLACK_S:
+                return
+            timer.cancel()
+        self._batch_timer = loop.call_later(delay_s, self._on_batch_timer) if delay_s else None
+        if not delay_s:
+            self._arrived.set()
+
+    def _on_batch_timer(self) -> None:
+        self._batch_timer = None
+        if self._due:
+            self._check_batch()
 
     async def stop_input(self) -> None:
         """Acknowledge all that has been written, so that the next run does not repeat it."""

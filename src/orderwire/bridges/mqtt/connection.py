@@ -106,7 +106,7 @@ class Connection:
         """Acknowledgements that wait for the response to a `ping`."""
         self._has_acknowledged, self._pinging = asyncio.Event(), asyncio.Lock()
         self._pings: deque[asyncio.Future[int]] = deque()
-        self._paused = self._is_watching = False
+        self._paused = self._is_watching = self._is_writing = False
         self.read_pause_s = 0.0
         self._next_read: asyncio.TimerHandle | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -457,8 +457,10 @@ class Connection:
         if self._descriptor < 0:
             return
         if self.client.want_write():
+            self._is_writing = True
             self._loop.add_writer(self._descriptor, self._write)
-        else:
+        elif self._is_writing:
+            self._is_writing = False
             self._loop.remove_writer(self._descriptor)
 
     def _tick(self) -> None:

@@ -218,6 +218,10 @@ class Subscription:
                     return True
             elif self._may_have_copies(message) and self._labelled.is_copy(message):
                 return True
+        last = self._unpaired
+        if last and last.subscriptions == message.subscriptions and message.qos in self._past_queue:
+            self._unpaired = message  # the common case: two messages of one filter
+            return False
         return self._lasts and self._is_from_old_filter(message, connection)
 
     def _may_have_copies(self, message: Message) -> bool:
@@ -239,7 +243,6 @@ class Subscription:
             self._past_queue.add(message.qos)
         if (
             first is not None
-            and message.subscriptions != first.subscriptions
             and is_current != self._is_current(first)
             and message.has_content_of(first)
         ):

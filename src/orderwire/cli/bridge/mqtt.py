@@ -1,5 +1,6 @@
 """`orderwire bridge mqtt`."""
 
+import gc
 import os
 import socket
 import ssl
@@ -22,6 +23,8 @@ from orderwire.cli.output import progress
 
 PASSWORD_VARIABLE = "ORDERWIRE_MQTT_PASSWORD"
 SESSION_S = 7 * 24 * 3_600
+_YOUNG_OBJECTS = 30_000
+"""More than a batch of messages allocates, so that the garbage collector does not scan each one."""
 _PORTS = {"mqtt": 1883, "mqtts": 8883}
 _PROTOCOLS = {
     "auto": [*Protocol],
@@ -199,4 +202,5 @@ def command(
             destination=f"{joining.brokers or joining.address} {flow.prefix} {flow.kafka_topic}",
         )
 
+    gc.set_threshold(_YOUNG_OBJECTS)
     run_bridge(joining, flow, create)

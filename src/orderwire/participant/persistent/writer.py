@@ -103,6 +103,16 @@ class PersistentWriter(Writer):
         else:
             await self._domain.matching.wait_until(lambda: self.matched >= count, None)
 
+    def write_checked(self, data: bytes, key: bytes | None, headers: dict[str, bytes]) -> None:
+        """Internal: `write` on the event loop, for a small sample with a valid key and headers.
+
+        The samples share `headers`, which must not change.
+        """
+        if self._ready and self._send_one is None and self._tap is None:
+            self._send([Envelope(data, key, headers)], None)
+        else:
+            self.write(data, key=key, headers=headers)
+
     def _busy_outlet(self) -> Outlet:
         return (self._by_name and self._by_name.latest) or self._outlet
 

@@ -60,8 +60,11 @@ class Socket(NamedTuple):
     @property
     def marker(self) -> int:
         """The receive buffer's size as it was set, or 0."""
-        (size,) = _INT.unpack(self._get(socket.SOL_SOCKET, socket.SO_RCVBUF, _INT.size))
-        return int(size // 2 if _IS_LINUX else size)
+        # This runs for every descriptor several times per second, so it avoids `_get`'s buffer.
+        size, length = ctypes.c_int(), ctypes.c_uint32(_INT.size)
+        value = ctypes.byref(size), ctypes.byref(length)
+        _LIBC.getsockopt(self.descriptor, socket.SOL_SOCKET, socket.SO_RCVBUF, *value)
+        return size.value // 2 if _IS_LINUX else size.value
 
     @property
     def identity(self) -> int:
