@@ -384,7 +384,8 @@ def _ingest_files(
     "trigger_ms",
     metavar="INTERVAL",
     callback=values.interval_ms,
-    help="Time between batches with --follow, such as 500ms, 30s or '5 minutes'. Default: 1s.",
+    help="Time between batches with --follow, such as 500ms, 30s or '5 minutes'. Default: 1s. "
+    "A permanent ingest keeps a tenth of the history files with 10s.",
 )
 @click.option(
     "--keep-days",
@@ -581,7 +582,7 @@ def command(
     if as_json:
         emit_json(
             {"lake": str(lake.root), "added": added, "versions": versions, "skipped": skipped}
-            | {"strays": service.strays, "expired": service.expired}
+            | {"strays": service.strays, "untimed": service.untimed, "expired": service.expired}
         )
         return
     printed = Table("table", "rows added", "version")
@@ -590,6 +591,8 @@ def command(
     plain_console().print(printed)
     for name, count in service.strays.items():
         emit(f"{name}: {count:,} stray values are beside their column, as in NAME__text")
+    for name, count in service.untimed.items():
+        emit(f"{name}: {count:,} rows have no usable --time-field, and have their record's time")
     for each in skipped:
         emit(f"skipped {each}")
     for name, rows in service.expired.items():

@@ -39,6 +39,7 @@ class Table:
             patch.setattr(session, "spark_session", lambda _: nullcontext(spark))
             result = CliRunner().invoke(main, line, catch_exceptions=False)
         assert result.exit_code == 0, result.output
+        return result.output
 
     def column(self, name):
         order = [("_partition", "ascending"), ("_offset", "ascending")]

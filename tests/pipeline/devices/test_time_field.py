@@ -39,8 +39,10 @@ def test_stored_dates_with_dots_can_be_declared_later(table):
 @pytest.mark.spark
 @pytest.mark.parametrize("target", ["--table=t", "--table-per=topic"])
 def test_the_command_takes_several_fields(table, spark, target):
-    table.publish(TASMOTA, SHELLY)
+    table.publish(TASMOTA, SHELLY, '{"Time":"soon"}', '{"a":1}')
     fields = ("--time-field=Time", "--time-field=params.ts", "--time-zone=Europe/Berlin")
-    table.command(spark, "--topic", table.topic, target, *fields)
+    printed = table.command(spark, "--topic", table.topic, target, *fields)
     (name,) = [name for name in table.lake.tables() if table.lake.rows(name)]
-    assert table.lake.read_arrow(name)["_time"].to_pylist() == [NOON] * 2
+    times = table.lake.read_arrow(name)["_time"].to_pylist()
+    assert [each == NOON for each in times] == [True, True, False, False]
+    assert f"{name}: 2 rows have no usable --time-field" in printed

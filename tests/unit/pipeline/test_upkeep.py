@@ -312,3 +312,12 @@ def test_a_writers_view_equals_that_of_a_new_reader(tmp_path):
 def test_an_invalid_retention_is_refused(hours):
     with pytest.raises(OptionError, match="must be between 0 and"):
         Maintenance(retain_hours=hours)
+
+
+def test_a_history_of_very_many_files_is_reported_with_its_remedy(table, caplog, monkeypatch):
+    monkeypatch.setattr(maintenance, "USUAL_FILES_MAX", 10)
+    table.add(1)
+    assert "the history of table t" not in caplog.text
+    table.add(6, Maintenance(enabled=False))
+    table.add(1)
+    assert "raise the ingest's --trigger, such as to 10s, or lower --retain-hours" in caplog.text

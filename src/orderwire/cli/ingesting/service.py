@@ -47,6 +47,11 @@ class IngestService:
         """The values that this run has stored beside their field's column, by table."""
         return self._progress.strays if self._progress else {}
 
+    @property
+    def untimed(self) -> dict[str, int]:
+        """The rows of this run to which --time-field gave no time, by table."""
+        return self._progress.untimed if self._progress else {}
+
     def metrics(self) -> list[Family]:
         """Return the lag and the totals of this run, once they are known."""
         if (progress := self._progress) is None:
@@ -57,6 +62,7 @@ class IngestService:
         rows = {name: progress.rows.get(name, 0) for name in tables}
         dead = {name: progress.rows.get(name + SUFFIX, 0) for name in tables}
         strays = {name: progress.strays.get(name, 0) for name in tables}
+        untimed = {name: progress.untimed.get(name, 0) for name in tables}
         skipped = {"gap": 0, "bad_record": 0, "corrupt": 0}
         for each in progress.skipped:
             skipped[each.reason] += each.records
@@ -67,6 +73,7 @@ class IngestService:
             counter("ingest_rows", "Rows added.", by("table", rows)),
             counter("ingest_dead_letters", "Undecodable records.", by("table", dead)),
             counter("ingest_stray_values", "Values beside their column.", by("table", strays)),
+            counter("ingest_untimed_rows", "Rows without a usable time.", by("table", untimed)),
             counter("ingest_skipped_records", "Records left out.", by("reason", skipped)),
             counter("ingest_expired_rows", "Rows removed by age.", by("table", self.expired)),
             counter("ingest_batches", "Batches committed.", progress.batches),

@@ -14,6 +14,7 @@ from orderwire.pipeline.ingestion.progress import Totals
 from orderwire.pipeline.ingestion.records import APPLICATION
 from orderwire.pipeline.ingestion.resume import Recovery
 from orderwire.pipeline.typed import dead_letters
+from orderwire.pipeline.typed.advice import add_to_totals
 from orderwire.pipeline.typed.inputs import Input, letters_of
 from orderwire.pipeline.typed.kinds import NAME_COLUMNS, Kind
 from orderwire.pipeline.typed.landing import check_table_name
@@ -91,5 +92,5 @@ class FleetTable:
                 append, number, {}, account=account, dead_letters=staged.dead_letters, **fields
             )
             self._totals.rows[landing.table] += added.rows
-            self._totals.strays[landing.table] += staged.strays
+            add_to_totals(self._totals, landing.table, staged.notes)
             self._totals.rows[landing.dead_table] += dead_letters.publish_last(journal)

@@ -283,6 +283,7 @@ class Loop:
                 caught_up_at=self._caught_up_at,
                 outage=self._outage,
                 strays=dict(+self.totals.strays),
+                untimed=dict(+self.totals.untimed),
                 expired=dict(self.totals.expired),
             )
             self.on_progress(progress)

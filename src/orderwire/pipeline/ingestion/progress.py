@@ -13,6 +13,7 @@ class Totals:
     def __init__(self) -> None:
         self.rows: Counter[str] = Counter()
         self.strays: Counter[str] = Counter()
+        self.untimed: Counter[str] = Counter()
         self.skipped: list[Skipped] = []
         self.batches = 0
         self.expired: Counter[str] = Counter()
@@ -35,5 +36,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     """Why the ingest is waiting for the brokers or the object store; empty if it is not."""
     strays: dict[str, int] = {}
     """Values that this run has stored beside their field's column, by table."""
+    untimed: dict[str, int] = {}
+    """Rows of this run whose time fields were missing or implausible, by table."""
     expired: dict[str, int] = {}
     """Rows that `Maintenance.keep_days` has removed in this run, by table."""

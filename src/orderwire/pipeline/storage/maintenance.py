@@ -28,6 +28,8 @@ from orderwire.trace.locations import FileInfo, Location, locate, remove_folder,
 _LOG = logging.getLogger(__name__)
 ATTEMPTS_MAX = 5
 CLOCK_SLACK_S = 3_600
+USUAL_FILES_MAX = 1_000_000
+"""More files per table can use up the inodes of a small disk."""
 
 
 class TableStatus(msgspec.Struct, frozen=True):
@@ -158,6 +160,12 @@ def remove_expired(lake: Lake, name: str, kept: Retention, *, dry_run: bool = Fa
         table = lake.existing(name)
         log = LogFiles(table)
         oldest = log.version_at(cutoff)
+        if (count := len(recent) + log.commits) > USUAL_FILES_MAX:
+            _LOG.warning(
+                "the history of table %s takes %d files. To keep fewer, raise the ingest's "
+                "--trigger, such as to 10s, or lower --retain-hours",
+                *(name, count),
+            )
 
         def age(entry: Location) -> int:
             """Count the batches committed since `APPLICATION/BATCH`; negative if it is pending."""

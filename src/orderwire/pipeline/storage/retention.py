@@ -152,6 +152,11 @@ class LogFiles:
         order = np.argsort(versions)
         self._versions, self._times = np.asarray(versions)[order], np.asarray(times)[order]
 
+    @property
+    def commits(self) -> int:
+        """The number of commits in the log."""
+        return len(self._versions)
+
     def time_of(self, version: int) -> float | None:
         """Return the time of a commit; None if the log does not have it."""
         found = self._times[self._versions == version]

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.pipeline.ingestion.progress import Totals
 from orderwire.pipeline.typed.kinds import VALUE_TEXT, Kind, is_stored, split_key
 from orderwire.trace.locations import Location, parquet_dataset
 
@@ -115,9 +116,12 @@ class Advice:
                 _LOG.warning("table %s: so far, %s", table, text)
 
 
-def stray_count(of_tasks: Iterable[Counter[str]]) -> int:
-    """Return how many values of a batch are in stray columns."""
-    return sum(sum(_with_prefix(notes, STRAY).values()) for notes in of_tasks)
+def add_to_totals(totals: Totals, table: str, of_tasks: Iterable[Counter[str]]) -> None:
+    """Count the stray values and the unusable times of a committed batch."""
+    counters = {STRAY: totals.strays, NO_TIME: totals.untimed, WRONG_TIME: totals.untimed}
+    for notes in of_tasks:
+        for prefix, counter in counters.items():
+            counter[table] += sum(_with_prefix(notes, prefix).values())
 
 
 def _with_prefix(notes: Counter[str], prefix: str) -> dict[str, int]:

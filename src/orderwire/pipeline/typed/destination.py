@@ -1,7 +1,7 @@
 """The batches of any number of topics into one typed table."""
 
 import uuid
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
@@ -40,6 +40,7 @@ from orderwire.pipeline.source.kafka_client import KafkaClient
 from orderwire.pipeline.source.offsets import OffsetRange, Offsets
 from orderwire.pipeline.storage.parts import UPSERT_FILE_ROWS
 from orderwire.pipeline.typed import dead_letters, evolution, kinds
+from orderwire.pipeline.typed.advice import add_to_totals
 from orderwire.pipeline.typed.debezium.mirror import Mirror, advise_format, mirror_of
 from orderwire.pipeline.typed.declarations import with_partition_columns
 from orderwire.pipeline.typed.inputs import ExpandByTopic, Input, letters_of
@@ -79,7 +80,7 @@ class _Rows:
     upserts: list[Upserts] = field(default_factory=list)
     keys: dict[str, KeyOrder] = field(default_factory=dict)
     arrivals: list[Parcel] = field(default_factory=list)
-    strays: int = 0
+    notes: list[Counter[str]] = field(default_factory=list)
 
 
 @dataclass(kw_only=True)
@@ -233,7 +234,7 @@ class TypedTable(Landing, Destination):
                     staged.kind, task.schema(staged.kind), staged.files, staged.dead_letters
                 )
                 rows.arrivals = [each for report in staged.reports for each in report.arrivals]
-                rows.strays = staged.strays
+                rows.notes = staged.notes
             batch.arrivals = rows.arrivals
             for topic in topics:
                 typed = TypedBatch(number, {}, None, upsert=upsert, keys=rows.keys.get(topic))
@@ -249,7 +250,7 @@ class TypedTable(Landing, Destination):
             )
         self.use(rows.kind)
         self.committed = rows.kind
-        planner.totals.strays[self.table] += rows.strays
+        add_to_totals(planner.totals, self.table, rows.notes)
         planner.totals.rows[self.dead_table] += dead_letters.publish_last(planner.journal)
 
     def _task(self, number: int, topics: Sequence[str]) -> DecodeTask:
@@ -309,7 +310,7 @@ class TypedTable(Landing, Destination):
             merged.upserts += rows.upserts
             merged.keys |= rows.keys
             merged.arrivals += rows.arrivals
-            merged.strays += rows.strays
+            merged.notes += rows.notes
         return merged
 
     def _latest(
@@ -330,7 +331,7 @@ class TypedTable(Landing, Destination):
                 break
             again |= chosen.missing
         rows = _Rows(
-            kind, task.schema(kind), [], dead, keys={topic: chosen.state}, strays=staged.strays
+            kind, task.schema(kind), [], dead, keys={topic: chosen.state}, notes=staged.notes
         )
         rows.arrivals = [each for report in reports for each in report.arrivals]
         if len(chosen.rows):

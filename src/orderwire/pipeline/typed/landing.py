@@ -1,6 +1,7 @@
 """Decoding a batch on the executors, and giving the table the columns that it needs."""
 
 import logging
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
@@ -20,7 +21,7 @@ from orderwire.pipeline.lake_files import TASKS_PER_CORE, reported_files
 from orderwire.pipeline.storage.parts import dataset
 from orderwire.pipeline.tables import TABLES
 from orderwire.pipeline.typed import column_limit, evolution, kinds
-from orderwire.pipeline.typed.advice import Advice, stray_count
+from orderwire.pipeline.typed.advice import Advice
 from orderwire.pipeline.typed.dead_letters import SUFFIX
 from orderwire.pipeline.typed.encodings.framing import Reference
 from orderwire.pipeline.typed.encodings.readers import LIBRARIES
@@ -99,9 +100,9 @@ class StagedRows(NamedTuple):
     """Rows per name of the files in `letters`."""
 
     @property
-    def strays(self) -> int:
-        """The number of values in stray columns."""
-        return stray_count(report.notes for report in self.reports)
+    def notes(self) -> list[Counter[str]]:
+        """What each task has counted; see `advice`."""
+        return [report.notes for report in self.reports]
 
 
 @dataclass
