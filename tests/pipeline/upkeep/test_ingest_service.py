@@ -4,20 +4,31 @@ import json
 import os
 import re
 import signal
+import subprocess
+import sys
+import time
 from contextlib import ExitStack, nullcontext
+from datetime import UTC, datetime, timedelta
 from threading import Event
+from urllib.parse import parse_qsl
 
+import paho.mqtt.publish as paho
 import psutil
 import pytest
 from bridge_harness.processes import Mosquitto
 from broker_harness.monitoring import Scrape, get
 from click.testing import CliRunner
+from confluent_kafka import Producer
+from confluent_kafka.admin import AdminClient, NewTopic
+from lake_harness import device_payloads
 from lake_harness.inline_spark import inline_spark
 from loopback import free_members
 from process_harness.systemd_unit import Unit, relocated
 from process_state import is_running
 from snippets import ROOT, snippets
 from view_cluster import until
+from web_harness.console import Api
+from web_harness.prometheus import Prometheus
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.cli import ingest as ingest_command
@@ -30,6 +41,7 @@ pytestmark = pytest.mark.extended
 
 
 WAIT_S = 150
+GUIDE = (ROOT / "docs/guides/plant.md").read_text()
 AS_ROOT = pytest.mark.skipif(os.geteuid() != 0, reason="needs root for a mount namespace")
 
 
@@ -120,7 +132,7 @@ def test_up_refuses_a_wrong_file_before_it_starts_anything(tmp_path, text, messa
 
 def guide(folder, addresses):
     """Return the guide's blocks, with these addresses in place of its ports."""
-    page = relocated((ROOT / "docs/guides/plant.md").read_text(), folder)
+    page = relocated(GUIDE, folder).replace("/etc/prometheus", str(folder)).replace(": 15s", ": 5s")
     for port, address in addresses.items():
         page = page.replace(f'127.0.0.1:{port}"', f'{address}"')
     return snippets(page.replace('"10s"', '"200ms"'))
@@ -135,32 +147,72 @@ def has_added(http, rows):
     return get(http, "/readyz")[0] == 200 and Scrape(http)("ingest_rows_total") == rows
 
 
+def publish(server, messages):
+    host, port = server.address.split(":")
+    paho.multiple([(topic, payload, 1, False) for topic, payload in messages], host, int(port))
+
+
+def log_an_old_record(servers):
+    admin, producer = (kind({"bootstrap.servers": servers}) for kind in (AdminClient, Producer))
+    admin.create_topics([NewTopic("old", 1, 1, config={"retention.ms": "-1"})])["old"].result(60)
+    producer.produce("old", '{"kelvin": 1}', timestamp=int(time.time() - 400 * 86_400) * 1_000)
+    assert producer.flush(60) == 0
+
+
+def drawn(console, lake):
+    """Return the series of the guide's link to the Tables page."""
+    (link,) = re.findall(r"/#tables\?(\S+)>", GUIDE)
+    view = dict(parse_qsl(link)) | {"lake": lake}
+    assert Api(console).get("tables")["lakes"] == [{"lake": str(lake), "tables": ["plant"]}]
+    return Api(console).get("tables/history", **view)["charts"][0][0]
+
+
 @AS_ROOT
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("killed", [False, pytest.param(True, marks=pytest.mark.release)])
-def test_the_plants_two_services(tmp_path, capsys, killed):
+def test_the_plants_two_services(tmp_path, monkeypatch, killed):
+    began = datetime.now(UTC).replace(microsecond=0) - timedelta(hours=3)
+    monkeypatch.setattr(device_payloads, "START", began)
+    messages = [*device_payloads.messages(), ("zigbee2mqtt/boiler", b'{"temperature": 95}')]
+    kept = [topic for topic, _ in messages if not topic.startswith("zigbee2mqtt/bridge/")]
     with ExitStack() as stack:
-        plant, ports = Mosquitto(stack, tmp_path), free_members("9092", "9100", "9101")
-        *files, _, query, _ = guide(tmp_path, ports | {"1883": plant.address})
-        for each in files:
-            (tmp_path / each.file).write_text(each.code)
+        plant, ports = Mosquitto(stack, tmp_path), free_members("8092", "9092", "9100", "9101")
+        *blocks, query, _ = guide(tmp_path, ports | {"1883": plant.address})
+        for each in (*blocks, query):
+            if each.file:
+                (tmp_path / each.file).write_text(each.code)
         bridge, up = Unit(stack, tmp_path, "bridge"), Unit(stack, tmp_path, "up")
         stack.callback(lambda: print(*(log.read_text() for log in up.state.glob("*/ingest.log"))))
+        lake, prometheus = up.state / "lake", Prometheus(stack, tmp_path / "prometheus.yml")
         wait(bridge, lambda: "connected to" in bridge.journal.read_text())
-        plant.publish("plant/boiler", lines=['{"celsius": 70}', '{"celsius": 95}'])
-        wait(up, lambda: has_added(ports["9100"], 2))
-        exec(compile(query.code, query.file, "exec"), {})
-        assert capsys.readouterr().out == query.output
+        publish(plant, messages)
+        wait(up, lambda: "web console" in up.journal.read_text())
+        log_an_old_record(ports["9092"])
+        wait(up, lambda: has_added(ports["9100"], len(kept) + 1))
+        wait(up, lambda: Lake(lake).rows("plant") == len(kept))
+        rows = Lake(lake).read_arrow("plant").select(["_topic_name", "_time"]).to_pylist()
+        assert sorted(row["_topic_name"] for row in rows) == sorted(kept)
+        first = min(row["_time"] for row in rows if row["_topic_name"].startswith("v3/"))
+        assert first.replace(microsecond=0) == began
+
+        run = subprocess.run(
+            [sys.executable, tmp_path / query.file], capture_output=True, text=True
+        )
+        assert (run.returncode, run.stdout) == (0, query.output), run.stderr
+        series = drawn(f"http://{ports['8092']}/", lake)
+        assert (min(series["min"]), max(series["max"]), sum(series["count"])) == (0, 26, 4)
+        wait(up, lambda: "zigbee2mqtt/boiler is at 95 °C." in prometheus.firing())
+
         children = psutil.Process(up.process.pid).children(recursive=True)
         if killed:
             pid = re.search(r"ingest runs \(pid (\d+)", up.journal.read_text())[1]
             os.kill(int(pid), signal.SIGKILL)
             wait(up, lambda: get(ports["9100"], "/readyz")[1].startswith("ingest: "))
-            plant.publish("plant/pump", lines=['{"celsius": 30}'])
+            plant.publish("zigbee2mqtt/pump", lines=['{"temperature": 30}'])
             wait(up, lambda: has_added(ports["9100"], 1))
         assert (bridge.stop(), up.stop()) == (0, 0)
         until(lambda: not any(is_running(child.pid) for child in children))
-    assert Lake(up.state / "lake").rows("plant") == 2 + killed
+    assert Lake(lake).rows("plant") == len(kept) + killed
 
 
 @AS_ROOT

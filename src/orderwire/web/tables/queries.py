@@ -128,7 +128,8 @@ class Table:
 
         Each time column has its own scan, so that the one for older rows skips most files.
         """
-        scans, lacking = [], []
+        scans = []
+        lacking: list[str] = []
         for time in self._times:
             columns = ", ".join([f"{time.micros} AS micros", *selected])
             where = " AND ".join([*lacking, time.within(start_ms, end_ms), *conditions])
