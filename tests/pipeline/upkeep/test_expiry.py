@@ -259,7 +259,7 @@ def test_the_disk_use_levels_off_over_months(plant, clock, monkeypatch):
     print(sizes)
     assert all(size < 1.5 * sizes[0][kind] for kind, size in sizes[-1].items()), sizes
     lost = [gap for gap in find_gaps(Lake(plant.root)).gaps if gap.state == "lost"]
-    assert [gap.count for gap in lost] == [1] * 5
+    assert [gap.count for gap in lost] == [1] * 6  # those of 10 days, and of this poll
 
 
 def test_a_horizon_of_version_1_is_read(tmp_path):

@@ -87,7 +87,7 @@ class Expiry:
     """The tables from which this run has once removed every old row."""
     _has_caught_up: bool = False
     _due_at: float = -math.inf
-    _interval_s: float = INTERVAL_MIN_S
+    _interval_s: float = 0.0
 
     @property
     def _keep_ms(self) -> int:
@@ -109,9 +109,9 @@ class Expiry:
             return
         if (now := _now_ms()) < EARLIEST_MS:
             return
+        longest_s = min(INTERVAL_MAX_S, self._keep_ms / 1_000 / 8)  # well below `Clock.step_ms`
+        self._interval_s = max(INTERVAL_MIN_S, min(2 * self._interval_s, longest_s))
         self._due_at = time.monotonic() + self._interval_s
-        self._interval_s = min(2 * self._interval_s, INTERVAL_MAX_S)
-        self._interval_s = max(INTERVAL_MIN_S, min(self._interval_s, self._keep_ms / 8_000))
         try:
             before_ms = self._advance(planner, tables, has_topic, now)
         except (PipelineError, DeltaError, OSError) as error:
