@@ -6,6 +6,7 @@ from decimal import Decimal
 from threading import Event
 
 import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 from deltalake import DeltaTable, QueryBuilder, Schema, write_deltalake
 from lake_harness import device_payloads
@@ -26,19 +27,21 @@ def struct(**fields):
     return types.StructType([types.StructField(*field) for field in fields.items()])
 
 
-def delta(table):
+def opened(table):
     return DeltaTable(table.lake.path("t"))
 
 
 def query(table, columns, where="true"):
     found = (
-        QueryBuilder().register("t", delta(table)).execute(f"SELECT {columns} FROM t WHERE {where}")
+        QueryBuilder()
+        .register("t", opened(table))
+        .execute(f"SELECT {columns} FROM t WHERE {where}")
     )
     return tuple(pa.table(found).to_pylist()[0].values())
 
 
 def add_column(table, field):
-    delta(table).alter.add_columns(Schema.from_arrow(pa.schema([field])).fields)
+    opened(table).alter.add_columns(Schema.from_arrow(pa.schema([field])).fields)
 
 
 def type_of(table, name):
@@ -65,6 +68,7 @@ def test_four_kinds_of_device_share_a_table(table, schema, caplog):
     assert query(table, "max(value)") == (128,)
     assert query(table, "count(*)", "value_text IN ('Online', 'Offline')") == (2,)
     assert "'temperature__object'" in caplog.text
+    assert "field POWER is in column POWER__upper, not in power" in caplog.text
     assert rewrites(table) == 0
 
 
@@ -148,9 +152,20 @@ def test_a_rewrite_names_its_effect_and_the_remedy(table, caplog):
     assert table.column("n") == [1, None, 1.5, 2]
 
 
+@pytest.mark.spark
+def test_a_stream_reads_a_frozen_table_through_fractions_and_strays(table, delta, tmp_path):
+    copy = str(tmp_path / "copy")
+    for payloads in (['{"temp": 20}'], ['{"temp": 20.5}', '{"temp": {"tC": 1}}']):
+        table.ingest(*payloads, freeze_types=True)
+        rows = delta.readStream.format("delta").load(str(table.lake.path("t"))).select("temp")
+        writer = rows.writeStream.option("checkpointLocation", str(tmp_path / "checkpoint"))
+        writer.trigger(availableNow=True).start(copy, format="parquet").awaitTermination()
+    assert pq.read_table(copy)["temp"].sort().to_pylist() == [20, 20.5, None]
+
+
 def test_a_table_that_forbids_rewrites_continues_with_frozen_types(table):
     table.ingest('{"temp": 20}')
-    delta(table).alter.set_table_properties({"delta.appendOnly": "true"})
+    opened(table).alter.set_table_properties({"delta.appendOnly": "true"})
     with pytest.raises(LakeError, match="--freeze-types"):
         table.ingest('{"temp": 20.5}')
     assert table.ingest(freeze_types=True) == (1, 0)
@@ -231,7 +246,7 @@ def test_an_added_column_is_not_taken_over_if_the_batch_infers_its_type(table, m
 def test_a_column_that_is_added_to_a_table_of_an_earlier_release(table):
     table.ingest('{"n": 1}')
     earlier = {remembered.PROPERTY: '{"version":2}'}
-    delta(table).alter.set_table_properties(earlier, raise_if_not_exists=False)
+    opened(table).alter.set_table_properties(earlier, raise_if_not_exists=False)
     stop = Event()
 
     def follow(progress):
@@ -260,11 +275,11 @@ def test_a_rewrite_keeps_comments_properties_and_added_fields(table):
     table.ingest('{"temp": 20, "in": {"temp": 20}}')
     floor = pa.field("floor", pa.int16(), metadata={"comment": "from 0"})
     add_column(table, pa.field("in", pa.struct([floor])))
-    delta(table).alter.set_column_metadata("temp", {"comment": "in °C"})
-    delta(table).alter.set_table_properties({"owner": "hall"}, raise_if_not_exists=False)
+    opened(table).alter.set_column_metadata("temp", {"comment": "in °C"})
+    opened(table).alter.set_table_properties({"owner": "hall"}, raise_if_not_exists=False)
     table.ingest('{"temp": 20.5, "in": {"temp": 20.5, "floor": 2, "new": 1}}')
     assert rewrites(table) == 1
     assert table.lake.schema("t").field("temp").metadata == {b"comment": "in °C".encode()}
     assert type_of(table, "in").field("floor").equals(floor, check_metadata=True)
     assert table.column("in")[1] == {"temp": 20.5, "floor": 2, "new": 1}
-    assert delta(table).metadata().configuration["owner"] == "hall"
+    assert opened(table).metadata().configuration["owner"] == "hall"

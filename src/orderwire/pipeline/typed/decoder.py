@@ -45,7 +45,6 @@ _PARSED_AS = {
     **{name: SCALARS[name] for name in ("boolean", "byte", "short", "int", "long", "double")},
     **dict.fromkeys(("string", "date", "timestamp", "timestamp_ntz"), pa.string()),
     "float": pa.float64(),
-    "unknown": pa.null(),
 }
 
 
@@ -141,7 +140,8 @@ class Decoder:
         return Converter(kind, "refuse" if has_room else "raw", self.inference)
 
     def _configure_parser(self) -> None:
-        parsed = _parsed_type(self.kind, "$", self._converter.respelled)
+        is_stored = kinds.is_stored(self.kind)
+        parsed = _parsed_type(self.kind, "$", self._converter.respelled) if is_stored else None
         self._has_doubles = "double" in str(parsed)
         decimals = set(_leaf_names(parsed, pa.types.is_decimal)) if parsed else set()
         exact = decimals - {"", *_leaf_names(parsed, pa.types.is_floating)} if parsed else ()
@@ -272,7 +272,7 @@ class Decoder:
         notes: list[str] = []
         if batch.text:
             record, exact = parse_text(value, of_value(self.kind))
-            record = {kinds.VALUE: record}
+            record = {kinds.VALUE: record} if of_value(self.kind).declared else record
         else:
             record, exact = self._parse(value, notes, words=batch.words)
         if not isinstance(record, dict):
@@ -362,7 +362,9 @@ def _names(parsed: pa.DataType) -> Iterator[str]:
 
 def _parsed_type(kind: Kind, path: str, respelled: Mapping[str, str]) -> "pa.DataType | None":
     """Return the type that the bulk parser reads; None if it cannot read this one exactly."""
-    if kind.name == "array" and kind.element and kind.element.name != "unknown":
+    if not kinds.is_stored(kind):  # only null is exact
+        return pa.null()
+    if kind.name == "array" and kind.element:
         element = _parsed_type(kind.element, f"{path}[]", respelled)
         return None if element is None else pa.list_(element)
     if arrow_fields(kind):
@@ -389,7 +391,7 @@ def _stored_fields(columns: list[pa.Array], struct: Kind, lossy: np.ndarray) -> 
     parsed, stored = dict(zip(_parsed_fields(struct), columns, strict=True)), []
     for key, (_, kind) in struct.fields.items():
         name, suffix = kinds.split_key(key)
-        if kind.name == "unknown":
+        if not kinds.is_stored(kind):
             continue
         if not suffix:
             stored.append(stored_column(parsed[name], kind, lossy))
@@ -398,8 +400,8 @@ def _stored_fields(columns: list[pa.Array], struct: Kind, lossy: np.ndarray) -> 
             if not all(is_placeholder(each.as_py()) for each in texts):
                 raise ValueError("text decides the type of a field")
             stored.append(parsed[name])
-        elif (nulls := kinds.arrow_type(kind)) is not None:
-            stored.append(pa.nulls(len(lossy), nulls))
+        else:
+            stored.append(pa.nulls(len(lossy), kinds.arrow_type(kind)))
     return stored
 
 

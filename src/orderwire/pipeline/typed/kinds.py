@@ -340,7 +340,7 @@ def _merge(
             return old
     elif old.union and old.fields and room is not None and not evolving:
         return old  # only a schema adds branches
-    elif old.widens and room is not None and not evolving:
+    elif (old.widens or old.since) and room is not None and not evolving:
         old = _decided(old, new)
     if old.name != new.name:
         return old
@@ -654,13 +654,13 @@ def _inside(step: str) -> Iterator[None]:
 
 
 def shadowed(kind: Kind, path: str = "") -> Iterator[str]:
-    """Describe the fields that have a column of their own beside a declared one in another case."""
+    """Describe the fields whose name, in another case, is that of another field's column."""
     while kind.element:
         kind = kind.element
-    declared = {name.lower(): name for name, (_, each) in kind.fields.items() if each.declared}
+    holders = {name.lower(): name for name, (column, _) in kind.fields.items() if column == name}
     for name, (column, each) in kind.fields.items():
-        if is_stored(each) and not each.declared and name.lower() in declared:
-            yield f"field {path}{name} is in column {column}, not in {declared[name.lower()]}"
+        if is_stored(each) and holders.get(name.lower(), name) != name:
+            yield f"field {path}{name} is in column {column}, not in {holders[name.lower()]}"
         yield from shadowed(each, f"{path}{split_key(name)[0]}.")
 
 

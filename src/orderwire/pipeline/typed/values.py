@@ -251,7 +251,7 @@ class Converter:
                 self._complete = False
             else:
                 column, field, convert_field = prepared(key, name)
-                if suffix == "object" and inference.overrules(value, field):
+                if field.since and inference.overrules(value, field):
                     raise UndecodableError(f"{path}.{name} has an earlier value")
                 row[column] = convert_field(value)
                 self.notes.append(STRAY + prefix + column)

@@ -18,7 +18,7 @@ def column_types(table: pa.Schema) -> dict[str, str]:
 
 
 def _types(columns: Iterable[pa.Field], prefix: str) -> dict[str, str]:
-    found = {}
+    found: dict[str, str] = {}
     for column in columns:
         path, inner, containers = prefix + column.name, column.type, ""
         while pa.types.is_list(inner) or pa.types.is_map(inner):

@@ -17,11 +17,11 @@ _STARTS = {"text": '"', "boolean": "[tf]", "object": r"\{", "json": r"\["}
 _NUMBER, _FRACTION, _LARGE = r"[-\d]", r"-?\d+[.eE]", r"-?\d{16}"
 _READ_IN_BULK = {("unknown", "text"), ("string", "text"), ("array", "json")}
 """The types and suffixes whose strays look like the field's regular values."""
-_PLAIN_NAME = re.compile(r"[\w .:/-]+", re.ASCII)
+_PLAIN_NAME = re.compile(r"[\w .:/-]{1,100}", re.ASCII)
 
 
 def suspects(values: pa.Array, record: Kind) -> np.ndarray:
-    """Mark the payloads that are no objects, or look like the table's earlier strays.
+    """Mark the payloads that are no objects, or look like earlier strays or empty containers.
 
     It is only a guess, which affects speed and no result.
     """
@@ -35,8 +35,11 @@ def _patterns(kind: Kind) -> Iterator[str]:
     for key, (_, field) in kind.fields.items():
         name, suffix = kinds.split_key(key)
         own = kinds.field_kind(kind, name).name
-        if not suffix:
+        if not suffix and kinds.is_stored(field):
             yield from _patterns(field)
+        elif not suffix:
+            if field.name != "unknown" and _PLAIN_NAME.fullmatch(name):
+                yield rf'"{name}"\s*:\s*[\[{{]'
         elif _PLAIN_NAME.fullmatch(name) and (own, suffix) not in _READ_IN_BULK:
             number = _NUMBER if own not in NUMBERS else _FRACTION if own == "long" else _LARGE
             yield rf'"{name}"\s*:\s*{_STARTS.get(suffix, number)}'
@@ -66,8 +69,8 @@ def _columns(
 def has_earlier(columns: Sequence[pa.Array], record: Kind, places: Places) -> bool:
     """Return whether a column has a value from before the record that decided its type."""
     earlier_than = cache(places.earlier_than)
-    for key, _, kind, values, rows in _columns(columns, record):
-        if kind.since and not kinds.split_key(key)[1] and earlier_than(kind.since).any():
+    for _, _, kind, values, rows in _columns(columns, record):
+        if kind.since and earlier_than(kind.since).any():
             earlier = earlier_than(kind.since)[slice(None) if rows is None else rows]
             if (earlier & np.array(values.is_valid(), bool)).any():
                 return True
