@@ -16,6 +16,7 @@ import pyarrow.compute as pc
 from orderwire.kernel import NS_PER_MS
 from orderwire.pipeline.bags.removed import DEAD_POSITIONS, INDEX_BITS, POSITIONS, BlockId, removals
 from orderwire.pipeline.lake import Lake
+from orderwire.pipeline.storage.features import check_readable
 from orderwire.pipeline.storage.parts import file_batches
 from orderwire.pipeline.tables import DEAD_SUFFIX
 
@@ -112,6 +113,7 @@ def _matches(lake: Lake, name: str, blocks: Mapping[str, Expected]) -> Iterator[
         low, high = (about.get(f"{bound}.{columns.names[0]}") for bound in ("min", "max"))
         if low is not None and high is not None and not any(low <= p <= high for p in partitions):
             continue
+        check_readable(table, [file])
         for batch in file_batches(file, columns, table.partition(file)):
             rows = pa.table(batch.columns, ["partition", "offset", "time"])
             rows = rows.append_column("block", pc.shift_right(rows["offset"], INDEX_BITS))
