@@ -181,7 +181,7 @@ def test_mistakes_and_a_running_ingest_change_nothing(devices, monkeypatch):
         ([], "name the device"),
         (["--key="], "is empty"),
         (["--match=owner"], "is not COLUMN=VALUE"),
-        (["--match=onwer=Depot"], "no table has a column 'onwer'"),
+        (["--key=meter-x", "--match=onwer=Depot"], "no table has a column 'onwer'"),
         (["--match=meta=1"], "match a column of text or numbers"),
         (["--key=meter-x", "--forget-offsets"], "needs --topic"),
     ]:

@@ -92,7 +92,7 @@ def test_every_command_lists_each_option_once_and_the_shared_ones_in_sections() 
 @pytest.mark.parametrize(
     ("path", "first"),
     [
-        ("record", "--read --count"),
+        ("record", "--read --exclude --count"),
         ("replay", "--speed"),
         ("participant", "--read --write"),
         ("ingest", "--lake --topic"),

@@ -63,8 +63,7 @@ def erase(
             erasure.find()
             if name + SUFFIX in erasures:
                 erasures[name + SUFFIX].keys = erasure.keys
-        if not any(each.rows for each in erasures.values()):
-            _check_columns(lake, names, device)
+        _check_columns(lake, names, device)
         if not dry_run:
             position = _Erasure(home_of(lake), POSITION, device, forget_offsets)
             for erasure in (*erasures.values(), position):
@@ -86,7 +85,8 @@ def _check_columns(lake: Lake, names: Sequence[str], device: Device) -> None:
     empty = [lake.schema(name).empty_table() for name in names]
     decoded = [rows for rows in empty if not is_undecoded(rows.schema)]
     for match in device.matches:
-        if decoded and not any(True for rows in decoded for _ in match.in_columns(rows)):
+        has_column = any(True for rows in decoded for _ in match.in_columns(rows))
+        if decoded and not has_column and not match.was_in_payload:
             raise OptionError(
                 f"no table has a column {match.path!r} with single values; check its spelling, and "
                 "match a column of text or numbers, such as a field within a struct"

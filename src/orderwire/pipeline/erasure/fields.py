@@ -35,6 +35,8 @@ class Match:
         self.path, self._value = path, Value(text)
         self._names = {path.lower(), path.lower().rpartition(".")[2]}
         self._hint = _hint(self._value)
+        self.was_in_payload = False
+        """Whether `in_payloads` has found it. Such a field need not have a column."""
 
     def needs(self, column: pa.Field) -> bool:
         """Return whether the path begins with this column."""
@@ -60,6 +62,7 @@ class Match:
 
         found = as_mask(pc.match_substring_regex(payloads, self._hint, ignore_case=True))
         found[found] = where(payloads.filter(found), has_it)
+        self.was_in_payload |= bool(found.any())
         return found
 
     def _masks(self, values: pa.Array, column: pa.Field, path: str) -> Iterator[np.ndarray]:

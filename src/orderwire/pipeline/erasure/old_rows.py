@@ -230,7 +230,7 @@ class _Files:
         table, root = self.table, self.table.root
         columns, partition_by = listed_columns(table) or [], table.metadata().partition_columns
         actions: list[commits.Action] = []
-        found = {}
+        found: dict[str, int] = {}
         for file in files:
             old, others = PartWriter(root), PartWriter(root)
             for rows in file_batches(file, table.columns, self.table.partition(file)):
