@@ -94,9 +94,8 @@ class Session:
 
     def cost(self, message: Numbered) -> int:
         """Return how unlikely it is that a message belongs here, as a number of lost messages."""
-        if self._gap_for(message) is not None:
-            gap = 0
-        elif self.high is None or (gap := self.gap_before(message)) is None:
+        gap = 0 if self._gap_for(message) is not None else self.gap_before(message)
+        if gap is None or self.high is None:
             gap = NEAR
         # Some nodes send buffered data with its own time, so an early time is not conclusive.
         return gap + NEAR * _is_later(self.born_ms, message.sent_ms)
