@@ -1,6 +1,7 @@
 """Which records a typed DataFrame has, and what happens to those that its columns do not hold."""
 
 import json
+from contextlib import closing
 
 import pyarrow as pa
 import pytest
@@ -10,6 +11,7 @@ from lake_harness.frames import produce, struct
 from pyspark.sql.types import StructType, VariantType
 
 from orderwire.pipeline.errors import DataLossError, OptionError, PipelineError, UnknownTopicError
+from orderwire.pipeline.source.kafka_client import KafkaClient
 
 CELSIUS = struct(celsius=pa.float64())
 
@@ -205,3 +207,16 @@ def test_missing_topics_are_named(site, load):
 def test_unusable_options_are_explained(load, only, options, message):
     with pytest.raises(OptionError, match=message):
         load(only=only, **{"topics": "a"} | options).read()
+
+
+@pytest.mark.extended
+def test_a_topic_has_watermarks_as_soon_as_it_is_listed(servers, site):
+    """A stream without a trigger interval sees a topic in the moment of its creation."""
+    admin = AdminClient({"bootstrap.servers": servers, "log_level": 0})
+    with closing(KafkaClient([("bootstrap.servers", servers)])) as client:
+        for name in (f"{site}.t{number}" for number in range(5)):
+            created = admin.create_topics([NewTopic(name, 1, 1)])[name]
+            while name not in client.topics():
+                assert not created.done() or created.result() is None
+            assert [*client.bounds(client.partitions([name])).values()] == [(0, 0)]
+            created.result(30)

@@ -9,7 +9,7 @@ import os
 import threading
 import time
 from bisect import bisect_left
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Protocol, cast
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicCollection
@@ -442,15 +442,23 @@ class KafkaClient:
             is_over = time.monotonic() >= until
             try:
                 told = self._consumer.offsets_for_times(asked, timeout=REQUEST_SECONDS_MAX)
-                if is_over or not any(p.error and p.error.code() in _MOVED for p in told):
+                failed = {TopicPartition(p.topic, p.partition): p.error for p in told if p.error}
+                if is_over or not self._may_answer_soon(failed):
                     break
             except KafkaException as error:
-                if is_over or error.args[0].code() not in _MOVED:
+                if is_over or not self._may_answer_soon(dict.fromkeys(times_ms, error.args[0])):
                     raise self._unreachable("watermarks", error) from None
             with contextlib.suppress(KafkaException):
                 self._consumer.list_topics(timeout=REQUEST_SECONDS_MAX)
             time.sleep(MOVED_PAUSE_SECONDS)
         return {TopicPartition(p.topic, p.partition): p.offset for p in told if p.error is None}
+
+    def _may_answer_soon(self, failed: Mapping[TopicPartition, KafkaError]) -> bool:
+        """A leader has changed; or the client does not know a new partition that is listed."""
+        if any(error.code() in _MOVED for error in failed.values()):
+            return True
+        unknown = {p for p, why in failed.items() if why.code() == KafkaError._UNKNOWN_PARTITION}
+        return not unknown.isdisjoint(self.partitions(sorted({p.topic for p in unknown})))
 
     def _unreachable(self, what: str, error: KafkaException) -> PipelineError:
         self._consumer.poll(0.0)  # lets error_cb report any pending errors
