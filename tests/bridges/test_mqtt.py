@@ -629,7 +629,7 @@ async def test_a_server_that_limits_the_filters_per_packet_gets_them_all():
         limited = Server(host="127.0.0.1", port=port, client_id="a", session_s=0)
         with contextlib.closing(Connection(limited, Protocol.V311, print, print)) as connection:
             await connection.open()
-            assert {await connection.subscribe(each) for each in filters} == {1}
+            assert await connection.subscribe(filters) == 1
     assert subscribed == filters
 
 

@@ -32,18 +32,18 @@ class ScriptedConnection:
         self.acknowledgements = asyncio.Queue()
         self._disk, self._spool = disk, spool
 
-    def attach(self, server, protocol, on_messages, on_acknowledged):
-        self._on_messages = on_messages
+    def attach(self, server, protocol, on_message, on_acknowledged, on_read):
+        self._on_read = on_read
         return self
 
     def deliver(self, packet_id, payload, *, dup=False):
-        self._on_messages([Message(packet_id, 1, False, dup, "a", payload)])
+        self._on_read([Message(packet_id, 1, False, dup, "a", payload)])
 
     def acknowledge(self, messages):
         for message in messages:
             self.acknowledgements.put_nowait((message, self._disk.synced_image(self._spool)))
 
-    async def subscribe(self, topic_filter, identifier, qos, replay):
+    async def subscribe_one(self, topic_filter, identifier, qos, replay):
         self.subscribed.set()
         return qos
 

@@ -2,10 +2,10 @@
 
 from pyspark.sql import DataFrame, SparkSession
 
-from orderwire.pipeline.executors import prepare_executors
 from orderwire.pipeline.ingest import TopicSource, decoded_events, event_rows
 from orderwire.pipeline.lake import Lake, spark_schema
 from orderwire.pipeline.named_source import EVENTS, Named, NamedTopic, named_source
+from orderwire.pipeline.shipping import prepare_executors
 from orderwire.pipeline.trace_records import read_trace_files
 from orderwire.trace.errors import TraceError
 from orderwire.trace.locations import (

@@ -1,36 +1,14 @@
-"""Prepare the executors of a cluster: send them this package and the libraries that they lack."""
+"""Makes the data source run on a session's executors."""
 
-import atexit
-import importlib.metadata
-import importlib.util
 import os
-import shutil
-import sys
-import sysconfig
-import tempfile
-from collections.abc import Iterable
 from contextlib import suppress
-from pathlib import Path
-from threading import Lock
-from typing import Any
-from weakref import WeakKeyDictionary
-from zipfile import ZipFile
 
-from py4j.protocol import Py4JJavaError  # type: ignore[import-untyped]
 from pyspark.errors import AnalysisException
 from pyspark.sql import SparkSession
 
-from orderwire.pipeline.errors import PipelineError
+from orderwire.pipeline.shipping import SHIPPED as SHIPPED
+from orderwire.pipeline.shipping import prepare_executors as prepare_executors
 from orderwire.pipeline.source.datasource import OrderwireDataSource
-from orderwire.trace.locations import S3_VARIABLES
-
-SHIPPED = "orderwire-source.zip"
-_REQUIRED = ("numpy", "pandas", "pyarrow")
-"""What PySpark itself needs for Arrow."""
-_LIBRARIES = ("confluent_kafka", "cramjam", "crc32c", "msgspec")
-_DISTRIBUTIONS = {"google.protobuf": "protobuf"}
-_available: WeakKeyDictionary[Any, set[str]] = WeakKeyDictionary()
-_lock = Lock()
 
 
 class _ShippedSource(OrderwireDataSource):
@@ -43,102 +21,11 @@ class _ShippedSource(OrderwireDataSource):
 
 def source_format(spark: SparkSession) -> str:
     """Return the format name under which the data source runs on this session's executors."""
-    if not prepare_executors(spark):
-        return OrderwireDataSource.name()
-    spark.dataSource.register(_ShippedSource)
-    return _ShippedSource.name()
-
-
-def prepare_executors(spark: SparkSession, *libraries: str) -> bool:
-    """Give tasks this code, its libraries and the S3 settings. Return whether code was sent.
-
-    It affects the DataFrames that are created afterwards. All executors are assumed to have the
-    same packages. Raises PipelineError if they lack one that cannot be sent.
-    """
-    if not hasattr(spark, "_jsc"):  # Spark Connect: the server's installation is used
-        return False
-    context = spark.sparkContext
-    with _lock:
-        context.environment.update({n: os.environ[n] for n in S3_VARIABLES if n in os.environ})
-        if str(context.master).partition("[")[0] == "local" and _use_this_python(spark):
-            return False
-        if context not in _available:
-            package = Path(__file__).parents[1]
-            sources = (file.relative_to(package.parent) for file in package.rglob("*.py"))
-            _ship(context, SHIPPED, package.parent, sources)
-            _available[context] = set()
-        if wanted := {*_REQUIRED, *_LIBRARIES, *libraries} - _available[context]:
-            for name in _missing(context, sorted(wanted)):
-                installed = importlib.metadata.distribution(_DISTRIBUTIONS.get(name, name))
-                files = (Path(file) for file in installed.files or () if ".." not in file.parts)
-                _ship(context, f"orderwire-{name}.zip", Path(str(installed.locate_file(""))), files)
-            _available[context] |= wanted
-    return True
-
-
-def _use_this_python(spark: SparkSession) -> bool:
-    """Let local workers run in this environment, unless PYSPARK_PYTHON names another one.
-
-    Spark's default is the `python3` on the PATH, which lacks this package in a notebook whose
-    environment is not activated. Spark has then not found the data source either.
-    """
-    context = spark.sparkContext
-    if (python := shutil.which(context.pythonExec)) and _is_this_python(python):
-        return True
-    if "PYSPARK_PYTHON" in os.environ:
-        return False
-    context.pythonExec = sys.executable
-    with suppress(AnalysisException):  # PYSPARK_DRIVER_PYTHON has found it
-        spark.dataSource.register(OrderwireDataSource)
-    return True
-
-
-def _is_this_python(path: str) -> bool:
-    """Environments link to the same program, so only their folders differ."""
-    return Path(path).parent.resolve() == Path(sys.executable).parent.resolve()
-
-
-def _missing(context: Any, modules: list[str]) -> list[str]:
-    """Return the modules that executors lack and can take from the driver."""
-
-    def inspect(_: object) -> tuple[str, str, list[str]]:  # nested, so it is pickled by value
-        def installed(name: str) -> bool:
-            if (top := importlib.util.find_spec(name.partition(".")[0])) is None or "." not in name:
-                return top is not None
-            # A jar on the path has a folder google/protobuf, which looks like an empty package.
-            return (spec := importlib.util.find_spec(name)) is not None and spec.origin is not None
-
-        lacking = [name for name in modules if not installed(name)]
-        return sys.executable, sysconfig.get_config_var("EXT_SUFFIX"), lacking
-
-    try:
-        ((python, platform, missing),) = context.parallelize([0], 1).map(inspect).collect()
-    except Py4JJavaError as error:
-        if "Cannot run program" not in str(error):
-            raise
-        if context.pythonExec != sys.executable:
-            raise PipelineError(
-                f"the executors cannot run {context.pythonExec!r}; set PYSPARK_PYTHON to a Python "
-                f"{sysconfig.get_python_version()} that exists on the driver and all executors"
-            ) from None
-        context.pythonExec = "python3"
-        return _missing(context, modules)
-    compatible = platform == sysconfig.get_config_var("EXT_SUFFIX")
-    if needed := [_DISTRIBUTIONS.get(n, n) for n in missing if n in _REQUIRED or not compatible]:
-        raise PipelineError(
-            f"the executors' Python lacks {', '.join(needed)}; on each worker, run "
-            f"{python} -m pip install {' '.join(needed)}"
-        )
-    return list(missing)
-
-
-def _ship(context: Any, name: str, root: Path, files: Iterable[Path]) -> None:
-    scratch = tempfile.mkdtemp(prefix="orderwire-shipped-")
-    atexit.register(shutil.rmtree, scratch, ignore_errors=True)  # the driver serves it from there
-    with ZipFile(Path(scratch, name), "w", strict_timestamps=False) as archive:
-        for file in files:
-            if file.suffix != ".pyc" and "tests" not in file.parts:
-                archive.write(root / file, file)
-    # Like addPyFile, but unpacked: Python cannot import extension modules from an archive.
-    context.addArchive(Path(scratch, name).as_uri())
-    context._python_includes.append(name)
+    if prepare_executors(spark):
+        spark.dataSource.register(_ShippedSource)
+        return _ShippedSource.name()
+    if hasattr(spark, "_jsc") and "PYSPARK_PYTHON" not in os.environ:
+        # Spark has looked in the `python3` on the PATH, which may be of another environment.
+        with suppress(AnalysisException):  # it has found the source there
+            spark.dataSource.register(OrderwireDataSource)
+    return OrderwireDataSource.name()

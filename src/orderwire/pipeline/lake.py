@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import pyarrow as pa
@@ -69,6 +69,10 @@ FILES_LOCK_SECONDS = 3_600.0
 CHECKPOINT_COMMITS = 100
 """Commits between checkpoints of a table's log. Opening a table reads those after the last one."""
 _APPLICATION = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,299}")
+_KEEPS_ROWS = re.compile(
+    "CREATE TABLE|OPTIMIZE|VACUUM.*|(ADD|CHANGE) .*|DROP CONSTRAINT|.* TBLPROPERTIES"
+    "|UPDATE .* METADATA"
+)
 REPAIR_ATTEMPTS_MAX = 10
 _COMMIT_ATTEMPTS_MAX = 100
 _FOOTER_THREADS = 8
@@ -528,6 +532,17 @@ class Lake(Catalog):
             f"the statistics of table {name} were not repaired, because other programs keep "
             "committing to it; pause them and run again"
         )
+
+
+def removal(commit: Mapping[str, Any]) -> str | None:
+    """Guess from a `commitInfo` alone whether another program removed rows; return its operation.
+
+    Released in 0.2.0. `Lake.removals` reads the commit's actions instead, and is exact.
+    """
+    operation: str = commit.get("operation", "UNKNOWN")
+    appends = commit.get("operationParameters", {}).get("mode") == "Append"
+    keeps_rows = COMMIT_KEY in commit or appends or _KEEPS_ROWS.fullmatch(operation)
+    return None if keeps_rows else operation
 
 
 def spark_schema(name: str) -> "StructType":

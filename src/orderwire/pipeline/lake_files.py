@@ -59,7 +59,7 @@ def read_parquet(
     """
     from pyspark.sql.pandas.types import from_arrow_schema, to_arrow_schema
 
-    from orderwire.pipeline.executors import prepare_executors
+    from orderwire.pipeline.shipping import prepare_executors
 
     prepare_executors(spark)
     columns = from_arrow_schema(schema, prefer_timestamp_ntz=True)
@@ -114,7 +114,7 @@ def write_parquet(
     from pyspark.sql import Observation
     from pyspark.sql import functions as F
 
-    from orderwire.pipeline.executors import prepare_executors
+    from orderwire.pipeline.shipping import prepare_executors
 
     reset_folder(folder)
     if isinstance(folder, S3Path) or partition_by or file_rows or not small_rows:

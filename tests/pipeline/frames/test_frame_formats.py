@@ -210,6 +210,7 @@ def test_ros_2(site, publish, load, ingested, tmp_path):
 @pytest.fixture
 def _no_delay(monkeypatch):
     monkeypatch.setattr(destination, "BIRTH_DELAY_S", 0)
+    monkeypatch.setattr("orderwire.pipeline.frames.reading.REORDER_S", 0)
 
 
 @pytest.mark.usefixtures("_no_delay")

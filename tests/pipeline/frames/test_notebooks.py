@@ -15,13 +15,14 @@ pytestmark = [pytest.mark.spark, pytest.mark.extended]
 NOTEBOOK = """
 import sys
 from orderwire.pipeline import Lake, TopicSource, ingest_table
+from orderwire.pipeline.executors import source_format
 from pyspark.sql import SparkSession
 
 servers, topic, lake = sys.argv[1:]
 spark = SparkSession.builder.master("local[1]").config("spark.ui.enabled", False).getOrCreate()
 done = ingest_table(spark, TopicSource(bootstrap=servers), Lake(lake), topics=topic, table="t")
 options = {"kafka.bootstrap.servers": servers, "topics": topic, "decode": "json"}
-print(done.rows, spark.read.format("orderwire").options(**options).load().first().n)
+print(done.rows, spark.read.format(source_format(spark)).options(**options).load().first().n)
 """
 
 

@@ -6,7 +6,7 @@ import sys
 import grimp
 import pytest
 
-from orderwire.pipeline.executors import _LIBRARIES, _REQUIRED
+from orderwire.pipeline.shipping import _LIBRARIES, _REQUIRED
 
 TASK_MODULES = (
     "research.lab.config",

@@ -23,6 +23,8 @@ from orderwire.bridges.mqtt.connection import (
     Server,
     UnsupportedError,
 )
+from orderwire.bridges.mqtt.echoes import ECHO_S as ECHO_S
+from orderwire.bridges.mqtt.echoes import ECHOES_MAX as ECHOES_MAX
 from orderwire.bridges.mqtt.echoes import Echoes
 from orderwire.bridges.mqtt.names import is_shortened, unshared
 from orderwire.bridges.mqtt.pacing import Pacer
@@ -34,6 +36,9 @@ from orderwire.bridges.mqtt.properties import (
     TOPIC,
     headers_of,
 )
+from orderwire.bridges.mqtt.publishing import ATTEMPTS_MAX as ATTEMPTS_MAX
+from orderwire.bridges.mqtt.publishing import SEND_WINDOW as SEND_WINDOW
+from orderwire.bridges.mqtt.publishing import SEND_WINDOW_MAX as SEND_WINDOW_MAX
 from orderwire.bridges.mqtt.publishing import Publication, Publisher, topic_of
 from orderwire.bridges.mqtt.retained import FILE, Retained
 from orderwire.bridges.mqtt.sessions import Sessions
@@ -281,7 +286,8 @@ class MqttAdapter(Adapter):
 
     async def _open(self, server: Server) -> Connection:
         for protocol in self._protocols:
-            connection = Connection(server, protocol, self._receive, self._publisher.acknowledged)
+            acknowledged = self._publisher.acknowledged
+            connection = Connection(server, protocol, None, acknowledged, on_read=self._receive)
             self._connection = connection
             try:
                 await connection.open()

@@ -72,7 +72,7 @@ class Connection:
     It reads the socket in blocks, and passes only the rare packets on to paho.
 
     Attributes:
-        read_pause_s (float): `on_messages` may set this to delay the next read.
+        read_pause_s (float): `on_read` may set this to delay the next read.
         is_throttled (bool): The server has disconnected because of a rate or a quota.
         closed (asyncio.Future): Its result is why the connection ended, or what a callback raised.
         limits (dict): The properties of the server's CONNACK.
@@ -82,15 +82,21 @@ class Connection:
         self,
         server: Server,
         protocol: Protocol,
-        on_messages: Callable[[list[Message]], None],
+        on_message: Callable[[Message], None] | None,
         on_acknowledged: Callable[[int, int], None],
+        *,
+        on_read: Callable[[list[Message]], None] | None = None,
     ) -> None:
-        """`on_acknowledged` gets the packet id of a publication and the reason code."""
+        """`on_acknowledged` gets the packet id of a publication and the reason code.
+
+        `on_message` gets each message, and `on_read` all messages of one read.
+        """
         from paho.mqtt import client as paho
         from paho.mqtt.enums import CallbackAPIVersion
 
         self.protocol, self._server = protocol, server
-        self._on_messages, self._on_acknowledged = on_messages, on_acknowledged
+        self._on_message, self._on_read = on_message, on_read
+        self._on_acknowledged = on_acknowledged
         self._loop = asyncio.get_running_loop()
         self.closed: asyncio.Future[Exception] = self._loop.create_future()
         self._response: asyncio.Future[Any] = self._loop.create_future()
@@ -211,7 +217,11 @@ class Connection:
         available = self.limits.get("SubscriptionIdentifierAvailable", True)
         return self.protocol is Protocol.V5 and bool(available)
 
-    async def subscribe(
+    async def subscribe(self, filters: list[str], identifier: int = 0) -> int:
+        """Subscribe at QoS 1, and return the lowest QoS granted. Raises OSError."""
+        return min([await self.subscribe_one(each, identifier) for each in filters], default=1)
+
+    async def subscribe_one(
         self,
         topic_filter: str,
         identifier: int = 0,
@@ -436,7 +446,11 @@ class Connection:
     def _deliver(self, messages: list[Message]) -> None:
         if messages:
             self._unacknowledged += len([each for each in messages if each.qos])
-            self._on_messages(messages)
+            if self._on_read is not None:
+                self._on_read(messages)
+            if self._on_message is not None:
+                for message in messages:
+                    self._on_message(message)
 
     def _handle(self, packet: bytes, body: bytes) -> None:
         kind = packet[0] >> 4

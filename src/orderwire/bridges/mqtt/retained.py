@@ -194,7 +194,7 @@ class Snapshot:
         with contextlib.closing(connection):
             await connection.open()
             for each in filters:
-                await connection.subscribe(each, qos=0, keeps_flag=False)
+                await connection.subscribe_one(each, qos=0, keeps_flag=False)
             before = -1
             for _ in range(REPLAY_ROUNDS_MAX):
                 responds = await connection.ping() is not None
@@ -208,12 +208,11 @@ class Snapshot:
                 await asyncio.sleep(QUIET_S)
         return len(self._topics)
 
-    def _receive(self, messages: list[Message]) -> None:
-        for message in messages:
-            if message.retain and not message.problem:
-                self._topics.add(message.topic)
-                if message not in self._values:
-                    self._changed[message.topic] = message
+    def _receive(self, message: Message) -> None:
+        if message.retain and not message.problem:
+            self._topics.add(message.topic)
+            if message not in self._values:
+                self._changed[message.topic] = message
 
     async def _write_changed(self) -> None:
         changed, self._changed = self._changed, {}

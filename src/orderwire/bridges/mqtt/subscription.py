@@ -155,7 +155,7 @@ class Subscription:
         index = self._filters.index(topic_filter) % (1 << INDEX_BITS)
         identifier = self._filter_set << INDEX_BITS | index
         try:
-            return await connection.subscribe(
+            return await connection.subscribe_one(
                 topic_filter,
                 identifier if self._lasts or self.has_overlap else 0,
                 qos=qos,

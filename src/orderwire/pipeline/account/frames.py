@@ -7,9 +7,9 @@ import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
 
 from orderwire.pipeline.account.lakes import combined, table_reports
-from orderwire.pipeline.executors import prepare_executors
 from orderwire.pipeline.ingestion.jobs import map_tasks
 from orderwire.pipeline.lake import Lake
+from orderwire.pipeline.shipping import prepare_executors
 
 _NS_PER_US = 1_000
 _COLUMNS = pa.schema(

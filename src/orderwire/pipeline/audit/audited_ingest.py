@@ -4,10 +4,10 @@ from pyspark.sql import DataFrame
 
 from orderwire.pipeline.audit.live import LiveAudit, RunningAudit
 from orderwire.pipeline.checkpoints import CHECKPOINTS, application_of, check_topic, start_checked
-from orderwire.pipeline.executors import prepare_executors
 from orderwire.pipeline.ingest import land_trace
 from orderwire.pipeline.ingestion.topic_probe import TopicProbe
 from orderwire.pipeline.lake import Lake
+from orderwire.pipeline.shipping import prepare_executors
 from orderwire.pipeline.storage.hadoop import hadoop_path
 
 

@@ -20,7 +20,7 @@ from pyspark import StorageLevel
 from pyspark.sql import SparkSession
 
 from orderwire.pipeline.audit.spread import Engine, SparkSpread
-from orderwire.pipeline.executors import prepare_executors
+from orderwire.pipeline.shipping import prepare_executors
 from orderwire.trace.locations import open_input
 from orderwire.verify.external.audit import ExternalReport, audit_events, named_violations
 from orderwire.verify.external.evidence import audit_with_evidence

@@ -51,10 +51,10 @@ from orderwire.pipeline.audit.tasks import (
 )
 from orderwire.pipeline.audit.topic_trace import read_topic
 from orderwire.pipeline.event_source import file_events, topic_source
-from orderwire.pipeline.executors import prepare_executors
 from orderwire.pipeline.ingest import decoded_events
 from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.named_source import EVENTS, Named, NamedTopic, named_source
+from orderwire.pipeline.shipping import prepare_executors
 from orderwire.trace.errors import TraceError
 from orderwire.trace.locations import (
     locate,

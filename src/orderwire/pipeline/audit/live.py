@@ -28,7 +28,7 @@ from orderwire.kernel import NS_PER_S
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.pipeline.audit.tasks import pack, unpack
 from orderwire.pipeline.errors import PipelineError
-from orderwire.pipeline.executors import prepare_executors
+from orderwire.pipeline.shipping import prepare_executors
 from orderwire.pipeline.storage.hadoop import hadoop_path
 from orderwire.trace.locations import (
     Location,

@@ -153,7 +153,7 @@ class _Spark:
 
     def __init__(self, spark: "SparkSession", source: "Named") -> None:
         from orderwire.pipeline.event_source import open_events
-        from orderwire.pipeline.executors import prepare_executors
+        from orderwire.pipeline.shipping import prepare_executors
 
         prepare_executors(spark, "scipy")
         self._context = spark.sparkContext

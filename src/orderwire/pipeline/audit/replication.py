@@ -13,10 +13,10 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from orderwire.pipeline.audit.replication_source import one_run
-from orderwire.pipeline.executors import prepare_executors
 from orderwire.pipeline.ingest import TopicSource
 from orderwire.pipeline.lake_files import read_parquet
 from orderwire.pipeline.named_source import Named, NamedTopic, named_source
+from orderwire.pipeline.shipping import prepare_executors
 from orderwire.trace.errors import TraceError
 from orderwire.trace.locations import (
     Location,

@@ -26,9 +26,9 @@ from orderwire.pipeline.bags.ledger import Ledger
 from orderwire.pipeline.bags.presence import Expected
 from orderwire.pipeline.bags.tasks import Divided, Piece, Share, Staged, divide_all, survey
 from orderwire.pipeline.errors import OptionError, PipelineError
-from orderwire.pipeline.executors import prepare_executors
 from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.lake_files import TASKS_PER_CORE, reset_folder
+from orderwire.pipeline.shipping import prepare_executors
 from orderwire.pipeline.tables import TABLES
 from orderwire.pipeline.typed.dead_letters import SUFFIX
 from orderwire.pipeline.typed.encodings.readers import RAW, reader_of

@@ -81,11 +81,11 @@ class Divided:
     """By block offset."""
     channels: dict[int, dict[int, tuple[int, int]]] = field(default_factory=dict)
     """Channel → block offset → messages and their bytes."""
-    planned: dict[tuple[int, str], Expected] = field(default_factory=dict)
-    """By channel and digest, the messages of the blocks that an earlier plan has."""
     damage: list[str] = field(default_factory=list)
     counts: Counter[int] = field(default_factory=Counter)
     """The messages read by channel, including those that the tables already hold."""
+    planned: dict[tuple[int, str], Expected] = field(default_factory=dict)
+    """By channel and digest, the messages of the blocks that an earlier plan has."""
 
 
 def divide(finished: Any, share: Share) -> Divided:

@@ -12,6 +12,7 @@ import pyarrow.compute as pc
 from pyspark.sql.pandas.types import to_arrow_schema
 from pyspark.sql.types import StructType
 
+from orderwire.persistence.sparkplug import REORDER_S
 from orderwire.pipeline.errors import OptionError, PipelineError
 from orderwire.pipeline.frames import columns, formats
 from orderwire.pipeline.frames.columns import ERROR
@@ -88,12 +89,11 @@ class TypedReading(Reading):
         pieces = super().pieces(client, wanted)
         if self._decode.format != "sparkplug" or not pieces:
             return pieces
-        from orderwire.pipeline.typed.destination import BIRTH_DELAY_S
         from orderwire.pipeline.typed.sparkplug.topics import metric_rows
 
         if wanted != self._delayed_for:  # Spark plans a micro-batch more than once
             self._delayed_for = wanted
-            time.sleep(BIRTH_DELAY_S)
+            time.sleep(REORDER_S)  # a birth may reach the log that much later than its data
         shared = Catalog(client).shared
         rows = metric_rows(client, self._births(), {each.topic for each in wanted}, shared)
         return [each._replace(context=rows[each.wanted.topic]) for each in pieces]

@@ -20,7 +20,6 @@ from pyspark.sql import SparkSession
 from orderwire.pipeline.account.watch import StatusWatch
 from orderwire.pipeline.erasure.expiry import Expiry
 from orderwire.pipeline.errors import DataLossError, InterferenceError, OptionError
-from orderwire.pipeline.executors import prepare_executors
 from orderwire.pipeline.failures import FAILURES
 from orderwire.pipeline.ingestion.brokers import Brokers, NativeBrokers
 from orderwire.pipeline.ingestion.failures import is_stuck_read, outage_of, restarting
@@ -33,6 +32,7 @@ from orderwire.pipeline.ingestion.resume import Recovery, Resume
 from orderwire.pipeline.ingestion.selection import Selection, Wanted
 from orderwire.pipeline.ingestion.topic_source import TopicSource
 from orderwire.pipeline.lake import Lake
+from orderwire.pipeline.shipping import prepare_executors
 from orderwire.pipeline.source import names, offsets
 from orderwire.pipeline.source.kafka_client import KafkaClient
 from orderwire.pipeline.source.offsets import Offsets, TopicPartition

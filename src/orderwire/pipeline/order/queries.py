@@ -11,7 +11,6 @@ from pyspark.sql import Column, DataFrame, Row
 from pyspark.sql import functions as F
 
 from orderwire.pipeline.errors import OptionError
-from orderwire.pipeline.executors import prepare_executors
 from orderwire.pipeline.order.blocks import Log, TooWideError, prepare, read_block
 from orderwire.pipeline.order.reach import (
     Frontier,
@@ -25,6 +24,7 @@ from orderwire.pipeline.order.slices import replay_in_slices, slice_keys
 from orderwire.pipeline.order.spark_parts import SparkParts
 from orderwire.pipeline.order.survey import Size, survey
 from orderwire.pipeline.order.tasks import RECORD_KEY, fetch_rows, follow_edges, replay_positions
+from orderwire.pipeline.shipping import prepare_executors
 
 ROUNDS_MAX = 4
 """Passes of a causal query that follow one edge each. Longer paths are followed within tasks."""

@@ -29,6 +29,7 @@ from orderwire.pipeline.source.offsets import refuse_unanswered as refuse_unansw
 from orderwire.pipeline.source.options import SourceOptions
 from orderwire.pipeline.source.positions import StreamPosition
 from orderwire.pipeline.source.reading import Connect, Reading, connect
+from orderwire.pipeline.source.reading import RangePartition as RangePartition
 
 _LOG = logging.getLogger(__name__)
 

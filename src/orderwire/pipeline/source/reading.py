@@ -54,14 +54,13 @@ class Piece(NamedTuple):
 class RangePartition(InputPartition):
     """The ranges of offsets that one task reads."""
 
-    def __init__(self, pieces: Sequence[Piece]) -> None:
-        super().__init__(", ".join(str(each.wanted) for each in pieces))
-        self.pieces = pieces
-
-    @property
-    def wanted(self) -> OffsetRange:
-        """The first range. Only the option `topics` gives a task several."""
-        return self.pieces[0].wanted
+    def __init__(
+        self, wanted: OffsetRange, epoch_max: int | None = None, *, pieces: Sequence[Piece] = ()
+    ) -> None:
+        """`pieces` are all ranges, beginning with `wanted`. Only `topics` gives a task several."""
+        self.pieces = pieces or [Piece(wanted, epoch_max=epoch_max)]
+        self.wanted, self.epoch_max = wanted, epoch_max
+        super().__init__(", ".join(str(each.wanted) for each in self.pieces))
 
 
 def connect(options: SourceOptions) -> KafkaClient:
@@ -271,5 +270,5 @@ class Reading:
             for each in self.pieces(client, cut)
         ]
         if self._named and options.partitions_min is None and options.task_rows_max is None:
-            return [RangePartition(each) for each in _packed(pieces)]
-        return [RangePartition([each]) for each in pieces]
+            return [RangePartition(each[0].wanted, pieces=each) for each in _packed(pieces)]
+        return [RangePartition(each.wanted, pieces=[each]) for each in pieces]

@@ -19,7 +19,6 @@ from orderwire.pipeline.errors import (
     LakeError,
     OptionError,
 )
-from orderwire.pipeline.executors import prepare_executors
 from orderwire.pipeline.ingestion import shares
 from orderwire.pipeline.ingestion.brokers import NativeBrokers
 from orderwire.pipeline.ingestion.log import TypedBatch
@@ -36,6 +35,7 @@ from orderwire.pipeline.lake_files import (
     read_parquet,
     write_parquet,
 )
+from orderwire.pipeline.shipping import prepare_executors
 from orderwire.pipeline.source.kafka_client import KafkaClient
 from orderwire.pipeline.source.offsets import OffsetRange, Offsets
 from orderwire.pipeline.storage.parts import UPSERT_FILE_ROWS

@@ -13,11 +13,11 @@ import pyarrow.compute as pc
 from pyspark.sql import SparkSession
 
 from orderwire.pipeline.errors import InterferenceError, OptionError
-from orderwire.pipeline.executors import prepare_executors
 from orderwire.pipeline.ingestion.jobs import described, map_tasks
 from orderwire.pipeline.ingestion.shares import ONE_TASK_BYTES_MAX, make_folder
 from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.lake_files import TASKS_PER_CORE, reported_files
+from orderwire.pipeline.shipping import prepare_executors
 from orderwire.pipeline.storage.parts import dataset
 from orderwire.pipeline.tables import TABLES
 from orderwire.pipeline.typed import column_limit, evolution, kinds
@@ -300,3 +300,8 @@ class Landing:
         for column, name in sorted({each for report in reports for each in report.inexact}):
             kind = evolution.loosened(kind, column, name)
         return kind
+
+
+def as_text(kind: Kind, column: ColumnPath) -> Kind:
+    """Released in 0.3.0; see `evolution.loosened`."""
+    return evolution.loosened(kind, column)

@@ -5,7 +5,7 @@ The records and rows of an ingest do not pass through the JVM.
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import KW_ONLY, dataclass, field
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
@@ -145,7 +145,6 @@ class Decoding:
 
     client: tuple[tuple[str, str], ...]
     kind: Kind
-    _: KW_ONLY
     declared_only: bool = False
     partition_by: tuple[str, ...] = ()
     upsert: bool = False
@@ -174,12 +173,19 @@ class Decoding:
 
 
 @dataclass(frozen=True)
-class DecodeTask(Decoding):
-    """Decodes the ranges of one batch into files."""
+class _Destined:
+    """The first arguments of `DecodeTask`. Its last base class decides their order."""
 
+    client: tuple[tuple[str, str], ...]
+    kind: Kind
     batch: int
     folder: Location
     dead_letter_folder: Location
+
+
+@dataclass(frozen=True)
+class DecodeTask(Decoding, _Destined):
+    """Decodes the ranges of one batch into files."""
 
     def __call__(self, wanted: Part) -> Decoded:
         """Write each record of a range as a row or as a dead letter."""

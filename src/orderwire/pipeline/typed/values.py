@@ -378,3 +378,8 @@ def _decimal(exact: Context, unit: Decimal, packed: bool, value: int | Decimal |
     if (number := exact.quantize(Decimal(value), unit)).is_nan():
         raise ValueError(value)
     return number
+
+
+def infer(value: Any, known: Kind, depth: int = 0) -> Kind:
+    """Released in 0.2.0; see `Inference.infer`."""
+    return Inference().infer(value, known, depth)
