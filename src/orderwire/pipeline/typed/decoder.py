@@ -277,7 +277,7 @@ class Decoder:
             record, exact = self._parse(value, notes, words=batch.words)
         if not isinstance(record, dict):
             exact &= record is not None
-            record = bare_payloads.as_record(record, self.kind, self.inference)
+            record = bare_payloads.as_record(record, value, self.kind, self.inference)
             if VALUE_TEXT in record and not kinds.is_stored(
                 kinds.field_kind(self.kind, VALUE_TEXT)
             ):

@@ -82,6 +82,11 @@ def test_another_value_leaves_a_column_of_numbers_numeric(other):
     assert decode([other], stored) == ([expected[other]], {})
 
 
+def test_quoted_strings_are_in_the_column_value():
+    rows = [{"value": "open"}, {"value": ""}, {"value": "Online"}]
+    assert decode(['"open"', '""', "Online"], kinds.EMPTY) == (rows, {})
+
+
 class Batch(list):
     def records(self):
         yield pa.RecordBatch.from_pylist(self, RECORD)

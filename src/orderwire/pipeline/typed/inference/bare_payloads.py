@@ -4,7 +4,7 @@ import re
 from typing import Any
 
 from orderwire.pipeline.typed import kinds
-from orderwire.pipeline.typed.inference.rules import Inference, suits
+from orderwire.pipeline.typed.inference.rules import Inference, is_placeholder, suits
 from orderwire.pipeline.typed.kinds import NUMBERS, VALUE, VALUE_TEXT, Kind
 from orderwire.pipeline.typed.spellings import is_non_finite, is_number
 from orderwire.pipeline.typed.values import UndecodableError, to_json
@@ -53,10 +53,11 @@ def advice_for(payload: bytes) -> str:
     return f"{advice}; {_AS_TEXT}"
 
 
-def as_record(value: Any, record: Kind, inference: Inference) -> dict[str, Any]:
+def as_record(value: Any, payload: bytes, record: Kind, inference: Inference) -> dict[str, Any]:
     """Give a payload that is no object its field. Raises UndecodableError.
 
     Words and booleans decide no type for `VALUE`, because devices send them before any reading.
+    A string in JSON's quotes does.
     """
     column = kinds.of_value(record)
     if column.declared:
@@ -67,7 +68,8 @@ def as_record(value: Any, record: Kind, inference: Inference) -> dict[str, Any]:
     elif isinstance(value, str | bool):
         own = ("boolean",) if isinstance(value, bool) else ("string",)
         fits = column.name in own or (is_non_finite(value) and column.name in NUMBERS)
-        is_text = inference.is_undecided(column) or not fits
+        decides = payload.lstrip().startswith(b'"') and not is_placeholder(value)
+        is_text = not decides if inference.is_undecided(column) else not fits
     else:
         is_number_column = column.name in NUMBERS and not inference.is_undecided(column)
         is_text = isinstance(value, list) and is_number_column
