@@ -330,6 +330,7 @@ members, topic = dict(zip(("ana", "ben"), sys.argv[1:])), Topic("t", Fifo())
 with Participant("ana", members=members) as ana, Participant("ben", members=members) as ben:
     writer, reader = ana.writer(topic), ben.reader(topic)
     writer.wait_matched(timeout_s=60)
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores it
     signal.signal(signal.SIGTERM, lambda *_: writer.write(b"from the handler"))
     domain = writer._inner._domain
     submit, signals = domain.submit, [signal.SIGINT, signal.SIGTERM]

@@ -25,7 +25,7 @@ from orderwire.persistence.records import Cause
 
 DECLARED_MAX = TOPICS_MAX // 4
 """Topics that one writer keeps declared. Beyond it, the least recently written is withdrawn."""
-_CACHED_KEYS = 2_048
+_CACHED_KEYS = 512
 
 
 def _name_in(pattern: Pattern, key: bytes | None) -> str:
