@@ -87,6 +87,7 @@ class Upkeep:
         if groups := compaction.plan_step(table, target_bytes, by_day=chosen.keep_days is not None):
             with maintenance.exclusively(lake, name, wait_seconds=0):
                 compaction.merge(lake, name, table, groups)
+            pa.default_memory_pool().release_unused()
 
 
 def _vacuum(
