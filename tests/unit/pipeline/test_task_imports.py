@@ -13,6 +13,7 @@ TASK_MODULES = (
     "pipeline.audit.external",
     "pipeline.audit.live",
     "pipeline.audit.topic_trace",
+    "pipeline.bags.tasks",
     "pipeline.fleet.tasks",
     "pipeline.ingestion.shares",
     "pipeline.ingestion.workers",
@@ -48,6 +49,8 @@ def test_tasks_need_no_other_library():
     for module in graph.find_children("orderwire.pipeline.frames"):  # they need an installation
         graph.remove_module(module)
     graph.remove_module("orderwire.pipeline.frames")
+    for library in ("mcap", "lz4", "zstandard"):  # an ingest of bags sends them
+        graph.remove_module(library)
     allowed = {"orderwire", "py4j", "pyspark", "scipy", *_LIBRARIES, *_REQUIRED}
     for module in TASK_MODULES:
         used = {

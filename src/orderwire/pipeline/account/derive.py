@@ -7,11 +7,10 @@ from dataclasses import replace
 from orderwire.kernel import NS_PER_MS
 from orderwire.persistence.status.runs import Source
 from orderwire.pipeline.account.evidence import Evidence, announced_streams
-from orderwire.pipeline.account.horizon import has_expired
 from orderwire.pipeline.account.publishers import refined
 from orderwire.pipeline.account.report import Coverage, Gap, GapReport
 from orderwire.pipeline.account.sources import SourceAccount
-from orderwire.pipeline.account.spans import NO_TIME, Numbers, Series, Span, joined
+from orderwire.pipeline.account.spans import NO_TIME, Numbers, Series, Span, has_expired, joined
 from orderwire.pipeline.account.topics import Ingested, TopicAccount
 
 

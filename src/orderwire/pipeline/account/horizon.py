@@ -13,8 +13,6 @@ from orderwire.trace.locations import Location, put
 
 VERSION = 1
 WHOLE_TABLE, REQUESTED = "table", "requested"
-EARLIEST_MS = 1_000_000_000_000
-"""September 2001. Earlier times come from clocks that were never set, and show no age."""
 
 
 class Horizon(msgspec.Struct, frozen=True, kw_only=True):
@@ -27,11 +25,6 @@ class Horizon(msgspec.Struct, frozen=True, kw_only=True):
     """The host's time when the ingest last looked."""
     jumps: tuple[tuple[int, int], ...] = ()
     """The periods that the clock has skipped, or in which no ingest ran. Oldest first."""
-
-
-def has_expired(time_ms: int, before_ms: int) -> bool:
-    """Return whether a time is known to lie before a horizon."""
-    return EARLIEST_MS <= time_ms < before_ms
 
 
 def load(table: Location, scope: str) -> Horizon:

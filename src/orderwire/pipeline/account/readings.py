@@ -20,7 +20,7 @@ from orderwire.kernel import NS_PER_MS
 from orderwire.persistence.status.fold import TopicStatus
 from orderwire.persistence.status.runs import REPLACED_RUNS_KEPT, Run
 from orderwire.pipeline.account import packing
-from orderwire.pipeline.account.horizon import has_expired
+from orderwire.pipeline.account.spans import has_expired
 from orderwire.pipeline.errors import InterferenceError
 from orderwire.trace.locations import Location, put
 

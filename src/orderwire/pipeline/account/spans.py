@@ -27,6 +27,8 @@ SUMMARIES = frozenset({"plain", "start", "share", "acknowledged", "partitions"})
 """A series of these kinds has one span, from its lowest to its highest number."""
 NO_OFFSET = -1
 NO_TIME = -1
+EARLIEST_MS = 1_000_000_000_000
+"""September 2001. Earlier times come from clocks that were never set, and show no age."""
 _JITTER_MS = 1_000
 """Times can be out of order by this much without a step of the clock."""
 
@@ -172,3 +174,8 @@ def spread_summaries(header: SpreadHeader, partition: int, first: int) -> list[t
         (Series("acknowledged", stream=header.stream), Span(0, header.spread.acknowledged)),
         (Series("partitions", stream=header.stream), Span(0, header.spread.partitions)),
     ]
+
+
+def has_expired(time_ms: int, before_ms: int) -> bool:
+    """Return whether a time is known to lie before a horizon."""
+    return EARLIEST_MS <= time_ms < before_ms

@@ -5,8 +5,7 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 
 from orderwire.pipeline.account.arrivals import Arrivals
-from orderwire.pipeline.account.horizon import has_expired
-from orderwire.pipeline.account.spans import Series, Span
+from orderwire.pipeline.account.spans import Series, Span, has_expired
 
 _OF_STREAMS = ("share", "acknowledged", "partitions")
 

@@ -23,7 +23,7 @@ from orderwire.kernel.extras import optional_imports
 from orderwire.kernel.names import is_name
 from orderwire.persistence.schemas import reference
 from orderwire.pipeline.bags.ledger import Ledger
-from orderwire.pipeline.bags.presence import Expected
+from orderwire.pipeline.bags.positions import Expected
 from orderwire.pipeline.bags.tasks import Divided, Piece, Share, Staged, divide_all, survey
 from orderwire.pipeline.errors import OptionError, PipelineError
 from orderwire.pipeline.lake import Lake

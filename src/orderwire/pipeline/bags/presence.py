@@ -14,26 +14,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from orderwire.kernel import NS_PER_MS
-from orderwire.pipeline.bags.removed import DEAD_POSITIONS, INDEX_BITS, POSITIONS, BlockId, removals
+from orderwire.pipeline.bags.positions import INDEX_BITS, Expected
+from orderwire.pipeline.bags.removed import DEAD_POSITIONS, POSITIONS, removals
 from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.storage.features import check_readable
 from orderwire.pipeline.storage.parts import file_batches
 from orderwire.pipeline.tables import DEAD_SUFFIX
-
-
-class Expected(NamedTuple):
-    """The messages of one block for one table."""
-
-    block: BlockId
-    messages: int
-    first_ns: int
-    last_ns: int
-    """The range of their log times, which distinguishes files that share a `_partition`."""
-
-    def plus(self, other: "Expected") -> "Expected":
-        """Add the messages of another channel."""
-        first, last = min(self.first_ns, other.first_ns), max(self.last_ns, other.last_ns)
-        return Expected(self.block, self.messages + other.messages, first, last)
 
 
 class Presence(NamedTuple):

@@ -9,6 +9,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from orderwire.kernel import parsed
+from orderwire.pipeline.bags.positions import INDEX_BITS, BlockId
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.storage.parts import file_batches
@@ -17,8 +18,6 @@ from orderwire.trace.locations import files_under, put
 
 FOLDER = "_bags"
 """The plans of a lake, and within a table's folder its removals."""
-INDEX_BITS = 22
-"""A row's `_offset` is its block's offset, followed by this many bits of its index there."""
 POSITIONS = pa.schema(
     [("_partition", pa.int32()), ("_offset", pa.int64()), ("_log_time_ns", pa.int64())]
 )
@@ -27,9 +26,6 @@ DEAD_POSITIONS = pa.schema(
 )
 _ERASURE = "erase"
 """The application id of the erasures of release 0.5.0, which recorded no blocks."""
-
-BlockId = tuple[int, int]
-"""The `_partition` of a file's rows, and the block's offset in that file."""
 
 
 class Removal(msgspec.Struct):

@@ -18,8 +18,7 @@ from orderwire.bags.files import BagFile
 from orderwire.bags.layout import BagError, Block, Definitions, Layout
 from orderwire.kernel.names import topic_name
 from orderwire.persistence.records import SCHEMA_HEADER
-from orderwire.pipeline.bags.presence import Expected
-from orderwire.pipeline.bags.removed import INDEX_BITS
+from orderwire.pipeline.bags.positions import INDEX_BITS, Expected
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.lake_files import NOT_SHARED
 from orderwire.pipeline.storage.parts import READ_ROWS

@@ -14,9 +14,10 @@ from msgspec.structs import replace
 from orderwire.kernel import NS_PER_MS
 from orderwire.pipeline.account import horizon
 from orderwire.pipeline.account.holdings import Holdings
-from orderwire.pipeline.account.horizon import EARLIEST_MS, Horizon
+from orderwire.pipeline.account.horizon import Horizon
 from orderwire.pipeline.account.lakes import ingests_of
 from orderwire.pipeline.account.readings import Readings, status_folder
+from orderwire.pipeline.account.spans import EARLIEST_MS
 from orderwire.pipeline.account.trimming import Trimming
 from orderwire.pipeline.erasure.old_rows import Cutoff, OldRows, Step, time_columns, why_timeless
 from orderwire.pipeline.errors import LakeError, PipelineError, WriterConflictError

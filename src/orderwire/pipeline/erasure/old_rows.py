@@ -16,7 +16,7 @@ import pyarrow as pa
 from deltalake import CommitProperties, Transaction
 
 from orderwire.kernel import NS_PER_MS
-from orderwire.pipeline.account.horizon import EARLIEST_MS
+from orderwire.pipeline.account.spans import EARLIEST_MS
 from orderwire.pipeline.bags.removed import record_removal
 from orderwire.pipeline.erasure.device import is_undecoded
 from orderwire.pipeline.erasure.values import where

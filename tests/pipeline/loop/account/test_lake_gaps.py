@@ -349,7 +349,8 @@ def test_the_account_follows_a_restore_and_survives_the_loss_of_its_files(plant,
 
 @kinds("fleet", release=["raw", "typed", "upsert"])
 def test_an_erased_device_leaves_neither_its_name_nor_a_gap(plant):
-    robot, bridge = Recorder(plant, "secret"), Recorder(plant, "r2", shared=True)
+    secret = f"secret{plant.site}"  # the account also has the status of other tests' recorders
+    robot, bridge = Recorder(plant, secret), Recorder(plant, "r2", shared=True)
     robot.write(1, 3)
     robot.write(4, value="{")
     robot.announce(6, drops=[Drop(robot.topic, "queue", at(1), at(2), 7)], interval_ms=0)
@@ -358,10 +359,10 @@ def test_an_erased_device_leaves_neither_its_name_nor_a_gap(plant):
     bridge.announce(6)
     plant.ingest()
     lake = Lake(plant.root)
-    assert any("_account" in name for name in files_with(plant.root, ["secret"]))
+    assert any("_account" in name for name in files_with(plant.root, [secret]))
     device = Device([], [f"{robot.source}/#", f"{bridge.source}/flow"], [])
     erase(lake, lake.tables(), device, forget_offsets=True)
-    assert files_with(plant.root, ["secret"]) == []
+    assert files_with(plant.root, [secret]) == []
     assert listed(report(plant)) == [("lost", 1, None, 4, 6)]
     assert combined(table_reports(lake, recompute=True)).gaps == report(plant).gaps
 
