@@ -16,6 +16,7 @@ from orderwire.pipeline.account.scans import (
     scan_staged,
 )
 from orderwire.pipeline.account.segments import Account, Segments, load_erased
+from orderwire.pipeline.account.spans import has_expired
 from orderwire.pipeline.account.streams import NOT_INGESTED
 from orderwire.pipeline.errors import InterferenceError
 from orderwire.pipeline.lake import Lake
@@ -48,7 +49,7 @@ class Contents:
         self.changes = [
             each
             for each in accounts
-            if each.changed_ms is not None and not horizon.has_expired(each.changed_ms, expired_ms)
+            if each.changed_ms is not None and not has_expired(each.changed_ms, expired_ms)
         ]
         self.may_be_compacted = arrivals is None and not self.changes
         waiting, letters = scan_staged(staged or ()), scan_dead_letters(self._letters, run)

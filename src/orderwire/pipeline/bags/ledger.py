@@ -14,6 +14,7 @@ import msgspec
 
 from orderwire.kernel import parsed
 from orderwire.pipeline.bags import presence
+from orderwire.pipeline.bags.positions import Expected
 from orderwire.pipeline.bags.removed import FOLDER
 from orderwire.pipeline.errors import FencedError, LakeError
 from orderwire.pipeline.lake import Lake
@@ -78,7 +79,7 @@ class Ledger:
             if self._lake.recorded(table, application) is not None:
                 raise FencedError(f"another ingest of files has committed to {table}; run again")
 
-    def check_rows(self, table: str, blocks: Mapping[str, presence.Expected]) -> presence.Presence:
+    def check_rows(self, table: str, blocks: Mapping[str, Expected]) -> presence.Presence:
         """Compare planned blocks with a table's rows, and hold only those that it has not lost."""
         self._lake.declare(table)
         blocks = {key: each for key, each in blocks.items() if key not in self._checked[table]}
