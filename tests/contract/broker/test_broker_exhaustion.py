@@ -285,6 +285,7 @@ def test_a_replica_whose_write_fails_goes_offline_and_catches_up(tmp_path, mode)
         with Client("{}:{}".format(*servers[0].address)) as client:
             assert client.create("t", orderwire_mode=mode.value) == 0
             until(lambda: all(replicas()), "a replica was not opened")
+        until(lambda: replicas()[0].replica.view.original is not None, "no leader was elected")
         leader = replicas()[0].replica.view.original
         full = (leader + 1) % 3
         with Client("{}:{}".format(*servers[leader].address)) as client:
