@@ -14,7 +14,9 @@ MEASURED_ROWS = 1_000
 MEASURED_CHARACTERS = 4 << 20
 """A table takes its column widths from its first rows, up to these limits."""
 PADDED_WIDTH_MAX = 120
-_NEEDS_QUOTES = re.compile(r'[",\r\n]|^$')
+_NEEDS_QUOTES = re.compile(r'[",\r\n]|^$|[;\t]\s*[=+\-@]')
+_FORMULA = re.compile(r"\s*[=+\-@\uff1d\uff0b\uff0d\uff20]|[\t\r\n]")
+_NUMBER = re.compile(r"[-+]?(\d+(\.\d*)?|\.\d+)([eE][-+]?\d+)?|-Infinity")
 
 Rows = Iterable[Sequence[str]]
 
@@ -59,6 +61,9 @@ def table_lines(columns: Sequence[str], rows: Rows) -> Iterator[str]:
 
 
 def _csv_field(text: str) -> str:
+    """An apostrophe keeps a spreadsheet from evaluating text."""
+    if _FORMULA.match(text) and not _NUMBER.fullmatch(text):
+        text = f"'{text}"
     return '"' + text.replace('"', '""') + '"' if _NEEDS_QUOTES.search(text) else text
 
 
