@@ -1,8 +1,22 @@
-"""What distinguishes this host from others, including clones of its disk."""
+"""What distinguishes this host from others, including clones of its disk, and its state."""
 
 import contextlib
 import os
+import subprocess
 from pathlib import Path
+
+_SYSTEMD_S = 2.0
+_SHUTTING_DOWN = {"stopping": True, "running": False, "degraded": False, "starting": False}
+
+
+def is_shutting_down() -> bool | None:
+    """Ask systemd. Return `None` if it does not respond, as in a container."""
+    command = ["systemctl", "is-system-running"]
+    try:
+        done = subprocess.run(command, capture_output=True, timeout=_SYSTEMD_S, check=False)
+    except (OSError, subprocess.TimeoutExpired):
+        return None
+    return _SHUTTING_DOWN.get(done.stdout.decode(errors="replace").strip())
 
 
 def hardware_addresses() -> list[str]:

@@ -383,7 +383,8 @@ class Inbound:
     async def _drain_present(self) -> None:
         """Write the backlog's present messages. An adapter may keep adding others."""
         end = self._dequeued + len(self.backlog)
-        with self._report.waiting("incoming messages wait for a slow reader or the log"):
+        what = "incoming messages wait for a slow reader or the log"
+        with self._report.waiting(what, receives=not self.source_waits):
             while self._dequeued < end:
                 if self._write(*self.backlog[0]):
                     self.backlog.popleft()
@@ -405,7 +406,7 @@ class Inbound:
         async with self._flushing:
             self._flushed_at = time.monotonic()
             await self._drain_present()
-            with self._report.waiting("messages wait for the log"):
+            with self._report.waiting("messages wait for the log", receives=True):
                 await self._flush_appends()
                 while self._holding:
                     await self._retry()

@@ -64,7 +64,9 @@ class Outbound:
         return len(self.queue) > share * QUEUE_SAMPLES_MAX or self._bytes > share * QUEUE_BYTES_MAX
 
     async def _wait_for_space(self) -> None:
-        with self._adapter.report.waiting("writers of the --out topics wait for the other system"):
+        with self._adapter.report.waiting(
+            "writers of the --out topics wait for the other system", receives=True
+        ):
             while not self._is_stuck and self._exceeds(0.5):
                 taken = self._taken
                 self._has_space.clear()
@@ -113,7 +115,9 @@ class Outbound:
         while True:
             before = progress()
             await asyncio.sleep(WATCH_S)
-            with adapter.report.waiting("outgoing samples wait for the other system"):
+            with adapter.report.waiting(
+                "outgoing samples wait for the other system", receives=True
+            ):
                 while progress() == before and (self.pending or adapter.unacknowledged):
                     await asyncio.sleep(WATCH_S)
 
@@ -164,5 +168,5 @@ async def send_log(
 
 
 async def _commit(reader: Reader, adapter: Adapter) -> None:
-    with adapter.report.waiting("the position waits for the log"):
+    with adapter.report.waiting("the position waits for the log", receives=True):
         await reader.commit()

@@ -1,10 +1,18 @@
 """A persistent bridge's part of its status records: its drops, and when it could not receive.
 
+`Report` is its only source of interruptions, so the status agrees with the log, /readyz and the
+metrics. A run covers a time only once all input from before it is stored.
+
 Arguments that end in `_s` are values of `time.monotonic()`.
 """
 
+import math
 import time
+from pathlib import Path
 
+from msgspec.structs import replace
+
+from orderwire.bridges.handover import Handover
 from orderwire.kernel import NS_PER_S
 from orderwire.participant.persistent.status.run import RunStatus
 from orderwire.persistence.status.records import Drop
@@ -12,7 +20,7 @@ from orderwire.persistence.status.records import Drop
 START_S = 10.0
 """A run that connects within this time starts then. A later connection ends an outage."""
 _DELAY_S = 0.1
-_DISCONNECTED = "disconnected"
+DISCONNECTED = "disconnected"
 
 
 class Recording:
@@ -27,7 +35,13 @@ class Recording:
         self._began_s = self.unread_since_s = time.monotonic()
         """When the process started, or the previous run last stored its input."""
         self.ended_s: float | None = None
-        self._outage: Drop | None = None
+        self.interrupted_s = -math.inf
+        """When the latest interruption began."""
+        self.is_resumable = True
+        """False once the source has sent a message that it would not keep during a stop."""
+        self._handover: Handover | None = None
+        self._outages: dict[str, Drop] = {}
+        """The ongoing interruptions by reason."""
         self._has_connected = False
         self.stored_s = self._began_s
         """The messages that were written before this time are stored, or reported as dropped."""
@@ -37,56 +51,102 @@ class Recording:
         self._run, self.prefix = run, prefix and f"{prefix}/"
         self.unread_since_s = self.stored_s
         self._began_s, self.ended_s = time.monotonic(), None
-        self._outage, self._has_connected = None, False
+        self._outages, self._has_connected = {}, False
         run.accounted_ns = self._accounted_ns
+
+    def take_over(self, spool: Path, selection: tuple[str, ...]) -> None:
+        """Link the run to the previous one with this spool."""
+        assert self._run is not None
+        self._handover = Handover(self._run, spool, selection)
+
+    def hand_over(self) -> None:
+        """Record that the run has ended with all its input stored."""
+        if self._handover is not None and self.is_resumable and not self._outages:
+            self._handover.mark_resumable()
+
+    @property
+    def can_resume(self) -> bool:
+        """Whether the source's evidence can show that the last stop has cost nothing."""
+        return self._handover is not None and self._handover.can_resume and self.is_resumable
+
+    def set_missed_nothing(self, is_shown: bool) -> None:
+        """Record whether the source has shown that, or withdraw it."""
+        if (run := self._run) is not None:
+            run.continuity = replace(run.continuity, missed_nothing=is_shown and self.can_resume)
+
+    def set_at_shutdown(self, at_shutdown: bool | None) -> None:
+        """Record why the run stops; see `Continuity`."""
+        if (run := self._run) is not None:
+            run.continuity = replace(run.continuity, at_shutdown=at_shutdown)
+
+    def had_started(self, time_s: float) -> bool:
+        """Return whether a time lies within the run, and not in the downtime before it."""
+        if self._run is None or not self._has_connected:
+            return False
+        return self._run_time_ns(time_s) >= self._run.started_ns
+
+    @property
+    def is_starting(self) -> bool:
+        """Whether the run's start can still be postponed."""
+        return time.monotonic() < self._began_s + START_S
 
     def end(self) -> None:
         """Record that the run accepts no further input."""
+        if not self._has_connected:
+            self.interrupt(DISCONNECTED, self._began_s)
         if self.ended_s is None:
             self.ended_s = time.monotonic()
-        if not self._has_connected:
-            self._begin_outage(self._began_s)
 
-    def add(self, topic: str, reason: str, count: int | None, since_s: float | None) -> None:
+    def add(
+        self,
+        topic: str,
+        reason: str,
+        count: int | None,
+        since_s: float | None,
+        *,
+        is_lower_bound: bool = False,
+    ) -> None:
         """Report messages that were lost since then, or just now. See `Drop` for the arguments."""
         if self._run is not None and count != 0:
             now_ns = self._run.now_ns()
             since_s = time.monotonic() if since_s is None else since_s
             start_ns = min(self._run_time_ns(since_s - self.delay_s), now_ns)
-            self._run.drops.add(Drop(topic, reason, start_ns, now_ns, count))
+            drop = Drop(topic, reason, start_ns, now_ns, count, is_lower_bound=is_lower_bound)
+            self._run.drops.add(drop)
 
     def connected(self) -> None:
         """Record that the source's messages arrive from now on."""
-        if self._run is None:
-            return
-        if self._outage is not None:
-            now_ns = self._run.now_ns()
-            self._run.drops.add(Drop("", _DISCONNECTED, self._outage.start_ns, now_ns, None))
-        elif not self._has_connected:
+        if self._run is not None and not (self._has_connected or DISCONNECTED in self._outages):
             self._run.started_ns = self._run.now_ns()
-        self._outage, self._has_connected = None, True
+        self._has_connected = True
+        self.resume(DISCONNECTED)
 
     def disconnected(self, since_s: float) -> None:
         """Record that the source's messages may not have arrived since then."""
-        if self._has_connected and self.ended_s is None:
-            self._begin_outage(since_s)
+        if self._has_connected:
+            self.interrupt(DISCONNECTED, since_s)
 
     def postpone_start(self) -> None:
         """Record that a starting run has missed uncounted messages until now."""
-        is_starting = time.monotonic() < self._began_s + START_S
-        if self._run is not None and is_starting:
+        if self._run is not None and self.is_starting:
             self._run.started_ns = self._run.now_ns()
 
-    def _begin_outage(self, since_s: float) -> None:
-        if self._run is not None and self._outage is None:
-            start_ns = self._run_time_ns(since_s)
-            self._outage = Drop("", _DISCONNECTED, start_ns, start_ns, None, ongoing=True)
-            self._run.drops.add(self._outage)
+    def interrupt(self, reason: str, since_s: float) -> None:
+        """Record that the bridge has been unable to receive since then, until `resume`."""
+        if self._run is not None and self.ended_s is None and reason not in self._outages:
+            self.interrupted_s, start_ns = since_s, self._run_time_ns(since_s)
+            self._outages[reason] = Drop("", reason, start_ns, start_ns, None, ongoing=True)
+            self._run.drops.add(self._outages[reason])
+
+    def resume(self, reason: str) -> None:
+        """End an interruption, if there is one."""
+        if self._run is not None and (outage := self._outages.pop(reason, None)):
+            self._run.drops.add(replace(outage, end_ns=self._run.now_ns(), ongoing=False))
 
     def _accounted_ns(self) -> int:
-        if not self._has_connected and self._outage is None:
-            if time.monotonic() >= self._began_s + START_S:
-                self._begin_outage(self._began_s)
+        if not self._has_connected and DISCONNECTED not in self._outages:
+            if not self.is_starting:
+                self.interrupt(DISCONNECTED, self._began_s)
             return self._run_time_ns(self._began_s)
         if self.ended_s is not None and self.stored_s >= self.ended_s:
             return self._run_time_ns(self.ended_s)

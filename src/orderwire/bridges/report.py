@@ -1,14 +1,21 @@
-"""What a bridge counts, logs and exports as metrics."""
+"""A bridge's state, from which its warnings, /readyz, metrics and status records all derive.
+
+Every stall, problem, gap and uncounted drop makes its time unknown in the status records. A caller
+must state it if the bridge keeps receiving, so that a new cause cannot be silent by omission.
+"""
 
 import asyncio
 import contextlib
 import logging
+import time
 from collections import Counter
 from collections.abc import Iterator
-from typing import Literal, TypeAlias
+from typing import Literal, NamedTuple, TypeAlias
 
 from orderwire.aio.monitoring.families import Family, by, counter, gauge
+from orderwire.aio.net.clock import GroupClock
 from orderwire.bridges.recording import Recording
+from orderwire.kernel import NS_PER_S
 
 _LOG = logging.getLogger(__name__)
 
@@ -19,7 +26,18 @@ STALL_S = 3.0
 """A longer wait is logged and fails /readyz."""
 WATCH_S = 0.25
 """Interval of the checks for stalls and failed appends."""
+PAUSE_S = 5.0
+"""A process that has not run for this long, as after a suspend, was unable to receive."""
+_PAUSE_CHECK_S = 1.0
 _REFUSALS = ("denied", "invalid", "not_logged", "too_large")
+
+
+class _Problem(NamedTuple):
+    """A reason for which /readyz fails."""
+
+    text: str
+    interruption: str | None
+    """Its reason in the status records; `None` if the bridge still receives everything."""
 
 
 class Report:
@@ -38,7 +56,7 @@ class Report:
         self._connected: dict[str, bool] = {"orderwire": False}
         self._connections: Counter[str] = Counter()
         self._warned: set[str] = set()
-        self._problems: dict[str, str] = {}
+        self._problems: dict[str, _Problem] = {}
 
     def warn(self, text: str) -> None:
         """Log a warning unless it has been logged before."""
@@ -47,26 +65,62 @@ class Report:
             last = "; further warnings are not logged" if len(self._warned) == WARNINGS_MAX else ""
             _LOG.warning("%s%s", text, last)
 
-    def drop(self, direction: Direction, reason: str, text: str, count: int = 1) -> None:
-        """Count dropped messages and explain them once. `reason` becomes a metric label."""
+    def drop(
+        self,
+        direction: Direction,
+        reason: str,
+        text: str,
+        count: int = 1,
+        *,
+        is_in_status: bool = False,
+    ) -> None:
+        """Count dropped messages and explain them once. `reason` becomes a metric label.
+
+        `is_in_status`: the status records show these incoming messages in another way.
+        """
         if count:
             self.dropped[direction, reason] += count
             self.warn(text)
+            if direction == "in" and not is_in_status:
+                self.recording.add("", reason, None, self.recording.stored_s)
 
     def lose(
-        self, topic: str, reason: str, text: str, count: int = 1, since_s: float | None = None
+        self,
+        topic: str,
+        reason: str,
+        text: str,
+        count: int = 1,
+        since_s: float | None = None,
+        *,
+        is_lower_bound: bool = False,
     ) -> None:
-        """Like `drop` for incoming messages, and also report them in the status records.
+        """Like `drop` for incoming messages, with their count in the status records.
 
-        The count must be exact, and no later run may get the messages again. See `Recording.add`.
+        No later run may get the messages again. See `Recording.add`.
         """
-        self.drop("in", reason, text, count)
-        self.recording.add(topic, reason, count, since_s)
+        self.drop("in", reason, text, count, is_in_status=True)
+        self.recording.add(topic, reason, count, since_s, is_lower_bound=is_lower_bound)
 
-    def gap(self, text: str) -> None:
-        """Count and log a loss of an unknown number of messages."""
+    def gap(
+        self, text: str, reason: str | None = "gap", topic: str = "", since_s: float | None = None
+    ) -> None:
+        """Count and log a loss of an unknown number of messages.
+
+        `reason` is `None` if they are not the input of this run.
+        """
         self._gaps += 1
         _LOG.warning("%s", text)
+        if reason is not None:
+            self.recording.add(topic, reason, None, since_s)
+
+    def miss(self, topic: str, reason: str, text: str, count: int | None, since_s: float) -> None:
+        """Report messages that a publisher has sent, or may have sent, while it was not connected.
+
+        No bridge can prevent that, so the exit status stays 0.
+        """
+        self.events["in", reason] += count or 1
+        self.warn(text)
+        self.recording.add(topic, reason, count, since_s)
 
     @property
     def has_loss(self) -> bool:
@@ -74,9 +128,12 @@ class Report:
         return bool(self.dropped.total() or self._gaps or self.events["in", "lost"])
 
     @contextlib.contextmanager
-    def waiting(self, what: str, advice: str = "") -> Iterator[None]:
-        """Report a stall if the block takes over `STALL_S`, until it ends."""
-        stalled = False
+    def waiting(self, what: str, advice: str = "", *, receives: bool = False) -> Iterator[None]:
+        """Report a stall if the block takes over `STALL_S`, until it ends.
+
+        `receives`: meanwhile, the bridge still gets or counts every incoming message.
+        """
+        stalled, began_s = False, time.monotonic()
 
         def stall() -> None:
             nonlocal stalled
@@ -84,6 +141,8 @@ class Report:
             self._stalls[what] += 1
             if self._stalls[what] == 1:
                 _LOG.warning("stalled for %g s: %s%s", STALL_S, what, advice and f"; {advice}")
+                problem = _Problem(f"stalled: {what}", None if receives else "stalled")
+                self._begin_problem(what, problem, began_s)
 
         timer = asyncio.get_running_loop().call_later(STALL_S, stall)
         try:
@@ -91,8 +150,21 @@ class Report:
         finally:
             timer.cancel()
             self._stalls[what] -= stalled
+            if stalled and not self._stalls[what]:
+                self._end_problem(what)
         if stalled and not self._stalls[what]:
             _LOG.info("stall ended: %s", what)
+
+    async def watch_pauses(self) -> None:
+        """Report the times in which the event loop did not run, until cancelled."""
+        uptime_ns = GroupClock().monotonic_ns  # unlike `time.monotonic`, it counts a suspend
+        while True:
+            before_ns = uptime_ns()
+            await asyncio.sleep(_PAUSE_CHECK_S)
+            if (paused_s := (uptime_ns() - before_ns) / NS_PER_S) > PAUSE_S + _PAUSE_CHECK_S:
+                text = f"the bridge did not run for {paused_s:.0f} s, and may have missed messages"
+                self.set_problem("paused", text, since_s=time.monotonic() - paused_s)
+                self.set_problem("paused", None)
 
     def mismatch(self, text: str) -> None:
         """Count and log an incompatible QoS or type, once."""
@@ -100,24 +172,50 @@ class Report:
             self._incompatible += 1
             self.warn(text)
 
-    def set_connected(self, side: str, connected: bool) -> None:
-        """Record the state of `orderwire` or of the other system."""
+    def set_connected(self, side: str, connected: bool, since_s: float | None = None) -> None:
+        """Record the state of `orderwire` or of the other system, and when a connection failed."""
         self._connections[side] += connected and not self._connected.get(side)
         self._connected[side] = connected
+        if side == "orderwire":  # each participant is a run of its own
+            return
+        if connected:
+            self.recording.connected()
+        else:
+            self.recording.disconnected(since_s or time.monotonic())
 
-    def set_problem(self, name: str, text: str | None) -> None:
-        """Log a warning and fail /readyz with `text`, until this is called with `None`."""
+    def set_problem(
+        self, name: str, text: str | None, *, receives: bool = False, since_s: float | None = None
+    ) -> None:
+        """Log a warning and fail /readyz with `text`, until this is called with `None`.
+
+        Unless the bridge still `receives`, `name` is the reason of an interruption since then.
+        """
         if text is None:
-            self._problems.pop(name, None)
-        elif self._problems.get(name) != text:
-            self._problems[name] = text
+            self._end_problem(name)
+            return
+        if name not in self._problems or self._problems[name].text != text:
             _LOG.warning("%s", text)
+        problem = _Problem(text, None if receives else name)
+        self._begin_problem(name, problem, since_s or time.monotonic())
+
+    def _begin_problem(self, name: str, problem: _Problem, since_s: float) -> None:
+        self._problems[name] = problem
+        if problem.interruption:
+            self.recording.interrupt(problem.interruption, since_s)
+
+    def _end_problem(self, name: str) -> None:
+        problem = self._problems.pop(name, None)
+        if problem and problem.interruption and problem.interruption not in self._interruptions():
+            self.recording.resume(problem.interruption)
+
+    def _interruptions(self) -> set[str]:
+        return {each.interruption for each in self._problems.values() if each.interruption}
 
     def unready(self) -> list[str]:
         """Return the reasons for which /readyz fails."""
         down = [f"not connected to {side}" for side, up in self._connected.items() if not up]
-        stalled = [f"stalled: {what}" for what in +self._stalls]
-        return [*down, *stalled, *self._problems.values(), *self._total_refusal()]
+        problems = [each.text for each in self._problems.values()]
+        return [*down, *problems, *self._total_refusal()]
 
     def _total_refusal(self) -> list[str]:
         """A message that the log refuses also counts as forwarded, to live readers."""
@@ -142,7 +240,9 @@ class Report:
         """Return the metrics."""
         events = [({"direction": way, "event": name}, n) for (way, name), n in self.events.items()]
         drops = [({"direction": way, "reason": why}, n) for (way, why), n in self.dropped.items()]
+        is_receiving = all(self._connected.values()) and not self._interruptions()
         return [
+            gauge("bridge_receiving", "Whether it is able to receive.", is_receiving),
             counter("bridge_messages", "Messages by direction and event.", events),
             counter("bridge_dropped_messages", "Messages that were not passed on.", drops),
             counter("bridge_gaps", "Losses of an unknown number of messages.", self._gaps),

@@ -5,6 +5,7 @@ import time
 
 import pytest
 from bridge_harness.dds import STRING, cdr, matched, take
+from bridge_harness.processes import suspended
 from bridge_harness.rtps import RtpsWriter
 from broker_harness.persistent_topics import administer, consume, produce
 from broker_harness.status import drops, progress, source_when, states
@@ -89,3 +90,18 @@ def test_a_bridge_that_joins_again_keeps_receiving(dds, bridge, log):
     running.stop()
     assert [each.value() for each in consume(log, "fleet.r1.pose")] == [*map(cdr, sent)]
     assert not drops(source_when(log, "fleet/r1"))
+
+
+def test_the_first_samples_of_a_new_publisher_are_counted(dds, bridge, log):
+    known = dds.writer("rt/pose")
+    running, message = bridge(*OPTIONS, "--in=estop", f"--brokers={log}"), dds.types.String("stop")
+    matched(known).write(message)
+    until(lambda: running.count("in") == 1 and running.metric("receiving"))
+    with suspended(running.process.pid):
+        talker, lost_ns = dds.writer("rt/estop"), time.time_ns()
+        talker.write(message)
+    matched(talker).write(message)
+    running.wait_for("published before it had matched").stop()
+    (drop,) = [each for each in drops(source_when(log, "fleet/r1")) if each.count]
+    assert (drop.topic, drop.reason, drop.count) == ("fleet/r1/estop", "earlier", 1)
+    assert drop.start_ns < lost_ns < drop.end_ns

@@ -77,6 +77,7 @@ class DdsAdapter(Adapter):
         self._draining: asyncio.Task[None] | None = None
         self._stopping = False
         self._quiet_at = 0.0
+        self._peers_seen_s = time.monotonic()
         self._unacknowledged = 0
         self.report.set_connected("dds", False)
         self.report.recording.delay_s += merge_s
@@ -93,6 +94,7 @@ class DdsAdapter(Adapter):
             self._connect(inbound)
         else:
             self._incoming.write_to(inbound)
+            self.report.recording.set_missed_nothing(True)
             self._discover(self._node, self._incoming, self._outgoing)
         assert self._incoming is not None
         assert self._outgoing is not None
@@ -110,6 +112,7 @@ class DdsAdapter(Adapter):
             if self._draining is not None:
                 self._draining.cancel()
                 self._draining = None
+            self.report.recording.end()
             self.report.set_connected("dds", False)
             self._node.interrupt()
             waiter.shutdown()
@@ -228,9 +231,15 @@ class DdsAdapter(Adapter):
         outgoing.discover()
         has_peers, has_topics = bool(node.peers), incoming.has_found or outgoing.has_found
         if (has_peers and has_topics) or time.monotonic() >= self._discovered_at:
-            report_peers(self.report, self._domain_id, has_peers=has_peers, has_topics=has_topics)
+            if report_peers(
+                self.report,
+                self._domain_id,
+                self._peers_seen_s,
+                has_peers=has_peers,
+                has_topics=has_topics,
+            ):
+                self._peers_seen_s = time.monotonic()
             self.report.set_connected("dds", True)
-            self.report.recording.connected()
 
     def _take(self, node: Node, incoming: Incoming, outgoing: Outgoing) -> int:
         node.receiver.yield_if_busy()

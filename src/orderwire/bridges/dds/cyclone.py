@@ -77,6 +77,8 @@ class Endpoint(msgspec.Struct, frozen=True):
     bridge: str
     """The name of the bridge that it belongs to, if any."""
     has_lifespan: bool = False
+    created_ns: int = 0
+    """When it was announced, by its own host's clock."""
 
 
 class Node:
@@ -329,4 +331,5 @@ def _endpoint(found: Any, *, writes: bool) -> Endpoint:
         1 if history is None else getattr(history, "depth", -1),
         user_data.get(BRIDGE, ""),
         getattr(qos[Policy.Lifespan], "lifespan", _INFINITE_NS) < _INFINITE_NS,
+        found.sample_info.source_timestamp,
     )

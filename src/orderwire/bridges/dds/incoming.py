@@ -126,6 +126,7 @@ class Incoming:
         via = b" ".join([*self._origins, participant_origin(endpoint.guid)])
         source = Source(name, endpoint, reader, definition, channel, via)
         source.instances = profile.keyed and profile.durable and not self._inbound.persistent
+        source.was_found_late = not self._report.recording.is_starting
         self._sources[endpoint.handle] = source
 
     def _channel(self, name: str, endpoint: Endpoint, schema: Schema) -> Channel:
@@ -238,15 +239,31 @@ class Incoming:
         if endpoint.has_lifespan:
             source.reader.not_taken += not_taken
         if not source.sequence:
-            profile = endpoint.profile
-            first = sequence - not_taken
-            self._progress.first_sample(
-                endpoint.guid,
-                first,
-                has_history=profile.durable,
-                is_exact=not profile.exclusive,
-                name=source.channel.name,
+            self._count_earlier(source, sequence - not_taken, timestamp)
+
+    def _count_earlier(self, source: Source, first: int, timestamp: int) -> None:
+        """Account for the samples before the first one that the bridge has of a writer."""
+        endpoint, name, recording = source.endpoint, source.channel.name, self._report.recording
+        profile, created_s = endpoint.profile, source.created_s(timestamp)
+        is_new = recording.had_started(created_s)
+        is_in_run = self._inbound.persistent and (is_new or source.was_found_late)
+        if first > 1 and is_in_run and not self._progress.knows(endpoint.guid):
+            text = (
+                f"a writer of {profile.topic!r} published before it had matched the bridge; let it "
+                "wait for its subscribers, or make it transient-local"
             )
+            # Disposals take numbers too, and an older writer may have published before this run.
+            is_exact = is_new and not (profile.keyed or profile.exclusive)
+            since_s = max(created_s, recording.unread_since_s)
+            self._report.miss(name, "earlier", text, first - 1 if is_exact else None, since_s)
+            first = 1
+        self._progress.first_sample(
+            endpoint.guid,
+            first,
+            has_history=profile.durable,
+            is_exact=not profile.exclusive,
+            name=name,
+        )
 
     def _count_lost(self, source: Source, count: int, why: str, timestamp: int = 0) -> None:
         """`timestamp` is that of the sample after the lost ones, if there is one."""
@@ -256,7 +273,8 @@ class Incoming:
         if source.sequence:  # either clock may be wrong, so the greater age counts
             age_s = (max(timestamp, time.time_ns()) - source.timestamp) / NS_PER_S
             since_s = max(source.found_at, min(time.monotonic() - age_s, self._checked_s[-1]))
-        self._report.lose(source.channel.name, "lost", text, count, since_s)
+        name = source.channel.name
+        self._report.lose(name, "lost", text, count, since_s, is_lower_bound=not timestamp)
 
     def release(self, now_s: float) -> None:
         """Write the samples that are due."""
@@ -359,10 +377,11 @@ class Incoming:
             if life_s < SHORT_LIFE_S and profile.topic not in _CREATED_BY_EVERY_NODE:
                 self._report.gap(
                     f"a writer of {profile.topic!r} left after {life_s:.1f} s, and no sample of it "
-                    "reached the bridge; if it published any, let it wait for all its subscribers"
+                    "reached the bridge; if it published any, let it wait for all its subscribers",
+                    "short_lived_writer",
+                    source.channel.name,
+                    source.found_at,
                 )
-                name = source.channel.name
-                self._report.recording.add(name, "short_lived_writer", None, source.found_at)
         elif (source.waits or never_matched) and not profile.exclusive:
             # Cyclone discards what a full reader has refused when its writer leaves.
             discarded = writer.with_data - source.sequence

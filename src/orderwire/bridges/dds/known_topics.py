@@ -9,9 +9,9 @@ from typing import Literal
 import msgspec
 
 from orderwire.bridges.dds.cyclone import Profile
-from orderwire.bridges.dds.state_files import Checked, read_state, write_state
 from orderwire.bridges.report import Report
 from orderwire.bridges.state import state_directories
+from orderwire.bridges.state_files import Checked, read_state, write_state
 from orderwire.kernel.parsing import UNREADABLE
 
 FILE = "dds-topics.json"

@@ -1,32 +1,39 @@
 """Reports a bridge that cannot see the robot."""
 
 import os
+import time
 
 from orderwire.bridges.report import Report
 
-_PROBLEM = "dds peers"
+ALONE_S = 120.0
+"""The nodes may take this long to start, or to restart. A longer absence interrupts recording."""
+_PROBLEM = "no_participants"
 
 
-def report_peers(report: Report, domain_id: int, *, has_peers: bool, has_topics: bool) -> None:
-    """Fail /readyz while no application is in the domain. `has_topics`: one has a selected topic.
+def report_peers(
+    report: Report, domain_id: int, seen_s: float, *, has_peers: bool, has_topics: bool
+) -> bool:
+    """Fail /readyz while no application is in the domain, and return whether there is one.
 
-    If the robot's nodes use a protocol that the bridge lacks, an unrelated peer is not enough.
+    `seen_s` is when there last was one. `has_topics`: one has a selected topic. If the robot's
+    nodes use a protocol that the bridge lacks, an unrelated peer is not enough.
     """
-    unsupported = _unsupported()
+    unsupported, problem = _unsupported(), None
     if not has_peers:
         advice = unsupported or (
             "start the nodes, or give the bridge their ROS_DOMAIN_ID, ROS_LOCALHOST_ONLY and "
             "CYCLONEDDS_URI"
         )
-        report.set_problem(_PROBLEM, f"no DDS participant found in domain {domain_id}: {advice}")
+        problem = f"no DDS participant found in domain {domain_id}: {advice}"
     elif unsupported and not has_topics:
-        report.set_problem(_PROBLEM, f"no selected topic found in DDS: {unsupported}")
-    else:
-        report.set_problem(_PROBLEM, None)
-        if unsupported:
-            report.warn(f"some nodes may be missing: {unsupported}")
-        elif not has_topics:
-            report.warn(f"no topic in DDS domain {domain_id} matches --in or --out yet")
+        problem = f"no selected topic found in DDS: {unsupported}"
+    elif unsupported:
+        report.warn(f"some nodes may be missing: {unsupported}")
+    elif not has_topics:
+        report.warn(f"no topic in DDS domain {domain_id} matches --in or --out yet")
+    is_brief = time.monotonic() < seen_s + ALONE_S
+    report.set_problem(_PROBLEM, problem, receives=is_brief, since_s=seen_s)
+    return problem is None
 
 
 def _unsupported() -> str:

@@ -16,8 +16,8 @@ from msgspec.structs import replace
 
 from orderwire.aio.net.clock import GroupClock
 from orderwire.bridges.dds.receiver import WRITERS_MAX
-from orderwire.bridges.dds.state_files import Checked, read_state, write_state
 from orderwire.bridges.report import Report
+from orderwire.bridges.state_files import Checked, read_state, write_state
 from orderwire.kernel import NS_PER_S
 from orderwire.kernel.parsing import UNREADABLE
 
@@ -76,6 +76,9 @@ class Progress:
         self._inherited: set[str] = set()
         """Writers of the previous run from which no sample has come."""
         self._exact_since: dict[str, Moment] = {}
+        self._unconfirmed: set[str] = set()
+        """The previous run's writers that have not continued exactly where it stopped."""
+        self._has_missed = False
         self._was_killed = False
         self._is_unreadable = False
         """If so, the earlier samples of a writer may well have been stored."""
@@ -93,15 +96,21 @@ class Progress:
         except FileNotFoundError:
             return
         except (OSError, *UNREADABLE) as error:
-            self._report.gap(f"cannot count what the restart has missed: {self._path}: {error}")
+            text = f"cannot count what the restart has missed: {self._path}: {error}"
+            self._report.gap(text, reason=None)
             self._is_unreadable = True
             return
         self._stored = {k: v for k, v in saved.writers.items() if is_selected(v[0])}
         self._inherited, self._was_killed = set(self._stored), not saved.stopped
         self._exact_since = saved.exact_since
+        self._unconfirmed = set(self._stored)
         if self._was_killed:
             text = f"the previous run was killed after it had dropped {saved.dropped} samples"
-            self._report.drop("in", "before_kill", text, saved.dropped)
+            self._report.drop("in", "before_kill", text, saved.dropped, is_in_status=True)
+
+    def knows(self, guid: str) -> bool:
+        """Return whether this process or the previous one has followed a writer's numbers."""
+        return guid in self._seen or bool(self._stored.get(guid, ("", 0))[1])
 
     def first_sample(
         self, guid: str, sequence: int, *, has_history: bool, is_exact: bool = True, name: str = ""
@@ -121,7 +130,8 @@ class Progress:
         if (missed := sequence - last - 1) > 0 and last:
             bound = "" if is_exact and not self._was_killed else "up to "
             text = f"{bound}{missed} samples of {topic!r} were published "
-            self._report.drop("in", "restart", f"{text}while the bridge was down", missed)
+            text += "while the bridge was down"
+            self._report.drop("in", "restart", text, missed, is_in_status=True)
         elif missed > 0 and not (has_history or self._is_unreadable):
             self._report.events["in", "earlier"] += missed
         if missed > 0 and last and is_exact and guid in self._exact_since:
@@ -129,6 +139,14 @@ class Progress:
             self._report.recording.add(name, "restart", missed, since_s)
         elif missed > 0:
             self._report.recording.postpone_start()
+        self._judge_stop(guid, has_missed=missed > 0)
+
+    def _judge_stop(self, guid: str, *, has_missed: bool) -> None:
+        """A stop has cost nothing if every writer continues without a jump in its numbers."""
+        if has_missed or guid in self._unconfirmed:
+            self._unconfirmed.discard(guid)
+            self._has_missed |= has_missed
+            self._report.recording.set_missed_nothing(not (self._has_missed or self._unconfirmed))
 
     async def keep_saving(
         self,
@@ -165,7 +183,8 @@ class Progress:
             self._was_killed = False
             self._report.gap(
                 f"the previous run was killed, and {len(absent)} of its writers have left, such as "
-                f"one of {self._stored[min(absent)][0]!r}; their last samples may be missing"
+                f"one of {self._stored[min(absent)][0]!r}; their last samples may be missing",
+                reason=None,
             )
 
     def _update(self, present: Writers, *, stopped: bool) -> Saved:

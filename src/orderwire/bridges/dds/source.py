@@ -7,6 +7,7 @@ from orderwire.bridges.dds.naming import WriterType
 from orderwire.bridges.dds.readers import Reader
 from orderwire.bridges.dds.receiver import Taken, writer_id
 from orderwire.bridges.inbound import Channel
+from orderwire.kernel import NS_PER_S
 
 
 class Source:
@@ -48,7 +49,18 @@ class Source:
         self.plain = self.started = False
         """`plain`: its samples need none of the checks of `Incoming._admit`."""
         self.found_at = time.monotonic()
+        self.was_found_late = False
+        """Whether the bridge had finished starting by then."""
         self.check_at = self.found_at + MATCH_S
         self.is_accounted = False
         """Whether it has left, and its last samples have been forwarded or reported."""
         self.left_at: float | None = None
+
+    def created_s(self, timestamp_ns: int) -> float:
+        """Return when the writer was created, given the timestamp of a sample that is new.
+
+        Both times are from the writer's clock, unless its application sets the timestamps.
+        """
+        created_ns = self.endpoint.created_ns
+        now_ns = timestamp_ns if timestamp_ns >= created_ns else time.time_ns()
+        return min(self.found_at, time.monotonic() - (now_ns - created_ns) / NS_PER_S)

@@ -40,7 +40,8 @@ from orderwire.bridges.mqtt.publishing import ATTEMPTS_MAX as ATTEMPTS_MAX
 from orderwire.bridges.mqtt.publishing import SEND_WINDOW as SEND_WINDOW
 from orderwire.bridges.mqtt.publishing import SEND_WINDOW_MAX as SEND_WINDOW_MAX
 from orderwire.bridges.mqtt.publishing import Publication, Publisher, topic_of
-from orderwire.bridges.mqtt.retained import FILE, Retained
+from orderwire.bridges.mqtt.retained import FILE, QUEUE_DEFAULT, Retained
+from orderwire.bridges.mqtt.server_queue import ServerQueue
 from orderwire.bridges.mqtt.sessions import Sessions
 from orderwire.bridges.mqtt.sparkplug import NAMESPACE, Sequences
 from orderwire.bridges.mqtt.subscription import Subscription
@@ -89,12 +90,14 @@ class MqttAdapter(Adapter):
         sessions: Sessions | None = None,
         max_age_s: float = 0,
         destination: str = "",
+        queue_size: int = QUEUE_DEFAULT,
     ) -> None:
         """`protocols` are tried in order. `origin` names the server for loop prevention.
 
         All samples of the `retained` topics are published as retained. `sessions` chooses the
         client id, instead of `server`. Unless `max_age_s` is 0, older samples are not published.
         `destination` identifies where messages are logged; a new one gets all retained values.
+        `queue_size` is the number of messages that the server keeps for a client; 0 is no limit.
         """
         import paho.mqtt.client  # noqa: F401 (a missing extra fails before joining)
 
@@ -129,6 +132,8 @@ class MqttAdapter(Adapter):
         self._due: list[Message] = []
         """What the next round acknowledges on the current connection."""
         self._pacer = Pacer(0)
+        self._queue_size = queue_size
+        self._queue = ServerQueue(self.report, queue_size)
         self._batch_timer: asyncio.TimerHandle | None = None
         self._arrived, self._settled = asyncio.Event(), asyncio.Event()
         self._publisher = Publisher(self.report, self._published, self._answered)
@@ -144,6 +149,7 @@ class MqttAdapter(Adapter):
         self._routes.clear()
         self._shortcuts.clear()
         self._retained.forget()
+        self._queue = ServerQueue(self.report, self._queue_size)
         if (spool := inbound.participant.spool) is not None:
             self._sequences.load(spool.directory)
             self._pacer = Pacer(spool.sync_ms / 1_000)
@@ -154,6 +160,7 @@ class MqttAdapter(Adapter):
         try:
             await asyncio.gather(*tasks)
         finally:
+            self.report.recording.end()
             self._served_until_ns = time.monotonic_ns()
             for task in tasks:
                 task.cancel()
@@ -169,6 +176,7 @@ class MqttAdapter(Adapter):
         while True:
             await asyncio.sleep(_WATCH_S)
             self._sequences.expire(time.monotonic())
+            self._queue.check(len(self._owed))
             self._retained.values.save(self.report.recording.stored_s)
             if self.topics_in and self._is_serving and not self._has_received:
                 quiet_s += _WATCH_S
@@ -208,7 +216,10 @@ class MqttAdapter(Adapter):
         if not connection.session_present:
             self._owed.clear()
             if self._has_connected and lasts and self.topics_in:
-                self.report.gap("the MQTT server has lost the session and the messages in it")
+                text = "the MQTT server has lost the session and the messages in it"
+                self.report.gap(text, "disconnected")
+        is_version_5 = connection.protocol is Protocol.V5
+        self._queue.connect(has_session=connection.session_present, is_version_5=is_version_5)
         if not (self._subscribed and connection.session_present):
             self._subscribed = False  # the connection may end after some of the filters
             await self._subscription.establish(connection, self._retained.expect_replay)
@@ -218,7 +229,6 @@ class MqttAdapter(Adapter):
         if kept_s < self._server.session_s:
             self.report.warn(f"the MQTT server keeps the session for only {kept_s} s")
         self._has_connected = self._subscribed = True
-        self.report.recording.connected()
         tasks = [*map(asyncio.ensure_future, self._work_of(connection))]
         try:
             waiting: set[asyncio.Future[Any]] = {connection.closed, *tasks}
@@ -310,14 +320,16 @@ class MqttAdapter(Adapter):
         self._aliases.update(names, self._origins)
 
     def _disconnect(self) -> None:
+        since_s = None
         if self._connection is not None:
-            self.report.recording.disconnected(self._connection.read_at)
+            since_s = self._connection.read_at
             self._connection.close()
         self._connection, self._is_serving = None, False
         self._due = []
         self._publisher.disconnect()
         self._retained.end_replay()
-        self.report.set_connected("mqtt", False)
+        self._queue.disconnect()
+        self.report.set_connected("mqtt", False, since_s)
 
     # From MQTT to Orderwire.
 
@@ -347,6 +359,10 @@ class MqttAdapter(Adapter):
             if message.qos:
                 due.append(message)
                 size += len(message.payload)
+            elif not message.retain:
+                self._queue.add_unqueued()
+        if not leaves_to_session:
+            self._queue.add(due, len(owed) + len(due))
         now_s = time.monotonic()
         if inbound.persistent and not self._publisher.unacknowledged:
             connection.read_pause_s = self._pacer.read_pause_s(len(messages), now_s)
@@ -369,6 +385,8 @@ class MqttAdapter(Adapter):
             return
         if message.subscriptions:
             is_replayed = self._retained.is_replayed(message)
+        if not (is_replayed or message.qos):
+            self._queue.add_unqueued()
         if is_replayed and message in self._retained.values:
             self.report.events["in", "unchanged"] += 1
         else:
@@ -470,7 +488,8 @@ class MqttAdapter(Adapter):
     def _check_batch(self) -> None:
         """Start a round of acknowledgements, unless further messages may share its sync."""
         loop, timer = asyncio.get_running_loop(), self._batch_timer
-        delay_s = 0 if self._stopping else self._pacer.delay_s(time.monotonic())
+        is_urgent = self._stopping or self._queue.is_draining
+        delay_s = 0 if is_urgent else self._pacer.delay_s(time.monotonic())
         if timer is not None:
             if delay_s and timer.when() <= loop.time() + delay_s + _TIMER_SLACK_S:
                 return

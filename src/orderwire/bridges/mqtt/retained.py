@@ -315,7 +315,7 @@ class Retained:
             f"that drops the excess, and a second client cannot read them; {advice}"
         )
         if unchecked >= QUEUE_DEFAULT:
-            self._report.gap(text)
+            self._report.gap(text, "server_queue")
         elif unchecked >= QUEUE_MIN:
             self._report.warn(text)
         elif count >= QUEUE_DEFAULT:  # Mosquitto 2.0.16 and later also limit QoS 0

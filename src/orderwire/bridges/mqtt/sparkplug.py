@@ -28,7 +28,7 @@ UNKNOWN = b"unknown"
 FILE = "sparkplug.json"
 NODES_MAX = 100_000
 _NUMBERED = re.compile(
-    r"(?P<group>(?:.*/)?spBv1\.0/[^/]+)/(?P<kind>[ND]BIRTH|[ND]DATA|DDEATH)/(?P<id>[^/]+)(/[^/]+)?"
+    r"(?P<group>(?:.*/)?spBv1\.0/[^/]+)/(?P<kind>[ND]BIRTH|[ND]DATA|[ND]DEATH)/(?P<id>[^/]+)(/[^/]+)?"
 )
 _TIME_FIELD, _SEQ_FIELD = 1, 3
 _VARINT, _LENGTH_DELIMITED = 0, 2
@@ -90,6 +90,9 @@ class Sequences:
         """Check a message of the Sparkplug namespace, and return its additional headers."""
         if (topic := _NUMBERED.fullmatch(message.topic)) is None:
             return {}
+        if topic["kind"] == "NDEATH":
+            self._report_death(f"{topic['group']}/{topic['id']}", message)
+            return {}
         sent_ms, number = _time_and_number(message.payload)
         headers = {} if number is None else {SPARKPLUG_SEQ_HEADER: b"%d" % number}
         if not self._is_checked(name := f"{topic['group']}/{topic['id']}"):
@@ -99,6 +102,8 @@ class Sequences:
         node, previous_s, followed.seen_s = followed.node, followed.seen_s, now_s
         is_next = node.last is not None and number == (node.last + 1) % MODULUS
         may_be_old = (message.retain or message.dup) and not is_next
+        if not may_be_old and topic["kind"] != "NBIRTH" and node.has_wrapped(number, sent_ms):
+            self._count_lost(name, MODULUS - 1, previous_s)
         if may_be_old or number is None:
             node.forget()
             followed.is_new = may_be_old
@@ -158,9 +163,18 @@ class Sequences:
             f"messages of the Sparkplug node {node!r} did not reach the bridge: its seq has a gap; "
             "request a rebirth to get the current values"
         )
+        # `seq` does not show how often it has wrapped.
+        self._report.lose(self._pattern(node), "lost", text, count, since_s, is_lower_bound=True)
+
+    def _report_death(self, node: str, death: Message) -> None:
+        """The next birth restarts `seq`, so nothing counts what the failed connection has lost."""
+        if (followed := self._nodes.get(node)) is not None and not (death.retain or death.dup):
+            text = f"the Sparkplug node {node!r} has disconnected; its last messages may be missing"
+            self._report.miss(self._pattern(node), "node_death", text, None, followed.seen_s)
+
+    def _pattern(self, node: str) -> str:
         group, _, name = topic_name(node).rpartition("/")
-        pattern = f"{self._report.recording.prefix}{group}/*/{name}/**"
-        self._report.lose(pattern, "lost", text, count, since_s)
+        return f"{self._report.recording.prefix}{group}/*/{name}/**"
 
     def load(self, directory: Path) -> None:
         """Continue after a stop. The file is removed, because a kill would leave it out of date."""

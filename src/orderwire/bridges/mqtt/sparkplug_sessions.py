@@ -180,6 +180,11 @@ class Node:
         first, *later = self.sessions
         return not (later or first.awaited or first.lost)
 
+    def has_wrapped(self, number: int | None, sent_ms: int) -> bool:
+        """Return whether a later message has the last `seq` again, so that it is no repetition."""
+        newest_ms = self.sessions[-1].newest_ms
+        return self.is_settled and number == self.last and 0 < newest_ms < sent_ms
+
     def forget(self) -> None:
         """Accept any number as the next one."""
         if self.last is not None:

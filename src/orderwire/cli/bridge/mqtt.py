@@ -14,7 +14,7 @@ from orderwire.bridges.adapter import Selection
 from orderwire.bridges.mqtt.adapter import MqttAdapter
 from orderwire.bridges.mqtt.connection import Protocol, Server
 from orderwire.bridges.mqtt.names import pattern_of
-from orderwire.bridges.mqtt.retained import random_client_id
+from orderwire.bridges.mqtt.retained import QUEUE_DEFAULT, random_client_id
 from orderwire.bridges.mqtt.sessions import Sessions
 from orderwire.cli.bridge.config import BridgeCommand
 from orderwire.cli.bridge.running import Flow, carries_topics, run_bridge
@@ -115,6 +115,15 @@ def _tls_context(ca: Path | None, cert: Path | None, key: Path | None) -> ssl.SS
     "overlapping --in. Otherwise there is no session.",
 )
 @click.option(
+    "--mqtt-queue",
+    type=click.IntRange(0),
+    default=QUEUE_DEFAULT,
+    show_default=True,
+    metavar="N",
+    help="Messages that the server queues for the bridge, in Mosquitto max_queued_messages; 0 is "
+    "no limit. A restart with a shorter backlog is no gap.",
+)
+@click.option(
     "--retain",
     multiple=True,
     metavar="PATTERN",
@@ -149,6 +158,7 @@ def command(
     origin: str | None,
     retain: tuple[str, ...] = (),
     max_age_ms: int = 0,
+    mqtt_queue: int = QUEUE_DEFAULT,
 ) -> None:
     """Exchange topics with an MQTT server.
 
@@ -200,6 +210,7 @@ def command(
             sessions=sessions,
             max_age_s=max_age_ms / 1_000,
             destination=f"{joining.brokers or joining.address} {flow.prefix} {flow.kafka_topic}",
+            queue_size=mqtt_queue,
         )
 
     gc.set_threshold(_YOUNG_OBJECTS)

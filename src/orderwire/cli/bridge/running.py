@@ -17,6 +17,7 @@ from orderwire.aio.monitoring.families import Family, Source, by, gauge
 from orderwire.aio.net.deployment import address_from_environment
 from orderwire.aio.net.renewal import Watched
 from orderwire.bridges.adapter import Adapter, Selection
+from orderwire.bridges.host import is_shutting_down
 from orderwire.bridges.inbound import Inbound, shared_pattern
 from orderwire.bridges.outbound import Outbound, send_log
 from orderwire.bridges.report import Report
@@ -257,6 +258,7 @@ def _report_risks(report: Report, joining: Joining, flow: Flow) -> None:
             "log",
             "the --in topics are not logged: give --durability persistent to record them, or "
             "--durability source to deliver them only to live readers",
+            receives=True,
         )
     elif flow.durability != "persistent":
         if joining.brokers and not flow.position:
@@ -268,6 +270,7 @@ def _report_risks(report: Report, joining: Joining, flow: Flow) -> None:
             "spool",
             "the default spool is unusable, so an outage of the log can lose messages: give "
             "--spool DIR, or --no-spool to accept this",
+            receives=True,
         )
 
 
@@ -357,6 +360,8 @@ class _Bridge:
                     except _REJOINED as error:  # caught here, so that closing raises its own
                         self._log_error(error)
                 inbound.complete = not inbound.pending
+                if inbound.complete:
+                    self.report.recording.hand_over()
             except InterruptedError:
                 pass
             except _REJOINED as error:
@@ -373,9 +378,10 @@ class _Bridge:
         _LOG.error("%s%s", error, "" if self._stop.is_set() else "; joining again")
         if isinstance(error, PersistenceError):
             text = "some messages did not reach the log"
-            self.report.drop("in", "not_logged", text, error.unacknowledged)
+            self.report.drop("in", "not_logged", text, error.unacknowledged, is_in_status=True)
             if "recreated" in str(error) and self._flow.position:
-                self.report.gap("--position may have skipped samples of a recreated Kafka topic")
+                text = "--position may have skipped samples of a recreated Kafka topic"
+                self.report.gap(text, reason=None)
 
     def _count_missed(self, dropped: Dropped) -> None:
         """Count the samples of `--out` topics that did not reach the bridge."""
@@ -393,6 +399,8 @@ class _Bridge:
         if isinstance(durability, Persistent):
             durability = self._flow.persistent()
             self.report.recording.begin(participant.start_status(), self._flow.prefix)
+            if (spool := participant.spool) is not None:
+                self.report.recording.take_over(spool.directory, self._adapter.topics_in.patterns)
         order, prefix, patterns = (
             self._order or Fifo(),
             self._flow.prefix,
@@ -415,6 +423,7 @@ class _Bridge:
                 self._outbound.run(),
                 self._outbound.watch(),
                 inbound.keep_flushing(),
+                self.report.watch_pauses(),
                 participant.lost(),
                 self._run_until_finished(inbound, logs),
             )
@@ -470,6 +479,11 @@ class _Bridge:
                 if not inbound.persistent:
                     self.report.drop("in", "slow_reader", str(error), sum(error.counts.values()))
 
+        async def note_shutdown() -> None:
+            await self._stop.wait()
+            if inbound.persistent:
+                self.report.recording.set_at_shutdown(await asyncio.to_thread(is_shutting_down))
+
         async def carry_out() -> None:
             await self._stop.wait()
             for reader in [] if logs else self._readers:
@@ -483,7 +497,9 @@ class _Bridge:
                 send_log(reader, logs[:index], self._adapter, self._stop, self._flow.prefix, stamp)
                 for index, reader in enumerate(logs)
             ]
-            tasks = [*map(asyncio.ensure_future, [carry_in(), carry_out(), *senders])]
+            tasks = [
+                *map(asyncio.ensure_future, [carry_in(), carry_out(), note_shutdown(), *senders])
+            ]
             try:
                 await asyncio.gather(*tasks)
             finally:

@@ -1,17 +1,20 @@
 """Combines status records into the state of each source, whatever their order."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from types import MappingProxyType
+from typing import Any
 
 import msgspec
 
 from orderwire.kernel import NS_PER_S
 from orderwire.persistence.status.claims import believed
 from orderwire.persistence.status.records import Heartbeat, Page, StatusRecord, decode_status
-from orderwire.persistence.status.runs import Run, Source
+from orderwire.persistence.status.runs import Run, Source, renamings
 from orderwire.persistence.status.topics import source_of
 
 RUNS_MAX = 20_000
 """Per Kafka topic. Beyond this, the run that has been inactive for longest is forgotten."""
+_NONE: Mapping[Any, Any] = MappingProxyType({})
 
 
 class TopicStatus(msgspec.Struct):
@@ -54,13 +57,21 @@ class TopicStatus(msgspec.Struct):
         if len(self.runs) > RUNS_MAX:
             del self.runs[next(iter(self.runs))]
 
-    def sources(self, kafka_topic: str) -> list[Source]:
+    def sources(
+        self,
+        kafka_topic: str,
+        retired: Mapping[str, int] = _NONE,
+        renamed: Mapping[int, Run] = _NONE,
+    ) -> list[Source]:
         """Return the sources of this topic, given its name."""
         owner = source_of(kafka_topic)
         by_name: dict[str, list[Run]] = {}
         for run in self.runs.values():
             by_name.setdefault(owner or run.heartbeat.source, []).append(run)
-        return [Source(name, owner is not None, runs) for name, runs in by_name.items()]
+        return [
+            Source(name, owner is not None, runs, retired.get(name), renamed)
+            for name, runs in by_name.items()
+        ]
 
 
 class StatusFold(msgspec.Struct):
@@ -71,6 +82,12 @@ class StatusFold(msgspec.Struct):
     """Records that were skipped."""
     enrolled: frozenset[str] = frozenset()
     """The sources with a reserved Kafka topic. Set it before adding their records."""
+    retired: dict[str, int] = {}
+    """When each retired source was retired, by the brokers' clock."""
+
+    def retire(self, retired: Mapping[str, int]) -> None:
+        """Replace `retired`. Subclasses extend this."""
+        self.retired = dict(retired)
 
     def add(self, kafka_topic: str, offset: int, logged_ms: int, value: bytes | None) -> None:
         """Include a record of a status topic, with its offset and Kafka timestamp."""
@@ -98,7 +115,9 @@ class StatusFold(msgspec.Struct):
 
         A run in the common topic never joins a stable source, even if it has the same name.
         """
+        names = list(self.topics if kafka_topics is None else kafka_topics)
+        renamed = renamings(run for name in names for run in self.topics[name].runs.values())
         sources = []
-        for kafka_topic in self.topics if kafka_topics is None else kafka_topics:
-            sources += self.topics[kafka_topic].sources(kafka_topic)
+        for name in names:
+            sources += self.topics[name].sources(name, self.retired, renamed)
         return sorted(sources, key=lambda source: (source.name, not source.is_stable))

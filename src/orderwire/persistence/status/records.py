@@ -84,6 +84,8 @@ class Drop(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The holes lie between these sequence numbers, inclusive."""
     ongoing: bool = False
     """If so, it lasts until the run's last heartbeat instead of `end_ns`."""
+    is_lower_bound: bool = False
+    """Whether more than `count` may be missing."""
 
 
 class Backlog(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -92,6 +94,21 @@ class Backlog(msgspec.Struct, frozen=True, array_like=True, gc=False):
     samples: _Count = 0
     size_bytes: _Count = 0
     oldest_ns: _Signed | None = None
+
+
+class Continuity(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What a bridge knows about the times before and after a run. The defaults claim nothing."""
+
+    previous: _Count = 0
+    """The run that had its spool before."""
+    missed_nothing: bool = False
+    """Whether the source has shown that no message was lost between that run and this one."""
+    since_boot_ms: _Count | None = None
+    """If the machine has booted since that run, its uptime when this one began."""
+    at_shutdown: bool | None = None
+    """Whether the run stopped because the machine was shutting down, if the system could say."""
+    renamed_from: tuple[_Count, ...] = ()
+    """The last run under each former name of the source."""
 
 
 class Page(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
@@ -131,6 +148,7 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=0):
     """Only in the common topic. Otherwise the Kafka topic names the source."""
     certificate_expiry_ms: _Signed | None = None
     """When the first of its certificates and revocation lists expires, in Unix time."""
+    continuity: Continuity = Continuity()
 
 
 StatusRecord: TypeAlias = Heartbeat | Page

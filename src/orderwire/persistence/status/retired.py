@@ -1,6 +1,6 @@
 """Marks the sources that an operator has retired. Their status records stay, for the lakes.
 
-A record's key is the source's name. It hides the runs whose last heartbeats were logged before it.
+A record's key is the source's name. It ends the runs whose last heartbeats were logged before it.
 """
 
 RETIRED_TOPIC = "_orderwire_retired"

@@ -1,6 +1,6 @@
 """What status records show about a run, and about a source across its runs."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from itertools import product, starmap
 from typing import NamedTuple
 
@@ -15,6 +15,8 @@ MISSED_HEARTBEATS = 2
 """A run is offline once its last heartbeat is older than this many intervals."""
 REPLACED_RUNS_KEPT = 2
 """A source's latest replaced runs are not yet `past`, because they may only have been offline."""
+BOOT_MS = 300_000
+"""A bridge that starts later after a boot has left the time since that boot unknown."""
 _CLOCK_STEP_MS = 60_000
 _ANONYMOUS = Identity("")
 
@@ -83,6 +85,11 @@ class Run(msgspec.Struct):
         deadline_ms = self.logged_ms + MISSED_HEARTBEATS * self.heartbeat.interval_ms
         return self.heartbeat.state == "running" and now_ms <= deadline_ms
 
+    @property
+    def is_switched_off(self) -> bool:
+        """Whether it has stopped in order, together with its machine."""
+        return self.heartbeat.state == "stopped" and self.heartbeat.continuity.at_shutdown is True
+
     def streams(self) -> list[StreamStatus]:
         """Return its own and its inherited streams, as it has reported them."""
         return [stream for page in self.pages.values() for stream in page.streams]
@@ -106,6 +113,10 @@ class Run(msgspec.Struct):
                 drops.append(replace(drop, before=before, count=total - before))
         return sorted(drops, key=lambda drop: drop.start_ns)
 
+    def undercounts(self, drop: Drop) -> bool:
+        """Return whether a count is a lower bound. Release 0.5.0 does not mark Sparkplug's."""
+        return drop.is_lower_bound or (self.identity.kind, drop.reason) == ("mqtt", "lost")
+
 
 class Uncovered(NamedTuple):
     """An interval that no status covers, after a run. It concerns that run's topics."""
@@ -116,12 +127,23 @@ class Uncovered(NamedTuple):
     """`None` while the run has no successor."""
     reason: str
     """`killed`, `stopped`, `status_missing`, or `running` for the time since the last heartbeat."""
+    excuse: str | None = None
+    """Why nothing was to be recorded: `shutdown` or `retired`."""
 
 
 class Source:
     """The runs with one name. Several can be concurrent, such as two bridges with one prefix."""
 
-    def __init__(self, name: str, is_stable: bool, runs: Iterable[Run]) -> None:
+    def __init__(
+        self,
+        name: str,
+        is_stable: bool,
+        runs: Iterable[Run],
+        retired_ms: int | None = None,
+        renamed: Mapping[int, Run] | None = None,
+    ) -> None:
+        """`retired_ms` is on the brokers' clock. `renamed` is the result of `renamings`."""
+        self._retired_ms, self._renamed = retired_ms, renamed or {}
         self.name = name
         self.is_stable = is_stable
         """Whether it has its own Kafka topic. Otherwise ACLs do not protect its name."""
@@ -140,6 +162,18 @@ class Source:
         """The runs that a long-running reader need not hold. Few of them ever report again."""
         return [run for run in self.runs if run.id in self.successors][:-REPLACED_RUNS_KEPT]
 
+    @property
+    def has_ended(self) -> bool:
+        """Whether it was retired or renamed, and has not reported since."""
+        return all(self._is_retired(run) or run.id in self._renamed for run in self.current)
+
+    def _is_retired(self, run: Run) -> bool:
+        """Return whether it was the last run before the source was retired."""
+        if self._retired_ms is None or run.logged_ms > self._retired_ms:
+            return False
+        successor = self.successors.get(run.id)
+        return successor is None or _started_ms(successor) > self._retired_ms
+
     def streams(self) -> dict[int, StreamStatus]:
         """Return each stream's state across all runs, by id.
 
@@ -152,6 +186,7 @@ class Source:
             is_replaced = successor is not None and (
                 successor.confirmed_ns is not None or successor.id in self.successors
             )
+            is_replaced |= successor is None and self._is_retired(run)
             for reported in run.streams():
                 stream = reported
                 if (earlier := streams.get(stream.id)) is not None:
@@ -170,7 +205,7 @@ class Source:
         """Return the intervals after its runs. A stopped application has none: it has no input."""
         intervals = []
         for run in self.runs:
-            successor = self.successors.get(run.id)
+            successor = self.successors.get(run.id) or self._renamed.get(run.id)
             is_replaced = successor is not None
             while run.identity.kind and successor is not None and not successor.identity.kind:
                 successor = self.successors.get(successor.id)  # it has only uploaded the spool
@@ -181,11 +216,44 @@ class Source:
                 reason = "status_missing"
             elif reason == "stopped" and not run.identity.kind:
                 continue
-            if successor is None:
-                intervals.append(Uncovered(run, run.covered_ns, None, reason))
+            if self._is_retired(run):
+                intervals.append(self._until_retirement(run, reason))
+            elif successor is None:
+                excuse = "shutdown" if reason == "stopped" and run.is_switched_off else None
+                intervals.append(Uncovered(run, run.covered_ns, None, reason, excuse))
             else:
-                intervals.append(Uncovered(run, *_downtime(run, successor), reason))
+                intervals += _between(run, successor, reason)
         return intervals
+
+    def _until_retirement(self, run: Run, reason: str) -> Uncovered:
+        assert self._retired_ms is not None
+        retired_ns = _clamped((self._retired_ms + _clock_offset_ms(run)) * NS_PER_MS)
+        excuse = "retired" if reason == "stopped" else None
+        return Uncovered(run, run.covered_ns, max(run.covered_ns, retired_ns), reason, excuse)
+
+
+def renamings(runs: Iterable[Run]) -> dict[int, Run]:
+    """Map the last run under each former name to the earliest of these that continues it."""
+    continuing = [run for run in runs if run.heartbeat.continuity.renamed_from]
+    continuing.sort(key=lambda run: run.logged_ms, reverse=True)
+    return {former: run for run in continuing for former in run.heartbeat.continuity.renamed_from}
+
+
+def _between(run: Run, successor: Run, reason: str) -> list[Uncovered]:
+    """Judge a downtime. It is unknown unless both runs show otherwise."""
+    start_ns, end_ns = _downtime(run, successor)
+    whole, continuity = Uncovered(run, start_ns, end_ns, reason), successor.heartbeat.continuity
+    if reason != "stopped" or continuity.previous != run.id:
+        return [whole]
+    if continuity.missed_nothing:
+        return []
+    # In a container, the boot is all that shows a shutdown.
+    if continuity.since_boot_ms is None or run.heartbeat.continuity.at_shutdown is False:
+        return [whole]
+    if continuity.since_boot_ms <= BOOT_MS:
+        return [whole._replace(excuse="shutdown")]
+    booted_ns = max(start_ns, end_ns - continuity.since_boot_ms * NS_PER_MS)
+    return [whole._replace(end_ns=booted_ns, excuse="shutdown"), whole._replace(start_ns=booted_ns)]
 
 
 def _downtime(run: Run, successor: Run) -> tuple[int, int]:
@@ -239,8 +307,11 @@ def _replaces(later: Run, earlier: Run) -> bool:
 
 def _starts_after(later: Run, earlier: Run) -> bool:
     """Each run's clock may be wrong, so the brokers' clock decides if the two disagree."""
-    heartbeat = later.heartbeat
-    if heartbeat.started_ns >= earlier.heartbeat.time_ns:
+    if later.heartbeat.started_ns >= earlier.heartbeat.time_ns:
         return True
-    duration_ms = (heartbeat.time_ns - heartbeat.started_ns) // NS_PER_MS
-    return later.logged_ms - duration_ms > earlier.logged_ms
+    return _started_ms(later) > earlier.logged_ms
+
+
+def _started_ms(run: Run) -> int:
+    """Return the latest time of the brokers' clock at which a run can have started."""
+    return run.logged_ms - (run.heartbeat.time_ns - run.heartbeat.started_ns) // NS_PER_MS

@@ -85,4 +85,5 @@ def _joined(earlier: Drop, later: Drop) -> Drop:
         count=None if earlier.count is None else earlier.count + (later.count or 0),
         last=max(earlier.last, later.last),
         ongoing=later.ongoing,
+        is_lower_bound=earlier.is_lower_bound or later.is_lower_bound,
     )

@@ -15,7 +15,7 @@ from orderwire.participant.persistent.status.drops import DropLog
 from orderwire.participant.persistent.status.pages import Snapshot
 from orderwire.participant.persistent.status.streams import StreamTable, Totals
 from orderwire.participant.wall_time import WallTime
-from orderwire.persistence.status.records import Backlog, Heartbeat, Identity, Page
+from orderwire.persistence.status.records import Backlog, Continuity, Heartbeat, Identity, Page
 from orderwire.persistence.status.topics import COMMON_TOPIC, status_topic
 
 _GENERATED_NAME = re.compile(r"^cli-\d+|[0-9a-f]{8}")
@@ -44,31 +44,32 @@ class RunStatus:
         self.streams = StreamTable(self.drops, is_bridge=role is not None)
         self.accounted_ns: Callable[[], int] = self.now_ns
         """Returns the time before which all input has been written or reported as dropped."""
+        self.continuity = self._reported_continuity = Continuity()
         self._wall = wall
-        self._id = secrets.randbits(63)
+        self.id = secrets.randbits(63)
         self._serial = 0
         self._origin_ns = self._present_origin_ns()
         self._totals = Totals(0, 0, None, None)
         identity = Identity(participant, spool=0 if spool is None else _path_hash(spool))
         if role is None:
-            self._source = participant
+            self.source = participant
             is_stable = spool is not None and not _GENERATED_NAME.search(participant)
         else:
-            self._source, is_stable = role.prefix or participant, True
+            self.source, is_stable = role.prefix or participant, True
             identity = replace(
                 identity, kind=role.kind, patterns=role.patterns, kafka_topic=role.kafka_topic
             )
-        self._kafka_topic = status_topic(self._source) if is_stable else COMMON_TOPIC
-        self._pages = {0: Page(self._id, 1, 0, identity=identity)}
+        self._kafka_topic = status_topic(self.source) if is_stable else COMMON_TOPIC
+        self._pages = {0: Page(self.id, 1, 0, identity=identity)}
 
     def use_login(self, login: str | None) -> None:
         """Make `fleet/r1@CERTIFICATE` report as the enrolled robot `fleet/r1`, if that is its user.
 
         A certificate's name has no slash, so a participant with one cannot have the robot's name.
         """
-        name, _, _ = self._source.rpartition("@")
+        name, _, _ = self.source.rpartition("@")
         if name == login and "/" in name and self._kafka_topic != COMMON_TOPIC:
-            self._source, self._kafka_topic = name, status_topic(name)
+            self.source, self._kafka_topic = name, status_topic(name)
 
     def monotonic_ns(self, record_ns: int) -> int:
         """Convert a record time."""
@@ -84,10 +85,13 @@ class RunStatus:
         self._totals = self.streams.update(self._origin_ns)
         for index, streams in self.streams.slots.take_changes():
             number = 2 * index + 1
-            pages[number] = Page(self._id, serial, number, streams=streams)
+            pages[number] = Page(self.id, serial, number, streams=streams)
         for index, drops in self.drops.slots.take_changes():
             number = 2 * index + 2
-            pages[number] = Page(self._id, serial, number, drops=drops)
+            pages[number] = Page(self.id, serial, number, drops=drops)
+        if self.continuity != self._reported_continuity:
+            self._reported_continuity = self.continuity
+            return True
         return totals != self._totals or any(page.serial == serial for page in pages.values())
 
     def snapshot(
@@ -108,7 +112,7 @@ class RunStatus:
         expiry_ms = None if certificate_expiry_s is None else round(1_000 * certificate_expiry_s)
         pages = tuple(self._pages.values())
         heartbeat = Heartbeat(
-            run=self._id,
+            run=self.id,
             serial=self._serial,
             state="stopped" if interval_s is None else "running",
             started_ns=self.started_ns,
@@ -119,8 +123,9 @@ class RunStatus:
             written=totals.written,
             backlog=Backlog(totals.waiting, backlog_bytes, totals.oldest_waiting_ns),
             clock_offset_ms=offset_ms,
-            source=self._source if self._kafka_topic == COMMON_TOPIC else "",
+            source=self.source if self._kafka_topic == COMMON_TOPIC else "",
             certificate_expiry_ms=expiry_ms,
+            continuity=self.continuity,
         )
         boot = self._wall.clock.boot_id
         return Snapshot(self._kafka_topic, heartbeat, pages, boot, self._origin_ns)
