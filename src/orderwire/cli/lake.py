@@ -11,7 +11,7 @@ from deltalake.exceptions import DeltaError
 from pyarrow import ArrowException
 from rich.table import Table
 
-from orderwire.cli.incidents import gaps
+from orderwire.cli.incidents import explain, gaps
 from orderwire.cli.options.paths import StoragePath
 from orderwire.cli.options.spark import JSON
 from orderwire.cli.options.times import TIME_HELP, time_ns
@@ -41,6 +41,7 @@ def command() -> None:
 
 
 command.add_command(gaps.command)
+command.add_command(explain.command)
 command.add_command(sql.command)
 
 

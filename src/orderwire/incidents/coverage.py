@@ -31,14 +31,15 @@ def beyond_sources(report: GapReport, start_ns: int | None, end_ns: int | None) 
     bridge that first started after the window was not part of the fleet yet.
     """
     offline = _offline(report, end_ns)
+    switched_off = {gap.source for gap in report.gaps if _is_switched_off(gap)}
     gaps = []
     for each in _recorded(report.coverage):
-        for gap in _outside([each], start_ns, end_ns):
+        silent_until_ns = report.as_of_ns if each.source in switched_off else None
+        for gap in _outside([each], start_ns, end_ns, silent_until_ns):
             if gap.reason == BEFORE:
                 matters = each.is_bridge and gap.end_ns == each.start_ns
             else:
-                has_input = each.is_bridge or not each.has_stopped
-                matters = has_input and each.source not in offline
+                matters = _has_input(each) and each.source not in offline
             if matters:
                 gaps.append(gap)
     return gaps
@@ -60,12 +61,22 @@ def beyond_account(report: GapReport, start_ns: int | None, end_ns: int | None) 
 def _beyond_table(report: GapReport, start_ns: int | None, end_ns: int | None) -> list[Gap]:
     gaps = beyond_sources(report, start_ns, end_ns)
     reported = {gap.reason for gap in gaps}
-    if _offline(report, end_ns):
+    if _offline(report, end_ns) or all(each.has_ended for each in report.coverage):
         reported.add(AFTER)
-    # Stopped applications are known to have been silent until the status was last read.
-    silent_until_ns = report.as_of_ns if all(it.has_stopped for it in report.coverage) else None
+    # Such sources are known to have been silent until the status was last read.
+    switched_off = {gap.source for gap in report.gaps if _is_switched_off(gap)}
+    is_silent = all(it.source in switched_off or not _has_input(it) for it in report.coverage)
+    silent_until_ns = report.as_of_ns if is_silent else None
     outside = _outside(report.coverage, start_ns, end_ns, silent_until_ns)
     return gaps + [gap for gap in outside if gap.reason not in reported]
+
+
+def _has_input(coverage: Coverage) -> bool:
+    return not coverage.has_ended and (coverage.is_bridge or not coverage.has_stopped)
+
+
+def _is_switched_off(gap: Gap) -> bool:
+    return gap.state == "stopped" and gap.end_ns is None
 
 
 def _offline(report: GapReport, end_ns: int | None) -> set[str]:

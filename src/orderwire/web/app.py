@@ -25,6 +25,7 @@ from orderwire.schemas import Schema, SchemaError
 from orderwire.web.causality import Search, read_causality
 from orderwire.web.client import Brokers
 from orderwire.web.cluster import Cluster, read_settings
+from orderwire.web.fleet.lakes import Lakes, lake_families
 from orderwire.web.fleet.metrics import fleet_families
 from orderwire.web.fleet.watch import Fleet
 from orderwire.web.following import Follower, Following
@@ -187,6 +188,7 @@ class Console:
         self._reading = ThreadPoolExecutor(READERS_MAX)
         self._auditing = ThreadPoolExecutor(1)  # Matplotlib's settings are global
         self._tables = Tables(settings.lakes, self._may_see_tables)
+        self._lakes, self._no_lakes = Poller(Lakes(settings.lakes)), Poller(Lakes(()))
         plotly, cached = _plotly(), {"Cache-Control": "private, max-age=3600"}
         self.app = Starlette(
             routes=[
@@ -221,14 +223,15 @@ class Console:
         self._tables.close()
         if self._gauges is not None:
             self._gauges.stop()
-        pollers = self._participants, *self._pollers.values()
+        pollers = self._participants, self._lakes, self._no_lakes, *self._pollers.values()
         await asyncio.gather(self._follower.close(), *(each.close() for each in pollers))
 
     def watch_fleet(self, user: str | None) -> Callable[[], list[Family]]:
         """Internal: keep reading the fleet's state as this user, and return its metrics' probe."""
         poller = self._poller("fleet", user)
         poller.keep_polling()
-        return lambda: fleet_families(poller.snapshot)
+        self._lakes.keep_polling()
+        return lambda: [*fleet_families(poller.snapshot), *lake_families(self._lakes.snapshot)]
 
     def watch_gauges(
         self, user: str | None, selection: GaugeSelection, series_max: int, path: Path | None
@@ -267,6 +270,8 @@ class Console:
     def _poller(self, source: str, user: str | None) -> Poller:
         if source == "live":
             return self._participants
+        if source == "lakes":
+            return self._lakes if self._may_see_tables(user) else self._no_lakes
         if source not in _FROM_BROKERS:
             raise HTTPException(404)
         key = source, self._principal(user)

@@ -19,6 +19,7 @@ from web_harness.fleet import Uplink
 
 from orderwire.cli.main import main
 from orderwire.persistence.ingest_groups import GROUP_PREFIX, Heartbeat
+from orderwire.pipeline import Lake, find_gaps
 
 pytestmark = pytest.mark.extended
 
@@ -137,6 +138,7 @@ def test_an_outage_a_restart_and_a_killed_ingest_in_the_browser(stack, tmp_path)
     until(lambda: Scrape(site.up["http"])("partition_high_watermark", topic="fleet") == 90)
     until(lambda: Scrape(site.up["http"])("consumer_lag", topic="fleet") == 0)
     expect(cell("Ingests", "lake", "State")).to_have_text("running")
+    until(lambda: any(gap.state == "lost" for gap in find_gaps(Lake(tmp_path / "lake")).gaps))
 
     ingest.kill()
     uplink.cut()
@@ -147,13 +149,14 @@ def test_an_outage_a_restart_and_a_killed_ingest_in_the_browser(stack, tmp_path)
     site.lose("r2/camera")
     expect(cell("Sources", "fleet/r2", "State")).to_contain_text("offline")
     assert site.metric("backlog_age_seconds", source="fleet/r2") > 5
-    with console(f"--brokers={site.up['brokers']}") as restarted:
+    with console(f"--brokers={site.up['brokers']}", f"--lake={tmp_path / 'lake'}") as restarted:
         page.goto(restarted.url + "#fleet")
         expect(cell("Sources", "fleet/", "State")).to_contain_text(["offline", "online", "online"])
         expect(cell("Sources", "fleet/", "Total")).to_have_text(["30", "35", "35"])
         expect(cell("Losses", "killed", "Source")).to_have_text("fleet/r3")
         expect(cell("Ingests", "lake", "State")).to_contain_text("dead")
         expect(cell("Ingests", "lake", "Lag in records")).to_have_text("10")
+        expect(cell("Unexplained gaps in the lake", "fleet/r1", "Lost samples")).to_have_text("1")
         uplink.restore()
         expect(cell("Sources", "fleet/", "Total")).to_have_text(["35"] * 3)
         expect(cell("Losses", "fleet/r2/r2/camera", "Samples")).to_have_text("1")

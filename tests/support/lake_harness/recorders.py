@@ -9,6 +9,7 @@ from confluent_kafka.admin import NewTopic
 from orderwire.persistence.names import kafka_name
 from orderwire.persistence.records import RecordHeader, Spread, SpreadHeader, encode_header
 from orderwire.persistence.status.records import (
+    Continuity,
     Heartbeat,
     Identity,
     Page,
@@ -55,16 +56,20 @@ class Recorder:
         self.kafka_topic = f"{plant.site}.all" if shared else kafka_name(self.topic)
         if shared:
             self.topic = f"{self.source}/** in {self.kafka_topic}"
-        self._create(self.kafka_topic, partitions, config or {})
+        self.create(self.kafka_topic, partitions, config or {})
 
-    def _create(self, topic, partitions, config):
+    def create(self, topic, partitions, config):
         if topic not in self.plant.topics:
             new = NewTopic(topic, partitions, 1, config={"retention.ms": "-1", **config})
             self.plant.admin.create_topics([new])[topic].result(30)
             self.plant.producer.list_topics(topic, 30)
             self.plant.logs[topic, 0] = []
 
-    def write(self, *numbers, value=None, partition=0, sensor="heat", dds=None):
+    def write(self, *numbers, **options):
+        self.send(*numbers, **options)
+        assert self.plant.producer.flush(30) == 0
+
+    def send(self, *numbers, value=None, partition=0, sensor="heat", dds=None):
         """`dds` is the DDS writer's number of the first of these samples."""
         producer = self.plant.producer
         for number in numbers:
@@ -79,7 +84,6 @@ class Recorder:
             key = f"{self.source}/{sensor}" if self.shared else str(number % 2)
             payload = value or json.dumps({"n": number})
             producer.produce(self.kafka_topic, payload, key, partition, headers=headers)
-        assert producer.flush(30) == 0
 
     def progress(self, last, acknowledged=None):
         done = last if acknowledged is None else acknowledged
@@ -87,7 +91,15 @@ class Recorder:
         return StreamStatus(self.stream, self.topic, self.kafka_topic, last, done, last, *times)
 
     def announce(
-        self, last, acknowledged=None, *, state="running", drops=(), others=(), interval_ms=10**12
+        self,
+        last,
+        acknowledged=None,
+        *,
+        state="running",
+        drops=(),
+        others=(),
+        interval_ms=10**12,
+        **continuity,
     ):
         self.serial += 1
         shared = self.kafka_topic if self.shared else ""
@@ -96,9 +108,15 @@ class Recorder:
         page = Page(self.stream, self.serial, 0, streams, tuple(drops), identity)
         times = at(self.began), at(self.began + last)
         beat = Heartbeat(
-            self.stream, self.serial, state, *times, self.serial, interval_ms=interval_ms
+            self.stream,
+            self.serial,
+            state,
+            *times,
+            self.serial,
+            interval_ms=interval_ms,
+            continuity=Continuity(**continuity),
         )
-        self._create(topic := status_topic(self.source), 1, {})
+        self.create(topic := status_topic(self.source), 1, {})
         for record in (page, beat):
             self.plant.producer.produce(topic, encode_status(record), status_key(record), 0)
         assert self.plant.producer.flush(30) == 0

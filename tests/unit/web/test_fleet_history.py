@@ -83,7 +83,7 @@ def test_retiring_a_source_also_hides_its_totals():
     console.append(*range(20))
     console.poll()
     first_offset = len(console.log)
-    console.roster.retire({"fleet/r1": NOW + first_offset - 1})
+    console.roster.fold.retire({"fleet/r1": NOW + first_offset - 1})
     console.append(*range(20, 30))
     console.poll()
     console.poll()

@@ -4,7 +4,7 @@ import pytest
 from web_harness.fleet import status_records
 
 from orderwire.persistence.status.clock import BrokerClock
-from orderwire.persistence.status.records import Backlog, Drop, encode_status
+from orderwire.persistence.status.records import Backlog, Continuity, Drop, encode_status
 from orderwire.persistence.status.topics import COMMON_TOPIC, status_topic
 from orderwire.web.fleet.metrics import fleet_families
 from orderwire.web.fleet.roster import FINISHED_MAX, UNSTABLE_MAX, Roster
@@ -88,8 +88,8 @@ def test_retiring_hides_only_what_has_not_reported_since():
     log(roster := Roster(), NOW, kind="mqtt")
     log(roster, NOW + 50_000, run=2)
     assert row_at(roster, NOW + 50_000, "state") == ("partly offline",)
-    roster.retire({"fleet/r1": NOW + 51_000})
-    roster.update([])
+    roster.fold.retire({"fleet/r1": NOW + 51_000})
+    roster.update([ROBOT])
     assert roster.rows(NOW + 52_000) == []
     log(roster, NOW + 53_000, run=2, serial=2)
     assert row_at(roster, NOW + 53_000, "state", "kinds") == ("online", ["ros2"])
@@ -134,3 +134,10 @@ def test_short_lived_sources_neither_pile_up_nor_displace_a_robot():
     roster.update([COMMON_TOPIC])
     names = [row["source"] for row in roster.rows(NOW + YEAR_MS)]
     assert (len(names), names[0]) == (UNSTABLE_MAX + 1, "fleet/r1")
+
+
+def test_a_renamed_source_has_one_row():
+    log(roster := Roster(), NOW, state="stopped")
+    link = Continuity(previous=1, renamed_from=(1,))
+    log(roster, NOW + 70_000, run=2, topic=status_topic("fleet/new"), continuity=link)
+    assert row_at(roster, NOW + 70_000, "source") == ("fleet/new",)

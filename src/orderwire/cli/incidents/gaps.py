@@ -17,6 +17,7 @@ from orderwire.cli.options.times import TIME_HELP, check_window, time_ns, time_t
 from orderwire.cli.output import EXIT_FAILED, emit, emit_json, progress
 from orderwire.incidents.coverage import beyond_account, unknown
 from orderwire.kernel import OrderwireError
+from orderwire.pipeline.account.explanations import EXPLANATIONS, explained
 from orderwire.pipeline.account.filters import select
 from orderwire.pipeline.account.lakes import find_gaps
 from orderwire.pipeline.account.report import Coverage, GapReport
@@ -25,10 +26,7 @@ from orderwire.pipeline.source.names import has_wildcard
 from orderwire.report.timeline import timeline_page
 
 _NAMES_SHOWN = 5
-
-
-@click.command("gaps")
-@click.option(
+LAKE = click.option(
     "--lake",
     "location",
     default="lake",
@@ -36,6 +34,10 @@ _NAMES_SHOWN = 5
     type=StoragePath(file_okay=False),
     help="Folder or s3:// URL of the lake.",
 )
+
+
+@click.command("gaps")
+@LAKE
 @click.option(
     "--source",
     "sources",
@@ -72,8 +74,9 @@ def command(
 ) -> None:
     """List what was published but is not in the tables. Needs no Java.
 
-    Exits with status 1 if anything selected is lost or unknown. A source, topic or time that the
-    lake has no account of is unknown.
+    Exits with status 1 if anything selected is lost, unknown or duplicated, unless `orderwire lake
+    explain` has a reason for it. A source, topic or time that the lake has no account of is
+    unknown.
 
     Example: orderwire lake gaps --lake lake --source fleet/r1 --start 2026-01-31T09:30
     """
@@ -96,7 +99,7 @@ def command(
         if report.gaps:
             emit(gap_table(report.gaps))
         emit(_summary(report))
-    if report.has_losses:
+    if report.has_failures:
         raise SystemExit(EXIT_FAILED)
 
 
@@ -120,7 +123,7 @@ def _selected(
         added += beyond_account(part, start_ns, end_ns)
         if _is_empty(part):
             added.append(unknown(source, "**", start_ns, end_ns, "no_account"))
-            known = _some({each.source for each in whole().coverage})
+            known = some_names({each.source for each in whole().coverage})
             warnings.append(f"--source {source!r} selects nothing; the sources are: {known}")
     for topic in topics:
         part = select(found, topics=topic)
@@ -128,11 +131,11 @@ def _selected(
         names = {each.topic for each in part.coverage}
         if _is_empty(part):
             added.append(unknown("", topic, start_ns, end_ns, "no_account"))
-            known = _some({each.topic for each in whole().coverage})
+            known = some_names({each.topic for each in whole().coverage})
             warnings.append(f"--topic {topic!r} selects nothing; the topics are: {known}")
         elif names and all(map(has_wildcard, names)) and not has_wildcard(topic):
             warnings.append(
-                f"the account covers {_some(names)} as a whole, and does not show whether "
+                f"the account covers {some_names(names)} as a whole, and does not show whether "
                 f"{topic!r} was ever published"
             )
     if not (sources or topics):
@@ -142,15 +145,19 @@ def _selected(
         gaps.append(unknown("", "**", start_ns, end_ns, "no_account"))
         warnings.append("the lake has no account; an ingest of topics starts one")
     if plain := {each.topic for each in report.coverage if each.rows and not each.source}:
-        warnings.append(f"the account of plain Kafka records begins at the log: {_some(plain)}")
-    return msgspec.structs.replace(report, gaps=tuple(gaps), warnings=tuple(warnings))
+        warnings.append(
+            f"the account of plain Kafka records begins at the log: {some_names(plain)}"
+        )
+    report = msgspec.structs.replace(report, gaps=tuple(gaps), warnings=tuple(warnings))
+    return explained(report, EXPLANATIONS.load(lake).values(), start_ns, end_ns)
 
 
 def _is_empty(report: GapReport) -> bool:
     return not (report.coverage or report.gaps)
 
 
-def _some(names: set[str]) -> str:
+def some_names(names: set[str]) -> str:
+    """List a few names for a message."""
     listed = sorted(names - {""})
     text = ", ".join(listed[:_NAMES_SHOWN]) or "none"
     return text + (f" and {len(listed) - _NAMES_SHOWN:,} more" if listed[_NAMES_SHOWN:] else "")
@@ -158,6 +165,10 @@ def _some(names: set[str]) -> str:
 
 def _summary(report: GapReport) -> str:
     verdict = f"Incomplete ({gap_totals(report.gaps)})." if report.gaps else "No gaps."
+    if not report.has_failures and any(
+        it.explanation or it.state == "stopped" for it in report.gaps
+    ):
+        verdict += " Nothing is unexplained."
     times = [at for it in report.coverage for at in (it.start_ns, it.end_ns) if at is not None]
     if not times:
         return verdict

@@ -6,15 +6,18 @@ from typing import Any
 
 from orderwire.cli.options.times import time_text
 from orderwire.cli.output import escape_controls
-from orderwire.pipeline.account.report import Gap
+from orderwire.pipeline.account.report import Explanation, Gap
 
 LINES_MAX = 200
 _COLUMNS = ("source", "topic", "start", "end", "state", "count", "reason")
+_OPTIONAL = ("table", "backfilled", "explanation")
 _WORST_FIRST = {
     "lost": "lost samples",
     "unknown": "unknown intervals",
+    "duplicate": "duplicates",
     "dead_letter": "dead letters",
     "pending": "pending samples",
+    "stopped": "orderly stops",
 }
 
 
@@ -28,6 +31,21 @@ def gap_json(gap: Gap) -> dict[str, Any]:
         "state": gap.state,
         "count": gap.count,
         "reason": gap.reason,
+        "is_lower_bound": gap.is_lower_bound,
+        "backfilled": gap.backfilled,
+        "explanation": gap.explanation and explanation_json(gap.explanation),
+    }
+
+
+def explanation_json(explanation: Explanation) -> dict[str, Any]:
+    """Return the value of a gap's key `explanation`."""
+    return {
+        "id": explanation.id,
+        "source": explanation.source,
+        "start": time_text(explanation.start_ns),
+        "end": time_text(explanation.end_ns, round_up=True),
+        "reason": explanation.reason,
+        "entered": time_text(explanation.entered_ns),
     }
 
 
@@ -36,19 +54,35 @@ def gap_totals(gaps: Sequence[Gap]) -> str:
     totals = Counter[str]()
     for gap in gaps:
         totals[gap.state] += 1 if gap.count is None else gap.count
+    bounded = {gap.state for gap in gaps if gap.is_lower_bound}
+    labels = dict(_WORST_FIRST)
+    if any(gap.state == "duplicate" and gap.count is None for gap in gaps):
+        totals["duplicate"] = sum(gap.state == "duplicate" for gap in gaps)
+        labels["duplicate"] = "intervals with duplicates"
     return ", ".join(
-        f"{label}: {totals[state]:,}" for state, label in _WORST_FIRST.items() if state in totals
+        f"{label}: {'at least ' if state in bounded else ''}{totals[state]:,}"
+        for state, label in labels.items()
+        if state in totals
     )
+
+
+def _cells(gap: Gap) -> dict[str, Any]:
+    cells = gap_json(gap) | {"table": gap.table, "backfilled": " ".join(gap.backfilled)}
+    if gap.is_lower_bound:
+        cells["count"] = f">={gap.count}"
+    if entry := cells["explanation"]:
+        cells["explanation"] = f"{entry['reason']} ({entry['id']}, {entry['entered']})"
+    return cells
 
 
 def gap_table(gaps: Sequence[Gap]) -> str:
     """Return aligned lines, the worst gaps first. No cell wraps, so that times can be copied."""
     states = list(_WORST_FIRST)
-    shown = sorted(gaps, key=lambda gap: states.index(gap.state))[:LINES_MAX]
-    columns = (*_COLUMNS, "table") if any(gap.table for gap in shown) else _COLUMNS
-    rows = [list(columns)]
-    for gap in shown:
-        values = gap_json(gap) | {"table": gap.table}
+    shown = sorted(gaps, key=lambda gap: (not gap.is_failure, states.index(gap.state)))[:LINES_MAX]
+    cells = [_cells(gap) for gap in shown]
+    columns = [*_COLUMNS, *(name for name in _OPTIONAL if any(each[name] for each in cells))]
+    rows = [columns]
+    for values in cells:
         rows.append([escape_controls(str(values[name] or "-")) for name in columns])
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]

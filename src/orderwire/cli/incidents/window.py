@@ -54,7 +54,7 @@ def save_window(
     finally:
         signal.signal(signal.SIGTERM, on_terminate)
     _report(file, request, excerpt, saved, as_json=as_json)
-    return EXIT_FAILED if excerpt.gaps else EXIT_GOOD
+    return EXIT_FAILED if any(gap.state != "stopped" for gap in excerpt.gaps) else EXIT_GOOD
 
 
 def _check(path: Path, request: Request) -> None:

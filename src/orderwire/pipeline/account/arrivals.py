@@ -68,8 +68,11 @@ class Arrivals(NamedTuple):
 NOTHING = Arrivals.of({})
 
 
-def union(parts: Iterable[Arrivals]) -> Arrivals:
-    """Sort the spans of each series, and join those that overlap or touch."""
+def union(parts: Iterable[Arrivals], *, marks_repeats: bool = False) -> Arrivals:
+    """Sort the spans of each series, and join those that overlap or touch.
+
+    With `marks_repeats`, the overlaps of a stream or of plain records become a series `repeated`.
+    """
     if not (filled := [part for part in parts if part.size]):
         return NOTHING
     indexes: dict[Series, int] = {}
@@ -90,7 +93,34 @@ def union(parts: Iterable[Arrivals]) -> Arrivals:
         result[field] = fields[field][by_last[ends]]
     result[SERIES] = owner[starts]
     result[RECORDS] = np.add.reduceat(fields[RECORDS][by_first], starts)
-    return Arrivals(list(indexes), result)
+    joined = Arrivals(list(indexes), result)
+    if not marks_repeats:
+        return joined
+    overlaps = fields[FIRST][by_first[1:]] <= fields[LAST][by_last[:-1]]
+    at = np.flatnonzero(overlaps & (owner[1:] == owner[:-1]))
+    shared = fields.take(by_first[at + 1], axis=1)
+    for field in (LAST, LAST_MS, LAST_OFFSET):
+        shared[field] = fields[field][by_last[at]]
+    shared[SERIES] = owner[at]
+    repeats = _as_repeated(Arrivals(joined.series, shared))
+    return union([joined, repeats]) if repeats.size else joined
+
+
+def repeats_within(batch: Arrivals) -> Arrivals:
+    """Return the series `repeated` for the spans that have more records than numbers."""
+    fields = batch.fields
+    has_repeats = fields[RECORDS] > fields[LAST] - fields[FIRST] + 1
+    return _as_repeated(batch._replace(fields=fields[:, has_repeats]))
+
+
+def _as_repeated(arrivals: Arrivals) -> Arrivals:
+    marks: dict[Series, list[Span]] = {}
+    for series, spans in arrivals.numbers().items():
+        if series.kind == "stream":
+            marks.setdefault(Series("repeated", stream=series.stream), []).extend(spans)
+        elif series.kind == "plain":
+            marks[series._replace(kind="repeated")] = spans
+    return Arrivals.of(marks)
 
 
 def groups(differs: np.ndarray) -> tuple[np.ndarray, np.ndarray]:

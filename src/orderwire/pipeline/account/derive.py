@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from orderwire.kernel import NS_PER_MS
 from orderwire.persistence.status.runs import Source
+from orderwire.pipeline.account.backfills import with_backfills
 from orderwire.pipeline.account.evidence import Evidence, announced_streams
 from orderwire.pipeline.account.publishers import refined
 from orderwire.pipeline.account.report import Coverage, Gap, GapReport
@@ -32,7 +33,13 @@ def derive(evidence: Evidence) -> GapReport:
         account = SourceAccount(source, evidence, since_ms)
         gaps += account.gaps()
         ingested += account.covered()
-    gaps = in_order(g for g in _with_publishers(gaps, evidence, topics) if _matters(g, evidence))
+    gaps, ingested = (
+        _with_publishers(gaps, evidence, topics),
+        _since_upgrades(ingested, evidence.sources),
+    )
+    if evidence.backfills:
+        gaps, ingested = with_backfills(gaps, ingested, evidence)
+    gaps = in_order(gap for gap in gaps if _matters(gap, evidence))
     ingested = [each for each in ingested if not evidence.excludes(each.topic)]
     return GapReport(gaps=tuple(gaps), coverage=_coverage(ingested, gaps, evidence.sources))
 
@@ -40,9 +47,28 @@ def derive(evidence: Evidence) -> GapReport:
 def _matters(gap: Gap, evidence: Evidence) -> bool:
     """Return False for the samples that the tables are not meant to hold."""
     end_ms = NO_TIME if gap.end_ns is None else gap.end_ns // NS_PER_MS
-    if gap.state in ("lost", "unknown") and has_expired(end_ms, evidence.expired_ms):
+    if gap.state not in ("pending", "dead_letter") and has_expired(end_ms, evidence.expired_ms):
         return False
     return not evidence.excludes(gap.topic)
+
+
+def _since_upgrades(ingested: list[Ingested], sources: Sequence[Source]) -> list[Ingested]:
+    """Begin the account of an upgraded source with its status records. Its earlier rows count."""
+    spans = {
+        source.name: (
+            min(run.heartbeat.started_ns for run in source.runs) // NS_PER_MS,
+            max(run.covered_ns for run in source.runs) // NS_PER_MS,
+        )
+        for source in sources
+    }
+    result = []
+    for each in ingested:
+        span = None if each.has_status else spans.get(each.source)
+        if span and max(each.times_ms, default=NO_TIME) <= span[0]:
+            result.append(each._replace(times_ms=span, has_status=True))
+        else:
+            result.append(each)
+    return result
 
 
 def in_order(gaps: Iterable[Gap]) -> list[Gap]:
@@ -99,6 +125,7 @@ def _coverage(
     states: dict[str, set[str]] = defaultdict(set)
     for source in sources:
         states[source.name].update(run.heartbeat.state for run in source.current)
+    continuing = {each.name for each in sources if not each.has_ended}
     counts: dict[tuple[str, str], Counter[str]] = defaultdict(Counter)
     times: dict[tuple[str, str], list[int]] = defaultdict(list)
     reporting, unreported = set(), set()
@@ -112,7 +139,7 @@ def _coverage(
         else:
             unreported.add(key)
     for gap in gaps:
-        if gap.count is not None:
+        if gap.count is not None and gap.state != "duplicate":
             key = gap.source, gap.topic
             counts[key][gap.state] += gap.count
             times[key] += [time for time in (gap.start_ns, gap.end_ns) if time is not None]
@@ -130,6 +157,7 @@ def _coverage(
             has_status=source in reporting and (source, topic) not in unreported,
             is_bridge=source in bridges,
             has_stopped=states[source] == {"stopped"},
+            has_ended=bool(states[source]) and source not in continuing,
         )
         for (source, topic), count in sorted(counts.items())
     )

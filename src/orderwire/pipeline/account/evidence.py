@@ -1,7 +1,7 @@
 """What gaps are derived from."""
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -42,6 +42,21 @@ class Withheld(NamedTuple):
     numbers: Numbers
 
 
+class Backfill(NamedTuple):
+    """One topic of a robot's bag, all of whose messages have a row."""
+
+    source: str
+    topic: str
+    table: str
+    start_ns: int
+    end_ns: int
+    """The time that the whole bag covers, also if this topic was silent."""
+    rows: int
+    """Those that the bag has added."""
+    compared_ns: int
+    """The live rows up to this time were in the table by then, so the bag has not repeated them."""
+
+
 @dataclass(frozen=True, kw_only=True)
 class Evidence:
     """What is known about some Kafka topics. Anything about other topics is ignored."""
@@ -62,6 +77,13 @@ class Evidence:
     """Whether a topic, or all of a pattern, is left out on request."""
     expired_ms: int = 0
     """The tables no longer keep the samples before this time."""
+    backfills: Sequence[Backfill] = ()
+    topic_tables: Collection[str] = ()
+    """The tables with rows, if each has one topic."""
+    has_upserts: bool = False
+    """If so, a record that arrives twice still has one row."""
+    rereads_batches: bool = False
+    """Whether plain records are ingested again after the log was truncated."""
 
 
 class Announced(NamedTuple):
@@ -129,6 +151,6 @@ class Hole(NamedTuple):
             start_ns=start_ns,
             end_ns=end_ns,
             state=self.state,
-            count=None if self.state == "unknown" else self.samples,
+            count=None if self.state == "unknown" else self.samples or None,
             reason=self.reason,
         )

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from orderwire.kernel.names import EMPTY, escape, overlap
 from orderwire.persistence.names import topic_name
-from orderwire.pipeline.account.report import GapReport
+from orderwire.pipeline.account.report import Gap, GapReport
 
 _WILDCARDS = {"+": "*", "#": "**", "*": "*", "**": "**"}
 
@@ -23,7 +23,7 @@ def select(
 ) -> GapReport:
     """Keep what may concern the selection; see `find_gaps`."""
     names = [sources] if isinstance(sources, str) else list(sources)
-    given = [topics] if isinstance(topics, str) else topics
+    given = [topics] if isinstance(topics, str) else list(topics)
     patterns = {spelling for each in given for spelling in _spellings(each)}
 
     @cache
@@ -40,6 +40,10 @@ def select(
     @cache
     def is_theirs(topic: str) -> bool:
         return any(overlap(topic, each.topic) for each in coverage)
+
+    def is_backfilled(gap: Gap) -> bool:
+        closed = {*gap.backfilled, *(it.removeprefix(f"{gap.source}/") for it in gap.backfilled)}
+        return bool(closed and given) and all(closed & _spellings(each) for each in given)
 
     known_sources = {each.source for each in report.coverage if each.source}
     # Otherwise `robot1/imu` would also select the pattern `robot2/**`, as `robot2/robot1/imu`.
@@ -59,6 +63,7 @@ def select(
         for gap in report.gaps
         if gap.overlaps(start_ns, end_ns) and has_topic(gap.source, gap.topic)
         if has_source(gap.source) or (not gap.source and is_theirs(gap.topic))
+        if not is_backfilled(gap)
     ]
     return replace(report, gaps=tuple(gaps), coverage=tuple(coverage))
 

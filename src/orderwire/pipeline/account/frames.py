@@ -1,12 +1,15 @@
 """The gaps of a lake as a DataFrame."""
 
 from functools import partial
+from typing import Any
 
 import msgspec
 import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
 
+from orderwire.pipeline.account.explanations import EXPLANATIONS, explained
 from orderwire.pipeline.account.lakes import combined, table_reports
+from orderwire.pipeline.account.report import Gap
 from orderwire.pipeline.ingestion.jobs import map_tasks
 from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.shipping import prepare_executors
@@ -22,6 +25,8 @@ _COLUMNS = pa.schema(
         ("count", pa.int64()),
         ("reason", pa.string()),
         ("table", pa.string()),
+        ("is_lower_bound", pa.bool_()),
+        ("explanation", pa.string()),
     ]
 )
 
@@ -40,11 +45,17 @@ def gaps(spark: SparkSession, lake: Lake, *, recompute: bool = False) -> DataFra
     """
     prepare_executors(spark)
     run = partial(map_tasks, spark) if hasattr(spark, "_jsc") else map
-    rows = [
-        msgspec.structs.asdict(gap) | {"start": _micros(gap.start_ns), "end": _micros(gap.end_ns)}
-        for gap in combined(table_reports(lake, run, recompute=recompute)).gaps
-    ]
+    report = combined(table_reports(lake, run, recompute=recompute))
+    rows = [_row(gap) for gap in explained(report, EXPLANATIONS.load(lake).values()).gaps]
     return spark.createDataFrame(pa.Table.from_pylist(rows, _COLUMNS))
+
+
+def _row(gap: Gap) -> dict[str, Any]:
+    return msgspec.structs.asdict(gap) | {
+        "start": _micros(gap.start_ns),
+        "end": _micros(gap.end_ns),
+        "explanation": gap.explanation and gap.explanation.reason,
+    }
 
 
 def _micros(time_ns: int | None) -> int | None:

@@ -7,6 +7,8 @@ from time import time_ns
 from msgspec.structs import replace
 
 from orderwire.kernel import NS_PER_MS
+from orderwire.pipeline.account.bag_entries import backfills_of
+from orderwire.pipeline.account.evidence import Backfill
 from orderwire.pipeline.account.scans import DataFile
 from orderwire.pipeline.account.segments import Account
 from orderwire.pipeline.errors import LakeError
@@ -129,6 +131,24 @@ class Holdings:
         for name in names:
             lake.declare(name)
         return [Holdings(Journal(lake, name)) for name in names]
+
+    @property
+    def has_upserts(self) -> bool:
+        """Whether the table keeps one row per key."""
+        return any(state.typed and state.typed.upsert for state in self.states.values())
+
+    @property
+    def topic_tables(self) -> list[str]:
+        """The tables of a fleet, if each has one topic."""
+        fleet = self.record.fleet if self.record else None
+        return [each.table for each in self.members] if fleet and fleet.per == "topic" else []
+
+    @cached_property
+    def backfills(self) -> list[Backfill]:
+        """What bags have added to these tables. A bag always has a table per topic."""
+        if self.topic_tables:
+            return backfills_of(Lake(self.lake.root.parent))
+        return [each for each in backfills_of(self.lake) if each.table == self.table]
 
     def staged_files(self) -> list[Location] | None:
         """Return what a fleet's tables have yet to take; None if one lacks a batch for good."""

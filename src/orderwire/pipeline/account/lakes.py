@@ -7,15 +7,15 @@ from msgspec.structs import replace
 
 from orderwire.kernel import NS_PER_MS
 from orderwire.persistence.names import kafka_name
-from orderwire.persistence.status.fold import StatusFold
 from orderwire.pipeline.account import horizon, packing
 from orderwire.pipeline.account.contents import Contents
 from orderwire.pipeline.account.derive import derive, in_order
 from orderwire.pipeline.account.evidence import Evidence, TopicLog
+from orderwire.pipeline.account.explanations import EXPLANATIONS, explained
 from orderwire.pipeline.account.filters import select
 from orderwire.pipeline.account.holdings import Holdings
 from orderwire.pipeline.account.readings import Reading, Readings, status_folder
-from orderwire.pipeline.account.report import Gap, GapReport
+from orderwire.pipeline.account.report import Coverage, Gap, GapReport
 from orderwire.pipeline.account.scans import RunTasks
 from orderwire.pipeline.account.spans import Series
 from orderwire.pipeline.account.topics import DELETED
@@ -64,7 +64,9 @@ def find_gaps(
             concerned.append(part)
         else:
             others.append(part)
-    return combined(concerned or others)
+    return explained(
+        combined(concerned or others), EXPLANATIONS.load(lake).values(), start_ns, end_ns
+    )
 
 
 def ingests_of(lake: Lake) -> Iterator[tuple[Lake, str]]:
@@ -159,23 +161,38 @@ def _derived(
         arrived=contents.arrived,
         withheld=contents.withheld,
         rows=contents.rows,
-        sources=StatusFold(reading.topics).sources(),
+        sources=reading.sources(),
         read_ms=reading.read_ms,
         clock_offset_ms=reading.clock_offset_ms,
         selects=cache(lambda name: any(each(kafka_name(name), name) for each in matchers)),
         excludes=cache(exclusion.covers),
         expired_ms=horizon.before_ms(holdings.root, selection),
+        backfills=holdings.backfills,
+        topic_tables=holdings.topic_tables,
+        has_upserts=holdings.has_upserts,
+        rereads_batches=holdings.journal.is_typed and not holdings.has_upserts,
     )
     report, warnings = derive(evidence), []
     if reading.problem:
         warnings.append(f"the ingest cannot read status records ({reading.problem})")
-    if silent := {each.source for each in report.coverage if each.source and not each.has_status}:
+    if silent := _without_status(report.coverage):
         others = f" and {len(silent) - 1} more" if len(silent) > 1 else ""
         warnings.append(
             f"status records of source {min(silent)}{others} are missing, so only losses before a "
             "later row show. They need Orderwire 0.5, and access to the topics _orderwire_status*"
         )
     return replace(report, as_of_ns=reading.read_ms * NS_PER_MS or None, warnings=tuple(warnings))
+
+
+def _without_status(coverage: Sequence[Coverage]) -> set[str]:
+    """Leave out the names that a writer had before an upgrade. Release 0.4.0 chose a random one."""
+    upgraded_ns = {each.topic: each.start_ns or 0 for each in coverage if each.has_status}
+    return {
+        each.source
+        for each in coverage
+        if each.source and not each.has_status
+        if (each.end_ns or 0) >= upgraded_ns.get(each.topic, 0)
+    }
 
 
 def _unlocated(report: GapReport, contents: Contents) -> Iterator[Gap]:

@@ -4,6 +4,7 @@ import logging
 import zlib
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from time import time_ns
 
 import numpy as np
@@ -21,12 +22,14 @@ from orderwire.pipeline.account.arrivals import (
     Arrivals,
     Parcel,
     gathered,
+    repeats_within,
     union,
 )
 from orderwire.pipeline.account.holdings import Holdings, changed
+from orderwire.pipeline.account.known_samples import KnownSamples
 from orderwire.pipeline.account.packing import CorruptAccountError
 from orderwire.pipeline.account.scans import DataFile, scan
-from orderwire.pipeline.account.segments import Account, Segments
+from orderwire.pipeline.account.segments import Account, Segments, load_erased
 from orderwire.pipeline.account.spans import NO_TIME, Kind, Series, Span
 from orderwire.pipeline.account.trimming import Trimming
 from orderwire.pipeline.ingestion.journal import EVENTS, Journal
@@ -77,6 +80,7 @@ class Ledger:
         account = self._counted(holdings, record)
         new = [
             _summarized(arrivals, record.topics),
+            repeats_within(arrivals),
             self._marks(_with_unused_offsets(ranges, arrivals)),
         ]
         if holdings.has_account:
@@ -94,6 +98,16 @@ class Ledger:
             self._marks(holdings.states),
         ]
         return self._added(replace(account, files=(), recent=b""), new, record, arrivals)
+
+    def known_samples(self, kafka_topics: Collection[str]) -> KnownSamples:
+        """Return the samples of these topics that the tables have, or have removed on purpose."""
+        holdings, arrivals = Holdings(self._journal), None
+        if holdings.has_account:
+            with suppress(CorruptAccountError):  # the next commit reports it
+                arrivals = self._segments.load(holdings.account())
+        if arrivals is None:
+            arrivals = scan(_all_files(holdings))
+        return KnownSamples(union([arrivals, load_erased(holdings.root)]), kafka_topics)
 
     def _marks(self, topics: Collection[str]) -> Arrivals:
         """Mark the topics that are compacted, or whose settings the ingest may not read."""

@@ -1,5 +1,6 @@
 """Finds the numbers of records in Arrow batches. Python sees one record per stream and batch."""
 
+from collections.abc import Iterator
 from contextlib import suppress
 
 import numpy as np
@@ -67,6 +68,12 @@ class Collector:
         return self._parcels
 
 
+def sample_numbers(records: pa.RecordBatch) -> Iterator[tuple[int, np.ndarray, np.ndarray]]:
+    """Yield a stream's id, some of its rows and their sequence numbers, for all numbered rows."""
+    if len(records):
+        yield from _Batch(records).sample_numbers()
+
+
 class _Sorted:
     """Some rows of a batch, grouped by keys and cut wherever their numbers jump."""
 
@@ -122,6 +129,13 @@ class _Batch:
             self._own_headers = self._find(HEADER)
             found = self._of_streams() + self._of_publishers()
         return found + self._of_plain_records()
+
+    def sample_numbers(self) -> Iterator[tuple[int, np.ndarray, np.ndarray]]:
+        """See the function of this name."""
+        self.arrivals()
+        for index, series in enumerate(self._streams):
+            rows = np.flatnonzero(self._stream_of_row == index)
+            yield series.stream, rows, self._stream_numbers(rows)[1]
 
     def _find(self, name: str) -> np.ndarray:
         """Return for each record the index of a header in `_values`, or -1."""

@@ -12,7 +12,8 @@ from orderwire.pipeline.errors import LakeError
 
 FOLDER = "_account"
 """In the folder of the table that holds an ingest's position."""
-VERSION = 1
+VERSION = 2
+"""Version 1 lacks the series `repeated`, the retired sources and the runs' continuity."""
 MAGIC = b"OWAC"
 _HEADER = struct.Struct("<4sIBQ")
 """The magic, the CRC-32 of everything after itself, the version and the size before compression."""
@@ -47,9 +48,9 @@ def decompressed(content: bytes, origin: str) -> bytes:
     magic, checksum, version, size = _HEADER.unpack_from(content.ljust(_HEADER.size))
     if magic != MAGIC or checksum != zlib.crc32(content[_CHECKED_FROM:]):
         raise CorruptAccountError(f"{origin} is corrupt (wrong checksum)")
-    if version != VERSION:
+    if not 1 <= version <= VERSION:
         raise LakeError(
-            f"{origin} has format version {version}, but this release reads version {VERSION}; "
+            f"{origin} has format version {version}, but this release reads up to {VERSION}; "
             "upgrade Orderwire"
         )
     plain: bytes = pa.decompress(content[_HEADER.size :], size, "zstd", asbytes=True)

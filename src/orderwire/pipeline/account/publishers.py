@@ -16,7 +16,7 @@ from orderwire.pipeline.account.report import Gap
 from orderwire.pipeline.account.spans import Span, joined, without
 from orderwire.pipeline.account.topics import DELETED
 
-_DOWNTIMES = ("killed", "stopped")
+_DOWNTIMES = ("killed", "stopped", "shutdown")
 
 
 def refined(

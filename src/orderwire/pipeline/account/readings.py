@@ -10,6 +10,7 @@ An archive is a `Reading` too, with the serial 0. If one of its runs reports aga
 spool, the new records are stored like any others, and `merged` combines the two.
 """
 
+import hashlib
 import uuid
 from collections.abc import Iterable
 
@@ -17,8 +18,9 @@ import msgspec
 from msgspec.structs import replace
 
 from orderwire.kernel import NS_PER_MS
-from orderwire.persistence.status.fold import TopicStatus
-from orderwire.persistence.status.runs import REPLACED_RUNS_KEPT, Run
+from orderwire.persistence.status.fold import StatusFold, TopicStatus
+from orderwire.persistence.status.runs import REPLACED_RUNS_KEPT, Run, Source
+from orderwire.persistence.status.topics import COMMON_TOPIC, source_of
 from orderwire.pipeline.account import packing
 from orderwire.pipeline.account.spans import has_expired
 from orderwire.pipeline.errors import InterferenceError
@@ -55,6 +57,21 @@ class Reading(msgspec.Struct, kw_only=True):
     """Why some status records were not read."""
     logs: dict[str, Surveyed] = {}
     topics: dict[str, TopicStatus] = {}
+    retired: dict[str, int] = {}
+    """See `StatusFold.retired`. The keys are the results of `name_digest`."""
+
+    def sources(self) -> list[Source]:
+        """Return the sources of its status topics."""
+        names = {source_of(name) or "" for name in self.topics}
+        if common := self.topics.get(COMMON_TOPIC):
+            names.update(run.heartbeat.source for run in common.runs.values())
+        retired = {name: at for name in names if (at := self.retired.get(name_digest(name)))}
+        return StatusFold(self.topics, retired=retired).sources()
+
+
+def name_digest(source: str) -> str:
+    """The brokers keep a retired source's name, which must not return after an erasure."""
+    return hashlib.sha256(source.encode()).hexdigest()[:32]
 
 
 def merged(readings: Iterable[Reading]) -> Reading:
@@ -68,7 +85,8 @@ def merged(readings: Iterable[Reading]) -> Reading:
                 known = runs.pop(run_id, None)
                 runs[run_id] = run if known is None else known.merged(run)
             topics[name] = replace(newer, runs=runs)
-        result = replace(reading, logs=result.logs | reading.logs, topics=topics)
+        logs, retired = result.logs | reading.logs, result.retired | reading.retired
+        result = replace(reading, logs=logs, topics=topics, retired=retired)
     return result
 
 

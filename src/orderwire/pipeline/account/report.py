@@ -5,11 +5,24 @@ from typing import Literal
 
 import msgspec
 
-State = Literal["lost", "dead_letter", "pending", "unknown"]
+State = Literal["lost", "dead_letter", "pending", "unknown", "stopped", "duplicate"]
+_FAILURES = "lost", "unknown", "duplicate"
+
+
+class Explanation(msgspec.Struct, frozen=True, kw_only=True):
+    """An operator's reason for the gaps within an interval, from `orderwire lake explain`."""
+
+    id: str
+    source: str
+    """`*` and `?` are wildcards."""
+    start_ns: int
+    end_ns: int
+    reason: str
+    entered_ns: int
 
 
 class Gap(msgspec.Struct, frozen=True, kw_only=True):
-    """Samples without a row. Their times lie between `start_ns` and `end_ns`, inclusive."""
+    """Samples without a row, or with several. Their times lie from `start_ns` to `end_ns`."""
 
     source: str
     """A bridge's or participant's name. Empty if the gap may concern any source of the topic."""
@@ -21,10 +34,20 @@ class Gap(msgspec.Struct, frozen=True, kw_only=True):
     """None if the gap has not ended."""
     state: State
     count: int | None
-    """None exactly if the state is `unknown`."""
+    """None if the state is `unknown` or `stopped`, and for duplicates that cannot be counted."""
     reason: str | None = None
     table: str = ""
     """The table that lacks the samples. Empty for the tables of a fleet."""
+    is_lower_bound: bool = False
+    """Whether more than `count` may be missing."""
+    backfilled: tuple[str, ...] = ()
+    """The topics of its pattern that bags have supplied, so that it no longer concerns them."""
+    explanation: Explanation | None = None
+
+    @property
+    def is_failure(self) -> bool:
+        """Whether it is `lost`, `unknown` or `duplicate`, and has no explanation."""
+        return self.state in _FAILURES and self.explanation is None
 
     @property
     def bounds(self) -> tuple[float, float]:
@@ -60,6 +83,8 @@ class Coverage(msgspec.Struct, frozen=True, kw_only=True):
     is_bridge: bool = False
     has_stopped: bool = False
     """Whether the source has stopped in order. Unlike a bridge, an application then misses none."""
+    has_ended: bool = False
+    """Whether the source was retired or renamed, so that nothing later is expected of it."""
 
 
 class GapReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -77,3 +102,8 @@ class GapReport(msgspec.Struct, frozen=True, kw_only=True):
     def has_losses(self) -> bool:
         """Whether a gap is `lost` or `unknown`."""
         return any(gap.state in ("lost", "unknown") for gap in self.gaps)
+
+    @property
+    def has_failures(self) -> bool:
+        """Whether a gap `is_failure`, for which `orderwire lake gaps` exits with status 1."""
+        return any(gap.is_failure for gap in self.gaps)

@@ -49,7 +49,7 @@ class Segments:
 
     def load(self, account: Account) -> Arrivals:
         """Return all arrivals."""
-        return union(self.parts(account))
+        return union(self.parts(account), marks_repeats=True)
 
     def parts(self, account: Account) -> Iterator[Arrivals]:
         """Yield the arrivals of one file at a time, and then the recent ones."""
@@ -59,14 +59,14 @@ class Segments:
 
     def added(self, account: Account, new: Iterable[Arrivals], batch: int) -> Account:
         """Store further arrivals durably, and return the account that a batch must record."""
-        arrivals = union([self._recent(account), *new])
+        arrivals = union([self._recent(account), *new], marks_repeats=True)
         if arrivals.size <= RECENT_SPANS_MAX:
             return replace(account, recent=arrivals.encode() if arrivals.size else b"")
         files = list(account.files)
         while files and files[-1][1] <= min(2 * arrivals.size, MERGED_SPANS_MAX):
             if files[-1][0].endswith(_FULL):
                 break
-            arrivals = union([self._read(files.pop()[0]), arrivals])
+            arrivals = union([self._read(files.pop()[0]), arrivals], marks_repeats=True)
         name = f"{batch}.{uuid.uuid4().hex}"
         if len(arrivals.series) > MERGED_SERIES_MAX:
             name += _FULL

@@ -2,13 +2,20 @@
 
 from collections.abc import Iterator, Mapping
 
-from orderwire.kernel import NS_PER_MS
+from msgspec.structs import replace
+
+from orderwire.kernel import NS_PER_MS, NS_PER_S
 from orderwire.kernel.names import overlap
 from orderwire.persistence.names import kafka_name
-from orderwire.persistence.status.runs import Run, Source
+from orderwire.persistence.status.records import Drop
+from orderwire.persistence.status.runs import Run, Source, Uncovered
 from orderwire.pipeline.account.evidence import Evidence, shown_topic
 from orderwire.pipeline.account.report import Gap
+from orderwire.pipeline.account.spans import has_expired
 from orderwire.pipeline.account.topics import Ingested
+
+_PAGES_NS = 60 * NS_PER_S
+"""For this long, a run may still send the pages that its heartbeats refer to."""
 
 
 class SourceAccount:
@@ -37,18 +44,36 @@ class SourceAccount:
         for run in self._source.runs:
             for drop in run.drops():
                 if not drop.stream or drop.count is None:
-                    start_ns, end_ns = sorted((drop.start_ns, drop.end_ns))
-                    topics = [shown_topic(drop.topic)] if drop.topic else _topics_of(run)
-                    yield from self._gaps(topics, start_ns, end_ns, drop.count, drop.reason)
-        for run, start_ns, until_ns, cause in self._source.uncovered():
-            reason = cause
-            if cause == "stopped" and until_ns is None:
-                continue  # the account ends here
-            if cause == "running":
-                if run.is_online(self._evidence.read_ms + self._evidence.clock_offset_ms):
-                    continue
+                    yield from self._of_drop(run, drop)
+        for interval in self._source.uncovered():
+            yield from self._of_interval(interval)
+
+    def _of_drop(self, run: Run, drop: Drop) -> Iterator[Gap]:
+        start_ns, end_ns = sorted((drop.start_ns, drop.end_ns))
+        topics = [shown_topic(drop.topic)] if drop.topic else _topics_of(run)
+        for gap in self._gaps(topics, start_ns, end_ns, drop.count, drop.reason):
+            yield replace(gap, is_lower_bound=gap.count is not None and run.undercounts(drop))
+
+    def _of_interval(self, interval: Uncovered) -> Iterator[Gap]:
+        run, start_ns, end_ns, reason, excuse = interval
+        if reason == "running":
+            if not run.is_online(self._evidence.read_ms + self._evidence.clock_offset_ms):
                 reason = "offline"
-            yield from self._gaps(_topics_of(run), start_ns, until_ns, None, reason)
+            elif not run.is_whole and run.heartbeat.time_ns - start_ns > _PAGES_NS:
+                reason = "status_missing"
+            else:
+                return
+        if self._spans_expired_runs(run):
+            return
+        for gap in self._gaps(_topics_of(run), start_ns, end_ns, None, reason):
+            yield replace(gap, state="stopped", reason=excuse) if excuse else gap
+
+    def _spans_expired_runs(self, run: Run) -> bool:
+        """Return whether retention has removed the runs between this one and its successor."""
+        successor = self._source.successors.get(run.id)
+        if successor is None or successor.heartbeat.continuity.previous in (0, run.id):
+            return False
+        return has_expired(run.covered_ns // NS_PER_MS, self._evidence.expired_ms)
 
     def covered(self) -> Iterator[Ingested]:
         """Yield the time of each run for each of its topics, including the silent ones."""

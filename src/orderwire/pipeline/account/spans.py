@@ -10,6 +10,7 @@ from orderwire.persistence.records import RecordHeader, SpreadHeader
 
 Kind = Literal[
     "stream",  # the sequence numbers of a stream
+    "repeated",  # those among which some have arrived more than once
     "offsets",  # the offsets of a partition's plain records
     "publisher",  # the sequence numbers of a DDS writer
     "expired",  # the offsets that the brokers deleted before they were ingested

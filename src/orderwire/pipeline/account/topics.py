@@ -1,7 +1,7 @@
 """The gaps of one Kafka topic. Its offsets explain some holes in its streams, and show others."""
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from orderwire.kernel import NS_PER_MS
@@ -14,6 +14,7 @@ from orderwire.pipeline.account.spans import (
     Series,
     Span,
     joined,
+    overlapping,
     size_of,
     within,
     without,
@@ -162,7 +163,7 @@ class TopicAccount:
         source, topic = stream.source, stream.topic
         holes, absent = self._without_rows(stream.series, stream.spans, source, topic)
         holes += [Hole(source, topic, span, "lost", span.size, DELETED) for span in absent]
-        self.holes += holes
+        self.holes += [*holes, *self._duplicates(stream)]
         times = [time for span in stream.spans for time in (span.first_ms, span.last_ms)]
         times = [time for time in times if time >= stream.unjudged_ms]
         if not stream.spans and stream.series.erased() in self._evidence.arrived:
@@ -173,6 +174,13 @@ class TopicAccount:
                 return
         rows = size_of(stream.spans) - sum(hole.samples for hole in holes)
         self.ingested.append(Ingested(source, topic, rows, times, announced is not None))
+
+    def _duplicates(self, stream: Stream) -> Iterator[Hole]:
+        marks = self._evidence.arrived.get(Series("repeated", stream=stream.series.stream), ())
+        for span in () if self._evidence.has_upserts else stream.spans:
+            if (surplus := span.records - span.size) > 0:
+                where = _around(overlapping(marks, span.first, span.last) or [span])
+                yield Hole(stream.source, stream.topic, where, "duplicate", surplus)
 
     def _add_plain(self, series: Series) -> None:
         (whole,) = self._evidence.arrived[series]
@@ -188,8 +196,16 @@ class TopicAccount:
         elif (deleted := size_of(absent) - others) > 0:
             holes.append(Hole("", name, _around(absent), "lost", deleted, DELETED))
         self.holes += holes
+        if self._evidence.rereads_batches and whole.records > whole.size:
+            self.holes.append(self._reread(series, whole))
         rows = whole.records - sum(hole.samples for hole in holes)
         self.ingested.append(Ingested("", name, rows, (whole.first_ms, whole.last_ms), False))
+
+    def _reread(self, series: Series, whole: Span) -> Hole:
+        """Plain records have no numbers, so nothing shows which of them were read twice."""
+        key = Series("repeated", series.kafka_topic, series.partition, series.stream)
+        where = _around(self._evidence.arrived.get(key) or [whole])
+        return Hole("", self._name, where, "duplicate", 0, "changed_topic")
 
     def _without_rows(
         self, series: Series, spans: Sequence[Span], source: str, topic: str

@@ -7,7 +7,7 @@ from itertools import takewhile
 from orderwire.pipeline.account.arrivals import Arrivals
 from orderwire.pipeline.account.spans import Series, Span, has_expired
 
-_OF_STREAMS = ("share", "acknowledged", "partitions")
+_OF_STREAMS = ("repeated", "share", "acknowledged", "partitions")
 
 
 @dataclass

@@ -19,7 +19,13 @@ from orderwire.persistence.status.records import StreamStatus
 from orderwire.persistence.status.topics import is_status_topic
 from orderwire.pipeline.account.changes import ChangeFold, Changes
 from orderwire.pipeline.account.evidence import shown_topic
-from orderwire.pipeline.account.readings import Reading, Readings, Surveyed, status_folder
+from orderwire.pipeline.account.readings import (
+    Reading,
+    Readings,
+    Surveyed,
+    name_digest,
+    status_folder,
+)
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.ingestion.brokers import NativeBrokers
 from orderwire.pipeline.ingestion.planner import Planner
@@ -56,7 +62,7 @@ class StatusWatch:
         if self._files.corruption:
             _LOG.warning("%s; reading the status records again", self._files.corruption)
         self._fold, self._logs, self._serial = ChangeFold(stored.topics), stored.logs, stored.serial
-        self._saved_read_ms = stored.read_ms
+        self._saved_read_ms, self._retired = stored.read_ms, stored.retired
         complete_ms = 0 if stored.problem else stored.read_ms
         self._clock = BrokerClock(self._fold, stored.clock_offset_ms, complete_ms)
         self._clients = ExitStack()
@@ -109,6 +115,7 @@ class StatusWatch:
         for name in self._expected([each for run in runs for each in run.streams()], is_first):
             logs.setdefault(name, Surveyed({}))
         self._serial = max(self._serial + 1, self._read_ms or 0)
+        retired = {name_digest(name): at for name, at in self._fold.retired.items()}
         reading = Reading(
             serial=self._serial,
             read_ms=read_ms,
@@ -118,9 +125,10 @@ class StatusWatch:
             problem=self._problem,
             logs={name: log for name, log in logs.items() if log != self._logs.get(name)},
             topics=changes,
+            retired=dict(retired.items() - self._retired.items()),
         )
         self._files.add(reading)
-        self._logs = dict(logs)
+        self._logs, self._retired = dict(logs), retired
 
     @contextmanager
     def _timed(self) -> Iterator[None]:

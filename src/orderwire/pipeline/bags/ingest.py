@@ -24,6 +24,7 @@ from orderwire.kernel.names import is_name
 from orderwire.persistence.schemas import reference
 from orderwire.pipeline.bags.ledger import Ledger
 from orderwire.pipeline.bags.positions import Expected
+from orderwire.pipeline.bags.robots import Robot
 from orderwire.pipeline.bags.tasks import Divided, Piece, Share, Staged, divide_all, survey
 from orderwire.pipeline.errors import OptionError, PipelineError
 from orderwire.pipeline.lake import Lake
@@ -81,7 +82,8 @@ def ingest_files(
         types: Local `.msg` and `.idl` files, or folders of them, for the ROS 2 types that a bag
             does not define. They override the standard types.
         robot: The value of the column `_robot` in the new rows. Use the `--prefix` of the robot's
-            bridge, so that its bags and its live data can be joined.
+            bridge, so that its bags close its gaps. Messages that the bridge has recorded
+            are then left out.
 
     Raises:
         PipelineError: An argument is invalid, or the lake cannot be used.
@@ -100,6 +102,7 @@ def ingest_files(
                 remove_folder(staging)
                 reset_folder(staging)
                 run.land(shares)
+            run.record_coverage()
         finally:
             remove_folder(staging)
     return FilesIngested(dict(run.rows), dict(run.raw), run.problems())
@@ -202,6 +205,11 @@ class _Run:
     raw: Counter[str] = field(default_factory=Counter)
     refused: dict[str, str] = field(default_factory=dict)
     undecodable: set[tuple[str, Schema | None]] = field(default_factory=set)
+    contents: dict[Location, dict[tuple[int, str], Expected]] = field(default_factory=dict)
+    """With a robot, `Divided.contents` of each file."""
+
+    def __post_init__(self) -> None:
+        self._live = None if self.robot is None else Robot(self.spark, self.lake, self.robot)
 
     def rounds(self, paths: Sequence[Location], staging: Location) -> Iterator[list[Share]]:
         context = self.spark.sparkContext
@@ -237,6 +245,8 @@ class _Run:
         divided = list(zip(shares, reports, strict=True))
         for share, report in divided:
             self.layouts[share.path].definitions.update(report.definitions)
+            if self._live is not None:
+                self.contents.setdefault(share.path, {}).update(report.contents)
         return divided
 
     def find_undone(self, reports: list[tuple[Share, Divided]]) -> dict[str, dict[str, bytes]]:
@@ -253,9 +263,11 @@ class _Run:
         for table, blocks in tables.items():
             found = self.ledger.check_rows(table, blocks)
             undone[table] = found.undone
-            if found.undone:
+            if found.undone and not (self._live and self._live.has_live_rows):
                 _LOG.warning("table %s has lost messages of these files; loading them again", table)
-            for count, how in ((found.erased, "erased"), (found.deleted, "deleted")):
+            # The messages that the bridge had recorded are missing on purpose.
+            deleted = 0 if self._live and self._live.has_live_rows else found.deleted
+            for count, how in ((found.erased, "erased"), (deleted, "deleted")):
                 if count:
                     _LOG.warning(
                         "%d messages of these files were %s from table %s, and stay out. To load "
@@ -285,9 +297,11 @@ class _Run:
             ]
             parts, schemas = _parts(found, context.defaultParallelism), {f.schema for f in found}
             verify = partial(self.ledger.check_fence, table)
+            reduce = partial(self._live.without_live, table, parts) if self._live else None
             try:
+                self.check_settled(table, digests)
                 rows, dead = append_stored(
-                    self.spark, self.lake, table, parts, schemas, application, extra, verify
+                    self.spark, self.lake, table, parts, schemas, application, extra, verify, reduce
                 )
             except PipelineError as error:  # the plan stays open, so the next run repeats it
                 self.refused[table] = f"table {table} did not take its messages: {error}"
@@ -298,6 +312,34 @@ class _Run:
             if dead:
                 self.rows[table + SUFFIX] += dead
                 _LOG.warning("%d messages are undecodable; see table %s", dead, table + SUFFIX)
+
+    def check_settled(self, table: str, digests: set[str]) -> None:
+        for path, blocks in self.contents.items():
+            assert self._live is not None
+            topics = self.topics_of(path)
+            own = {number for number, topic in topics.items() if table_of(topic) == table}
+            for (number, digest), each in blocks.items():
+                if number in own and digest in digests:
+                    self._live.check_settled(topics[number], each.first_ns, each.last_ns)
+
+    def topics_of(self, path: Location) -> dict[int, str]:
+        definitions = self.layouts[path].definitions
+        numbers = {*definitions.channels, *self.read[path]}
+        return {number: definitions.channel(number).topic for number in numbers}
+
+    def record_coverage(self) -> None:
+        """A file with damage closes no gap, because nothing shows the times that it lacks."""
+        for path, contents in self.contents.items():
+            assert self._live is not None
+            layout, topics = self.layouts[path], self.topics_of(path)
+            if reconcile(str(path), layout, self.read[path], self.skipped[path]):
+                continue
+            tables = {topic: table_of(topic) for topic in topics.values()}
+            blocks: dict[str, dict[str, Expected]] = defaultdict(dict)
+            for (number, digest), each in contents.items():
+                own = blocks[tables[topics[number]]]
+                own[digest] = each.plus(own[digest]) if digest in own else each
+            self._live.record(layout.identity, tables, blocks, self.refused)
 
     def problems(self) -> list[str]:
         """Compare what was read with what each file and each `metadata.yaml` announces."""

@@ -41,7 +41,7 @@ def check(
     """Compare an existing table with planned blocks. `plans` are those that it has committed."""
     dead_table, removal = table + DEAD_SUFFIX, removals(lake, table)
     lake.declare(dead_table)
-    rows, letters = _counts(lake, table, blocks), _counts(lake, dead_table, blocks)
+    rows, letters = count_rows(lake, table, blocks), count_rows(lake, dead_table, blocks)
     missing = {key: each.messages - rows[key] - letters[key] for key, each in blocks.items()}
     erased = {key for key, each in blocks.items() if each.block in removal.blocks}
     erased.update(key for plan in removal.plans for key in plans.get(plan, ()) if key in blocks)
@@ -71,7 +71,8 @@ def check(
     )
 
 
-def _counts(lake: Lake, name: str, blocks: Mapping[str, Expected]) -> Counter[str]:
+def count_rows(lake: Lake, name: str, blocks: Mapping[str, Expected]) -> Counter[str]:
+    """Return how many rows a table has of each block."""
     counts = Counter[str]()
     for found in _matches(lake, name, blocks):
         for each in found["digest"].value_counts().to_pylist():

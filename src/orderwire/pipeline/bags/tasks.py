@@ -85,6 +85,8 @@ class Divided:
     """The messages read by channel, including those that the tables already hold."""
     planned: dict[tuple[int, str], Expected] = field(default_factory=dict)
     """By channel and digest, the messages of the blocks that an earlier plan has."""
+    contents: dict[tuple[int, str], Expected] = field(default_factory=dict)
+    """The same for all blocks."""
 
 
 def divide(finished: Any, share: Share) -> Divided:
@@ -128,8 +130,9 @@ def _divide(file: BagFile, share: Share, finished: set[str], planned: set[str]) 
             parts = [(block.offset, content.hexdigest()[:32], messages)]
         for offset, digest, part in parts:
             report.digests[offset] = digest
+            report.contents |= (expected := _expected(share.identity, offset, digest, part))
             if digest in planned:
-                report.planned |= _expected(share.identity, offset, digest, part)
+                report.planned |= expected
             new = [] if digest in finished else part
             for at, (each, more) in enumerate(new, offset << INDEX_BITS):
                 times = min(each.log_time, _TIME_MAX), min(each.publish_time, _TIME_MAX)
@@ -214,6 +217,15 @@ class Staged:
 
     pieces: tuple[Piece, ...]
 
+    def without(self, offsets: Mapping[int, np.ndarray]) -> "Staged":
+        """Leave out further messages, given by `_partition` and `_offset`."""
+        pieces = []
+        for piece in self.pieces:
+            own = offsets.get(_partition(piece.identity), np.empty(0, np.int64))
+            own = own[np.isin(own >> INDEX_BITS, piece.blocks)]
+            pieces.append(piece._replace(present=piece.present + own.tobytes()))
+        return Staged(tuple(pieces))
+
     def records(self) -> Iterator[pa.RecordBatch]:
         """See `Stored.records`."""
         for piece in self.pieces:
@@ -223,6 +235,11 @@ class Staged:
                     wanted = pc.is_in(batch["block"], pa.array(piece.blocks, pa.int64()))
                     wanted = pc.and_not(wanted, pc.is_in(batch["offset"], present))
                     yield _records(batch.filter(wanted), piece)
+
+
+def full_name(robot: str, topic: str) -> str:
+    """Return the name that a robot's bridge gives a topic."""
+    return f"{robot}/{topic_name(topic.removeprefix('/'))}"
 
 
 def _records(batch: pa.RecordBatch, piece: Piece) -> pa.RecordBatch:
@@ -253,7 +270,7 @@ def _records(batch: pa.RecordBatch, piece: Piece) -> pa.RecordBatch:
     }
     records = pa.record_batch([columns[name] for name in _ROWS.names], schema=_ROWS)
     if piece.robot is not None:
-        name = f"{piece.robot}/{topic_name(piece.topic.removeprefix('/'))}"
+        name = full_name(piece.robot, piece.topic)
         for column, value in zip(NAME_COLUMNS, (name, piece.robot), strict=True):
             records = records.append_column(column, pa.repeat(value, len(batch)))
     return records

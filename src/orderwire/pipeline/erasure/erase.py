@@ -10,6 +10,8 @@ import pyarrow as pa
 from msgspec.structs import replace
 
 from orderwire.pipeline.account.arrivals import gathered
+from orderwire.pipeline.account.bag_entries import BAGS
+from orderwire.pipeline.account.explanations import EXPLANATIONS
 from orderwire.pipeline.account.numbering import Collector
 from orderwire.pipeline.account.scans import as_records, record_columns
 from orderwire.pipeline.bags.removed import record_removal
@@ -71,6 +73,8 @@ def erase(
             # Dead letters come first, because a second run finds their keys only in their table.
             for erasure in reversed(erasures.values()):
                 erasure.run()
+            EXPLANATIONS.remove(lake, lambda each: device.covers(f"{each.source}/**"))
+            BAGS.remove(lake, lambda bag: any(device.covers(each.topic) for each in bag.topics))
             remove_folder(lake.root / "_staging")
             remove_folder(lake.root / FOLDER / STAGED)
             if position.lake.version(POSITION) is not None:

@@ -163,6 +163,7 @@ class Fleet(Destination):
         client = tuple(self.source.native_settings().items())
         task_rows_min = 1 + min(shares.TASK_ROWS_MIN, self._rows_max // 8) // cores
         parts = shares.divide(client, batch.ranges, batch.estimated_bytes, cores, task_rows_min)
+        parts = self.planner.without_known(parts)
         shared, kept = self.planner.shared, self.planner.record_filter
         tables = self._divide(batch, number, [Input(each, shared, kept=kept) for each in parts])
         size = sum(sum(files.values()) for files in tables.values())

@@ -22,6 +22,7 @@ from orderwire.pipeline.ingestion.resume import (
     check_table,
     resume_topics,
 )
+from orderwire.pipeline.ingestion.shares import Share
 from orderwire.pipeline.ingestion.state import IngestCommit, Position, Skipped, named, replaced_logs
 from orderwire.pipeline.ingestion.topic_probe import RecordDigest
 from orderwire.pipeline.lake import Appended, Lake
@@ -170,6 +171,19 @@ class Planner:
                 new = replace(new, last=last, epoch=anchor.epoch)
             batch.states[where.topic].partitions[where.partition] = new
         return batch
+
+    def without_known(self, shares: list[Share]) -> list[Share]:
+        """Let the tasks of a batch skip the samples that were ingested before the log changed."""
+        topics = {
+            topic
+            for share in shares
+            for topic, partition, start, _ in share.ranges
+            if start < (self.position(TopicPartition(topic, partition)).reread_end or 0)
+        }
+        if not topics:
+            return shares
+        known = self.ledger.known_samples(topics)
+        return [Share(share.client, share.ranges, known.removed_from) for share in shares]
 
     def include(self, batch: Batch, topic: str, **changes: Any) -> None:
         """Let a batch record a topic's state, with these fields changed."""

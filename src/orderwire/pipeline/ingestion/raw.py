@@ -127,7 +127,7 @@ class RawMessages(Destination):
         client = tuple(self.source.native_settings().items())
         parts = shares.divide(client, batch.ranges, batch.estimated_bytes, self._cores)
         task = partial(shares.copy_records, folder, planner.record_filter)
-        reports = map_tasks(self.spark, task, parts)
+        reports = map_tasks(self.spark, task, planner.without_known(parts))
         rows = {name: count for written, _ in reports for name, count in written.items()}
         batch.arrivals = [parcel for _, parcels in reports for parcel in parcels]
         with self.lake.files_lock(RAW):

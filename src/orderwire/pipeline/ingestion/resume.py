@@ -335,7 +335,7 @@ def _checked_positions(
     beginning = dict.fromkeys(bounds, Position(0, 0, 0))
     if survey.is_recreated(state):
         _accept_change(log, f"its id is {topic_id}, not {state.topic_id}", recovery)
-        return beginning
+        return {n: Position(0, 0, 0, reread_end=marks.high) for n, marks in bounds.items()}
     positions = beginning | state.partitions
     for number, position in state.partitions.items():
         marks, last = bounds.get(number), position.last
@@ -360,7 +360,8 @@ def _checked_positions(
         shared = range(marks.low, min(marks.high, position.end))
         probe = brokers.probe(log.topic)
         offset = marks.low if log.trace else _divergence(log, probe, number, shared, position.first)
-        positions[number] = Position(min(position.first, offset), offset, offset)
+        first = min(position.first, offset)
+        positions[number] = Position(first, offset, offset, reread_end=marks.high)
     return positions
 
 
@@ -415,5 +416,6 @@ def after_gaps(
             "record the gap and continue"
         )
     for gap in gaps:
-        positions[gap.partition] = Position(positions[gap.partition].first, gap.end, gap.end)
+        old = positions[gap.partition]
+        positions[gap.partition] = Position(old.first, gap.end, gap.end, reread_end=old.reread_end)
     return replace(state, partitions=positions, skipped=state.skipped + gaps)

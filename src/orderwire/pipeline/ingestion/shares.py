@@ -15,7 +15,7 @@ from orderwire.pipeline.lake_files import NOT_SHARED, TASKS_PER_CORE
 from orderwire.pipeline.source import offsets
 from orderwire.pipeline.source.arrow import mixed_batches, record_batches
 from orderwire.pipeline.source.client import ReadLimits, fewer_collections
-from orderwire.pipeline.source.exclusion import RecordFilter
+from orderwire.pipeline.source.exclusion import RecordFilter, all_records
 from orderwire.pipeline.source.kafka_client import CLIENTS
 from orderwire.pipeline.source.offsets import OffsetRange
 from orderwire.pipeline.storage.parts import PartWriter
@@ -39,12 +39,15 @@ class Share:
 
     client: Settings
     ranges: Sequence[OffsetRange]
+    unknown: RecordFilter = all_records
+    """Leaves out the records that the account has counted before."""
 
     def read(self, columns: pa.Schema) -> Iterator[pa.RecordBatch]:
         """Yield some columns of `raw_messages`. A batch may hold several topics."""
         wanted = pa.schema(c.with_name(_SOURCE_NAMES.get(c.name, c.name)) for c in columns)
         for batch in self._from_brokers(wanted):
-            yield batch.rename_columns(columns.names)
+            if len(records := self.unknown(batch.rename_columns(columns.names))):
+                yield records
 
     def _from_brokers(self, columns: pa.Schema) -> Iterator[pa.RecordBatch]:
         client, limits = CLIENTS.borrow(self.client), ReadLimits()

@@ -59,6 +59,8 @@ class Position(msgspec.Struct, frozen=True):
     """The record before `end`. It reveals a log that was truncated and has grown again."""
     epoch: int | msgspec.UnsetType | None = msgspec.UNSET
     """The leader epoch of `last`. It does the same if compaction has removed that record."""
+    reread_end: int | msgspec.UnsetType = msgspec.UNSET
+    """The log's end when a change of it was accepted. Earlier records may have rows already."""
 
     @property
     def anchor(self) -> anchors.Anchor | None:

@@ -1,4 +1,4 @@
-"""Reads all status topics into a `StatusFold`."""
+"""Reads all status topics, and the list of retired sources, into a `StatusFold`."""
 
 import time
 from collections.abc import Mapping
@@ -9,6 +9,7 @@ from orderwire.kernel.extras import optional_imports
 from orderwire.persistence.enrolled import owner_of
 from orderwire.persistence.records import PARTITION
 from orderwire.persistence.status.fold import StatusFold
+from orderwire.persistence.status.retired import RETIRED_TOPIC, RETIRED_VALUE
 from orderwire.persistence.status.topics import is_status_topic
 
 with optional_imports("persistent"):
@@ -17,6 +18,7 @@ with optional_imports("persistent"):
 
 _BATCH_RECORDS = 5_000
 _POLL_S = 0.01
+RETIRED_MAX = 100_000
 _CONSUMER = {
     "group.id": "orderwire-status",  # required, but the group is never joined
     "enable.auto.commit": False,
@@ -45,17 +47,21 @@ class StatusFollower:
         """The end offsets of the topics that are being read."""
         self._resumed: set[str] = set()
         """Topics whose next record should be the last one that the fold has."""
+        self._retired_end = 0
 
     def read(self, timeout_s: float = 10.0) -> set[str]:
-        """Read every status topic to its present end, and return those that had new records.
+        """Read every status topic to its present end, and return those that have changed.
 
         Raises KafkaException if the brokers do not list their topics in time.
         """
         deadline = time.monotonic() + timeout_s
         self.unreadable = {}
         ends = self._end_offsets(timeout_s)
-        self.existing = ends.keys() | self.unreadable.keys()
         changed: set[str] = set()
+        self.unreadable.pop(RETIRED_TOPIC, None)  # a source that is not retired hides nothing
+        if self._read_retired(ends.pop(RETIRED_TOPIC, 0), deadline):
+            changed.update(self.fold.topics)
+        self.existing = ends.keys() | self.unreadable.keys()
         if not (starts := self._starts(ends)):
             return changed
         self._ends = {each.topic: ends[each.topic] for each in starts}
@@ -73,6 +79,28 @@ class StatusFollower:
         self._consumer.close()
         vars(self).pop("_admin", None)  # it has no close method
 
+    def _read_retired(self, end: int, deadline: float) -> bool:
+        """Read the retired sources if there are new ones, and return whether there were."""
+        if end in (0, self._retired_end):
+            return False
+        retired: dict[str, int] = {}
+        self._consumer.assign([TopicPartition(RETIRED_TOPIC, PARTITION, max(0, end - RETIRED_MAX))])
+        try:
+            while time.monotonic() < deadline:
+                messages: list[Any] = self._consumer.consume(_BATCH_RECORDS, _POLL_S)
+                for message in (each for each in messages if each.topic() == RETIRED_TOPIC):
+                    if (error := message.error()) is not None:
+                        if is_complete := bool(error.name() == "_PARTITION_EOF"):
+                            self._retired_end = end
+                            self.fold.retire(retired)
+                        return is_complete
+                    if message.value() == RETIRED_VALUE:
+                        name = (message.key() or b"").decode(errors="replace")
+                        retired[name] = message.timestamp()[1]
+        finally:
+            self._consumer.unassign()
+        return False
+
     def _end_offsets(self, timeout_s: float) -> dict[str, int]:
         self._admin.poll(0)
         latest = OffsetSpec.latest()  # type: ignore[no-untyped-call]
@@ -81,7 +109,7 @@ class StatusFollower:
         topics = self._consumer.list_topics(timeout=timeout_s).topics
         self.fold.enrolled = frozenset(filter(None, map(owner_of, topics)))
         for name, topic in topics.items():
-            if not is_status_topic(name):
+            if not (is_status_topic(name) or name == RETIRED_TOPIC):
                 continue
             if PARTITION in topic.partitions and topic.partitions[PARTITION].leader >= 0:
                 wanted[TopicPartition(name, PARTITION)] = latest

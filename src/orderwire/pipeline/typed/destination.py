@@ -278,9 +278,8 @@ class TypedTable(Landing, Destination):
     def _inputs(
         self, task: DecodeTask, batch: Batch, retried: Mapping[str, list[str]]
     ) -> list[Part]:
-        origins = letters_of(retried) or shares.divide(
-            self._client, batch.ranges, batch.estimated_bytes, self._cores
-        )
+        new = shares.divide(self._client, batch.ranges, batch.estimated_bytes, self._cores)
+        origins = letters_of(retried) or (new if task.upsert else self.planner.without_known(new))
         needs_names = task.extra == kinds.NAME_COLUMNS and not task.shared
         shared = self.planner.shared if needs_names else None
         apart = task.expand is not None or "confluent" in (task.value_framing, task.key_framing)

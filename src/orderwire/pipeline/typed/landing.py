@@ -55,11 +55,13 @@ def append_stored(
     application: str,
     extra: tuple[pa.Field, ...] = (),
     verify: Callable[[], None] = lambda: None,
+    reduce: Callable[[pa.Schema, list[Location]], Sequence[Stored] | None] | None = None,
 ) -> tuple[int, int]:
     """Decode stored records into a typed table, in one commit per application id.
 
     Returns the rows and the dead letters added; none if this has been committed before. `verify`
     raises if the table must not take them. No other commit can come between it and this one.
+    `reduce` gets the decoded files, and may return fewer records to decode instead.
     """
     check_table_name(lake, table)
     landing = Landing(spark, lake, table, SchemaSources({}))
@@ -71,6 +73,10 @@ def append_stored(
         task = landing.plain_task(application, 0, extra)
         with described(spark, f"ingest into table {table}: {application}"):
             staged = landing.stage(task, parts)
+            if reduce and (fewer := reduce(task.schema(staged.kind), staged.files)) is not None:
+                for file in (*staged.files, *staged.letters):
+                    file.unlink()
+                staged = landing.stage(replace(task, kind=staged.kind), fewer)
         for attempt in range(1, COMMIT_ATTEMPTS_MAX + 1):
             before = lake.prepare(table, task.schema(staged.kind))
             if before.transaction_version(application) is not None:

@@ -36,8 +36,6 @@ class FleetFold(StatusFold):
 
     histories: dict[str, History] = field(default_factory=dict)
     """By status topic."""
-    retired: Mapping[str, int] = field(default_factory=dict)
-    """By source, the time up to which its runs are hidden."""
     invalid: set[str] = field(default_factory=set)
     """The topics whose totals are wrong. `forget` them between two reads."""
     held: set[str] = field(default_factory=set)
@@ -83,7 +81,7 @@ class FleetFold(StatusFold):
         for kafka_topic, history in self.histories.items():
             if any(retired.get(name) != self.retired.get(name) for name in history.totals):
                 self.invalid.add(kafka_topic)
-        self.retired = retired
+        super().retire(retired)
 
     def unretired(self, source: Source) -> Source | None:
         """Return a source without its hidden runs, if any others remain."""

@@ -1,7 +1,7 @@
 """Which sources are shown."""
 
 import heapq
-from collections.abc import Collection, Container, Iterable, Mapping
+from collections.abc import Collection, Container, Iterable
 
 from orderwire.persistence.status.runs import Source
 from orderwire.web.fleet.history import FleetFold
@@ -23,11 +23,6 @@ class Roster:
         """By status topic."""
         self._outdated: set[str] = set()
         self._unreadable: Collection[str] = ()
-
-    def retire(self, retired: Mapping[str, int]) -> None:
-        """Hide the runs of each of these sources up to a time."""
-        self.fold.retire(retired)
-        self._outdated.update(self.fold.topics)
 
     def keep_only(self, existing: Container[str]) -> None:
         """Forget the status topics that have been deleted."""
@@ -55,11 +50,15 @@ class Roster:
             self._outdated.remove(topic)
 
     def rows(self, now_ms: int) -> list[Row]:
-        """Return the sources, those with a problem first."""
+        """Return the sources, those with a problem first. A renamed one has only its new name."""
+        renamed = {
+            run for own in self._summaries.values() for each in own for run in each.renamed_from
+        }
         rows = [
             summary.row(now_ms, is_readable=topic not in self._unreadable)
             for topic, summaries in self._summaries.items()
             for summary in summaries
+            if not summary.current_runs <= renamed
         ]
         rows.sort(key=_urgency)
         return rows

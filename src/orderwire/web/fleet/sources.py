@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from operator import itemgetter
 
 from orderwire.kernel import NS_PER_MS, NS_PER_S
-from orderwire.persistence.status.runs import Run, Source
+from orderwire.persistence.status.runs import Run, Source, renamings
 from orderwire.web.polling import Row
 
 LOSSES_MAX = 100
@@ -71,6 +71,8 @@ class SourceSummary:
         """`past` has the runs that `source` no longer holds."""
         self._current = source.current
         self._latest = source.runs[-1]
+        self.current_runs = {run.id for run in self._current}
+        self.renamed_from = renamings(self._current).keys()
         self._disconnected = {
             run.id for run in self._current if any(drop.ongoing for drop in run.drops())
         }
@@ -86,6 +88,7 @@ class SourceSummary:
             "written": max(totals.announced, totals.written),
             "backlog": sum(run.heartbeat.backlog.samples for run in self._current),
             "backlog_bytes": sum(run.heartbeat.backlog.size_bytes for run in self._current),
+            "switched_off": all(run.is_switched_off for run in self._current),
             "lost": totals.reasons.total(),
             "reasons": dict(+totals.reasons),
             "unknown_gaps": totals.unknown_gaps,
@@ -183,12 +186,17 @@ def _losses(source: Source) -> Iterator[tuple[Run, Row]]:
                     "topic": drop.topic,
                     "reason": drop.reason,
                     "count": drop.count,
+                    "is_lower_bound": run.undercounts(drop),
                     "start_ms": _log_ms(run, drop.start_ns),
                     "end_ms": _log_ms(run, drop.end_ns),
                 },
             )
     for interval in source.uncovered():
-        if interval.end_ns is not None:
+        if (
+            interval.end_ns is not None
+            and not interval.excuse
+            and interval.run.id in source.successors
+        ):
             run, successor = interval.run, source.successors[interval.run.id]
             while run.identity.kind and not successor.identity.kind:  # it only uploaded the spool
                 successor = source.successors[successor.id]
@@ -200,6 +208,7 @@ def _losses(source: Source) -> Iterator[tuple[Run, Row]]:
                     "topic": "",
                     "reason": interval.reason,
                     "count": None,
+                    "is_lower_bound": False,
                     "start_ms": start_ms,
                     "end_ms": max(start_ms, _log_ms(successor, successor.heartbeat.started_ns)),
                 },

@@ -11,17 +11,13 @@ from confluent_kafka import KafkaException
 
 from orderwire.kernel import NS_PER_MS
 from orderwire.persistence.status.clock import BrokerClock
-from orderwire.persistence.status.retired import RETIRED_TOPIC, RETIRED_VALUE
 from orderwire.pipeline.source.status_follower import StatusFollower
 from orderwire.web.admin import Requests, kafka_admin
 from orderwire.web.client import REQUEST_S, Brokers, Client
 from orderwire.web.cluster import WARNINGS_MAX
 from orderwire.web.fleet.ingests import Ingests
 from orderwire.web.fleet.roster import Roster
-from orderwire.web.log import opened
 from orderwire.web.polling import Row, Snapshot, UnavailableError
-
-RETIRED_MAX = 100_000
 
 
 class Fleet:
@@ -35,7 +31,6 @@ class Fleet:
         self._clients: tuple[Client, StatusFollower] | None = None
         self._in_use = threading.RLock()
         """A cancelled poll continues in its thread."""
-        self._retired_end: int | None = None
 
     async def poll(self) -> Snapshot:
         """Read the new status records and the ingests' offsets. Raises UnavailableError."""
@@ -70,7 +65,6 @@ class Fleet:
         requests, metadata = Requests(client), client.metadata()
         client.api.poll(0)
         self._roster.keep_only(metadata.topics)
-        self._read_retired(client, requests, metadata)
         sources = self._read_sources(follower)
         for reason, count in Counter(follower.unreadable.values()).items():
             requests.warn(f"The status of {count:,} of the sources is missing: {reason}")
@@ -87,28 +81,13 @@ class Fleet:
         self._roster.update(changed, follower.unreadable)
         return self._roster.rows(began_ms + self._clock.offset_ms)
 
-    def _read_retired(self, client: Client, requests: Requests, metadata: Any) -> None:
-        if RETIRED_TOPIC not in metadata.topics:
-            return
-        (ends,) = requests.offsets(metadata, [RETIRED_TOPIC], kafka_admin.OffsetSpec.latest())
-        end = ends.get((RETIRED_TOPIC, 0))
-        if end is None or end == self._retired_end:
-            return
-        with opened(client.settings, RETIRED_TOPIC) as log:
-            retired = {
-                (record.key() or b"").decode(errors="replace"): record.timestamp()[1]
-                for record in log.read({(RETIRED_TOPIC, 0): range(end)[-RETIRED_MAX:]})
-                if record.value() == RETIRED_VALUE
-            }
-        self._roster.retire(retired)
-        self._retired_end = end
-
 
 def _totals(sources: list[Row], ingests: list[Row]) -> Row:
     lags = [row["lag"] for row in ingests]
     return {
         "sources": sum(row["state"] != "finished" for row in sources),
         "online": sum(row["state"] == "online" for row in sources),
+        "switched_off": sum(row["switched_off"] for row in sources),
         "rate": sum(row["rate"] or 0 for row in sources),
         "backlog": sum(row["backlog"] for row in sources),
         "estimated_backlog": sum(row["estimated_backlog"] for row in sources),

@@ -2,7 +2,7 @@
 import { badge, bytes, count, duration, empty, h, link, list, rate, scope, summary, table, tiles } from "./elements.js";
 import { utc } from "./message.js";
 
-const TONES = { online: "good", running: "good", finished: "", offline: "bad", "partly offline": "bad", dead: "bad", failed: "bad" };
+const TONES = { online: "good", running: "good", finished: "", "switched off": "", offline: "bad", "partly offline": "bad", dead: "bad", failed: "bad" };
 const CLOCK_ALARM_MS = 1000;
 
 const line = (text) => h("small", { class: "line" }, text);
@@ -41,13 +41,35 @@ const headline = () => summary("fleet", (all) => [
   ...all.warnings.map((text) => h("p", { class: "banner", role: "status" }, text)),
   ...(all.certificates_due ? [renewal(all.certificates_due)] : []),
   tiles([
-    ["Sources online", `${count(all.online)} of ${count(all.sources)}`, "", all.online < all.sources && "bad"],
+    ["Sources online", `${count(all.online)} of ${count(all.sources)}`, all.switched_off ? `${count(all.switched_off)} switched off` : "", all.online + all.switched_off < all.sources && "bad"],
     ["Samples per second", rate(all.rate), "of the sources that report"],
     ["Backlog", estimate(all), all.backlog_age_s >= 1 ? `samples, up to ${duration(all.backlog_age_s)} old` : "samples"],
     ["Lost", count(all.lost), all.unknown_gaps ? `and ${gaps(all.unknown_gaps)}` : "samples", all.lost ? "bad" : all.unknown_gaps && "warn"],
     ["Ingest lag", count(all.lag), ingestRemark(all), all.ingests_down && "bad"],
   ]),
 ]);
+
+const unreadableLakes = () => summary("lakes", ({ lakes }) =>
+  lakes.filter(({ error }) => error).map(({ lake, error }) => h("p", { class: "banner", role: "status" }, `The gaps of ${lake} cannot be read. ${error}`)));
+
+function lakeGaps(source) {
+  const failures = (n) => alarming(count(n), n);
+  return table({
+    heading: "Unexplained gaps in the lake",
+    path: "lakes/sources",
+    where: { source },
+    size: 10,
+    nothing: () => empty("No lake has been read", "The console reads the lakes of ", code("--lake"), " and ", code("up --ingest"), " every few minutes."),
+    columns: [
+      ["Source", "source", (text) => text || h("span", { class: "muted" }, "any"), "name"],
+      ["Lake", "lake", null, "name"],
+      ["Lost samples", "lost_samples", failures, "number"],
+      ["Unknown intervals", "unknown_intervals", failures, "number"],
+      ["Intervals with duplicates", "duplicate_intervals", failures, "number"],
+      ["Explained gaps", "explained", count, "number"],
+    ],
+  });
+}
 
 export function fleet({ source }) {
   const sources = table({
@@ -59,7 +81,7 @@ export function fleet({ source }) {
     nothing: () => empty("No sources", "A bridge with ", code("--durability persistent"), ", or a participant with a persistent writer, appears here once it reaches the brokers."),
     columns: [
       ["Source", "source", name, "name"],
-      ["State", "state", (text, row) => state(text, row.status_age_s)],
+      ["State", "state", (text, row) => state(row.switched_off ? "switched off" : text, row.status_age_s)],
       ["Last record (UTC)", "last_record_ms", (ms, row) => (ms == null ? "none" : [ago(row.record_age_s), line(time(ms))])],
       ["Samples/s", "rate", rate, "number"],
       ["Total", "written", count, "number"],
@@ -96,9 +118,9 @@ export function fleet({ source }) {
       ["From (UTC)", "start_ms", time],
       ["To (UTC)", "end_ms", time],
       ["Reason", "reason", null, "name"],
-      ["Samples", "count", (n) => (n == null ? "unknown" : count(n)), "number"],
+      ["Samples", "count", (n, row) => (n == null ? "unknown" : `${row.is_lower_bound ? "≥ " : ""}${count(n)}`), "number"],
     ],
   });
   const retiring = { node: h("p", { class: "muted" }, code("orderwire fleet retire NAME"), " removes a source that is no longer in use.") };
-  return { live: true, subject: "The brokers are", parts: source == null ? [headline(), sources, ingests, losses] : [sources, losses, retiring] };
+  return { live: true, subject: "The brokers are", parts: source == null ? [headline(), sources, ingests, losses, lakeGaps(), unreadableLakes()] : [sources, losses, lakeGaps(source), retiring] };
 }

@@ -5,7 +5,7 @@ import { colour, drawLines } from "./plot.js";
 
 const MARKERS_MAX = 120;
 const BREAK_SPACINGS = 4;
-const GAP_TONES = { lost: "bad", dead_letter: "bad", unknown: "warn", pending: "" };
+const GAP_TONES = { lost: "bad", dead_letter: "bad", duplicate: "bad", unknown: "warn", pending: "" };
 const number = (value) => value?.toLocaleString("en", Math.abs(value) < 1e5 ? { maximumSignificantDigits: 5 } : { maximumFractionDigits: 0 }) ?? "–";
 const total = (values) => values.reduce((sum, value) => sum + value, 0);
 
@@ -116,8 +116,8 @@ export function gapList({ has_account, warnings, gaps, total: found }) {
     ["Topic", "topic", (topic, row) => [topic, row.source && h("small", { class: "line" }, row.source)], "name"],
     ["From (UTC)", "start_ms", time("unknown")],
     ["To (UTC)", "end_ms", time("now")],
-    ["State", "state", (state, row) => [badge(state.replace("_", " "), GAP_TONES[state]), row.reason && h("small", { class: "line" }, row.reason)]],
-    ["Samples", "count", (n) => (n == null ? "unknown" : count(n)), "number"],
+    ["State", "state", (state, row) => [badge(state.replace("_", " "), GAP_TONES[state]), [row.reason, row.explanation].map((text) => text && h("small", { class: "line" }, text))]],
+    ["Samples", "count", (n, row) => (n == null ? "unknown" : `${row.is_lower_bound ? "≥ " : ""}${count(n)}`), "number"],
   ];
   return [
     found > 0 && grid(columns, gaps),

@@ -3,6 +3,7 @@
 from math import inf
 
 from orderwire.kernel import NS_PER_MS
+from orderwire.pipeline.account.explanations import EXPLANATIONS, explained
 from orderwire.pipeline.account.filters import select
 from orderwire.pipeline.account.lakes import combined, ingests_of, table_report
 from orderwire.pipeline.account.report import Gap, GapReport
@@ -19,7 +20,8 @@ _TOPICS_MAX = 1_000
 
 def read_gaps(table: Table, view: View) -> Row:
     """Return the gaps that may concern the view, and the time ranges to shade."""
-    report, by = _report(table), table.grouping(view)
+    report = explained(_report(table), EXPLANATIONS.load(table.lake).values())
+    by = table.grouping(view)
     # The account may know a Kafka topic under another name. Its gaps must then not be hidden.
     are_topics = is_topic_column(by) and all(
         select(report, topics=name).coverage for name in view.device
@@ -62,7 +64,12 @@ def _row(gap: Gap) -> Row:
         None if at is None else at // NS_PER_MS for at in (gap.start_ns, gap.end_ns)
     )
     fields = {name: getattr(gap, name) for name in ("source", "topic", "state", "count", "reason")}
-    return fields | {"start_ms": start_ms, "end_ms": end_ms}
+    return fields | {
+        "start_ms": start_ms,
+        "end_ms": end_ms,
+        "is_lower_bound": gap.is_lower_bound,
+        "explanation": gap.explanation and gap.explanation.reason,
+    }
 
 
 def _shades(gaps: list[Gap], view: View) -> list[list[float]]:

@@ -88,6 +88,7 @@ def test_holes_at_the_head_in_the_middle_and_at_the_tail(plant, monkeypatch):
     assert ingested(plant, rows_max=3) == [
         ("lost", 2, None, 1, 3),
         ("lost", 160, "queue", 2, 3),
+        *[("duplicate", 1, None, 3, 4)] * (plant.kind != "upsert"),
         ("lost", 1, "too_large", 4, 8),
         ("lost", 2, None, 4, 8),
         ("lost", 2, None, 9, 14),
@@ -144,14 +145,15 @@ def test_a_restart_has_no_count_if_another_loss_may_be_part_of_it(plant):
     assert ingested(plant) == [("unknown", None, "killed", 1, 20), ("lost", 1, None, 21, 23)]
 
 
-def test_only_an_offline_source_of_an_ingested_topic_is_unknown(plant):
+def test_only_an_absent_source_of_an_ingested_topic_is_unknown(plant):
     offline, stopped, other = (Recorder(plant, name) for name in ("r1", "r2", "r3"))
     offline.write(1)
     offline.announce(1, interval_ms=0)
     stopped.announce(0, state="stopped", interval_ms=0)
     other.announce(5, interval_ms=0, drops=[Drop("", "queue", at(1), at(2), 7)])
     assert ingested(plant, topics=[offline.topic, stopped.topic]) == [
-        ("unknown", None, "offline", 1, None)
+        ("unknown", None, "offline", 1, None),
+        ("unknown", None, "stopped", 0, None),
     ]
     assert [(each.source, each.is_bridge, each.has_stopped) for each in report(plant).coverage] == [
         (offline.source, True, False),

@@ -7,27 +7,27 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
+from lake_harness.gap_commands import explain, run
 from lake_harness.plant import Plant
 from lake_harness.recorders import Recorder, at, listed, totals
 from released import unpack
 
 from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.persistence.status.records import Drop
 from orderwire.pipeline import Lake, LakeError
 from orderwire.pipeline.account import packing
+from orderwire.pipeline.account.bag_entries import BAGS, BagEntry
+from orderwire.pipeline.account.evidence import Backfill
 from orderwire.pipeline.account.lakes import combined, find_gaps, table_reports
 from orderwire.pipeline.account.ledger import Ledger
-from orderwire.pipeline.erasure.device import Device
-from orderwire.pipeline.erasure.erase import erase
 
 pytestmark = pytest.mark.extended
 
 
-FIXTURE = Path(__file__).with_name("account-1.tar.xz")
+FIXTURE = Path(__file__).with_name("account-2.tar.xz")
 
 
 def test_version_1_is_read(tmp_path):
-    with tarfile.open(FIXTURE) as archive:
+    with tarfile.open(FIXTURE.with_name("account-1.tar.xz")) as archive:
         archive.extractall(tmp_path, filter="data")
     report = find_gaps(Lake(tmp_path))
     assert listed(report) == [
@@ -39,10 +39,24 @@ def test_version_1_is_read(tmp_path):
     assert combined(table_reports(Lake(tmp_path), recompute=True)) == report
 
 
+def test_version_2_is_read_with_its_explanations_and_bags(tmp_path):
+    with tarfile.open(FIXTURE) as archive:
+        archive.extractall(tmp_path, filter="data")
+    report = find_gaps(Lake(tmp_path))
+    assert [gap[:4] for gap in listed(report)] == [
+        ("stopped", None, "shutdown", 5),
+        ("stopped", None, "retired", 21),
+        ("duplicate", 1, None, 2),
+        ("lost", 1, None, 3),
+    ]
+    assert report.gaps[0].end_ns < at(10)
+    assert report.gaps[-1].explanation.reason == "a cable"
+
+
 def test_a_later_version_is_refused():
-    with patch.object(packing, "VERSION", 2):
+    with patch.object(packing, "VERSION", 3):
         content = packing.pack([])
-    with pytest.raises(LakeError, match=r"format version 2.*upgrade Orderwire"):
+    with pytest.raises(LakeError, match=r"format version 3.*upgrade Orderwire"):
         packing.unpack(content, "file", list)
 
 
@@ -85,18 +99,22 @@ def test_a_table_without_an_account_gets_one(servers, tmp_path, kind):
 def capture(folder):
     with (
         BrokerProcess.start(folder / "broker") as broker,
-        closing(Plant(broker.address, folder / "lake", "typed")) as plant,
+        closing(Plant(broker.address, folder / "lake", "fleet")) as plant,
     ):
-        robot = Recorder(plant, shared=True)
-        robot.write(*range(1, 200, 2))
-        robot.write(200, sensor="flow")
+        robot, rebooted = Recorder(plant), Recorder(plant, began=20)
+        robot.write(1, 2, 3, 5)
         plant.ingest()
-        erase(Lake(plant.root), ["plant"], Device([], [f"{robot.source}/flow"], []))
-        robot.write(201)
-        robot.announce(205, 201, drops=[Drop("", "queue", at(0), at(1), 7)])
+        robot.write(2)
+        robot.announce(5, state="stopped", at_shutdown=True)
+        rebooted.announce(1, state="stopped", previous=robot.stream, since_boot_ms=1)
+        rebooted.write(1)
+        run("fleet", "retire", robot.source, f"--bootstrap={plant.servers}")
         plant.ingest()
+        explain(plant, robot.source, 3, 5, "a cable")
+        bag = Backfill(robot.source, robot.topic, "heat", at(10), at(20), 0, at(21))
+        BAGS.store(Lake(plant.root), "bag", BagEntry(robot.source, (bag,), {}))
     with tarfile.open(FIXTURE, "w:xz") as archive:
-        archive.add(folder / "lake/plant", "plant")
+        archive.add(folder / "lake", ".")
 
 
 if __name__ == "__main__":

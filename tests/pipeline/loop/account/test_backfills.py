@@ -1,0 +1,96 @@
+"""A robot's bag closes the gaps that it covers, and repeats no row."""
+
+import json
+from contextlib import closing
+
+import pytest
+from bag_harness import write_mcap
+from lake_harness.plant import Plant
+from lake_harness.recorders import Recorder, at, listed, totals
+
+from orderwire import Schema
+from orderwire.pipeline import Lake, find_gaps, ingest_files
+from orderwire.pipeline.bags.matching import Print, recorded_live
+
+pytestmark = [pytest.mark.extended, pytest.mark.spark]
+
+
+@pytest.fixture
+def plant(servers, tmp_path):
+    with closing(Plant(servers, tmp_path / "lake", "fleet")) as plant:
+        yield plant
+
+
+def found(plant, **selection):
+    return listed(find_gaps(Lake(plant.root), **selection))
+
+
+def load(spark, plant, robot, seconds, sensors=("heat",)):
+    """The recorder gets each message 3 ms after the bridge."""
+    schema = Schema("reading", "json", "jsonschema", b"{}")
+    messages = [
+        (f"/{sensor}", schema, at(n + 0.003), json.dumps({"n": n}).encode())
+        for n in seconds
+        for sensor in sensors
+    ]
+    bag = write_mcap(plant.root.parent / f"{sensors[0]}{seconds[0]}.mcap", messages)
+    return ingest_files(spark, Lake(plant.root), bag, robot=robot.source)
+
+
+def numbers(plant):
+    return sorted(Lake(plant.root).read_arrow("heat")["n"].to_pylist())
+
+
+def test_a_bag_supplies_lost_samples_once(spark, plant):
+    robot = Recorder(plant)
+    robot.write(1, 2, 3, 7, 8, 12)
+    robot.announce(12)
+    plant.ingest()
+    version = Lake(plant.root).version("heat")
+    for rows in {"heat": 4}, {}:
+        assert load(spark, plant, robot, range(2, 10)).rows == rows
+        assert numbers(plant) == [*range(1, 10), 12]
+        assert found(plant) == [("lost", 2, None, 8, 12)]
+    assert totals(find_gaps(Lake(plant.root))) == (10, 0, 2, 0)
+    robot.write(13)
+    plant.ingest()
+    assert found(plant) == [("lost", 2, None, 8, 12)]
+    Lake(plant.root).delta("heat").restore(version)
+    assert ("lost", 3, None, 3, 7) in found(plant)
+
+
+def test_a_bag_closes_only_its_own_topics_and_times(spark, plant):
+    first, second = Recorder(plant, shared=True), Recorder(plant, shared=True, began=20)
+    first.write(1, dds=1)
+    first.write(2, sensor="flow", dds=1)
+    first.announce(2)
+    second.announce(0)
+    plant.ingest()
+    load(spark, plant, first, [1, 10])
+    assert found(plant, topics="/heat") == [("unknown", None, "killed", 10, 20)]
+    assert [gap[3:] for gap in found(plant)] == [(2, 10), (10, 20)]
+    load(spark, plant, first, [0, 10], ["flow"])
+    assert found(plant) == [("unknown", None, "killed", 10, 20)]
+
+
+def test_a_bag_waits_for_pending_samples_and_later_ones_are_reported(spark, plant):
+    robot = Recorder(plant)
+    robot.write(1)
+    robot.announce(2, 1)
+    plant.ingest()
+    (problem,) = load(spark, plant, robot, [1, 2, 3]).damage
+    assert "would get two rows" in problem
+    robot.write(2)
+    plant.ingest()
+    assert load(spark, plant, robot, [1, 2, 3]).rows == {"heat": 1}
+    assert (numbers(plant), found(plant)) == ([1, 2, 3], [])
+    robot.write(3)
+    plant.ingest()
+    assert found(plant) == [("duplicate", None, "bag", 2, 3)]
+
+
+@pytest.mark.parametrize("delay_us", [0, 30_000, -30_000])
+def test_equal_messages_are_paired_by_time(delay_us):
+    messages = [Print(n * 100_000, b"same", 0, n) for n in range(10, 20)]
+    live = [Print(n * 100_000 + delay_us, b"same", 0, 0) for n in (7, 8, 9, 12, 13, 19, 20)]
+    assert [each.offset for each in recorded_live(messages, live)] == [12, 13, 19]

@@ -1,0 +1,119 @@
+"""Stops, upgrades, retirements and new names: which of them fail `lake gaps`."""
+
+from contextlib import closing
+
+import pytest
+from lake_harness.gap_commands import gaps, run, window
+from lake_harness.plant import Plant
+from lake_harness.recorders import Recorder, at, listed
+
+from orderwire.persistence.status.records import Drop
+from orderwire.pipeline import Lake, find_gaps
+
+pytestmark = pytest.mark.extended
+
+
+@pytest.fixture
+def plant(servers, tmp_path):
+    with closing(Plant(servers, tmp_path / "lake", "fleet")) as plant:
+        yield plant
+
+
+def found(plant, **selection):
+    return listed(find_gaps(Lake(plant.root), **selection))
+
+
+UNKNOWN = [("unknown", None, "stopped", 1, 1_000)]
+SHUTDOWN = [("stopped", None, "shutdown", 1, 1_000)]
+DOWNTIMES = {
+    "nothing-shown": ({}, {}, UNKNOWN),
+    "nothing-missed": ({}, {"missed_nothing": True}, []),
+    "a-run-between": ({}, {"missed_nothing": True, "previous": 7}, UNKNOWN),
+    "shutdown": ({"at_shutdown": True}, {"since_boot_ms": 20_000}, SHUTDOWN),
+    "container": ({}, {"since_boot_ms": 20_000}, SHUTDOWN),
+    "stopped-earlier": ({"at_shutdown": False}, {"since_boot_ms": 20_000}, UNKNOWN),
+    "no-boot": ({"at_shutdown": True}, {}, UNKNOWN),
+    "started-late": (
+        {"at_shutdown": True},
+        {"since_boot_ms": 600_000},
+        [("stopped", None, "shutdown", 1, 400), ("unknown", None, "stopped", 400, 1_000)],
+    ),
+    "power-cut": (
+        {"state": "killed"},
+        {"since_boot_ms": 20_000, "missed_nothing": True},
+        [("unknown", None, "killed", 1, 1_000)],
+    ),
+}
+
+
+def test_a_downtime_is_unknown_unless_both_runs_show_otherwise(plant):
+    for name, (ending, beginning, _) in DOWNTIMES.items():
+        first, second = Recorder(plant, name), Recorder(plant, name, began=1_000)
+        first.write(1)
+        first.announce(1, **{"state": "stopped", **ending})
+        second.announce(0, **{"previous": first.stream, **beginning})
+    plant.ingest()
+    for name, (_, _, expected) in DOWNTIMES.items():
+        assert found(plant, sources=f"*/{name}") == expected, name
+        fails = any(state == "unknown" for state, *_ in expected)
+        assert gaps(plant, f"--source=*/{name}", status=int(fails))["complete"] == (not expected)
+
+
+@pytest.mark.parametrize(("at_shutdown", "status"), [(True, 0), (False, 1)])
+def test_a_bridge_that_stays_stopped_is_listed(plant, at_shutdown, status):
+    robot = Recorder(plant)
+    robot.write(1)
+    robot.announce(1, state="stopped", at_shutdown=at_shutdown)
+    plant.ingest()
+    for options in (), window(50, 60):
+        (gap,) = gaps(plant, *options, status=status)["gaps"]
+        assert (gap["state"], gap["end"]) == ("stopped" if at_shutdown else "unknown", None)
+    assert gaps(plant, "--end=2200-01-01", status=1)  # it may have started since the last ingest
+
+
+def test_an_upgraded_robot_has_an_account_from_its_upgrade_on(plant):
+    Recorder(plant).write(1, 2)
+    upgraded = Recorder(plant, began=10)
+    upgraded.write(1, 2, 3)
+    upgraded.announce(3, state="stopped")
+    plant.ingest()
+    report = gaps(plant, *window(11, 12), status=0)
+    assert (report["warnings"], report["coverage"][0]["rows"]) == ([], 5)
+    assert gaps(plant, *window(20, 30), status=1)["gaps"][0]["reason"] == "stopped"
+    assert gaps(plant, *window(3, 9), status=1)["gaps"][0]["reason"] == "before_account"
+
+
+def test_nothing_is_expected_of_a_retired_or_renamed_robot(plant):
+    stopped, dead, old = (Recorder(plant, name) for name in ("stopped", "dead", "old"))
+    for each in stopped, old:
+        each.write(1)
+        each.announce(1, state="stopped")
+    dead.write(1)
+    dead.announce(3, 1, interval_ms=0)
+    link = {"previous": old.stream, "missed_nothing": True, "renamed_from": (old.stream,)}
+    Recorder(plant, "new", began=5).announce(0, **link)
+    for each in stopped, dead:
+        run("fleet", "retire", each.source, f"--bootstrap={plant.servers}")
+    plant.ingest()
+    assert [gap[:3] for gap in found(plant)] == [
+        ("unknown", None, "offline"),
+        ("lost", 2, "not_uploaded"),
+        ("stopped", None, "retired"),
+    ]
+    later = "--start=2200-01-01", "--end=2200-01-02"
+    for each in stopped, dead, old:
+        assert gaps(plant, f"--source={each.source}", *later, status=0)["complete"]
+    dead.announce(3, 1, interval_ms=0)
+    plant.ingest()
+    assert gaps(plant, f"--source={dead.source}", *later, status=1)["gaps"][0]["end"] is None
+
+
+def test_a_lower_bound_is_marked(plant):
+    robot = Recorder(plant)
+    robot.write(1)
+    robot.announce(1, drops=[Drop(robot.topic, "lost", at(0), at(1), 44, is_lower_bound=True)])
+    plant.ingest()
+    assert gaps(plant, status=1)["gaps"][0]["is_lower_bound"]
+    printed = run("lake", "gaps", f"--lake={plant.root}", status=1).stdout
+    assert ">=44" in printed
+    assert "lost samples: at least 44" in printed
