@@ -41,7 +41,7 @@ _OWN_OPTIONS = {
     "broker": "mode partitions session_ms compaction transactions pause_ms history engine master"
     " first_round",
     "pubsub": "encryption first_round older_python",
-    "edge": "first_round parallel",
+    "edge": "first_round parallel older_python",
     "disks": "mode session_ms first_round",
 }
 _FAULTS = {
@@ -76,7 +76,7 @@ _FAULTS = {
     "--older-python",
     type=click.Path(exists=True, dir_okay=False, executable=True),
     help="pubsub: a Python with an older release (0.4.0 or later), which runs one or two members "
-    "of each round.",
+    "of each round. edge: the release (0.5.0 or later) from which a bridge is upgraded.",
 )
 @click.option(
     "--first-round",

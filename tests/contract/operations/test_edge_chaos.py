@@ -1,19 +1,22 @@
 """What devices publish reaches its table, or is reported, in `orderwire chaos --workload edge`."""
 
 import json
+import sys
 
 import pytest
 from bridge_harness.processes import program
 from click.testing import CliRunner
+from released import check_out
 
-from orderwire.chaos.edge.plan import FAULTS, SILENT_FAULTS
+from orderwire.chaos.edge.plan import COVERAGE_FAULTS, FAULTS, SILENT_FAULTS
 from orderwire.chaos.pubsub.network import obstacle
 from orderwire.cli.main import main
 
 pytestmark = [pytest.mark.serial, pytest.mark.network, pytest.mark.timeout(600)]
 
 SILENT = [f"--fault={kind}" for kind in SILENT_FAULTS]
-REPORTED = [f"--fault={kind}" for kind in FAULTS if kind not in SILENT_FAULTS]
+COVERAGE = [f"--fault={kind}" for kind in COVERAGE_FAULTS]
+REPORTED = [f"--fault={kind}" for kind in FAULTS if kind not in SILENT_FAULTS + COVERAGE_FAULTS]
 
 
 def valid_round(folder, *options):
@@ -53,10 +56,30 @@ def valid_round(folder, *options):
             {"clock_steps": 2, "corrupt_files": 1},
             id="a clock of 1970, corruption, a slow uplink and a busy fleet",
         ),
+        pytest.param(
+            ["--fault=restore-log"],
+            {"restore-log"},
+            ["lost_in_restores"],
+            {"duplicates": 0},
+            id="a restored log",
+        ),
+        pytest.param(
+            ["--seed=1", "--first-round=3", *COVERAGE],
+            {"stall-bridge", "new-publisher"},
+            ["lost_in_short_queues", "unknown_gaps"],
+            {},
+            id="stalls and a new publisher",
+        ),
+        pytest.param(
+            ["--fault=upgrade"], {"upgrade"}, ["unknown_gaps"], {"duplicates": 0}, id="an upgrade"
+        ),
     ],
 )
 def test_a_round_of_reported_faults_is_valid(tmp_path, options, faults, positive, exact):
-    report = valid_round(tmp_path, *options)
+    older, source = tmp_path / "python", check_out("0.5.0", tmp_path)
+    older.write_text(f'#!/bin/sh\nPYTHONPATH="{source}" exec "{sys.executable}" "$@"\n')
+    older.chmod(0o755)
+    report = valid_round(tmp_path / "run", f"--older-python={older}", *options)
     assert report["faults"].keys() == faults
     counts = report["exercised"]
     assert [name for name in positive if counts[name] <= 0] == []

@@ -98,6 +98,12 @@ MUTANTS = {
     "another's dead letter": (changed("dead letter", topic="p/odom"), {"dead-letters"}),
     "unknown with a count": (changed("kill", size=5), {"format"}),
     "reversed times": (changed("dead letter", start=41), {"format"}),
+    "a kill as a shutdown": (changed("kill", state="stopped"), {"stopped"}),
+    "an invented duplicate": ({"new": Gap("p", "p/odom", 5, 6, "duplicate", 1)}, {"duplicate"}),
+    "an invented overflow": (
+        {"new": Gap("p", "p/**", 5, 6, "unknown", None, "server_queue")},
+        {"unknown"},
+    ),
     "a new state": ({"new": RIGHT["hole"]._replace(state="late")}, {"format"}),
 }
 
@@ -257,3 +263,17 @@ def test_the_matching_equals_an_exhaustive_search():
             for chosen in product(*filter(None, items))
         )
         assert sum(map(Matching(capacities).add, items)) == best
+
+
+def test_a_repeated_message_must_lie_in_a_gap():
+    repeating = site(set())
+    repeating.copies["r odom 5"] *= 2
+    assert broken(repeating, []) == {"duplicate"}
+    assert not broken(repeating, [Gap("p", "p/odom", 5, 6, "duplicate", 1)])
+
+
+def test_what_a_short_queue_drops_must_lie_in_a_gap():
+    stall = event("fault", 19, fault="stall-bridge"), event("suspended", 23, began=19)
+    stalled = site({20, 21}, *stall, name="plant")
+    assert broken(stalled, []) == {"missed"}
+    assert not broken(stalled, [Gap("p", "p/**", 19, 23, "unknown", None, "paused")])

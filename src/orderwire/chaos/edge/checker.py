@@ -80,10 +80,15 @@ def needless_loss(site: Site) -> Iterator[str]:
 
 
 def _dds_may_lose(site: Site, message: Event) -> bool:
-    """Return whether it is an image, or from around the end or the start of a bridge."""
+    """Return whether it is an image, or from around the end or the start of a bridge.
+
+    A writer also drops a suspended bridge once its lease has expired, until they match again.
+    """
     if message["topic"] not in _DEEP_TOPICS:
         return True
     at = message["at"]
+    if any(it["began"] - CLOCK_S < at < it["at"] + BRIDGE_SAVE_S for it in site.of["suspended"]):
+        return True
     ends = [each.get("began") or each["at"] for each in site.ends[:-1]]
     for end in ends:
         is_stored = any(at < each["at"] < end for each in site.of["stored"])

@@ -1,6 +1,7 @@
 """The server side, which all rounds of a run share: `orderwire up`, the ingest and its tables."""
 
 import asyncio
+import shutil
 import subprocess
 import time
 from pathlib import Path
@@ -21,7 +22,8 @@ _READ_S = 1.0
 class Deployment:
     """Rounds that kill the same program at the same time share one outage."""
 
-    def __init__(self, servers: Servers, trigger_s: int) -> None:
+    def __init__(self, servers: Servers, trigger_s: int, older_python: str | None = None) -> None:
+        self.older_python = older_python
         self.servers, self._trigger_s = servers, trigger_s
         self.killed_at = 0.0
         """When the broker or the ingest was last killed."""
@@ -31,7 +33,7 @@ class Deployment:
         self.reports = Reports(servers, trigger_s)
         self._log = servers.folder / "ingest.log"
         self._ingest: subprocess.Popen[bytes] | None = None
-        self._has_failed = False
+        self._has_failed = self._is_restored = False
         self._outage: asyncio.Task[None] | None = None
         self._reading = asyncio.Lock()
         self._rows: dict[str, list[Row]] = {}
@@ -52,6 +54,8 @@ class Deployment:
             ]
             if self._has_failed:  # or one round's expired records would fail all later rounds
                 options.append("--skip-gaps")
+            if self._is_restored:
+                options.append("--accept-changed-topic")
             self._ingest = self.servers.spawn(SERVER, [*ORDERWIRE, "ingest", *options], self._log)
 
     def kill_ingest(self) -> None:
@@ -100,6 +104,24 @@ class Deployment:
         await self.servers.kill_all()
         await asyncio.sleep(seconds)
         await self.servers.start()
+
+    async def back_up(self) -> None:
+        """Copy the stopped deployment."""
+        folder = self.servers.folder
+        await self.servers.stop()
+        await asyncio.to_thread(shutil.copytree, folder / "up", folder / "backup")
+        await self.servers.start()
+
+    async def restore(self) -> None:
+        """Replace the deployment's data with the backup, and let the ingest accept that."""
+        folder = self.servers.folder
+        self.kill_ingest()
+        await self.servers.stop()
+        shutil.rmtree(folder / "up")
+        (folder / "backup").rename(folder / "up")
+        await self.servers.start()
+        self._is_restored, self.killed_at = True, time.monotonic()
+        self.start_ingest()
 
     async def rows(self) -> dict[str, list[Row]]:
         """Return `Tables.rows` as of the last second."""

@@ -9,6 +9,7 @@ arguments are the site, the round's folder and a DDS domain. Each line of input 
 | `flood` | Large messages on the site's first topic, beside the small ones |
 | `trickle` | Small messages at 1 Hz, except on the first topic |
 | `send BYTES` | One message of random text on the first topic |
+| `advertise` | From a new DDS writer of a new topic, without waiting for a reader |
 | `poison` | Messages that must not stop the others |
 """
 
@@ -29,7 +30,7 @@ from random import Random
 from typing import Any
 
 from orderwire.chaos.edge.host_clock import open_clock
-from orderwire.chaos.edge.plan import CAMERA, HTTP, MQTT_PORT, PLANT, REFUSED, TOPICS
+from orderwire.chaos.edge.plan import CAMERA, EVENTS, HTTP, MQTT_PORT, PLANT, REFUSED, TOPICS
 from orderwire.chaos.pubsub.journal import Journal
 
 TICK_S = 0.05
@@ -40,6 +41,7 @@ _SMALL_BYTES = 200
 """Makes a backlog of some seconds span many blocks of a spool."""
 _FLOOD_BYTES = {CAMERA: 900 << 10, TOPICS[PLANT][0]: 20 << 10}
 _BROKEN = "broken"
+_HEARD_EVENTS = 10
 _SERIES = {
     "forwarded": 'bridge_messages_total{direction="in",event="forwarded"',
     "dropped": 'bridge_dropped_messages_total{direction="in"',
@@ -109,6 +111,7 @@ class Robot(Device):
         self._clock = open_clock(folder / site / "clock")
         self._refusal = core.DDSException
         node, policy = domain.DomainParticipant(dds_domain), qos.Policy
+        self._node = node
         self._writers: dict[str, Any] = {}
         self._readers: list[Any] = []
         for name, kind in self._types.items():
@@ -139,6 +142,19 @@ class Robot(Device):
         sample = self._types[_BROKEN](0xFFFF_FFF0 + (zlib.crc32(self._round.encode()) << 32))
         self.undecodable(_BROKEN, sample.serialize())
         self._write(_BROKEN, sample)
+
+    def advertise(self) -> None:
+        """Publish from the moment that a writer exists, until it has had a reader for a while."""
+        from cyclonedds import pub, topic
+
+        kind = self._types[EVENTS] = self._types["odom"]
+        subject = topic.Topic(self._node, f"rt/{EVENTS}", kind)
+        writer = pub.DataWriter(self._node, subject, self._writers["odom"].get_qos())
+        self._writers[EVENTS], heard = writer, 0
+        while heard < _HEARD_EVENTS:
+            self.publish(EVENTS, "")
+            heard += bool(writer.get_matched_subscriptions())
+            time.sleep(TICK_S)
 
     def _write(self, topic: str, sample: object) -> None:
         self._writers[topic].write(sample, timestamp=time.time_ns() + self._clock.error_ns)
@@ -264,6 +280,8 @@ def main() -> None:
                 return
             if command == "poison":
                 device.poison()
+            elif command == "advertise" and isinstance(device, Robot):
+                device.advertise()
             elif command.startswith("send "):
                 noise = Random(tick).randbytes(int(command.split()[1]) * 3 // 4)
                 device.publish(TOPICS[site][0], base64.b64encode(noise).decode())

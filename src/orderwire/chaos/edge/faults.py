@@ -8,10 +8,10 @@ from contextlib import AsyncExitStack
 
 from orderwire.chaos.edge.clock_faults import ClockFault
 from orderwire.chaos.edge.damage import corrupt
-from orderwire.chaos.edge.deployment import Deployment
+from orderwire.chaos.edge.deployment import INGEST_S, Deployment
 from orderwire.chaos.edge.plan import LINK_FAULTS, MEASURING_FAULTS, NEIGHBOUR, PLANT, REFUSED
 from orderwire.chaos.edge.silent_faults import Removal, delete_spool
-from orderwire.chaos.edge.sites import NOTICE_S, Sites
+from orderwire.chaos.edge.sites import NOTICE_S, Sites, StuckError
 from orderwire.chaos.pubsub.plan import SERVER, Fault
 from orderwire.kernel import stream
 
@@ -19,11 +19,12 @@ LONG_CUT_S = 8.0
 """A longer cut lasts until /readyz fails, or for `NOTICE_S`."""
 _UPLOADS = {(250, 300_000): 4, (1_000, 1_500_000): 3, (4_000, 6_000_000): 2, (250, 2_200_000): 1}
 """Weights of an uplink's kbit/s with a sample's bytes. The last outlasts a Kafka request's 60 s."""
+_STALL_MIN_S = 4.0
 _FLEET_SAMPLES, _FLEET_SAMPLE_BYTES = 10, 500_000
 _USES = {
     **dict.fromkeys((*LINK_FAULTS, "remove-records"), ("link",)),
     **dict.fromkeys(("wrong-clock", "corrupt-spool", *MEASURING_FAULTS), ("link", "processes")),
-    "delete-spool": ("link", "processes"),
+    **dict.fromkeys(("delete-spool", "new-publisher"), ("link", "processes")),
     **dict.fromkeys(("step-clock", "kill-broker", "kill-ingest"), ()),
 }
 """The parts of its site that a fault needs for itself, if not just the processes."""
@@ -43,6 +44,8 @@ async def inject(sites: Sites, deployment: Deployment, removals: dict[str, Remov
                 deployment.restart_ingest(fault.seconds / 4)
             elif fault.kind == "kill-broker":
                 await deployment.restart_broker(fault.seconds)
+            elif fault.kind == "restore-log":
+                await _restore_log(sites, deployment, fault)
             elif fault.kind == "remove-records":
                 await removals[fault.member].remove_some()
             else:
@@ -53,7 +56,7 @@ async def inject(sites: Sites, deployment: Deployment, removals: dict[str, Remov
             for fault in sites.plan.faults:
                 if fault.member == site and fault.kind != "delete-rows":
                     group.create_task(run(fault))
-        if site != SERVER and not sites.plan.having("kill-broker"):
+        if site != SERVER and not sites.plan.having("kill-broker", "restore-log"):
             await sites.command(site, "trickle")  # saves processor time while the others finish
 
     async with asyncio.TaskGroup() as group:
@@ -138,7 +141,37 @@ async def _restart_bridge(sites: Sites, fault: Fault) -> None:
     async with sites.bridge_down(fault.member, kill=fault.kind == "kill-bridge"):
         if fault.kind == "change-patterns":
             sites.changed.add(fault.member)
+        elif fault.kind == "upgrade":
+            del sites.pythons[fault.member]
         await asyncio.sleep(fault.seconds / 4)
+
+
+async def _stall_bridge(sites: Sites, fault: Fault) -> None:
+    await sites.suspend_bridge(fault.member, fault.seconds / 2 + _STALL_MIN_S)
+    await sites.forwards(fault.member)
+
+
+async def _new_publisher(sites: Sites, fault: Fault) -> None:
+    await sites.catch_up(fault.member)
+    await sites.command(fault.member, "advertise")
+    await sites.catch_up(fault.member)
+
+
+async def _restore_log(sites: Sites, deployment: Deployment, fault: Fault) -> None:
+    """Go back to a backup, after the tables have got later records."""
+    began = time.monotonic()
+    await deployment.back_up()
+    for site in sites.plan.sites:
+        await sites.catch_up(site)
+    now_ns, deadline = time.time_ns(), time.monotonic() + INGEST_S
+    while all(row.stamp_ns < now_ns for row in (await deployment.rows()).get(sites.plan.name, ())):
+        if time.monotonic() > deadline:
+            raise StuckError("the ingest does not continue after a backup")
+        await asyncio.sleep(1)
+    await asyncio.sleep(fault.seconds / 4)
+    await deployment.restore()
+    for site in sites.plan.sites:
+        sites.journal.record("restored", process=site, began=began)
 
 
 async def _kill_mosquitto(sites: Sites, fault: Fault) -> None:
@@ -163,7 +196,11 @@ async def _poison(sites: Sites, fault: Fault) -> None:
 
 _FAULTS: dict[str, Callable[[Sites, Fault], Awaitable[None]]] = {
     **dict.fromkeys(LINK_FAULTS, _cut_uplink),
-    **dict.fromkeys(("kill-bridge", "change-patterns"), _restart_bridge),
+    **dict.fromkeys(
+        ("kill-bridge", "change-patterns", "restart-bridge", "upgrade"), _restart_bridge
+    ),
+    "stall-bridge": _stall_bridge,
+    "new-publisher": _new_publisher,
     "kill-mosquitto": _kill_mosquitto,
     "poison": _poison,
     "wrong-clock": lambda sites, fault: ClockFault(sites, fault).correct(),

@@ -24,11 +24,13 @@ from orderwire.chaos.edge.history import (
 )
 from orderwire.chaos.edge.matching import Matching
 
-STATES = "lost", "unknown", "pending", "dead_letter"
+STATES = "lost", "unknown", "pending", "dead_letter", "stopped", "duplicate"
 MARGIN_S = 3.0
 """How far an `unknown` interval may exceed its cause on a busy machine."""
 _DELAY_S = 600.0
 """A row that is further from its publication has the time of another clock."""
+_STALL_S = 3.0
+"""/readyz reports a stall after this long."""
 _SHOWN_MAX = 4
 
 
@@ -100,7 +102,7 @@ class Comparison:
             is_hole, restart = False, None
             if before and after:
                 first, second = bridges[before.stream], bridges[after.stream]
-                is_hole = first == second
+                is_hole = first == second and not self.site.has_short_queue
                 if self.site.is_dds and second == first + 1:
                     restart = self.site.of["started"][second]["at"] + self.wall_offset
             for sent in run:
@@ -178,7 +180,7 @@ def missed_gap(case: Comparison) -> Iterator[str]:
     """A `lost` gap counts each missing message. `unknown` may cover one that is not countable."""
     matching, outside, uncounted = case.new_matching(), [], []
     for message in case.missing:
-        is_unknown = bool(case.covering("unknown", message))
+        is_unknown = bool(case.covering("unknown", message) or case.covering("stopped", message))
         if (is_unknown and not case.must_count(message)) or case.site.server_may_lack(message.sent):
             continue
         choices = case.covering("lost", message)
@@ -190,6 +192,30 @@ def missed_gap(case: Comparison) -> Iterator[str]:
         yield f"missing, but in no gap: {_some(case.show_messages(outside))}"
     if uncounted:
         yield f"missing, but not counted as lost: {_some(case.show_messages(uncounted))}"
+
+
+def unreported_duplicate(case: Comparison) -> Iterator[str]:
+    """A message with several rows lies in a gap, and a `duplicate` gap has such messages."""
+    site, outside, found = case.site, [], set()
+    for key, rows in site.copies.items():
+        if len(rows) > 1:
+            message = _Missing(site.published[key], [r.stamp_ns / 1e9 for r in rows], False, None)
+            found.update(case.covering("duplicate", message))
+            if not any(case.covering(state, message) for state in ("unknown", "duplicate")):
+                outside.append(message)
+    if outside:
+        yield f"repeated, but in no gap: {_some(case.show_messages(outside))}"
+    if false := [gap for at, gap in enumerate(case.of["duplicate"]) if at not in found]:
+        yield f"nothing is repeated in {_some([case.show_gap(gap) for gap in false])}"
+
+
+def false_stop(case: Comparison) -> Iterator[str]:
+    """Only a boot excuses the time between two runs of a bridge."""
+    boots = [each["at"] + case.wall_offset for each in case.site.of["boot"]]
+    for gap in case.of["stopped"]:
+        times = [at + error_s for at in boots for error_s in case.clock_errors]
+        if not any(gap.start - CLOCK_S <= at <= gap.end + CLOCK_S for at in times):
+            yield f"the host was running during {case.show_gap(gap)}"
 
 
 def false_loss(case: Comparison) -> Iterator[str]:
@@ -226,7 +252,15 @@ def needless_unknown(case: Comparison) -> Iterator[str]:
         at = seconds - case.wall_offset
         return any(start <= at - error_s <= end for error_s in case.clock_errors)
 
+    overflows = {
+        case.of["unknown"][index]
+        for message in (case.missing if case.site.has_short_queue else ())
+        for index in case.covering("unknown", message)
+    }
+
     def is_needed(gap: Gap) -> bool:
+        if gap.reason == "server_queue":  # nothing shows the bridge when the queue became full
+            return gap in overflows
         if gap.end == math.inf:
             return is_within(gap.start, *windows[-1])
         return any(is_within(gap.start, *each) and is_within(gap.end, *each) for each in windows)
@@ -236,7 +270,7 @@ def needless_unknown(case: Comparison) -> Iterator[str]:
 
 
 def _blind_times(case: Comparison) -> Iterator[tuple[float, float]]:
-    """Yield when a bridge was down or disconnected, or had its records in a spool that was hit."""
+    """Yield when a bridge was down, stalled or disconnected, or its spool was hit."""
     site = case.site
 
     def reconnection(after: float) -> float:
@@ -249,6 +283,11 @@ def _blind_times(case: Comparison) -> Iterator[tuple[float, float]]:
         yield each["at"] - STATUS_S, reconnection(each["at"])
     for each in site.of["spool-deleted"] + site.of["damage"]:
         yield each["began"] - STATUS_S, reconnection(each["at"])
+    for each in site.of["suspended"]:
+        yield each["began"], each["at"]
+    for each in site.of["status"]:
+        if "are not acknowledged" in each.get("text", ""):
+            yield each["began"] - _STALL_S, each["at"]
     # A bridge disconnects from its source while it joins its discovery domain again.
     for at in _rejoin_times(case):
         yield at, reconnection(at)
@@ -294,9 +333,9 @@ def dead_letters(case: Comparison) -> Iterator[str]:
 
 
 def malformed(case: Comparison) -> Iterator[str]:
-    """A gap has a known state, times in order, and a count unless it is `unknown`."""
+    """A gap has a known state, times in order, and a count unless it is an interval."""
     for gap in case.gaps:
-        has_right_count = (gap.size is None) == (gap.state == "unknown")
+        has_right_count = (gap.size is None) == (gap.state in ("unknown", "stopped"))
         if gap.state not in STATES or gap.start > gap.end or not has_right_count:
             yield case.show_gap(gap)
 
@@ -330,6 +369,8 @@ def vague_loss(case: Comparison) -> Iterator[str]:
 RULES: dict[str, Callable[[Comparison], Iterator[str]]] = {
     "gap-missed": missed_gap,
     "gap-false": false_loss,
+    "gap-duplicate": unreported_duplicate,
+    "gap-stopped": false_stop,
     "gap-vague": vague_loss,
     "gap-unknown": needless_unknown,
     "gap-pending": still_pending,
@@ -360,7 +401,7 @@ def check_lake(gaps: list[Gap], sources: set[str], status: int | None) -> list[t
     found = []
     if foreign := [str(gap) for gap in gaps if gap.source not in sources]:
         found.append(("gap-false", f"gaps of no site: {_some(foreign)}"))
-    expected = int(any(gap.state in ("lost", "unknown") for gap in gaps))
+    expected = int(any(gap.state in ("lost", "unknown", "duplicate") for gap in gaps))
     if status not in (None, expected):
         found.append(("gap-format", f"`lake gaps` exited with {status} instead of {expected}"))
     return found

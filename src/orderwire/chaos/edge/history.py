@@ -20,9 +20,11 @@ Its fate is `row` or `dropped`. An event with `began` ends an interval. `wall_ns
 | `offline` | `began`: an outage within one boot, of which the bridge knew |
 | `retention` | `starts`: the first offset of each Kafka topic after a retention check |
 | `damage` | `start` and `end` of a spool file's changed bytes; `places`: its ids with offsets |
-| `started` | A bridge's process starts |
+| `started`, `boot` | A bridge's process starts; its host does |
 | `spool-deleted` | `began`: the spool had no earlier message |
 | `removed` | `id` and `timestamp_ms` of a record that the proxy has removed, or of a deleted row |
+| `suspended` | `began`: the bridge's process did not run |
+| `restored` | `began`: the time of the backup to which the log has gone back |
 | `slow` | `began`: the uplink was limited to `kilobits` per second |
 | `transfer` | `bytes` that the host has sent and received since its return at `began` |
 """
@@ -64,6 +66,8 @@ class Row(NamedTuple):
     timestamp_ms: int = 0
     offset: int = 0
     table: str = ""
+    sequence: int = 0
+    """It orders the rows of a round in which offsets were used twice."""
 
 
 class Tables:
@@ -99,7 +103,7 @@ def _row(stored: dict[str, Any], table: str) -> Row:
     names = stored["_robot"], stored["_topic_name"], str(stored["_stream"])
     message = " ".join(text.split(" ", 3)[:3])
     numbers = stored["_stamp_ns"], stored["_timestamp_ms"], stored["_offset"]
-    return Row(zlib.crc32(text.encode()), message, *names, *numbers, table)
+    return Row(zlib.crc32(text.encode()), message, *names, *numbers, table, stored["_sequence"])
 
 
 class Site:
@@ -114,6 +118,8 @@ class Site:
         rejected = {each["id"] for each in self.of["rejected"]}
         self.published = {e["id"]: e for e in self.of["publish"] if e["id"] not in rejected}
         self.faults = {each["fault"] for each in self.of["fault"]}
+        self.has_short_queue = not self.is_dds and "stall-bridge" in self.faults
+        """Whether its MQTT server drops messages whenever the bridge falls behind."""
         self.logged = {each["id"]: each for each in reversed(self.of["logged"])}
         """The first record of each message."""
         self.removed = {each["id"]: each for each in self.of["removed"]}
@@ -162,7 +168,7 @@ class Site:
 
     def position(self, row: Row) -> tuple[int, int]:
         """Return a key that sorts a topic's rows without a clock."""
-        return self.bridges.get(row.stream, 0), row.offset
+        return self.bridges.get(row.stream, 0), row.sequence if self.of["restored"] else row.offset
 
     @cached_property
     def first_received(self) -> dict[tuple[int, str], float]:
@@ -195,9 +201,21 @@ class Site:
             if deletion["began"] < sent["at"] < deletion["at"] and sent["id"] not in self.logged
         }
 
+    @cached_property
+    def rolled_back(self) -> set[str]:
+        """The messages that may have reached the log between a backup and its restore."""
+        return {
+            key
+            for restore in self.of["restored"]
+            for key, sent in self.published.items()
+            if sent["at"] < restore["at"] and self.logged.get(key, restore)["at"] > restore["began"]
+        }
+
     def is_lost_unseen(self, message: Event) -> bool:
-        """Return whether a fault may have taken a message where its bridge cannot notice."""
+        """Return whether a fault may have taken a message where its bridge cannot count it."""
         name = message["id"]
+        if name in self.rolled_back or (self.has_short_queue and name not in self.logged):
+            return True
         return name in self.removed or name in self.deleted or self.server_may_lack(message)
 
     def kills(self, what: str) -> list[Event]:
@@ -214,7 +232,7 @@ class Site:
 
     def uningested(self) -> list[str]:
         """Describe a message that is in the log, but in no table yet."""
-        behind = self.logged.keys() - self.copies.keys()
+        behind = self.logged.keys() - self.copies.keys() - self.rolled_back
         return [f"{min(behind)} is in the log, but in no table"] if behind else []
 
     def unarrived(self) -> list[str]:

@@ -32,6 +32,7 @@ class Host:
     def boot(self) -> None:
         """Give later bridges a new boot id, uptime and runtime directory."""
         boot_id = uuid.uuid4()
+        self._journal.record("boot", process=self.site)
         self._runtime = self.home / f"boot-{boot_id.hex[:8]}"
         self._runtime.mkdir(0o700)
         (self._runtime / "boot_id").write_text(f"{boot_id}\n")

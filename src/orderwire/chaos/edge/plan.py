@@ -11,7 +11,7 @@ from orderwire.kernel import stream
 ROBOT, PLANT = SITES = "robot", "plant"
 NEIGHBOUR = "neighbour"
 """The second robot, in rounds with the fault `busy-fleet`."""
-CAMERA, REFUSED = "camera/image", "line/9/temp"
+CAMERA, REFUSED, EVENTS = "camera/image", "line/9/temp", "camera/events"
 TOPICS = {
     ROBOT: (CAMERA, "odom", "cmd_vel"),
     NEIGHBOUR: (CAMERA, "odom"),
@@ -30,12 +30,17 @@ MEASURING_FAULTS = ("slow-uplink", "busy-fleet")
 SILENT_FAULTS = ("delete-spool", "remove-records", "delete-rows")
 """No component reports their losses."""
 LOSSLESS_FAULTS = ("cut-uplink", "kill-broker", "kill-ingest", "step-clock")
+COVERAGE_FAULTS = ("stall-bridge", "restart-bridge", "upgrade", "new-publisher", "restore-log")
+"""They show whether the lake's account reaches from the publisher to the table."""
 HOSTS = {
     **dict.fromkeys((*LINK_FAULTS, "kill-bridge", "change-patterns", "poison"), SITES),
     "kill-mosquitto": (PLANT,),
     "kill-broker": (SERVER,),
     "kill-ingest": (SERVER,),
     **dict.fromkeys((*CLOCK_FAULTS, "corrupt-spool", *MEASURING_FAULTS, *SILENT_FAULTS), SITES),
+    **dict.fromkeys(("stall-bridge", "restart-bridge", "upgrade"), SITES),
+    "new-publisher": (ROBOT,),
+    "restore-log": (SERVER,),
 }
 FAULTS = tuple(HOSTS)
 FAULTS_PER_ROUND = 4
@@ -48,6 +53,15 @@ _CONFLICTS = [
     {"full-spool", "slow-uplink"},
     # The checker needs the bridge's timestamps to decide what Mosquitto may repeat.
     *({"kill-mosquitto", kind} for kind in CLOCK_FAULTS),
+    # A round with a stall has a short MQTT queue, which these would fill or empty.
+    *(
+        {"stall-bridge", kind}
+        for kind in ("full-spool", "slow-uplink", "delete-spool", "poison", "kill-mosquitto")
+    ),
+    # DDS discovery has the true time, because C libraries do not get the simulated clock.
+    *({"new-publisher", kind} for kind in CLOCK_FAULTS),
+    # Release 0.5.0 does not report what these cost.
+    *({"upgrade", kind} for kind in ("stall-bridge", "new-publisher")),
 ]
 """Pairs of faults that do not hit the same site in one round."""
 
@@ -99,12 +113,15 @@ class Plan(msgspec.Struct, frozen=True):
 def draw(seed: int, number: int, kinds: Sequence[str]) -> Plan:
     """Choose a round's faults. Consecutive rounds begin with each kind in turn.
 
-    In every other cycle, a round that begins with a lossless fault has only such faults.
+    In two cycles of three, a round that begins with a lossless fault has only such faults. A
+    restore needs the whole deployment, so it only begins a round, and has it to itself.
     """
     chance = stream(seed, f"edge-{number}")
     chosen = [kinds[number % len(kinds)], *chance.choices(kinds, k=FAULTS_PER_ROUND - 1)]
-    if chosen[0] in LOSSLESS_FAULTS and number // len(kinds) % 2 == 0:
+    if chosen[0] in LOSSLESS_FAULTS and number // len(kinds) % 3 < 2:
         chosen = [kind for kind in chosen if kind in LOSSLESS_FAULTS]
+    others = [kind for kind in chosen if kind != "restore-log"]
+    chosen = chosen[:1] if chosen[0] == "restore-log" else others
     faults: dict[tuple[str, str], Fault] = {}
     for kind in chosen:
         host = chance.choice(HOSTS[kind])

@@ -1,6 +1,7 @@
 """One round: start the sites, inject faults, wait for the tables, and check them."""
 
 import asyncio
+import math
 import time
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, contextmanager
@@ -33,6 +34,8 @@ class Round:
         self._plan, self._deployment, self._began = plan, deployment, time.monotonic()
         self._folder = deployment.servers.folder / plan.name
         self._sites = Sites(plan, deployment.servers, self._folder, slot)
+        if deployment.older_python is not None:
+            self._sites.pythons |= dict.fromkeys(plan.having("upgrade"), deployment.older_python)
         (self._folder / "plan.json").write_bytes(msgspec.json.encode(plan))
         self._log = Log(plan, deployment, self._sites.journal)
         self._violations: list[Violation] = []
@@ -221,6 +224,8 @@ def _counts(sites: list[Site]) -> dict[str, int]:
         "bytes_on_return": sum(e["bytes"] for each in sites for e in each.of["transfer"]),
         "lost_with_spools": sum(len(each.deleted - each.removed.keys()) for each in sites),
         "removed_by_proxy": sum(len(each.removed) for each in sites),
+        "lost_in_restores": sum(len(each.rolled_back - each.copies.keys()) for each in sites),
+        "lost_in_short_queues": sum(len(each.missing) for each in sites if each.has_short_queue),
         "rounds_without_loss": int(not any(each.missing for each in sites)),
     }
 
@@ -228,5 +233,6 @@ def _counts(sites: list[Site]) -> dict[str, int]:
 def _gap_counts(gaps: list[Gap]) -> dict[str, int]:
     return {
         "lost_in_gaps": sum(gap.size or 0 for gap in gaps if gap.state == "lost"),
-        "unknown_gaps": sum(gap.state == "unknown" for gap in gaps),
+        "unknown_gaps": sum(gap.state == "unknown" and gap.end < math.inf for gap in gaps),
+        "first_samples_lost": sum(gap.size or 0 for gap in gaps if gap.reason == "earlier"),
     }

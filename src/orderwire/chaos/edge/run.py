@@ -36,6 +36,13 @@ def run(
     if problem := network.obstacle():
         raise ChaosFailed(f"the edge workload keeps DDS off the network, but {problem}")
     kinds = [kind for kind in FAULTS if kind in settings.faults]
+    skipped = {}
+    if "upgrade" in kinds and settings.older_python is None:
+        kinds.remove("upgrade")
+        skipped["upgrade"] = "it needs --older-python"
+        progress(f"skipping the fault upgrade: {skipped['upgrade']}")
+    if not kinds:
+        raise ChaosFailed("none of the requested faults is available")
     numbers = range(settings.first_round, settings.first_round + settings.rounds)
     plans = [draw(settings.seed, number, kinds) for number in numbers]
     with ExitStack() as stack:
@@ -45,9 +52,10 @@ def run(
         hosts.stop_multicast()  # or one robot's DDS traffic would count on the others' uplinks
         servers = Servers(folder.absolute(), hosts, encrypted=False, brokers=1, options=_UP_OPTIONS)
         # A batch costs seconds of processor time. Only the last round's wait prolongs a run.
-        deployment = Deployment(servers, trigger_s=min(2 * len(plans), 10))
+        deployment = Deployment(servers, min(2 * len(plans), 10), settings.older_python)
         rounds = _Run(deployment, parallel, settings.seconds_max, progress)
         asyncio.run(rounds.run(plans))
+    rounds.result.skipped.update(skipped)
     rounds.result.rounds.sort(key=lambda each: each.number)
     return rounds.result
 
@@ -69,7 +77,11 @@ class _Run:
         try:
             await self._deployment.servers.start()
             self._deployment.start_ingest()
-            await self._schedule(plans)
+            restores = [plan for plan in plans if plan.having("restore-log")]
+            await self._schedule([plan for plan in plans if plan not in restores])
+            for plan in restores:
+                if time.monotonic() < self._deadline or not self.result.rounds:
+                    await self._schedule([plan])
             await self._closing.check()
         except* ChaosFailed as errors:
             self.result.odd.append(f"the deployment failed: {errors.exceptions[0]}")

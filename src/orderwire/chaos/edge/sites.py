@@ -25,6 +25,8 @@ NOTICE_S = 25.0
 BRIDGE_PYTHON = sys.executable
 _SOME_MESSAGES = 60
 _QUIET_S = 1.0
+_SHORT_QUEUE_BYTES = 15_000
+"""With as many in flight, about 3 s of the plant's messages."""
 _SMALL_SPOOL_MIB = {ROBOT: 32, PLANT: 1}
 _PATTERNS = {
     NEIGHBOUR: (["/**"], ["/**"]),
@@ -53,6 +55,8 @@ class Sites:
         }
         self._commanding: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self.changed: set[str] = set()
+        self.pythons: dict[str, str] = {}
+        """The interpreters of the bridges that have not been upgraded yet."""
         self._running: dict[tuple[str, str], tuple[Process, Path]] = {}
         self._starts: Counter[tuple[str, str]] = Counter()
         self._started: list[Process] = []
@@ -78,6 +82,10 @@ class Sites:
             *("allow_anonymous true", "max_queued_messages 0", "autosave_interval 1"),
             *("persistence true", f"persistence_location {self.folder}/"),
         ]
+        if PLANT in self.plan.having("stall-bridge"):
+            settings += [
+                f"max_{each}_bytes {_SHORT_QUEUE_BYTES}" for each in ("queued", "inflight")
+            ]
         (path := self.folder / "mosquitto.conf").write_text("\n".join(settings) + "\n")
         self._spawn(PLANT, "mosquitto", [program("mosquitto") or "", "-c", str(path)])
 
@@ -107,7 +115,8 @@ class Sites:
         if site not in plan.having("busy-fleet"):  # a position asks for the whole Kafka topic
             options.append(f"--position={prefix.replace('/', '-')}")
         self.journal.record("started", process=site)
-        self._spawn(site, "bridge", [*host.orderwire(BRIDGE_PYTHON), "bridge", *options])
+        python = self.pythons.get(site, BRIDGE_PYTHON)
+        self._spawn(site, "bridge", [*host.orderwire(python), "bridge", *options])
 
     @asynccontextmanager
     async def bridge_down(self, site: str, *, kill: bool = False) -> AsyncIterator[None]:
@@ -119,6 +128,14 @@ class Sites:
         yield
         self.start_bridge(site)
         await self._connected(site)
+
+    async def suspend_bridge(self, site: str, seconds: float) -> None:
+        """Keep a bridge's process from running."""
+        process, began = self._running[site, "bridge"][0], time.monotonic()
+        process.send_signal(signal.SIGSTOP)
+        await asyncio.sleep(seconds)
+        process.send_signal(signal.SIGCONT)
+        self.journal.record("suspended", process=site, began=began)
 
     async def wait(self, condition: Callable[[], object], problem: str) -> None:
         """Raise StuckError unless the condition becomes true."""
