@@ -155,7 +155,7 @@ async def test_the_runs_of_an_outage_reach_the_log_in_order(
     assert progress(source) == [(5, 5, 5), (3, 3, 3), (1, 1, 1)]
     killed, offline, _ = source.runs
     assert source.uncovered() == [
-        (killed, killed.covered_ns, offline.heartbeat.started_ns, "killed")
+        (killed, killed.covered_ns, offline.heartbeat.started_ns, "killed", None)
     ]
     backlog = offline.heartbeat.backlog
     assert (backlog.samples, backlog.oldest_ns) == (8, stamps(orderwire_broker, name)[0])

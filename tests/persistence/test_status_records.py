@@ -77,7 +77,7 @@ def test_order_duplicates_and_storing_do_not_change_the_fold():
 
 def test_a_missing_page_is_not_taken_for_health():
     (source,) = folded(*PAGES[:2], replace(HEARTBEAT, state="stopped")).sources()
-    assert [each[1:] for each in source.uncovered()] == [(100, None, "status_missing")]
+    assert [each[1:4] for each in source.uncovered()] == [(100, None, "status_missing")]
 
 
 def test_corrupt_records_raise_nothing():
@@ -115,13 +115,13 @@ def test_a_record_cannot_speak_for_another_source():
 def test_only_a_successor_ends_a_run(later, held, gap):
     (source,) = folded(*PAGES, HEARTBEAT, *later).sources()
     assert (source.streams()[9].last, source.streams()[9].held) == (30, held)
-    assert source.uncovered()[0][1:] == gap
+    assert source.uncovered()[0][1:4] == gap
 
 
 def test_the_brokers_date_a_downtime_in_which_the_clock_was_set():
     later = another_run(ROS, 300 - 10**15, clock_offset_ms=-(10**9))
     fold = folded(*PAGES, replace(HEARTBEAT, clock_offset_ms=0), *later, step_ms=1)
-    assert fold.sources()[0].uncovered()[0][1:] == (200, 300, "killed")
+    assert fold.sources()[0].uncovered()[0][1:4] == (200, 300, "killed")
 
 
 def test_merged_drops_stay_bounded_and_exact_even_with_outdated_pages():

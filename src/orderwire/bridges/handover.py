@@ -50,7 +50,8 @@ class Handover:
         if (last := self._read()) is not None:
             self.can_resume = last.is_resumable and last.selection == selection
             former = last.renamed_from
-            if last.source != run.source:
+            # A bridge with other patterns may merely have adopted an idle default spool.
+            if last.source != run.source and last.selection == selection:
                 former = (*former, last.run)[-FORMER_NAMES_MAX:]
             has_booted = last.boot and clock.boot_id and last.boot != clock.boot_id
             run.continuity = Continuity(

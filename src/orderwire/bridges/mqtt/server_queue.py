@@ -14,6 +14,8 @@ from orderwire.bridges.report import Report
 
 WINDOW_MIN = 10
 """A server with a backlog keeps at least this many messages in flight."""
+DRAIN_S = 60.0
+"""A backlog that lasts longer proves nothing."""
 JUMP_MAX = 60_000
 """A greater difference of two ids is a step back, on a server that reuses them."""
 _IDS = 65_535
@@ -33,6 +35,7 @@ class ServerQueue:
         self._report, self._size = report, size
         self.is_draining = False
         self._received = self._most_unacknowledged = 0
+        self._drained_below, self._drain_until_s = WINDOW_MIN, time.monotonic() + DRAIN_S
         self._last_id: int | None = None
         self._has_connected = self._has_consecutive_ids = False
         self._marks = deque([(0, time.monotonic())])
@@ -44,7 +47,7 @@ class ServerQueue:
         is_first, self._has_connected = not self._has_connected, True
         self.is_draining = is_first and has_session and self._report.recording.can_resume
         self._has_consecutive_ids = is_version_5
-        self._most_unacknowledged = WINDOW_MIN  # the first check comes too early
+        self._most_unacknowledged += WINDOW_MIN  # the first check comes too early
 
     def disconnect(self) -> None:
         """Forget the ids, because the next connection repeats some."""
@@ -76,12 +79,18 @@ class ServerQueue:
             marks.append((self._received, time.monotonic()))
         while len(marks) > 1 and marks[1][0] + self._size + RECEIVE_MAX <= self._received:
             marks.popleft()
-        if self.is_draining and 0 < self._size <= self._received:
+        if self.is_draining:
+            self._check_backlog()
+        self._most_unacknowledged = unacknowledged
+
+    def _check_backlog(self) -> None:
+        if 0 < self._size <= self._received or time.monotonic() > self._drain_until_s:
             self.is_draining = False
-        elif self.is_draining and self._most_unacknowledged < WINDOW_MIN:
+        elif not self._size or self._most_unacknowledged < self._drained_below:
             self.is_draining = False
             self._report.recording.set_missed_nothing(True)
-        self._most_unacknowledged = unacknowledged
+        # A backlog keeps the window full, and this many have fitted into it.
+        self._drained_below = max(self._drained_below, self._most_unacknowledged // 4)
 
     def _check_jump(self, skipped: int) -> None:
         if skipped > JUMP_MAX:

@@ -68,6 +68,8 @@ class _Followed:
     """When its last message arrived."""
     is_new: bool
     """Whether messages may be missing before its next one."""
+    counts: bool = False
+    """Whether its last message had the next `seq`. Some nodes always send the same."""
 
 
 class Sequences:
@@ -79,6 +81,8 @@ class Sequences:
         self._checked: dict[str, bool] = {}
         self._nodes: dict[str, _Followed] = {}
         self._unsettled: set[str] = set()
+        self._wrapped: dict[str, tuple[float, float]] = {}
+        """The times of two messages with one `seq`. An NBIRTH may still come between them."""
         self._unborn: dict[str, float] = {}
         """The nodes whose first message was no NBIRTH, and until when that may still arrive."""
 
@@ -102,8 +106,11 @@ class Sequences:
         node, previous_s, followed.seen_s = followed.node, followed.seen_s, now_s
         is_next = node.last is not None and number == (node.last + 1) % MODULUS
         may_be_old = (message.retain or message.dup) and not is_next
-        if not may_be_old and topic["kind"] != "NBIRTH" and node.has_wrapped(number, sent_ms):
-            self._count_lost(name, MODULUS - 1, previous_s)
+        if topic["kind"] == "NBIRTH":
+            self._wrapped.pop(name, None)
+        elif followed.counts and not may_be_old and node.has_wrapped(number, sent_ms):
+            self._wrapped.setdefault(name, (previous_s, now_s))
+        followed.counts = is_next or topic["kind"] == "NBIRTH"
         if may_be_old or number is None:
             node.forget()
             followed.is_new = may_be_old
@@ -151,6 +158,10 @@ class Sequences:
                 self._count_lost(name, len(lost), min(each.previous_s for each in lost))
             if node.is_settled:
                 self._unsettled.remove(name)
+        for name, (previous_s, arrived_s) in list(self._wrapped.items()):
+            if arrived_s + REORDER_S <= now_s:
+                del self._wrapped[name]
+                self._count_lost(name, MODULUS - 1, previous_s)
         for name in [name for name, until_s in self._unborn.items() if until_s <= now_s]:
             del self._unborn[name]
             self._report.warn(

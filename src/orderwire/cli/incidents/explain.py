@@ -14,7 +14,7 @@ from orderwire.cli.options.spark import JSON
 from orderwire.cli.options.times import TIME_HELP, check_window, time_ns
 from orderwire.cli.output import emit, emit_json, escape_controls, progress
 from orderwire.kernel import OrderwireError
-from orderwire.pipeline.account.explanations import EXPLANATIONS, concerns, explained
+from orderwire.pipeline.account.amendments.explanations import EXPLANATIONS, concerns, explained
 from orderwire.pipeline.account.lakes import find_gaps
 from orderwire.pipeline.account.report import Explanation
 from orderwire.pipeline.lake import Lake

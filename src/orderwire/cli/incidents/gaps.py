@@ -17,7 +17,7 @@ from orderwire.cli.options.times import TIME_HELP, check_window, time_ns, time_t
 from orderwire.cli.output import EXIT_FAILED, emit, emit_json, progress
 from orderwire.incidents.coverage import beyond_account, unknown
 from orderwire.kernel import OrderwireError
-from orderwire.pipeline.account.explanations import EXPLANATIONS, explained
+from orderwire.pipeline.account.amendments.explanations import EXPLANATIONS, explained
 from orderwire.pipeline.account.filters import select
 from orderwire.pipeline.account.lakes import find_gaps
 from orderwire.pipeline.account.report import Coverage, GapReport

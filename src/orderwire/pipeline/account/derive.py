@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from orderwire.kernel import NS_PER_MS
 from orderwire.persistence.status.runs import Source
-from orderwire.pipeline.account.backfills import with_backfills
+from orderwire.pipeline.account.amendments.backfills import with_backfills
 from orderwire.pipeline.account.evidence import Evidence, announced_streams
 from orderwire.pipeline.account.publishers import refined
 from orderwire.pipeline.account.report import Coverage, Gap, GapReport

@@ -7,7 +7,7 @@ import msgspec
 import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
 
-from orderwire.pipeline.account.explanations import EXPLANATIONS, explained
+from orderwire.pipeline.account.amendments.explanations import EXPLANATIONS, explained
 from orderwire.pipeline.account.lakes import combined, table_reports
 from orderwire.pipeline.account.report import Gap
 from orderwire.pipeline.ingestion.jobs import map_tasks

@@ -1,13 +1,13 @@
 """What the tables of one ingest hold now, and whether that is what the ingest left there."""
 
 from collections.abc import Iterator
-from functools import cached_property
+from functools import cache, cached_property
 from time import time_ns
 
 from msgspec.structs import replace
 
 from orderwire.kernel import NS_PER_MS
-from orderwire.pipeline.account.bag_entries import backfills_of
+from orderwire.pipeline.account.amendments.bag_entries import backfills_of
 from orderwire.pipeline.account.evidence import Backfill
 from orderwire.pipeline.account.scans import DataFile
 from orderwire.pipeline.account.segments import Account
@@ -146,9 +146,15 @@ class Holdings:
     @cached_property
     def backfills(self) -> list[Backfill]:
         """What bags have added to these tables. A bag always has a table per topic."""
+        members = {each.table: each for each in self.members}
+
+        @cache
+        def changed_ms(table: str) -> int | None:
+            return members[table].account().changed_ms if table in members else None
+
         if self.topic_tables:
-            return backfills_of(Lake(self.lake.root.parent))
-        return [each for each in backfills_of(self.lake) if each.table == self.table]
+            return backfills_of(Lake(self.lake.root.parent), changed_ms)
+        return [each for each in backfills_of(self.lake, changed_ms) if each.table == self.table]
 
     def staged_files(self) -> list[Location] | None:
         """Return what a fleet's tables have yet to take; None if one lacks a batch for good."""

@@ -8,10 +8,10 @@ from msgspec.structs import replace
 from orderwire.kernel import NS_PER_MS
 from orderwire.persistence.names import kafka_name
 from orderwire.pipeline.account import horizon, packing
+from orderwire.pipeline.account.amendments.explanations import EXPLANATIONS, explained
 from orderwire.pipeline.account.contents import Contents
 from orderwire.pipeline.account.derive import derive, in_order
 from orderwire.pipeline.account.evidence import Evidence, TopicLog
-from orderwire.pipeline.account.explanations import EXPLANATIONS, explained
 from orderwire.pipeline.account.filters import select
 from orderwire.pipeline.account.holdings import Holdings
 from orderwire.pipeline.account.readings import Reading, Readings, status_folder

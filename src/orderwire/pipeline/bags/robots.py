@@ -5,14 +5,16 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
+from time import time_ns
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
 from pyspark.sql import SparkSession
 
+from orderwire.kernel import NS_PER_MS
 from orderwire.kernel.names import overlap
-from orderwire.pipeline.account.bag_entries import BAGS, BagEntry
+from orderwire.pipeline.account.amendments.bag_entries import BAGS, BagEntry
 from orderwire.pipeline.account.evidence import Backfill
 from orderwire.pipeline.account.lakes import find_gaps
 from orderwire.pipeline.bags import presence
@@ -79,19 +81,19 @@ class Robot:
         span = min(each.first_ns for each in everything), max(each.last_ns for each in everything)
         name = hashlib.sha256(repr((self._name, identity, span[0])).encode()).hexdigest()[:32]
         earlier = self._entries[name].topics if name in self._entries else ()
-        topics, versions = [], {}
+        topics = []
         for topic, table in tables.items():
             if table in refused:
                 continue
             own = blocks.get(table)
-            if rows := presence.count_rows(self._lake, table, own).total() if own else 0:
-                versions[table] = self._lake.version(table) or 0
+            rows = presence.count_rows(self._lake, table, own).total() if own else 0
             # Rows that were there already have not been compared again.
             unchanged = (it.compared_ns for it in earlier if (it.table, it.rows) == (table, rows))
             compared_ns = next(unchanged, self._compared_ns)
             names = self._name, full_name(self._name, topic), table
             topics.append(Backfill(*names, *span, rows, compared_ns))
-        BAGS.store(self._lake, name, BagEntry(self._name, tuple(topics), versions))
+        (partition, _), now_ms = everything[0].block, time_ns() // NS_PER_MS
+        BAGS.store(self._lake, name, BagEntry(self._name, tuple(topics), partition, now_ms))
 
 
 def _may_have(span_us: tuple[int, int], statistics: dict[str, Any]) -> bool:

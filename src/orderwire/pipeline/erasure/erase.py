@@ -9,9 +9,9 @@ from functools import partial
 import pyarrow as pa
 from msgspec.structs import replace
 
+from orderwire.pipeline.account.amendments.bag_entries import BAGS
+from orderwire.pipeline.account.amendments.explanations import EXPLANATIONS
 from orderwire.pipeline.account.arrivals import gathered
-from orderwire.pipeline.account.bag_entries import BAGS
-from orderwire.pipeline.account.explanations import EXPLANATIONS
 from orderwire.pipeline.account.numbering import Collector
 from orderwire.pipeline.account.scans import as_records, record_columns
 from orderwire.pipeline.bags.removed import record_removal

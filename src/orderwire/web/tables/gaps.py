@@ -3,7 +3,7 @@
 from math import inf
 
 from orderwire.kernel import NS_PER_MS
-from orderwire.pipeline.account.explanations import EXPLANATIONS, explained
+from orderwire.pipeline.account.amendments.explanations import EXPLANATIONS, explained
 from orderwire.pipeline.account.filters import select
 from orderwire.pipeline.account.lakes import combined, ingests_of, table_report
 from orderwire.pipeline.account.report import Gap, GapReport

@@ -15,7 +15,7 @@ from released import unpack
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline import Lake, LakeError
 from orderwire.pipeline.account import packing
-from orderwire.pipeline.account.bag_entries import BAGS, BagEntry
+from orderwire.pipeline.account.amendments.bag_entries import BAGS, BagEntry
 from orderwire.pipeline.account.evidence import Backfill
 from orderwire.pipeline.account.lakes import combined, find_gaps, table_reports
 from orderwire.pipeline.account.ledger import Ledger
@@ -112,7 +112,7 @@ def capture(folder):
         plant.ingest()
         explain(plant, robot.source, 3, 5, "a cable")
         bag = Backfill(robot.source, robot.topic, "heat", at(10), at(20), 0, at(21))
-        BAGS.store(Lake(plant.root), "bag", BagEntry(robot.source, (bag,), {}))
+        BAGS.store(Lake(plant.root), "bag", BagEntry(robot.source, (bag,), 7, 1))
     with tarfile.open(FIXTURE, "w:xz") as archive:
         archive.add(folder / "lake", ".")
 

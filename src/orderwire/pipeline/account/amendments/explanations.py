@@ -8,7 +8,7 @@ from math import inf
 from msgspec.structs import replace
 
 from orderwire.kernel import NS_PER_MS
-from orderwire.pipeline.account.entries import Entries
+from orderwire.pipeline.account.amendments.entries import Entries
 from orderwire.pipeline.account.report import Explanation, GapReport
 
 EXPLANATIONS = Entries("_explanations", Explanation)

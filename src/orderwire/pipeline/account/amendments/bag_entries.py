@@ -1,13 +1,13 @@
 """What each bag of a robot covers. An ingest of files stores it after the bag's rows."""
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import cache
 
 import msgspec
 
 from orderwire.kernel import NS_PER_S
-from orderwire.pipeline.account.entries import Entries
+from orderwire.pipeline.account.amendments.entries import Entries
 from orderwire.pipeline.account.evidence import Backfill
 from orderwire.pipeline.lake import Lake
 
@@ -20,27 +20,37 @@ class BagEntry(msgspec.Struct, frozen=True):
 
     source: str
     topics: tuple[Backfill, ...]
-    versions: dict[str, int]
-    """For each table that has rows of it, a version that had them."""
+    partition: int
+    """The `_partition` of its rows."""
+    entered_ms: int
 
 
 BAGS = Entries("_backfills", BagEntry)
 
 
-def backfills_of(lake: Lake) -> list[Backfill]:
-    """Return those whose tables no other program has removed rows from. Raises LakeError."""
+def backfills_of(lake: Lake, changed_ms: Callable[[str], int | None]) -> list[Backfill]:
+    """Return those whose rows are still there. Raises LakeError.
+
+    `changed_ms` returns a table's `Account.changed_ms`. A restore may not show there.
+    """
 
     @cache
-    def is_intact(table: str, version: int) -> bool:
+    def partitions(table: str) -> set[tuple[int | None, int | None]]:
         lake.declare(table)
-        newest = lake.version(table)
-        return newest is not None and newest >= version and not lake.removals(table, version)[0]
+        files = lake.statistics(table).values()
+        return {(each.get("min._partition"), each.get("max._partition")) for each in files}
+
+    def has_rows(bag: BagEntry, table: str) -> bool:
+        return (changed_ms(table) or 0) < bag.entered_ms and any(
+            low is None or high is None or low <= bag.partition <= high
+            for low, high in partitions(table)
+        )
 
     return _joined(
         each
         for bag in BAGS.load(lake).values()
         for each in bag.topics
-        if not each.rows or is_intact(each.table, bag.versions[each.table])
+        if not each.rows or has_rows(bag, each.table)
     )
 
 

@@ -1,0 +1,1 @@
+"""What operators add to an account afterwards: explanations, and the bags of robots."""
