@@ -164,7 +164,7 @@ def test_drops_a_spool_and_a_stopped_bridge_are_reported(brokers, name, record):
     assert gaps(record(*window(10, 20))) == [
         ("lost", 7, "overflow"),
         ("pending", 3, "at_source"),
-        ("unknown", None, "stopped"),
+        ("unknown", None, "after_account"),
     ]
 
 

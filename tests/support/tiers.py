@@ -30,6 +30,7 @@ WORKERS = 4
 """More than a small machine has cores, because many tests wait for timers."""
 SHARING_SERVERS = (
     ("pipeline/test_", "pipeline/cluster/"),
+    ("pipeline/typed/", "pipeline/upkeep/", "pipeline/upserts/"),
     ("pipeline/",),
     ("interop/",),
 )
