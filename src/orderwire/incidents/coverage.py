@@ -6,9 +6,9 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from orderwire.kernel.names import overlap
-from orderwire.pipeline.account.report import Coverage, Gap, GapReport
+from orderwire.pipeline.account.report import AFTER_ACCOUNT, Coverage, Gap, GapReport
 
-BEFORE, AFTER = "before_account", "after_account"
+BEFORE, AFTER = "before_account", AFTER_ACCOUNT
 
 
 def unknown(source: str, topic: str, start_ns: int | None, end_ns: int | None, reason: str) -> Gap:

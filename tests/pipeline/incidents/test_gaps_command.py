@@ -22,6 +22,7 @@ pytestmark = pytest.mark.extended
 
 
 MARKUP = "</script><img/src=x/onerror=alert(1)>\x1b[2J"
+ONLINE = {"state": "running", "interval_ms": 10**12}
 
 
 @pytest.fixture(scope="module")
@@ -32,12 +33,12 @@ def lake(tmp_path_factory):
         def run(source, seconds=range(60), **options):
             return DatedRun(broker.address, source, f"{source}/imu", seconds, **options)
 
-        run("fleet/whole").upload().report(0, 100)
+        run("fleet/whole").upload().report(0, 100, **ONLINE)
         drop = Drop("fleet/lossy/imu", MARKUP, ns(40), ns(41), 160)
-        run("fleet/lossy").upload(without=[10, 11]).report(0, 100, drops=[drop])
-        run("fleet/spooling").upload(without=[59]).report(0, 100, spooled=1)
-        run("fleet/retired").upload().report(0, 70)
-        run("fleet/new", [66]).upload().report(65, 100)
+        run("fleet/lossy").upload(without=[10, 11]).report(0, 100, drops=[drop], **ONLINE)
+        run("fleet/spooling").upload(without=[59]).report(0, 100, spooled=1, **ONLINE)
+        run("fleet/parked").upload().report(0, 70)
+        run("fleet/new", [66]).upload().report(65, 100, **ONLINE)
         run("fleet/job", [22], kind="").upload().report(21, 23)
         source = TopicSource(bootstrap=broker.address)
         ingest_table(inline_spark(), source, Lake(folder / "lake"), topics="fleet/**", table="imu")
@@ -62,14 +63,14 @@ def unknown(source, reason):
 @pytest.mark.parametrize(
     ("options", "status", "expected"),
     [
-        ((), 1, LOST + PENDING),
+        ((), 1, LOST + unknown("fleet/parked", "after_account") + PENDING),
         (WHOLE, 0, []),
         (("--source", "*/sp*"), 0, PENDING),
         (("--topic", "fleet/lossy/#"), 1, LOST),
         (("--topic", "/imu", *window(5, 20)), 1, LOST[:1]),
         (window(20, 30), 0, []),
         (window(62, 68), 1, unknown("fleet/new", "before_account")),
-        (window(80, 90), 1, unknown("fleet/retired", "after_account")),
+        (window(80, 90), 1, unknown("fleet/parked", "after_account")),
         (window(-20, -10), 1, unknown("", "before_account")),
         ((*WHOLE, *window(80, 90)), 0, []),
         ((*WHOLE, "--start", iso(101)), 1, unknown("fleet/whole", "after_account")),
@@ -93,11 +94,13 @@ def test_selection(lake, options, status, expected):
 
 
 def test_printed_times_are_accepted(lake):
-    _, first, second, _, summary = invoke(lake).stdout.splitlines()
+    _, first, second, _, _, summary = invoke(lake).stdout.splitlines()
     source, topic, start, end, *_ = first.split()
     assert (source, topic, start) == ("fleet/lossy", "fleet/lossy/imu", iso(9))
     assert r"\u001b[2J" in second
-    assert summary.startswith("Incomplete (lost samples: 162, pending samples: 1).")
+    assert summary.startswith(
+        "Incomplete (lost samples: 162, unknown intervals: 1, pending samples: 1)."
+    )
     assert "(lost samples: 2)" in invoke(lake, "--start", start, "--end", end).stdout
     *_, start, _, end = invoke(lake, *WHOLE).stdout.rstrip(".\n").split()
     assert invoke(lake, *WHOLE, "--start", start, "--end", end).stdout.startswith("No gaps.")
@@ -142,7 +145,7 @@ def test_timeline(lake, tmp_path):
         worst = page.locator(".topic").first
         assert worst.locator("summary").text_content() == "fleet/lossy/imu162 lost"
         lefts = worst.locator(".lost").evaluate_all("all => all.map(i => parseFloat(i.style.left))")
-        assert lefts == pytest.approx([9, 40], abs=0.1)
+        assert lefts == pytest.approx([9 / 1.04, 40 / 1.04], abs=0.1)  # an open gap adds a margin
         worst.click()
         expect(worst.locator("table")).to_contain_text(MARKUP, timeout=60_000)
         page.goto(large.as_uri())

@@ -6,6 +6,8 @@ from typing import Literal
 import msgspec
 
 State = Literal["lost", "dead_letter", "pending", "unknown", "stopped", "duplicate"]
+AFTER_ACCOUNT = "after_account"
+"""The reason of the time after a source's last status."""
 _FAILURES = "lost", "unknown", "duplicate"
 
 

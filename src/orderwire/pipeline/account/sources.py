@@ -10,7 +10,7 @@ from orderwire.persistence.names import kafka_name
 from orderwire.persistence.status.records import Drop
 from orderwire.persistence.status.runs import Run, Source, Uncovered
 from orderwire.pipeline.account.evidence import Evidence, shown_topic
-from orderwire.pipeline.account.report import Gap
+from orderwire.pipeline.account.report import AFTER_ACCOUNT, Gap
 from orderwire.pipeline.account.spans import has_expired
 from orderwire.pipeline.account.topics import Ingested
 
@@ -63,6 +63,8 @@ class SourceAccount:
                 reason = "status_missing"
             else:
                 return
+        elif reason == "stopped" and end_ns is None:
+            reason = AFTER_ACCOUNT
         if self._spans_expired_runs(run):
             return
         for gap in self._gaps(_topics_of(run), start_ns, end_ns, None, reason):

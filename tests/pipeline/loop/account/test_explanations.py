@@ -57,7 +57,10 @@ def test_an_explanation_covers_only_its_source_and_its_interval(plant, robot):
     robot.announce(7, state="stopped")
     plant.ingest()
     unexplained = [gap for gap in gaps(plant, status=1)["gaps"] if not gap["explanation"]]
-    assert [(gap["count"], gap["reason"]) for gap in unexplained] == [(1, None), (None, "stopped")]
+    assert [(gap["count"], gap["reason"]) for gap in unexplained] == [
+        (1, None),
+        (None, "after_account"),
+    ]
 
 
 def test_a_mistake_stores_nothing(plant, robot):

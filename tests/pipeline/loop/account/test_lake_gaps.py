@@ -153,7 +153,7 @@ def test_only_an_absent_source_of_an_ingested_topic_is_unknown(plant):
     other.announce(5, interval_ms=0, drops=[Drop("", "queue", at(1), at(2), 7)])
     assert ingested(plant, topics=[offline.topic, stopped.topic]) == [
         ("unknown", None, "offline", 1, None),
-        ("unknown", None, "stopped", 0, None),
+        ("unknown", None, "after_account", 0, None),
     ]
     assert [(each.source, each.is_bridge, each.has_stopped) for each in report(plant).coverage] == [
         (offline.source, True, False),

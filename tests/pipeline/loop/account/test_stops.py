@@ -79,7 +79,7 @@ def test_an_upgraded_robot_has_an_account_from_its_upgrade_on(plant):
     plant.ingest()
     report = gaps(plant, *window(11, 12), status=0)
     assert (report["warnings"], report["coverage"][0]["rows"]) == ([], 5)
-    assert gaps(plant, *window(20, 30), status=1)["gaps"][0]["reason"] == "stopped"
+    assert gaps(plant, *window(20, 30), status=1)["gaps"][0]["reason"] == "after_account"
     assert gaps(plant, *window(3, 9), status=1)["gaps"][0]["reason"] == "before_account"
 
 
