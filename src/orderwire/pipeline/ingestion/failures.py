@@ -57,6 +57,8 @@ def outage_of(error: Exception, *, has_connected: bool) -> str:
     kind, cause = cause_of(error)
     if kind in _BROKER_OUTAGES:
         return cause if has_connected or not _REFUSED_LOGIN.search(cause) else ""
-    if kind == "SchemaLookupError":  # from the log or a registry
-        return cause if has_connected and cause.endswith("no record was skipped") else ""
+    if kind == "SchemaLookupError":
+        # A registry that has never responded may be misconfigured. The log has supplied records.
+        has_responded = has_connected or not cause.startswith("the schema registry")
+        return cause if has_responded and cause.endswith("no record was skipped") else ""
     return cause.partition("\n")[0] if _STORE_OUTAGE.search(str(error)) else ""

@@ -29,6 +29,7 @@ from registry_harness.server import RegistryServer
 
 from orderwire.aio.security.authority import Authority
 from orderwire.pipeline.errors import OptionError, SchemaLookupError
+from orderwire.pipeline.ingestion.failures import outage_of
 from orderwire.pipeline.typed import kinds
 from orderwire.pipeline.typed.encodings import proto_files
 from orderwire.pipeline.typed.encodings.payloads import PayloadDecoder
@@ -524,3 +525,12 @@ def test_datetime_and_decimal_fields_land_as_such(copies):
     assert table["at"].unique().to_pylist() == [AT]
     assert table["price"].unique().to_pylist() == [Decimal("30.5"), Decimal("0." + "3" * 18), None]
     assert table["_raw"].drop_null().to_pylist() == values[-2:].to_pylist()
+
+
+def test_a_broker_that_fails_during_the_first_schema_lookup_is_an_outage():
+    def is_outage(cause):
+        error = SchemaLookupError(f"{cause}; no record was skipped")
+        return bool(outage_of(error, has_connected=False))
+
+    assert is_outage("cannot read _orderwire_schemas: Broker transport failure")
+    assert not is_outage("the schema registry http://127.0.0.1:1 failed: refused")
