@@ -141,3 +141,11 @@ def test_a_renamed_source_has_one_row():
     link = Continuity(previous=1, renamed_from=(1,))
     log(roster, NOW + 70_000, run=2, topic=status_topic("fleet/new"), continuity=link)
     assert row_at(roster, NOW + 70_000, "source") == ("fleet/new",)
+
+
+def test_a_delayed_heartbeat_does_not_make_a_killed_run_the_latest():
+    log(roster := Roster(), NOW, clock_offset_ms=0)
+    log(roster, NOW + 70_000, run=2, state="stopped", clock_offset_ms=0)
+    log(roster, NOW + 80_000, serial=2, ahead_ms=-78_000, clock_offset_ms=0)
+    assert row_at(roster, NOW + 200_000, "state") == ("stopped",)
+    assert [loss["reason"] for loss in roster.losses()] == ["killed"]

@@ -18,6 +18,7 @@ REPLACED_RUNS_KEPT = 2
 BOOT_MS = 300_000
 """A bridge that starts later after a boot has left the time since that boot unknown."""
 _CLOCK_STEP_MS = 60_000
+_DELAYED_MS = 10_000
 _ANONYMOUS = Identity("")
 
 
@@ -147,8 +148,8 @@ class Source:
         self.name = name
         self.is_stable = is_stable
         """Whether it has its own Kafka topic. Otherwise ACLs do not protect its name."""
-        self.runs = sorted(runs, key=lambda run: (run.logged_ms, run.offset))
-        """In the order of their last heartbeats in the log, which no wrong clock affects."""
+        self.runs = sorted(runs, key=lambda run: (_sent_ms(run), run.offset))
+        """In the order of their last heartbeats by the brokers' clock, whatever their own shows."""
         self.successors = _successors(self.runs)
         """By run id, the run that has replaced it."""
 
@@ -277,6 +278,15 @@ def _clock_offset_ms(run: Run) -> int:
     if heartbeat.clock_offset_ms is not None:
         return heartbeat.clock_offset_ms
     return max(0, heartbeat.time_ns // NS_PER_MS - run.logged_ms) if run.logged_ms > 0 else 0
+
+
+def _sent_ms(run: Run) -> int:
+    """After an outage, the kernel may deliver a killed process's last heartbeat minutes late."""
+    heartbeat = run.heartbeat
+    if heartbeat.state != "running" or heartbeat.clock_offset_ms is None:
+        return run.logged_ms
+    sent_ms = heartbeat.time_ns // NS_PER_MS - heartbeat.clock_offset_ms
+    return sent_ms if sent_ms + _DELAYED_MS < run.logged_ms else run.logged_ms
 
 
 def _successors(runs: list[Run]) -> dict[int, Run]:
