@@ -9,6 +9,8 @@ from orderwire.bridges.dds.receiver import Taken, writer_id
 from orderwire.bridges.inbound import Channel
 from orderwire.kernel import NS_PER_S
 
+_WAIT_NS = 10 * NS_PER_S
+
 
 class Source:
     """A DDS writer."""
@@ -59,8 +61,10 @@ class Source:
     def created_s(self, timestamp_ns: int) -> float:
         """Return when the writer was created, given the timestamp of a sample that is new.
 
-        Both times are from the writer's clock, unless its application sets the timestamps.
+        Both times are from the writer's clock, unless its application sets the timestamps. If this
+        host's clock is a little later, the sample may have waited, so the greater age counts.
         """
-        created_ns = self.endpoint.created_ns
-        now_ns = timestamp_ns if timestamp_ns >= created_ns else time.time_ns()
+        created_ns, now_ns = self.endpoint.created_ns, time.time_ns()
+        if timestamp_ns >= created_ns and not 0 <= now_ns - timestamp_ns <= _WAIT_NS:
+            now_ns = timestamp_ns
         return min(self.found_at, time.monotonic() - (now_ns - created_ns) / NS_PER_S)
