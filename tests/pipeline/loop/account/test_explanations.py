@@ -78,3 +78,11 @@ def test_an_erasure_removes_a_robots_explanations_and_its_retirement(plant, robo
     lake = Lake(plant.root)
     erase(lake, lake.tables(), Device([], [f"{robot.source}/#"], []), forget_offsets=True)
     assert files_with(plant.root, [f"secret{plant.site}"]) == []
+
+
+def test_an_open_gap_is_unexplained_in_a_window_after_the_explanation(plant, robot):
+    robot.announce(7, state="stopped")
+    plant.ingest()
+    explain(plant, robot.source, 0, 10**9, "in the workshop")
+    gaps(plant, status=0)
+    gaps(plant, "--end=2200-01-01", status=1)

@@ -33,7 +33,7 @@ def explained(
 
     gaps = list(report.gaps)
     for index, gap in enumerate(gaps):
-        if gap.is_failure and (own := of_source(gap.source)):
+        if (gap.is_failure or gap.explanation) and (own := of_source(gap.source)):
             first = max(gap.bounds[0], start_ns or 0)
             last = min(gap.bounds[1], inf if end_ns is None else end_ns)
             if last == inf:
