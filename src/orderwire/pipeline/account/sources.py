@@ -14,6 +14,8 @@ from orderwire.pipeline.account.report import AFTER_ACCOUNT, Gap
 from orderwire.pipeline.account.spans import has_expired
 from orderwire.pipeline.account.topics import Ingested
 
+_WEEKEND_MS = 3 * 86_400_000
+"""If no run starts this soon after the expired time, the missing ones may have been lost."""
 _PAGES_NS = 60 * NS_PER_S
 """For this long, a run may still send the pages that its heartbeats refer to."""
 
@@ -75,7 +77,9 @@ class SourceAccount:
         successor = self._source.successors.get(run.id)
         if successor is None or successor.heartbeat.continuity.previous in (0, run.id):
             return False
-        return has_expired(run.covered_ns // NS_PER_MS, self._evidence.expired_ms)
+        expired_ms = self._evidence.expired_ms
+        is_next = successor.heartbeat.started_ns // NS_PER_MS < expired_ms + _WEEKEND_MS
+        return is_next and has_expired(run.covered_ns // NS_PER_MS, expired_ms)
 
     def covered(self) -> Iterator[Ingested]:
         """Yield the time of each run for each of its topics, including the silent ones."""

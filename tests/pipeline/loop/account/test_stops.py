@@ -117,3 +117,13 @@ def test_a_lower_bound_is_marked(plant):
     printed = run("lake", "gaps", f"--lake={plant.root}", status=1).stdout
     assert ">=44" in printed
     assert "lost samples: at least 44" in printed
+
+
+def test_removal_by_age_does_not_hide_a_long_interval_of_lost_runs(plant):
+    first, later = Recorder(plant), Recorder(plant, began=10**6)
+    first.write(1)
+    first.announce(1, state="stopped")
+    later.announce(0, previous=7)
+    plant.ingest()
+    run("lake", "erase", f"--lake={plant.root}", f"--before={at(100) // 10**6}")
+    assert found(plant) == [("unknown", None, "stopped", 1, 10**6)]
