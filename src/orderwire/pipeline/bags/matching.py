@@ -5,6 +5,7 @@ their `_time` is close. Equal messages, such as a constant status, are paired in
 """
 
 import hashlib
+import sys
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -20,7 +21,8 @@ from orderwire.pipeline.typed.kinds import FILE_COLUMNS, METADATA, NAME_COLUMNS,
 
 TOLERANCE_MIN_US, TOLERANCE_MAX_US = 5_000, 1_000_000
 """Between these limits, times may differ by half the usual distance of equal messages."""
-_POSITION = [METADATA.field(name) for name in ("_partition", "_offset")]
+_POSITION = "_mcap_file", "_offset"
+"""Two files can have the same `_partition`."""
 
 
 class Print(NamedTuple):
@@ -28,7 +30,7 @@ class Print(NamedTuple):
 
     time_us: int
     digest: bytes
-    partition: int
+    file: str
     offset: int
 
 
@@ -44,7 +46,7 @@ class ReadPrints:
     def __call__(self, file: tuple[str, PartitionValues | None]) -> list[Print]:
         """Read a file, given with its partition."""
         fields = [each for each in self.columns if each.name not in RESERVED - {"_raw"}]
-        schema = pa.schema([*fields, TIME, *_POSITION, *FILE_COLUMNS, *NAME_COLUMNS])
+        schema = pa.schema([*fields, TIME, METADATA.field("_offset"), *FILE_COLUMNS, *NAME_COLUMNS])
         wanted = (pc.field("_robot") == self.robot) & pc.field(TIME.name).is_valid()
         if self.live_us is not None:
             time_us, (first, last) = pc.field(TIME.name).cast(pa.int64()), self.live_us
@@ -55,7 +57,8 @@ class ReadPrints:
             values = rows.select([each.name for each in fields]).to_pylist()
             digests = [hashlib.sha256(repr(each).encode()).digest()[:12] for each in values]
             times = rows[TIME.name].cast(pa.int64()).to_pylist()
-            prints += map(Print, times, digests, *(rows[c.name].to_pylist() for c in _POSITION))
+            files, offsets = (rows[name].to_pylist() for name in _POSITION)
+            prints += map(Print, times, digests, (sys.intern(it or "") for it in files), offsets)
         return prints
 
 

@@ -17,6 +17,7 @@ from orderwire.kernel.names import overlap
 from orderwire.pipeline.account.amendments.bag_entries import BAGS, BagEntry
 from orderwire.pipeline.account.evidence import Backfill
 from orderwire.pipeline.account.lakes import find_gaps
+from orderwire.pipeline.account.spans import EARLIEST_MS
 from orderwire.pipeline.bags import presence
 from orderwire.pipeline.bags.matching import TOLERANCE_MAX_US, ReadPrints, recorded_live
 from orderwire.pipeline.bags.positions import Expected
@@ -24,6 +25,7 @@ from orderwire.pipeline.bags.tasks import Staged, full_name
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.ingestion.jobs import map_tasks
 from orderwire.pipeline.lake import Lake
+from orderwire.pipeline.tables import DEAD_SUFFIX
 from orderwire.pipeline.typed.kinds import TIME
 from orderwire.trace.locations import Location
 
@@ -64,8 +66,8 @@ class Robot:
         live = run(ReadPrints(columns, self._name, span), [(it, partitions[it]) for it in stored])
         offsets = defaultdict(list)
         for message in recorded_live(messages, (each for prints in live for each in prints)):
-            offsets[message.partition].append(message.offset)
-        known = {partition: np.array(own, np.int64) for partition, own in offsets.items()}
+            offsets[message.file].append(message.offset)
+        known = {file: np.array(own, np.int64) for file, own in offsets.items()}
         return [part.without(known) for part in parts] if known else None
 
     def record(
@@ -79,6 +81,8 @@ class Robot:
         if not (everything := [each for own in blocks.values() for each in own.values()]):
             return
         span = min(each.first_ns for each in everything), max(each.last_ns for each in everything)
+        if span[0] < EARLIEST_MS * NS_PER_MS <= span[1]:  # the clock was set while it was recorded
+            return
         name = hashlib.sha256(repr((self._name, identity, span[0])).encode()).hexdigest()[:32]
         earlier = self._entries[name].topics if name in self._entries else ()
         topics = []
@@ -86,6 +90,9 @@ class Robot:
             if table in refused:
                 continue
             own = blocks.get(table)
+            self._lake.declare(table + DEAD_SUFFIX)
+            if own and presence.count_rows(self._lake, table + DEAD_SUFFIX, own):
+                continue
             rows = presence.count_rows(self._lake, table, own).total() if own else 0
             # Rows that were there already have not been compared again.
             unchanged = (it.compared_ns for it in earlier if (it.table, it.rows) == (table, rows))

@@ -217,11 +217,11 @@ class Staged:
 
     pieces: tuple[Piece, ...]
 
-    def without(self, offsets: Mapping[int, np.ndarray]) -> "Staged":
-        """Leave out further messages, given by `_partition` and `_offset`."""
+    def without(self, offsets: Mapping[str, np.ndarray]) -> "Staged":
+        """Leave out further messages, given by file and `_offset`."""
         pieces = []
         for piece in self.pieces:
-            own = offsets.get(_partition(piece.identity), np.empty(0, np.int64))
+            own = offsets.get(piece.path, np.empty(0, np.int64))
             own = own[np.isin(own >> INDEX_BITS, piece.blocks)]
             pieces.append(piece._replace(present=piece.present + own.tobytes()))
         return Staged(tuple(pieces))
@@ -234,7 +234,8 @@ class Staged:
                 for batch in pa.ipc.open_stream(file):
                     wanted = pc.is_in(batch["block"], pa.array(piece.blocks, pa.int64()))
                     wanted = pc.and_not(wanted, pc.is_in(batch["offset"], present))
-                    yield _records(batch.filter(wanted), piece)
+                    if len(kept := batch.filter(wanted)):
+                        yield _records(kept, piece)
 
 
 def full_name(robot: str, topic: str) -> str:

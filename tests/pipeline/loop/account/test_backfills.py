@@ -2,15 +2,18 @@
 
 import json
 from contextlib import closing
+from unittest.mock import patch
 
 import pytest
 from bag_harness import write_mcap
 from lake_harness.plant import Plant
 from lake_harness.recorders import Recorder, at, listed, totals
+from msgspec.structs import replace
 
 from orderwire import Schema
 from orderwire.pipeline import Lake, find_gaps, ingest_files
 from orderwire.pipeline.bags.matching import Print, recorded_live
+from orderwire.pipeline.bags.tasks import survey
 
 pytestmark = [pytest.mark.extended, pytest.mark.spark]
 
@@ -91,6 +94,48 @@ def test_a_bag_waits_for_pending_samples_and_later_ones_are_reported(spark, plan
 
 @pytest.mark.parametrize("delay_us", [0, 30_000, -30_000])
 def test_equal_messages_are_paired_by_time(delay_us):
-    messages = [Print(n * 100_000, b"same", 0, n) for n in range(10, 20)]
-    live = [Print(n * 100_000 + delay_us, b"same", 0, 0) for n in (7, 8, 9, 12, 13, 19, 20)]
+    messages = [Print(n * 100_000, b"same", "", n) for n in range(10, 20)]
+    live = [Print(n * 100_000 + delay_us, b"same", "", 0) for n in (7, 8, 9, 12, 13, 19, 20)]
     assert [each.offset for each in recorded_live(messages, live)] == [12, 13, 19]
+
+
+def test_a_live_row_excludes_no_message_of_another_file_with_the_same_offset(spark, plant):
+    robot, schema = Recorder(plant), Schema("reading", "json", "jsonschema", b"{}")
+    robot.write(1)
+    plant.ingest()
+    bags = [
+        write_mcap(plant.root.parent / f"{n}.mcap", [("/heat", schema, at(n), b'{"n": %d}' % n)])
+        for n in (1, 5)
+    ]
+    with patch(
+        "orderwire.pipeline.bags.ingest.survey",
+        lambda *given: replace(survey(*given), identity="a" * 32),
+    ):
+        ingest_files(spark, Lake(plant.root), bags, robot=robot.source)
+    assert numbers(plant) == [1, 5]
+
+
+@pytest.mark.parametrize(
+    "first", [(at(0), b'{"n": '), (5, b'{"n": 0}')], ids=["dead letter", "1970"]
+)
+def test_a_bag_with_a_dead_letter_or_an_unset_clock_closes_nothing(spark, plant, first):
+    robot, schema = Recorder(plant), Schema("reading", "json", "jsonschema", b"{}")
+    robot.write(1)
+    robot.announce(1)
+    Recorder(plant, began=20).announce(0)
+    plant.ingest()
+    messages = [("/heat", schema, *each) for each in (first, (at(20), b'{"n": 20}'))]
+    bag = write_mcap(plant.root.parent / "bag.mcap", messages)
+    ingest_files(spark, Lake(plant.root), bag, robot=robot.source)
+    assert found(plant) == [("unknown", None, "killed", 1, 20)]
+
+
+def test_a_bag_that_the_bridge_has_recorded_in_full_adds_nothing(spark, plant):
+    robot = Recorder(plant)
+    robot.write(1, 2, 3)
+    plant.ingest()
+    for _ in range(2):
+        assert load(spark, plant, robot, [1, 2, 3]).damage == []
+    robot.write(4)
+    plant.ingest()
+    assert (numbers(plant), found(plant)) == ([1, 2, 3, 4], [])

@@ -125,8 +125,9 @@ class _Robot:
             for live in self._live:
                 start_ns = max(since_ns, min(live.times_ms) * NS_PER_MS)
                 end_ns = min(bag.end_ns, max(live.times_ms) * NS_PER_MS)
-                is_missing = any(g.bounds[0] <= start_ns and end_ns <= g.bounds[1] for g in gaps)
-                if start_ns <= end_ns and overlap(live.topic, bag.topic) and not is_missing:
+                if start_ns > end_ns or not overlap(live.topic, bag.topic):
+                    continue
+                if not any(g.bounds[0] <= start_ns and end_ns <= g.bounds[1] for g in gaps):
                     yield Gap(
                         source=bag.source,
                         topic=bag.topic,
