@@ -230,6 +230,11 @@ class Uplink:
         """See `LargeClass`."""
         self.large = [LargeClass(silence_s) for _ in CLASS_BYTES_MAX]
         self.classes = [SizeClass(), *self.large]
+        self._bytes_per_s: float | None = None
+
+    def limit(self, bytes_per_s: float) -> None:
+        """Cap the bytes that the participant sends to the brokers."""
+        self._bytes_per_s = bytes_per_s
 
     @property
     def progress_at(self) -> float:
