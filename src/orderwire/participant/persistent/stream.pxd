@@ -32,7 +32,7 @@ cdef class Stream:
     cdef public object ending, failure, sizes, schema, schema_header, router
     cdef public object may_overtake, timeline, timestamps
     cdef public int64_t record_bytes_max, written, ordered, acknowledged, doubtful, produced, stamp
-    cdef public bint compacted, failure_raised, has_inline_schema
+    cdef public bint compacted, failure_raised, has_inline_schema, is_background
     cdef public list errors
     cdef public dict offsets
     cdef readonly Buffer buffer

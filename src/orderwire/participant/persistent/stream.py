@@ -144,6 +144,8 @@ class Stream:
         """The fields that all records share."""
         self.record_bytes_max = durability.record_bytes_max
         self.compacted = False
+        self.is_background = False
+        """Whether its upload gets only the part of the link that other streams leave."""
         self.may_overtake: Callable[[Cause], bool] = lambda cause: False
         """Whether a record could reach this Kafka topic before that cause does."""
         self.prepared = asyncio.Event()
