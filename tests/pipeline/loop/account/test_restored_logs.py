@@ -10,6 +10,8 @@ from lake_harness.recorders import Recorder, listed, totals
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline import Lake, Recovery, find_gaps
+from orderwire.pipeline.erasure.device import Device
+from orderwire.pipeline.erasure.erase import erase
 
 pytestmark = pytest.mark.extended
 
@@ -50,6 +52,20 @@ def test_numbered_samples_are_not_repeated(tmp_path, kind, table):
     lake = restored(tmp_path, kind, writing(1, 2, 3, 4), writing(5, 6), writing(6, 8, 9))
     assert lake.rows(table) == 8
     assert listed(find_gaps(lake)) == [("lost", 1, None, 6, 8)]
+
+
+def test_erased_samples_do_not_return(tmp_path):
+    def write(plant):
+        Recorder(plant, shared=True).write(1, 2, 3)
+        Recorder(plant, "r2", shared=True).write(1, 2)
+
+    def erase_r1(plant):
+        lake = Lake(plant.root)
+        assert lake.rows("heat") == 10
+        erase(lake, lake.tables(), Device([], [f"{plant.site}/r1/#"], []))
+        assert lake.rows("heat") == 4
+
+    assert restored(tmp_path, "fleet", write, write, erase_r1).rows("heat") == 4
 
 
 def test_plain_records_that_may_be_repeated_are_reported(tmp_path):

@@ -20,6 +20,7 @@ from orderwire.broker.wire.generated.delete_records import (
     DeleteRecordsRequest,
     DeleteRecordsTopic,
 )
+from orderwire.broker.wire.generated.delete_topics import DeleteTopicsRequest, DeleteTopicState
 from orderwire.broker.wire.generated.produce import (
     PartitionProduceData,
     ProduceRequest,
@@ -54,6 +55,17 @@ def produce_frame(version=7):
 
 
 @GRANTED
+def test_producing_needs_write(granted):
+    node = node_granting(granted)
+    result = node.produce("t", batch(b"more"))
+    log = node.broker.partition("t", 0).log
+    if granted is Operation.WRITE:
+        assert (result.error_code, log.end_offset) == (0, 2)
+    else:
+        assert (result.error_code, log.end_offset) == (ErrorCode.TOPIC_AUTHORIZATION_FAILED, 1)
+
+
+@GRANTED
 def test_the_fast_path_for_consecutive_produce_requests_needs_write(granted):
     node, frame = node_granting(granted), produce_frame()
     produce_run(
@@ -81,3 +93,15 @@ def test_deleting_records_needs_delete(granted):
         assert (result.error_code, log.start_offset) == (0, 1)
     else:
         assert (result.error_code, log.start_offset) == (ErrorCode.TOPIC_AUTHORIZATION_FAILED, 0)
+
+
+@GRANTED
+def test_deleting_a_topic_needs_delete(granted):
+    node = node_granting(granted)
+    request = DeleteTopicsRequest([DeleteTopicState("t")])
+    (result,) = node.ask(ApiKey.DELETE_TOPICS, 6, request).responses
+    exists = node.broker.topics.get("t") is not None
+    if granted is Operation.DELETE:
+        assert (result.error_code, exists) == (0, False)
+    else:
+        assert (result.error_code, exists) == (ErrorCode.TOPIC_AUTHORIZATION_FAILED, True)
