@@ -16,7 +16,7 @@ from orderwire.cli.options.paths import StoragePath
 from orderwire.cli.options.spark import JSON
 from orderwire.cli.options.times import TIME_HELP, time_ns
 from orderwire.cli.output import emit, emit_json, escape_controls, plain_console, progress
-from orderwire.cli.querying import sql
+from orderwire.cli.querying import causes, sql
 from orderwire.kernel import NS_PER_MS, OrderwireError
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.lake import Lake
@@ -37,12 +37,13 @@ _TABLES = click.option(
 
 @click.group()
 def command() -> None:
-    """Query, inspect or maintain a lake, or erase rows from it. Only `sql` needs Java."""
+    """Query, inspect or maintain a lake, or erase rows from it. `sql` and `causes` need Java."""
 
 
 command.add_command(gaps.command)
 command.add_command(explain.command)
 command.add_command(sql.command)
+command.add_command(causes.command)
 
 
 @command.command()

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from orderwire.pipeline.account.report import Coverage, Gap, GapReport
     from orderwire.pipeline.audit.follow import FollowedAudit, RunUpdate, follow_audit
     from orderwire.pipeline.bags.ingest import FilesIngested, ingest_files
+    from orderwire.pipeline.causality.query import causes
     from orderwire.pipeline.errors import (
         DataLossError,
         DeadLetterLimitError,
@@ -65,6 +66,7 @@ __all__ = [
     "align",
     "causal_future",
     "causal_past",
+    "causes",
     "find_gaps",
     "follow_audit",
     "follow_ingest",
@@ -97,6 +99,7 @@ _MODULES = (
     "fleet.ingest",
     "audit.follow",
     "queries.alignment",
+    "causality.query",
 )
 """Where the names are defined. Those that need no Spark come first."""
 

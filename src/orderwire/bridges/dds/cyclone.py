@@ -7,7 +7,7 @@ is hidden from discovery, which makes DDS match by type name.
 
 import ctypes
 import dataclasses
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import msgspec
@@ -127,6 +127,8 @@ class Node:
         ]
         self.discovery = {*map(self._watch, builtins)}
         """What `ready` returns when endpoints or participants have changed."""
+        self.on_endpoint: Callable[[int, Endpoint | None, bool], None] = lambda *_: None
+        """Also receives each result of `discovered`, and whether that is a writer."""
 
     def close(self) -> None:
         """Leave the domain."""
@@ -186,8 +188,11 @@ class Node:
             for each in batch:
                 info = each.sample_info
                 if info.valid_data and each.participant_key != self._participant.guid:
-                    yield info.instance_handle, _endpoint(each, writes=writers)
+                    endpoint = _endpoint(each, writes=writers)
+                    self.on_endpoint(info.instance_handle, endpoint, writers)
+                    yield info.instance_handle, endpoint
                 if info.instance_state != _ALIVE:
+                    self.on_endpoint(info.instance_handle, None, writers)
                     yield info.instance_handle, None
 
     def reader(self, profile: Profile, samples_max: int) -> Any:

@@ -10,7 +10,8 @@ from msgspec.structs import replace
 
 from orderwire.bridges.adapter import VIA, Selection
 from orderwire.bridges.dds.backlog import Shares
-from orderwire.bridges.dds.cyclone import MATCH_S, Endpoint, Node, policy_name
+from orderwire.bridges.dds.cyclone import MATCH_S, Endpoint, Node, Profile, policy_name
+from orderwire.bridges.dds.graph import NodeGraph, TopicRole
 from orderwire.bridges.dds.known_topics import KnownTopics
 from orderwire.bridges.dds.merge import Merge
 from orderwire.bridges.dds.naming import Naming
@@ -20,11 +21,13 @@ from orderwire.bridges.dds.readers import READER_LARGE_SAMPLES_MAX as READER_LAR
 from orderwire.bridges.dds.readers import READER_SAMPLES_MAX as READER_SAMPLES_MAX
 from orderwire.bridges.dds.readers import Readers
 from orderwire.bridges.dds.receiver import Taken
+from orderwire.bridges.dds.ros_nodes import RosNodes
 from orderwire.bridges.dds.source import Source
 from orderwire.bridges.inbound import Channel, Inbound
 from orderwire.bridges.report import Report
 from orderwire.kernel import NS_PER_S
 from orderwire.participant.durability import TransientLocal, Volatile
+from orderwire.persistence.node_graph import GRAPH_HEADER
 from orderwire.persistence.records import DDS_SAMPLE_HEADER
 from orderwire.schemas import Schema
 
@@ -69,6 +72,10 @@ class Incoming:
         """The last checks. It takes two to find that a sample has expired."""
         self.has_found = False
         """Whether a selected topic has had a DDS writer or reader."""
+        self._graph = NodeGraph(self._role, self._has_rows, report)
+        self._ros_nodes = RosNodes(node, report)
+        if inbound.persistent:
+            node.on_endpoint = self._update_graph
         for profile in known.profiles:
             if self._selected(profile.topic):
                 self._readers.open_ahead(profile)
@@ -84,6 +91,21 @@ class Incoming:
         """Return the topic's name in Orderwire, if `--in` selects it."""
         name = self._naming.topic(dds_topic)
         return name if name and name in self._topics else None
+
+    def _role(self, profile: Profile) -> TopicRole | None:
+        name = self._naming.topic(profile.topic)
+        return TopicRole(self._inbound.full_name(name), name in self._topics) if name else None
+
+    def _has_rows(self, writer: Profile) -> bool:
+        """Samples of an unknown type become dead letters."""
+        if not self._selected(writer.topic):
+            return False
+        return bool(self._naming.schema(writer.type_name).schema_encoding)
+
+    def _update_graph(self, handle: int, endpoint: Endpoint | None, writes: bool) -> None:
+        self._graph.update(handle, endpoint, writes)
+        if writes and endpoint is not None:
+            self._ros_nodes.notice(endpoint.profile)
 
     def expect(self, subscriber: Endpoint) -> None:
         """Subscribe to a topic that an application reads, before its first writer appears."""
@@ -111,6 +133,9 @@ class Incoming:
                     self._add(name, endpoint)
                 except OSError as error:
                     self._report.mismatch(str(error))
+        for names in self._ros_nodes.take():
+            self._graph.assign(names)
+        self._graph.expire(time.monotonic())
 
     def _is_own_bridge(self, endpoint: Endpoint) -> bool:
         return bool(endpoint.bridge) and endpoint.bridge in self._inbound.participant.members
@@ -289,6 +314,9 @@ class Incoming:
                     headers = {TIMESTAMP: b"%d" % timestamp, VIA: source.via}
                     if is_logged:
                         headers[DDS_SAMPLE_HEADER] = source.number_format % sequence
+                        graph = self._graph.header(source.endpoint.guid)
+                        if source.graph_schedule.is_due(graph, timestamp, len(data)):
+                            headers[GRAPH_HEADER] = graph
                     write(source.channel, data, key, headers)
         except BaseException:
             text = "samples were still being merged"

@@ -3,6 +3,7 @@
 import time
 
 from orderwire.bridges.dds.cyclone import MATCH_S, Endpoint
+from orderwire.bridges.dds.graph import HeaderSchedule
 from orderwire.bridges.dds.naming import WriterType
 from orderwire.bridges.dds.readers import Reader
 from orderwire.bridges.dds.receiver import Taken, writer_id
@@ -32,6 +33,7 @@ class Source:
         """Gives each writer of a topic such as /tf_static its own last value."""
         self.number_format = endpoint.guid.encode() + b":%d"
         """Makes the header `DDS_SAMPLE_HEADER` from a sequence number."""
+        self.graph_schedule = HeaderSchedule()
         self.instances = False
         """Whether each of its DDS keys also has its own last value."""
         self.sequence = 0

@@ -86,7 +86,7 @@ def command(
         lake = Lake(location)
         report = _selected(lake, sources, topics, start_ns, end_ns)
         result = {"lake": str(lake.root), "start": time_text(start_ns), "end": time_text(end_ns)}
-        result |= _report_json(report)
+        result |= report_json(report)
         if page is not None:
             page.write_text(timeline_page(result), encoding="utf-8")
     except (OrderwireError, DeltaError, ArrowException, OSError) as error:
@@ -175,7 +175,8 @@ def _summary(report: GapReport) -> str:
     return f"{verdict} The account covers {time_text(min(times))} to {time_text(max(times))}."
 
 
-def _report_json(report: GapReport) -> dict[str, Any]:
+def report_json(report: GapReport) -> dict[str, Any]:
+    """Return the keys of the JSON object that describe a report."""
     return {
         "as_of": time_text(report.as_of_ns),
         "complete": not report.gaps,

@@ -4,13 +4,13 @@ Spark writes the JSON, because Python lacks some of its types and years, and wou
 timestamps to the local zone.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from decimal import Decimal
 
 import msgspec
 import pyarrow as pa
 from pyspark import StorageLevel
-from pyspark.sql import DataFrame, Window
+from pyspark.sql import Column, DataFrame, Window
 from pyspark.sql import functions as F
 from pyspark.sql.types import (
     ArrayType,
@@ -42,18 +42,24 @@ def json_rows(result: DataFrame) -> Iterator[list[str]]:
     """
     types = [field.dataType for field in result.schema]
     names = [f"c{at}" for at in range(len(types))]
-    values = []
-    for name, given in zip(names, types, strict=True):
-        wanted = _with_text_keys(given)
-        values.append(F.col(name) if wanted == given else F.col(name).cast(wanted).alias(name))
+    values = [(name, F.col(name), given) for name, given in zip(names, types, strict=True)]
     lines = result.toDF(*names).select(
-        F.to_json(F.struct(*values), _JSON_OPTIONS).alias("line"),
+        json_object(values).alias("line"),
         F.spark_partition_id().alias("part"),
         F.monotonically_increasing_id().alias("position"),
     )
     stored = lines.localCheckpoint(eager=True, storageLevel=StorageLevel.DISK_ONLY)
     decimals = [at for at, each in enumerate(types) if isinstance(each, DecimalType)]
     return (_split(line, decimals) for (line,) in _in_chunks(stored).toLocalIterator())
+
+
+def json_object(values: Iterable[tuple[str, Column, DataType]]) -> Column:
+    """Return the JSON text of an object, given each key with its value and that value's type."""
+    fields = []
+    for name, value, given in values:
+        wanted = _with_text_keys(given)
+        fields.append((value if wanted == given else value.cast(wanted)).alias(name))
+    return F.to_json(F.struct(*fields), _JSON_OPTIONS)
 
 
 def _with_text_keys(given: DataType) -> DataType:

@@ -1,0 +1,1 @@
+"""What led to a row: recorded causes, and those that a node graph implies."""

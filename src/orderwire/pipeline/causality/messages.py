@@ -1,0 +1,182 @@
+"""The rows of any typed tables as messages with common columns, read only around some times."""
+
+import operator
+from collections.abc import Collection, Iterable, Mapping
+from functools import cached_property, reduce
+from typing import Any, Literal, NamedTuple
+
+from pyspark.sql import Column, DataFrame, SparkSession
+from pyspark.sql import functions as F
+from pyspark.sql.types import ArrayType, BinaryType
+
+from orderwire.kernel import NS_PER_S, NS_PER_US
+from orderwire.persistence.node_graph import GRAPH_HEADER, REPEAT_NS
+from orderwire.persistence.records import DDS_SAMPLE_HEADER, PREFIX_HEADER
+from orderwire.pipeline.lake import Lake
+from orderwire.pipeline.order.columns import ORDER
+from orderwire.pipeline.queries.results import json_object
+from orderwire.pipeline.queries.statements import table_names
+from orderwire.pipeline.typed.kinds import source_names
+
+DELAY_NS = 10 * NS_PER_S
+"""A row is found if its record time or its `_time` is this close to the window."""
+VALUE_LENGTH_MAX = 65_536
+"""A longer array or binary column, such as an image's pixels, is null in `row`."""
+REQUIRED = ("_topic", "_partition", "_offset", "_timestamp_ms", "_headers", *ORDER.names)
+_TIME_MAX_NS = 2**63 - 1
+
+
+class Message(NamedTuple):
+    """The columns of `as_messages` that the driver needs. Later messages are greater."""
+
+    time_ns: int
+    """The DDS source timestamp, or else the record time."""
+    sequence: int
+    stream: int
+    record_ns: int
+    id: str
+    table: str
+    topic: str
+    kind: Literal["dds", "mqtt", "orderwire", "plain"]
+    writer: str
+    """The GUID of a DDS writer, or else the participant's name."""
+    domain: str
+    """Identifies a DDS domain: the bridge's prefix, or else the bridge's name for the domain."""
+
+
+def _header(name: str) -> Column:
+    return F.expr(f"get(filter(_headers, h -> h.key = '{name}'), 0).value")
+
+
+def _header_text(name: str) -> Column:
+    return F.make_valid_utf8(_header(name).cast("string"))
+
+
+def as_messages(rows: DataFrame, table: str) -> DataFrame:
+    """Return the fields of `Message`, `graph`, `row`, and the columns that `causal_past` needs."""
+
+    def optional(name: str) -> Column:
+        return F.col(name) if name in rows.columns else F.lit(None)
+
+    via = _header_text("orderwire-via")
+    published_ns = _header_text("dds-timestamp").try_cast("long")
+    record_ns = F.expr("coalesce(_stamp_ns, try_multiply(_timestamp_ms, 1000000), 0)")
+    guid = F.substring_index(_header_text(DDS_SAMPLE_HEADER), ":", 1)
+    origin = F.substring_index(via, " ", 1)
+    kind = (
+        F.when(via.contains("mqtt://"), "mqtt")
+        .when(published_ns.isNotNull(), "dds")
+        .when(F.col("_causes").isNotNull(), "orderwire")
+        .otherwise("plain")
+    )
+    columns = {
+        "time_ns": F.coalesce(published_ns, record_ns),
+        "sequence": F.coalesce("_sequence", F.lit(0)),
+        "stream": F.coalesce("_stream", F.lit(0)),
+        "record_ns": record_ns,
+        "id": F.concat_ws("/", "_topic", "_partition", "_offset"),
+        "table": F.lit(table),
+        "topic": F.coalesce(optional("_topic_name"), "_stream_topic", "_topic"),
+        "kind": kind,
+        "writer": F.coalesce(guid, "_source", F.lit("")),
+        "domain": F.coalesce(optional("_robot"), _header_text(PREFIX_HEADER), origin, F.lit("")),
+        "graph": _header(GRAPH_HEADER),
+        "row": _row_json(rows),
+        # A bridge records the order in which it forwarded messages, not what their writers read.
+        "_causes": F.when(kind == "orderwire", F.col("_causes")).otherwise(F.array()),
+    }
+    unchanged = [name for name in REQUIRED if name not in ("_causes", "_headers")]
+    return rows.select(*(value.alias(name) for name, value in columns.items()), *unchanged)
+
+
+def _row_json(rows: DataFrame) -> Column:
+    values = []
+    for field in rows.drop("_headers").schema:
+        value = F.col("`" + field.name.replace("`", "``") + "`")
+        if isinstance(field.dataType, BinaryType):
+            value = F.when(F.length(value) <= VALUE_LENGTH_MAX, value)
+        elif isinstance(field.dataType, ArrayType):
+            value = F.when(F.size(value) <= VALUE_LENGTH_MAX, value)
+        values.append((field.name, value, field.dataType))
+    return json_object(values)
+
+
+class Windows:
+    """Reads the time before some messages. Statistics rule out the other tables and files."""
+
+    def __init__(
+        self, spark: SparkSession, lake: Lake, effects: Collection[Message], within_ns: int
+    ) -> None:
+        self.spark, self.within_ns, self._lake = spark, within_ns, lake
+        self._any_table = next(iter(effects)).table
+        self._frames: dict[str, DataFrame] = {}
+        ends_ns = {at for each in effects for at in (each.time_ns, each.record_ns)}
+        self._intervals: list[tuple[int, int]] = []
+        for end_ns in sorted(ends_ns):
+            start_ns = max(0, end_ns - within_ns - REPEAT_NS - DELAY_NS)
+            if self._intervals and start_ns <= self._intervals[-1][1]:
+                start_ns, _ = self._intervals.pop()
+            self._intervals.append((start_ns, min(end_ns + DELAY_NS, _TIME_MAX_NS)))
+
+    def start_ns(self, effect: Message) -> int:
+        """Return the time of the earliest message that counts as a cause."""
+        return max(0, effect.time_ns - self.within_ns)
+
+    def of_topics(self, topics: Collection[str]) -> DataFrame:
+        """Return `as_messages` of these topics."""
+        tables = self._tables_with(("_topic_name", "_stream_topic"), topics)
+        return self.of_tables(tables).where(F.col("topic").isin(*topics))
+
+    def of_streams(self, streams: Collection[int]) -> DataFrame:
+        """Return `as_messages` of these streams."""
+        tables = self._tables_with(("_stream",), streams)
+        return self.of_tables(tables).where(F.col("_stream").isin(*streams))
+
+    def of_tables(self, tables: Collection[str]) -> DataFrame:
+        """Return `as_messages` of these tables."""
+        if not tables:
+            return self._frame(self._any_table).limit(0)
+        return reduce(lambda one, other: one.union(other), map(self._frame, sorted(tables)))
+
+    def _frame(self, table: str) -> DataFrame:
+        if table not in self._frames:
+            version, _ = self._tables[table]
+            names = source_names(self._lake.schema(table, version))
+            time_columns = [name for name in names if name.endswith("_time")]
+            conditions = [F.col("_stamp_ns").between(*each) for each in self._intervals]
+            for interval in self._intervals:
+                start, end = (F.timestamp_micros(F.lit(at // NS_PER_US)) for at in interval)
+                conditions += [F.col(name).between(start, end) for name in time_columns]
+            rows = self._lake.read(self.spark, table, version=version)
+            self._frames[table] = as_messages(rows.where(reduce(operator.or_, conditions)), table)
+        return self._frames[table]
+
+    @cached_property
+    def _tables(self) -> dict[str, tuple[int, list[Mapping[str, Any]]]]:
+        """The version of each typed table, and the statistics of its files."""
+        tables = {}
+        for name in table_names(self._lake):
+            snapshot = self._lake.existing(name)
+            if set(REQUIRED).issubset(snapshot.columns.names):
+                files: list[Mapping[str, Any]] = list(snapshot.files.values())
+                tables[name] = snapshot.version(), files
+        return tables
+
+    def _tables_with(self, columns: Collection[str], values: Collection[Any]) -> list[str]:
+        return [
+            name
+            for name, (_, files) in self._tables.items()
+            if any(_may_hold(file, columns, values) for file in files)
+        ]
+
+
+def _may_hold(file: Mapping[str, Any], columns: Iterable[str], values: Iterable[Any]) -> bool:
+    """Return whether the first of the columns that is not null may have one of the values."""
+    for column in columns:
+        low, high = file.get(f"min.{column}"), file.get(f"max.{column}")
+        if low is None or high is None:
+            continue
+        if "*" in str(low) + str(high):  # a pattern, whose topics are in an earlier column
+            return True
+        return file.get(f"null_count.{column}") != 0 or any(low <= it <= high for it in values)
+    return True

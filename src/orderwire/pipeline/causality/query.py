@@ -1,0 +1,195 @@
+"""What led to the selected rows of a table."""
+
+import logging
+from functools import reduce
+from typing import NamedTuple
+
+import pyarrow as pa
+from msgspec.structs import replace
+from pyspark.errors import AnalysisException
+from pyspark.sql import Column, DataFrame, SparkSession
+from pyspark.sql import functions as F
+
+from orderwire.kernel import NS_PER_S
+from orderwire.pipeline.account.filters import select
+from orderwire.pipeline.account.lakes import find_gaps
+from orderwire.pipeline.account.report import Gap, GapReport
+from orderwire.pipeline.causality.findings import Basis, Caveat, Findings, Link, small_frame
+from orderwire.pipeline.causality.inferred import InferredSearch
+from orderwire.pipeline.causality.messages import REQUIRED, Message, Windows, as_messages
+from orderwire.pipeline.causality.recorded import RecordedSearch
+from orderwire.pipeline.errors import OptionError
+from orderwire.pipeline.lake import Lake
+
+_LOG = logging.getLogger(__name__)
+
+EFFECTS_MAX = 100
+WITHIN_MAX_S = 366 * 86_400
+_TIME = "timestamp_micros(time_ns div 1000) as time"
+_COLUMNS = ("table", "topic", _TIME, "hops", "basis", "row", "node", "id", "effect", "input_of")
+
+
+class Answer(NamedTuple):
+    """The result of `find_causes`."""
+
+    effects: DataFrame
+    """The selected rows, with the columns of `causes`. Their basis is that of their inputs."""
+    causes: DataFrame
+    caveats: list[Caveat]
+    gaps: GapReport
+    """Of the upstream topics, within the windows."""
+    start_ns: int
+    end_ns: int
+    """The record times that enclose the windows."""
+
+
+def causes(
+    spark: SparkSession,
+    lake: Lake,
+    table: str,
+    where: Column | str,
+    *,
+    all: bool = False,
+    within_s: float = 10.0,
+) -> DataFrame:
+    """Return what led to some rows: each node's latest inputs, hop by hop, from all typed tables.
+
+    The `basis` of a cause is `recorded` if Orderwire's writers logged it, and `inferred` if it
+    follows from a ROS 2 or DDS bridge's node graph and the source timestamps. The other columns are
+    `table`, `topic`, `time`, `hops`, `row` (JSON text), `node`, `id`, `effect` and `input_of`.
+
+    It searches when it is called. It logs a warning for rows that have no basis, such as MQTT's,
+    and for each upstream topic that is not recorded, has no message in the window, or has a gap.
+
+    Args:
+        spark: The session.
+        lake: The lake.
+        table: A typed table with its metadata columns.
+        where: A condition that selects 1 to 100 of its rows, as a Column or in SQL.
+        all: Return every message of the upstream writers in the window, not only the latest.
+        within_s: The length of the window that ends at each selected row.
+
+    Raises:
+        PipelineError: An argument is invalid, or the lake cannot be read.
+    """
+    answer = find_causes(spark, lake, table, where, is_exhaustive=all, within_s=within_s)
+    for caveat in answer.caveats:
+        _LOG.warning("%r", caveat.text)
+    return answer.causes
+
+
+def find_causes(
+    spark: SparkSession,
+    lake: Lake,
+    table: str,
+    where: Column | str,
+    *,
+    is_exhaustive: bool,
+    within_s: float,
+) -> Answer:
+    """Like `causes`, but also return the selected rows and what may be missing."""
+    if not (isinstance(within_s, int | float) and 0 < within_s <= WITHIN_MAX_S):
+        raise OptionError(
+            f"the window is {within_s!r} seconds; give a number above 0 and up to {WITHIN_MAX_S}"
+        )
+    effects = _selected(spark, lake, table, where)
+    windows, findings = Windows(spark, lake, effects, round(within_s * NS_PER_S)), Findings()
+    for effect in effects:
+        basis: Basis = "recorded" if effect.kind == "orderwire" else "none"
+        findings.links[effect.id, effect.id] = Link(effect, effect, 0, basis, effect.writer)
+    roots = list(findings.links.values())
+
+    recorded = RecordedSearch(windows, findings, is_exhaustive=is_exhaustive)
+    recorded.follow([link for link in roots if link.message.kind == "orderwire"])
+    for link in findings.links.values():
+        if link.message.kind in ("mqtt", "plain"):
+            findings.warn(link.message.topic, link.message.kind)
+    inferred = InferredSearch(windows, findings, is_exhaustive=is_exhaustive)
+    inferred.follow([link for link in findings.links.values() if link.message.kind == "dds"])
+
+    if is_exhaustive and (frames := [*recorded.all_rows(), *inferred.all_rows()]):
+        rows = _each_once(frames)
+    else:
+        rows = _rows_of(windows, [link for link in findings.links.values() if link.hops])
+    gaps = _upstream_gaps(lake, findings, windows.within_ns)
+    return Answer(
+        effects=_rows_of(windows, roots),
+        causes=rows,
+        caveats=sorted(findings.caveats),
+        gaps=gaps,
+        start_ns=max(0, min(each.record_ns for each in effects) - windows.within_ns),
+        end_ns=max(each.record_ns for each in effects),
+    )
+
+
+def _selected(spark: SparkSession, lake: Lake, table: str, where: Column | str) -> list[Message]:
+    if not isinstance(where, Column | str):
+        raise OptionError(f"expected a condition as a Column or in SQL, not {type(where).__name__}")
+    rows = lake.read(spark, table)
+    if missing := [name for name in REQUIRED if name not in rows.columns]:
+        raise OptionError(
+            f"table {table} lacks the column {missing[0]}; name a table of `orderwire ingest "
+            "--table` or `--table-per` that has its metadata columns"
+        )
+    try:
+        chosen = as_messages(rows.where(where), table).select(*Message._fields)
+    except AnalysisException as error:
+        problem = str(error).strip().partition("\n")[0].removesuffix(";")  # the plan follows
+        raise OptionError(f"invalid condition {where!r}: {problem}") from None
+    found = chosen.limit(EFFECTS_MAX + 1).collect()
+    if not found:
+        raise OptionError(
+            f"no row of table {table} matches {where!r}; look for it with `orderwire lake sql`"
+        )
+    if len(found) > EFFECTS_MAX:
+        raise OptionError(
+            f"over {EFFECTS_MAX} rows of table {table} match {where!r}; add a condition on _time"
+        )
+    return sorted({Message(*row) for row in found})
+
+
+def _rows_of(windows: Windows, links: list[Link]) -> DataFrame:
+    values = [
+        (
+            link.message.table,
+            link.message.id,
+            link.effect.id,
+            link.basis,
+            link.node,
+            link.message.time_ns,
+            link.hops,
+            sorted(link.input_of),
+        )
+        for link in links
+    ]
+    texts = dict.fromkeys(("table", "id", "effect", "basis", "node"), "string")
+    ids = pa.list_(pa.string())
+    chain = small_frame(windows.spark, values, **texts, time_ns="int64", hops="int32", input_of=ids)
+    rows = windows.of_tables({link.message.table for link in links})
+    # Unlike the join, this filter applies before the rows are converted to JSON.
+    rows = rows.where(F.col("id").isin([link.message.id for link in links]))
+    return rows.join(chain, ["table", "id", "time_ns"]).selectExpr(*_COLUMNS)
+
+
+def _each_once(frames: list[DataFrame]) -> DataFrame:
+    """Keep the best path to each row: a recorded one, and then the shortest."""
+    no_ids = F.array().cast("array<string>")
+    frames = [each.withColumn("input_of", no_ids).selectExpr(*_COLUMNS) for each in frames]
+    rank = "row_number() over (partition by effect, id, row order by basis desc, hops, table)"
+    rows = reduce(lambda one, other: one.union(other), frames)
+    return rows.withColumn("rank", F.expr(rank)).where("rank = 1").drop("rank")
+
+
+def _upstream_gaps(lake: Lake, findings: Findings, within_ns: int) -> GapReport:
+    """Return the gaps that may hide a cause, and add a caveat for each of their topics."""
+    if not findings.topics:
+        return GapReport()
+    report = find_gaps(lake, topics={topic for _, topic in findings.topics})
+    relevant: set[Gap] = set()
+    for effect, topic in findings.topics:
+        end_ns = effect.record_ns
+        part = select(report, topics=topic, start_ns=end_ns - within_ns, end_ns=end_ns)
+        relevant.update(part.gaps)
+        if any(gap.state != "duplicate" for gap in part.gaps):
+            findings.warn(topic, "gap")
+    return replace(report, gaps=tuple(gap for gap in report.gaps if gap in relevant))
