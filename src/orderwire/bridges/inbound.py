@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from orderwire.bridges.black_box import BlackBox
 from orderwire.bridges.refusals import Refusal, Write
 from orderwire.bridges.report import WATCH_S, Report
 from orderwire.kernel import (
@@ -33,12 +34,14 @@ from orderwire.participant.durability import (
     TransientLocal,
     Volatile,
 )
+from orderwire.participant.envelopes import Envelope
+from orderwire.participant.persistent.ring.recorder import KeptTopic
 from orderwire.participant.persistent.writer import PREPARE_S, PersistentWriter
 from orderwire.participant.topics import Pattern
 from orderwire.participant.transient.writer import TransientWriter
 from orderwire.participant.writer import RETRY_PAUSE_S
 from orderwire.persistence.names import split_key
-from orderwire.persistence.records import PREFIX_HEADER
+from orderwire.persistence.records import DDS_SAMPLE_HEADER, PREFIX_HEADER
 from orderwire.schemas import Schema
 
 WRITERS_MAX = TOPICS_MAX - 16
@@ -58,6 +61,8 @@ class Channel:
 
     __slots__ = (
         "appends",
+        "is_trigger",
+        "kept",
         "name",
         "oversize",
         "refusal",
@@ -78,6 +83,9 @@ class Channel:
         """If not 0, a larger message waits until the writer knows its Kafka topic's size limit."""
         self.appends: _Appends | None = None
         self.refusal: Refusal | None = None
+        self.kept: KeptTopic | None = None
+        """If set, its messages go to the ring instead of a writer."""
+        self.is_trigger = False
 
 
 class Shortcut(NamedTuple):
@@ -125,10 +133,12 @@ class Inbound:
         *,
         prefix: str = "",
         patterns: Sequence[str] = (),
+        black_box: BlackBox | None = None,
     ) -> None:
         """`prefix` precedes all names. With a `kafka_topic`, each pattern has one writer."""
         self.participant, self.durability = participant, durability
         self._prefix = prefix and f"{prefix}/"
+        self._black_box = black_box
         self._prefix_header = {PREFIX_HEADER: prefix.encode()}
         self.shares_log = isinstance(durability, Persistent) and bool(durability.kafka_topic)
         self._patterns = [Pattern(self._prefix + shared_pattern(each)) for each in patterns]
@@ -163,7 +173,13 @@ class Inbound:
 
     def channel(self, name: str, durability: Durability, schema: Schema | None = None) -> Channel:
         """Describe a topic. `durability` is the other system's; the user's choice overrides it."""
-        name = self.full_name(name)
+        channel = self._new_channel(self.full_name(name), durability, schema)
+        if self._black_box is not None:
+            channel.kept = self._black_box.kept_topic(channel.name, channel.topic)
+            channel.is_trigger = channel.name in self._black_box.trigger_topics
+        return channel
+
+    def _new_channel(self, name: str, durability: Durability, schema: Schema | None) -> Channel:
         if not self.shares_log:
             return self._describe(name, durability, schema)
         for pattern in self._patterns:
@@ -184,6 +200,7 @@ class Inbound:
         """Return the channel of a topic with large messages.
 
         A writer's samples are uploaded in order, so they would delay the pattern's other topics.
+        A latched DDS topic also gets one, so that status records show where its messages are.
         """
         pattern, durability = f"{name}/**", shared.topic.durability
         assert isinstance(durability, Persistent)
@@ -225,17 +242,24 @@ class Inbound:
         """
         if self._prefix:
             headers = (headers or {}) | self._prefix_header
+        if channel.is_trigger and self._black_box is not None:
+            self._black_box.trigger()
         if channel.shared is not None:
             name, shared = channel.name.encode(), channel.shared
-            if len(data) > _SMALL_BYTES_MAX or channel.name in self._large:
-                shared = self._large_channel(channel.name, shared)
-            channel, key = shared, name if key is None else b"%s %s" % (name, key)
+            is_latched = key is not None and DDS_SAMPLE_HEADER in (headers or ())
+            key = name if key is None else b"%s %s" % (name, key)
+            if channel.kept is None:
+                is_large = len(data) > _SMALL_BYTES_MAX or channel.name in self._large
+                is_separate = is_large or is_latched
+                channel = self._large_channel(channel.name, shared) if is_separate else shared
         if self.backlog or not self._write(channel, data, key, headers, keep):
             self.backlog.append((channel, data, key, headers, keep))
 
     def shortcut(self, channel: Channel, headers: dict[str, bytes]) -> Shortcut | None:
         """Prepare `write_directly` for a topic's messages with these headers, if it is possible."""
         if not self.persistent or sum(map(len, headers.values())) > _SHORTCUT_HEADER_BYTES_MAX:
+            return None
+        if channel.kept is not None or channel.is_trigger:
             return None
         if self._prefix:
             headers = headers | self._prefix_header
@@ -263,6 +287,11 @@ class Inbound:
         self, channel: Channel, data: bytes, key: Any, headers: Any, keep: bool, again: bool = False
     ) -> bool:
         """Return False if the message has to wait. `again`: it was held, and has been counted."""
+        if (black_box := self._black_box) is not None:
+            if channel.kept is not None:
+                return black_box.keep(channel.kept, Envelope(data, key, headers))
+            if black_box.is_pinning:
+                return False
         refusal = None if again else channel.refusal
         if refusal and (channel in self._holding or time.monotonic() < refusal.retry_at):
             return self._write_refused(channel, refusal, (data, key, headers))
@@ -390,10 +419,12 @@ class Inbound:
                     self.backlog.popleft()
                     self._dequeued += 1
                     continue
-                channel = self.backlog[0][0]
+                channel, data, *_ = self.backlog[0]
                 await asyncio.sleep(RETRY_PAUSE_S)
                 if (writer := channel.writer) is None:
                     continue
+                if self._black_box is not None and channel.unchecked_bytes >= len(data):
+                    continue  # it may only have waited for a trigger's window
                 if channel.unchecked_bytes and channel.appends is not None:
                     await self._confirm(channel.appends)
                     channel.unchecked_bytes = 0
@@ -412,6 +443,9 @@ class Inbound:
                     await self._retry()
                     await self._drain_present()
                     await self._flush_appends()
+            if self._black_box is not None:
+                with self._report.waiting("kept messages wait for the disk", receives=True):
+                    await self._black_box.ring.flush()
             self._report.recording.stored_s = self._flushed_at
 
     async def _flush_appends(self) -> None:
@@ -509,7 +543,8 @@ class Inbound:
     @property
     def unstored(self) -> int:
         """`pending`, and the messages that neither the disk nor the log has confirmed."""
-        return self.pending + sum(len(each.unflushed) for each in list(self._unflushed))
+        kept = self._black_box.ring.unstored if self._black_box else 0
+        return self.pending + kept + sum(len(each.unflushed) for each in list(self._unflushed))
 
     @property
     def topics(self) -> int:

@@ -220,7 +220,8 @@ class Report:
     def _total_refusal(self) -> list[str]:
         """A message that the log refuses also counts as forwarded, to live readers."""
         reasons = [why for why in _REFUSALS if self.dropped["in", why]]
-        if reasons and self.events["in", "forwarded"] == self.dropped["in", "not_logged"]:
+        accepted = self.events["in", "forwarded"] + self.events["in", "kept"]
+        if reasons and accepted == self.dropped["in", "not_logged"]:
             return [f"every incoming message so far was dropped: {', '.join(reasons)}"]
         return []
 

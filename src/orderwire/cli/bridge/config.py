@@ -14,6 +14,11 @@ _SYSTEM = "system"
 class BridgeCommand(ConfiguredCommand):
     """A subcommand of `orderwire bridge`."""
 
+    def __init__(self, *arguments: Any, **settings: Any) -> None:
+        sections = {"Black box and uplink": "--keep* --upload-on --before --after --upload-kbit"}
+        settings["sections"] = sections | (settings.get("sections") or {})
+        super().__init__(*arguments, **settings)
+
     def _read(self, path: Path) -> dict[str, Any]:
         table = super()._read(path)
         if (system := table.pop(_SYSTEM, self.name)) != self.name:

@@ -1,12 +1,10 @@
-"""The options and the life cycle that all bridges share."""
+"""The life cycle that all bridges share."""
 
 import asyncio
 import contextlib
-import functools
 import itertools
 import logging
 from collections.abc import Awaitable, Callable
-from typing import Any
 
 import click
 import msgspec
@@ -16,177 +14,56 @@ from orderwire._compiled import why_interpreted
 from orderwire.aio.monitoring.families import Family, Source, by, gauge
 from orderwire.aio.net.deployment import address_from_environment
 from orderwire.aio.net.renewal import Watched
-from orderwire.bridges.adapter import Adapter, Selection
+from orderwire.bridges.adapter import Adapter
+from orderwire.bridges.black_box import BlackBox, Triggers
 from orderwire.bridges.host import is_shutting_down
 from orderwire.bridges.inbound import Inbound, shared_pattern
 from orderwire.bridges.outbound import Outbound, send_log
 from orderwire.bridges.report import Report
+from orderwire.cli.bridge.flow import DURABILITIES
+from orderwire.cli.bridge.flow import PREFIX_BYTES_MAX as PREFIX_BYTES_MAX
+from orderwire.cli.bridge.flow import Flow as Flow
+from orderwire.cli.bridge.flow import carries_topics as carries_topics
 from orderwire.cli.bridge.naming import default_name
 from orderwire.cli.bridge.spooling import source_options, with_default_spool
 from orderwire.cli.options.joining import Joining, tell_drop
-from orderwire.cli.options.persistence import (
-    BRIDGE_RECORD_MIB,
-    persistent_from_options,
-    require_persistent,
-    spools,
-    spreads_topics,
-)
 from orderwire.cli.options.protection import credentials
 from orderwire.cli.output import EXIT_FAILED, EXIT_GOOD, log_to_stderr, progress
 from orderwire.cli.pubsub import joined, subscribe
 from orderwire.cli.running import first_of, run_until_stopped
-from orderwire.cli.shell.names import EXCLUDE, WILDCARDS_HELP
 from orderwire.kernel import (
-    LocalProtocolError,
     MembershipLostError,
     MessagesDroppedError,
     PersistenceError,
 )
 from orderwire.kernel.backoff import Backoff
 from orderwire.kernel.extras import optional_imports
-from orderwire.kernel.names import is_name, overlap
+from orderwire.kernel.names import overlap
 from orderwire.participant import Dropped, Fifo, Participant, Reader, Sample, SelectiveTotal
-from orderwire.participant.durability import Persistent, Position, TransientLocal, Volatile
+from orderwire.participant.durability import Persistent, Position, TransientLocal
 from orderwire.participant.metrics import participant_families, spool_families
 from orderwire.participant.persistent.status.run import BridgeRole
-from orderwire.persistence.enrolled import check_writer
 
 _LOG = logging.getLogger(__name__)
 
 STOP_S = 10.0
 """How long a stopping bridge waits for acknowledgements."""
 REJOIN_MIN_S, REJOIN_MAX_S = 0.5, 10.0
-PREFIX_BYTES_MAX = 128
 _NOT_MISSED = ("unclaimed", "unsent", "unconfirmed")
 """Reasons of `Dropped` that follow from a reader leaving."""
 _REJOINED = MembershipLostError, PersistenceError, TimeoutError, ConnectionError
-_DURABILITIES = {
-    "source": None,
-    "volatile": Volatile(),
-    "transient-local": TransientLocal(),
-    "persistent": Persistent(),
-}
 
 
-class Flow(msgspec.Struct, frozen=True, kw_only=True):
-    """Which topics a bridge carries, and how."""
+def run_bridge(
+    joining: Joining,
+    flow: Flow,
+    create: Callable[[], Adapter],
+    translate: Callable[[str], str] = str,
+) -> None:
+    """Run the adapter until Ctrl-C or SIGTERM, and exit with status 1 if any message was lost.
 
-    patterns_in: tuple[str, ...] = ()
-    patterns_out: tuple[str, ...] = ()
-    excluded: tuple[str, ...] = ()
-    durability: str | None = None
-    position: str | None = None
-    partitions: int | None = None
-    log_mode: str | None = None
-    record_mib: int | None = None
-    no_spool: bool = False
-    kafka_topic: str | None = None
-    prefix: str = ""
-
-    def persistent(self) -> Persistent:
-        """Return the durability of logged topics. Raises `click.UsageError`."""
-        durability = persistent_from_options(
-            self.durability, self.partitions, self.log_mode, self.record_mib, BRIDGE_RECORD_MIB
-        )
-        try:
-            check_writer(f"{self.prefix}/**".lstrip("/"), self.kafka_topic)
-            return msgspec.structs.replace(durability, kafka_topic=self.kafka_topic)
-        except LocalProtocolError as error:
-            raise click.BadParameter(str(error), param_hint="--kafka-topic") from None
-
-    def selections(self, translate: Callable[[str], str] = str) -> tuple[Selection, Selection]:
-        """Return `--in` and `--out`. `translate` accepts the other system's notation."""
-        excluded = [*map(translate, self.excluded)]
-        return (
-            Selection([*map(translate, self.patterns_in)], excluded),
-            Selection([*map(translate, self.patterns_out)], excluded),
-        )
-
-
-def _prefix(_context: click.Context, _option: click.Parameter, text: str | None) -> str:
-    prefix = (text or "").strip("/")
-    if text is not None and not (is_name(prefix) and len(prefix.encode()) <= PREFIX_BYTES_MAX):
-        raise click.BadParameter(
-            f"{text!r} must be a name such as fleet/robot-7, without spaces or '*', of at most "
-            f"{PREFIX_BYTES_MAX} bytes"
-        )
-    return prefix
-
-
-def carries_topics(function: Callable[..., None]) -> Callable[..., None]:
-    """Add the options of `Flow`, which the command receives as `flow`."""
-
-    @click.option(
-        "--in",
-        "patterns_in",
-        multiple=True,
-        metavar="PATTERN",
-        help=f"Bring these topics into Orderwire ({WILDCARDS_HELP}). Repeatable.",
-    )
-    @click.option(
-        "--out",
-        "patterns_out",
-        multiple=True,
-        metavar="PATTERN",
-        help="Send these Orderwire topics to the other system. Repeatable.",
-    )
-    @EXCLUDE
-    @click.option(
-        "--durability",
-        type=click.Choice(list(_DURABILITIES)),
-        help="Durability of the --in topics; only persistent appends them to the log. Default: "
-        "source, which is that of the other system.",
-    )
-    @click.option(
-        "--prefix",
-        metavar="NAME",
-        callback=_prefix,
-        help="Put these levels before all names in Orderwire, to keep robots or plants apart. The "
-        "patterns of --in, --out and --exclude omit them.",
-    )
-    @click.option(
-        "--kafka-topic",
-        metavar="NAME",
-        help="With --durability persistent, log all --in topics in this Kafka topic, keyed by "
-        "name. Default: one Kafka topic each.",
-    )
-    @spreads_topics
-    @spools(
-        "with --durability persistent, a directory in $STATE_DIRECTORY/spool or "
-        "$XDG_STATE_HOME/orderwire/spool"
-    )
-    @click.option("--no-spool", is_flag=True, help="Keep persistent samples only in memory.")
-    @click.option(
-        "--position",
-        metavar="NAME",
-        help="Read the --out topics from the log, from where the last run with this name stopped.",
-    )
-    @functools.wraps(function)
-    def command(*arguments: Any, **given: Any) -> None:
-        flow = Flow(**{name: given.pop(name) for name in Flow.__struct_fields__})
-        if not flow.patterns_in and not flow.patterns_out:
-            raise click.UsageError("give --in PATTERN, --out PATTERN or both; '**' is every topic")
-        if flow.durability and not flow.patterns_in:
-            raise click.UsageError(
-                "--durability has no effect without --in; to send --out topics from the log, give "
-                "--position"
-            )
-        if flow.position and not flow.patterns_out:
-            raise click.UsageError("--position has no effect without --out")
-        flow.persistent()
-        spooling = {name: given[name] for name in ("spool", "spool_mib", "spool_sync_ms")}
-        require_persistent(flow.durability, **spooling, kafka_topic=flow.kafka_topic)
-        if flow.no_spool and any(spooling.values()):
-            raise click.UsageError(
-                "--no-spool cannot be combined with --spool, --spool-mib or --spool-sync-ms"
-            )
-        function(*arguments, flow=flow, **given)
-
-    return command
-
-
-def run_bridge(joining: Joining, flow: Flow, create: Callable[[], Adapter]) -> None:
-    """Run the adapter until Ctrl-C or SIGTERM, and exit with status 1 if any message was lost."""
+    `translate` accepts the other system's notation for patterns.
+    """
     if (flow.durability == "persistent" or flow.position) and not _has_log(joining):
         raise click.UsageError(
             "--durability persistent and --position need a log: give --brokers, or the --address "
@@ -196,17 +73,21 @@ def run_bridge(joining: Joining, flow: Flow, create: Callable[[], Adapter]) -> N
         raise click.UsageError("--kafka-topic cannot be combined with a total order")
     log_to_stderr()
     logging.getLogger("orderwire.bridges").setLevel(logging.INFO)
-    if flow.patterns_in:
+    if flow.has_input:
         _report_interpreted()
     kind = str(click.get_current_context().command.name)
     name = _participant_name(kind, joining, flow)
     if flow.durability == "persistent" and not (flow.no_spool or joining.spool):
-        joining = with_default_spool(joining, [flow.prefix + each for each in flow.patterns_in])
+        patterns = *flow.patterns_in, *flow.keeping.keep
+        joining = with_default_spool(joining, [flow.prefix + each for each in patterns])
+    if flow.keeping.needs_spool and joining.spool is None:
+        raise click.UsageError("--keep and --upload-kbit need a spool: give --spool DIR")
 
     async def work(stop: asyncio.Event) -> int:
         with optional_imports():
             adapter = create()
-            bridge = _Bridge(kind, msgspec.structs.replace(joining, me=name), flow, adapter, stop)
+            named = msgspec.structs.replace(joining, me=name)
+            bridge = _Bridge(kind, named, flow, adapter, stop, translate)
             _report_risks(bridge.report, joining, flow)
             _warn_of_download(adapter, flow)
             monitor = None
@@ -251,7 +132,7 @@ def _has_log(joining: Joining) -> bool:
 
 def _report_risks(report: Report, joining: Joining, flow: Flow) -> None:
     """Fail /readyz if the bridge keeps less than its options suggest, unless they accept that."""
-    if not flow.patterns_in or not _has_log(joining):
+    if not flow.has_input or not _has_log(joining):
         return
     if flow.durability is None:
         report.set_problem(
@@ -293,12 +174,29 @@ class _Bridge:
     """Joins again whenever the participant loses its membership or cannot read the log."""
 
     def __init__(
-        self, kind: str, joining: Joining, flow: Flow, adapter: Adapter, stop: asyncio.Event
+        self,
+        kind: str,
+        joining: Joining,
+        flow: Flow,
+        adapter: Adapter,
+        stop: asyncio.Event,
+        translate: Callable[[str], str] = str,
     ) -> None:
         self._joining = msgspec.structs.replace(joining, http=None)
         prefix = flow.prefix and f"{flow.prefix}/"
         patterns = tuple(sorted(prefix + each for each in adapter.topics_in.patterns))
-        self._role = BridgeRole(kind, flow.prefix, patterns, flow.kafka_topic or "")
+        keeping = flow.keeping
+        self._role = BridgeRole(
+            kind,
+            flow.prefix,
+            patterns,
+            flow.kafka_topic or "",
+            kept=tuple(prefix + translate(each) for each in keeping.keep),
+            ring_bytes=keeping.ring_bytes,
+            upload_bytes_per_s=keeping.upload_kbit and keeping.upload_kbit * 1_000 / 8,
+        )
+        triggers = tuple(prefix + translate(each) for each in keeping.upload_on)
+        self._triggers = Triggers(triggers, *keeping.window_ns)
         self._flow, self._adapter, self._stop = flow, adapter, stop
         self.report = adapter.report
         self._order = joining.chosen_order()
@@ -395,7 +293,7 @@ class _Bridge:
             self.report.drop("out", "missed", text, dropped.count)
 
     def _create_inbound(self, participant: Participant) -> Inbound:
-        durability = _DURABILITIES.get(self._flow.durability or "")
+        durability = DURABILITIES.get(self._flow.durability or "")
         if isinstance(durability, Persistent):
             durability = self._flow.persistent()
             self.report.recording.begin(participant.start_status(), self._flow.prefix)
@@ -406,8 +304,15 @@ class _Bridge:
             self._flow.prefix,
             self._adapter.topics_in.patterns,
         )
+        black_box = BlackBox(participant, self._triggers, self.report) if self._role.kept else None
         return Inbound(
-            participant, order, durability, self.report, prefix=prefix, patterns=patterns
+            participant,
+            order,
+            durability,
+            self.report,
+            prefix=prefix,
+            patterns=patterns,
+            black_box=black_box,
         )
 
     async def _serve(self, inbound: Inbound) -> None:

@@ -9,6 +9,7 @@ from confluent_kafka import KafkaError, KafkaException
 
 from orderwire.cli.fleet.access import append_record, create_topic
 from orderwire.cli.fleet.enrolment import enrol, revoke
+from orderwire.cli.fleet.fetch import fetch
 from orderwire.cli.fleet.restored import restored
 from orderwire.cli.options.address import address_option
 from orderwire.cli.options.client_config import CLIENT_CONFIG
@@ -23,9 +24,9 @@ from orderwire.pipeline.source.status_follower import StatusFollower
 _admin: Any = importlib.import_module("confluent_kafka.admin")
 
 
-@click.group(commands=[enrol, revoke, restored])
+@click.group(commands=[enrol, fetch, revoke, restored])
 def command() -> None:
-    """Enrol, revoke and retire robots.
+    """Enrol, revoke and retire robots, and fetch their kept topics.
 
     Example:  orderwire fleet retire fleet/r7
     """

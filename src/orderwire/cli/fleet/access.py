@@ -15,6 +15,7 @@ from orderwire.participant.persistent.log_clock import CLOCK_DURABILITY
 from orderwire.persistence.enrolled import alias_of, is_own, owner_of, samples_topic
 from orderwire.persistence.names import ALIASES_TOPIC, CLOCK_TOPIC
 from orderwire.persistence.records import PARTITION
+from orderwire.persistence.requests import REQUESTS_CONFIG, requests_topic
 from orderwire.persistence.schemas import schemas_topic
 from orderwire.persistence.status.topics import status_topic
 
@@ -95,7 +96,7 @@ class Access:
                 )
 
     def create_topics(self, durability: Persistent) -> None:
-        """Create every topic that the source writes, and the alias by which readers find it."""
+        """Create every topic that the source uses, and the alias by which readers find it."""
         samples = samples_topic(self._name)
         for name, settings in (
             (samples, durability),
@@ -111,6 +112,7 @@ class Access:
                 if error.args[0].code() != KafkaError.INVALID_CONFIG:
                     raise
                 create_topic(self._client, name, config, partitions)  # Apache Kafka
+        create_topic(self._client, requests_topic(self._name), REQUESTS_CONFIG)
         append_record(self._servers, ALIASES_TOPIC, alias_of(self._name), samples.encode())
 
     def limit_topics(self, samples_bytes: int | None, record_bytes_max: int) -> None:
@@ -136,15 +138,7 @@ class Access:
         """Replace the user's ACLs with those of a recorder."""
         samples, operations = samples_topic(self._name), _admin.AclOperation
         rules = [
-            _admin.AclBinding(
-                _admin.ResourceType.TOPIC,
-                topic,
-                _admin.ResourcePatternType.LITERAL,
-                f"User:{self._name}",
-                "*",
-                operation,
-                _admin.AclPermissionType.ALLOW,
-            )
+            self._rule(topic, operation)
             for topic, operation in (
                 (samples, operations.WRITE),
                 (samples, operations.READ),
@@ -152,10 +146,36 @@ class Access:
                 (status_topic(self._name), operations.WRITE),
                 (schemas_topic(samples), operations.WRITE),
                 (CLOCK_TOPIC, operations.WRITE),
+                (requests_topic(self._name), operations.READ),
             )
         ]
         self.delete_rules()
         _request(self._client.create_acls, rules)
+
+    def _rule(self, topic: str, operation: Any) -> Any:
+        return _admin.AclBinding(
+            _admin.ResourceType.TOPIC,
+            topic,
+            _admin.ResourcePatternType.LITERAL,
+            f"User:{self._name}",
+            "*",
+            operation,
+            _admin.AclPermissionType.ALLOW,
+        )
+
+    def prepare_requests(self) -> None:
+        """Create the topic of the source's requests, unless it exists.
+
+        A robot that release 0.5.0 has enrolled first gets the right to read it.
+        """
+        name = requests_topic(self._name)
+        topics = self._client.list_topics(timeout=REQUEST_SECONDS).topics
+        if name in topics:
+            return
+        if samples_topic(self._name) in topics and self._mechanisms():
+            rule = self._rule(name, _admin.AclOperation.READ)
+            _request(self._client.create_acls, [rule], tolerated=KafkaError.SECURITY_DISABLED)
+        create_topic(self._client, name, REQUESTS_CONFIG)
 
     def create_login(self, mechanism: str, password: str) -> None:
         """Create the user, with a SCRAM mechanism."""

@@ -17,7 +17,9 @@ _WORST_FIRST = {
     "duplicate": "duplicates",
     "dead_letter": "dead letters",
     "pending": "pending samples",
+    "kept": "intervals kept at the source",
     "stopped": "orderly stops",
+    "overwritten": "intervals overwritten without a request",
 }
 
 

@@ -127,7 +127,7 @@ class PersistentEndpoints:
         spool = SpoolAppender(self.brokers, self._wall, settings, live_count, run)
         self._appender = self.spool = spool
         self._status = StatusReporter(run, self.brokers, spool)
-        await spool.start()
+        await spool.start(self.role)
         await self._status.use_spool(spool.disk)
 
     def start_status(self, subject: str) -> RunStatus:
@@ -274,7 +274,7 @@ class PersistentEndpoints:
         async with contextlib.AsyncExitStack() as last:  # in reverse, even after an error
             last.push_async_callback(self._await_readers)
             if self.spool is not None:
-                last.push_async_callback(self.spool.disk.close)
+                last.push_async_callback(self.spool.release)
             last.push_async_callback(self.stop_status)
             if self._appender is not None:
                 await self._appender.close(wait_s)

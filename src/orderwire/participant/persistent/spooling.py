@@ -1,5 +1,7 @@
 """The part of `Participant` that concerns its spool and its status records."""
 
+from typing import TYPE_CHECKING
+
 from orderwire.participant.discovery.finding import Finding
 from orderwire.participant.discovery.late_join import LateJoin
 from orderwire.participant.durability import SpoolStatus
@@ -8,6 +10,9 @@ from orderwire.participant.persistent.endpoints import PersistentEndpoints
 from orderwire.participant.persistent.status.run import BridgeRole, RunStatus
 from orderwire.participant.process.waits import Waits
 from orderwire.participant.process.write_queue import WriteQueue
+
+if TYPE_CHECKING:
+    from orderwire.participant.persistent.ring.recorder import Ring
 
 
 class Spooling(Finding):
@@ -47,6 +52,11 @@ class Spooling(Finding):
         """Internal: the patterns whose writers have samples in the spool."""
         spool = self._persistent.spool
         return set() if spool is None else spool.waiting_patterns()
+
+    def ring(self) -> "Ring | None":
+        """Internal: the ring of a bridge's kept topics."""
+        spool = self._persistent.spool
+        return None if spool is None else spool.ring
 
     def declare_bridge(self, role: BridgeRole) -> None:
         """Internal: state what this participant records, before it is opened."""

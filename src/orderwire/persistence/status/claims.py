@@ -37,7 +37,8 @@ def _own_page(page: Page, source: str) -> Page:
         else:
             refuse(drop.start_ns, drop.end_ns)
     identity = None if page.identity is None else _own_identity(page.identity, source)
-    return replace(page, streams=tuple(streams), drops=tuple(drops), identity=identity)
+    kept = tuple(each for each in page.kept if is_own(source, each.topic))
+    return replace(page, streams=tuple(streams), drops=tuple(drops), identity=identity, kept=kept)
 
 
 def _own_identity(identity: Identity, source: str) -> Identity:

@@ -16,6 +16,10 @@ from orderwire.kernel.parsing import UNREADABLE
 
 VERSION = b"\x01"
 PAGES_MAX = 0xFFFF
+ENDED_STREAMS_MAX = 4_096
+"""A run lists this many of its failed streams and finished windows, and forgets older ones."""
+OVERWRITTEN, TRIGGER_STORM = "overwritten", "trigger_storm"
+"""Reasons of a `Drop`: a window was requested too late, or its trigger was refused."""
 
 _Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 _Signed = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
@@ -60,6 +64,8 @@ class StreamStatus(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """No announced sample is newer."""
     inherited: bool = False
     """Whether an earlier run wrote it and left it in the spool."""
+    is_window: bool = False
+    """Whether it uploads a topic's kept samples from `first_ns` to `last_ns`."""
 
 
 class Drop(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -111,8 +117,45 @@ class Continuity(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The last run under each former name of the source."""
 
 
+class KeptInterval(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Samples of one topic that were written to a bridge's ring, and were never requested."""
+
+    topic: _Name
+    start_ns: _Signed
+    end_ns: _Signed
+    is_overwritten: bool = False
+    """If so, the interval also spans any windows and kept intervals between such samples."""
+
+
+class WindowStatus(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The progress of a trigger or a request. Its losses are `Drop`s."""
+
+    id: _Count
+    start_ns: _Signed
+    end_ns: _Signed
+    is_trigger: bool
+    is_open: bool
+    """Whether its end lies ahead, so that it may get more samples."""
+    has_match: bool
+    """Whether one of its topics was being kept at that time."""
+    samples: _Count
+    """Those that no earlier window had requested."""
+    waiting: _Count
+    """The samples of all uploads that overlap it, which the log has not acknowledged."""
+    waiting_bytes: _Count
+
+
+class RingStatus(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The ring of a bridge with `--keep`. Page 0 has it."""
+
+    patterns: tuple[_Name, ...]
+    """The kept topics, with the prefix."""
+    size_bytes: _Count
+    bytes_max: _Count
+
+
 class Page(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """Some of a run's streams or drops."""
+    """Some of a run's streams, drops, kept intervals or windows."""
 
     run: _Count
     serial: _Count
@@ -121,6 +164,9 @@ class Page(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     streams: tuple[StreamStatus, ...] = ()
     drops: tuple[Drop, ...] = ()
     identity: Identity | None = None
+    ring: RingStatus | None = None
+    kept: tuple[KeptInterval, ...] = ()
+    windows: tuple[WindowStatus, ...] = ()
 
 
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=0):

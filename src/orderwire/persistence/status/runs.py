@@ -9,7 +9,16 @@ from msgspec.structs import replace
 
 from orderwire.kernel import NS_PER_MS
 from orderwire.kernel.names import overlap
-from orderwire.persistence.status.records import Drop, Heartbeat, Identity, Page, StreamStatus
+from orderwire.persistence.status.records import (
+    Drop,
+    Heartbeat,
+    Identity,
+    KeptInterval,
+    Page,
+    RingStatus,
+    StreamStatus,
+    WindowStatus,
+)
 
 MISSED_HEARTBEATS = 2
 """A run is offline once its last heartbeat is older than this many intervals."""
@@ -94,6 +103,19 @@ class Run(msgspec.Struct):
     def streams(self) -> list[StreamStatus]:
         """Return its own and its inherited streams, as it has reported them."""
         return [stream for page in self.pages.values() for stream in page.streams]
+
+    @property
+    def ring(self) -> RingStatus | None:
+        """The ring of its kept topics, if it has one."""
+        return self.pages[0].ring if 0 in self.pages else None
+
+    def kept(self) -> list[KeptInterval]:
+        """Return what its ring has or has overwritten, including the samples of earlier runs."""
+        return [interval for page in self.pages.values() for interval in page.kept]
+
+    def windows(self) -> list[WindowStatus]:
+        """Return its unfinished windows and the latest finished ones."""
+        return [window for page in self.pages.values() for window in page.windows]
 
     def drops(self) -> list[Drop]:
         """Return its drops by start time. No sample is in two of them."""

@@ -5,9 +5,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from orderwire.kernel import NS_PER_MS
+from orderwire.kernel.names import overlap
 from orderwire.persistence.status.runs import Source
 from orderwire.pipeline.account.amendments.backfills import with_backfills
 from orderwire.pipeline.account.evidence import Evidence, announced_streams
+from orderwire.pipeline.account.kept import kept_patterns
 from orderwire.pipeline.account.publishers import refined
 from orderwire.pipeline.account.report import Coverage, Gap, GapReport
 from orderwire.pipeline.account.sources import SourceAccount
@@ -113,8 +115,16 @@ def _with_publishers(
     by_source = defaultdict(list)
     for gap in gaps:
         by_source[gap.source].append(gap)
+    kept = {source.name: kept_patterns(source) for source in evidence.sources}
     for name in by_source.keys() & publishers.keys():
-        by_source[name] = refined(name, by_source[name], publishers[name])
+        whole = {  # the numbers of a kept topic jump from one window to the next
+            (topic, writer): spans
+            for (topic, writer), spans in publishers[name].items()
+            if not any(overlap(pattern, topic) for pattern in kept.get(name, ()))
+        }
+        in_ring = [gap for gap in by_source[name] if gap.state in ("kept", "overwritten")]
+        others = [gap for gap in by_source[name] if gap.state not in ("kept", "overwritten")]
+        by_source[name] = refined(name, others, whole) + in_ring
     return [gap for own in by_source.values() for gap in own]
 
 

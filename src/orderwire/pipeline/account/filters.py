@@ -24,7 +24,7 @@ def select(
     """Keep what may concern the selection; see `find_gaps`."""
     names = [sources] if isinstance(sources, str) else list(sources)
     given = [topics] if isinstance(topics, str) else list(topics)
-    patterns = {spelling for each in given for spelling in _spellings(each)}
+    patterns = {spelling for each in given for spelling in spellings(each)}
 
     @cache
     def has_source(source: str) -> bool:
@@ -43,7 +43,7 @@ def select(
 
     def is_backfilled(gap: Gap) -> bool:
         closed = {*gap.backfilled, *(it.removeprefix(f"{gap.source}/") for it in gap.backfilled)}
-        return bool(closed and given) and all(closed & _spellings(each) for each in given)
+        return bool(closed and given) and all(closed & spellings(each) for each in given)
 
     known_sources = {each.source for each in report.coverage if each.source}
     # Otherwise `robot1/imu` would also select the pattern `robot2/**`, as `robot2/robot1/imu`.
@@ -68,7 +68,7 @@ def select(
     return replace(report, gaps=tuple(gaps), coverage=tuple(coverage))
 
 
-def _spellings(pattern: str) -> set[str]:
+def spellings(pattern: str) -> set[str]:
     """Return what a name or pattern in Kafka, Orderwire, MQTT or ROS 2 may mean."""
     levels = [_WILDCARDS.get(level) or escape(level) or EMPTY for level in pattern.split("/")]
     if pattern.startswith("/"):

@@ -5,7 +5,11 @@ from typing import Literal
 
 import msgspec
 
-State = Literal["lost", "dead_letter", "pending", "unknown", "stopped", "duplicate"]
+State = Literal[
+    "lost", "dead_letter", "pending", "unknown", "stopped", "duplicate", "kept", "overwritten"
+]
+INTENDED: tuple[State, ...] = "stopped", "kept", "overwritten"
+"""The states in which nothing was meant to reach the lake."""
 AFTER_ACCOUNT = "after_account"
 """The reason of the time after a source's last status."""
 _FAILURES = "lost", "unknown", "duplicate"
@@ -36,7 +40,7 @@ class Gap(msgspec.Struct, frozen=True, kw_only=True):
     """None if the gap has not ended."""
     state: State
     count: int | None
-    """None if the state is `unknown` or `stopped`, and for duplicates that cannot be counted."""
+    """None if the state is `unknown` or `INTENDED`, and for duplicates that cannot be counted."""
     reason: str | None = None
     table: str = ""
     """The table that lacks the samples. Empty for the tables of a fleet."""

@@ -10,6 +10,7 @@ from orderwire.persistence.names import kafka_name
 from orderwire.persistence.status.records import Drop
 from orderwire.persistence.status.runs import Run, Source, Uncovered
 from orderwire.pipeline.account.evidence import Evidence, shown_topic
+from orderwire.pipeline.account.kept import unrequested
 from orderwire.pipeline.account.report import AFTER_ACCOUNT, Gap
 from orderwire.pipeline.account.spans import has_expired
 from orderwire.pipeline.account.topics import Ingested
@@ -49,6 +50,9 @@ class SourceAccount:
                     yield from self._of_drop(run, drop)
         for interval in self._source.uncovered():
             yield from self._of_interval(interval)
+        for each in unrequested(self._source):
+            for gap in self._gaps([each.topic], each.start_ns, each.end_ns, None, "not_requested"):
+                yield replace(gap, state="overwritten" if each.is_overwritten else "kept")
 
     def _of_drop(self, run: Run, drop: Drop) -> Iterator[Gap]:
         start_ns, end_ns = sorted((drop.start_ns, drop.end_ns))

@@ -158,4 +158,9 @@ class AccountErasure:
         if identity := page.identity:
             patterns = tuple(each for each in identity.patterns if not self._is_named(each))
             identity = replace(identity, patterns=patterns)
-        return replace(page, streams=streams, drops=drops, identity=identity)
+        if ring := page.ring:
+            ring = replace(
+                ring, patterns=tuple(it for it in ring.patterns if not self._is_named(it))
+            )
+        kept = tuple(each for each in page.kept if not self._is_named(each.topic))
+        return replace(page, streams=streams, drops=drops, identity=identity, ring=ring, kept=kept)

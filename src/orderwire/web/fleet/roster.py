@@ -67,6 +67,14 @@ class Roster:
         """Return the latest losses of each source."""
         return [loss for own in self._summaries.values() for each in own for loss in each.losses]
 
+    def kept(self) -> list[Row]:
+        """Return the intervals that are only in the sources' rings."""
+        return [row for own in self._summaries.values() for each in own for row in each.kept]
+
+    def windows(self) -> list[Row]:
+        """Return each source's unfinished windows and its latest finished ones."""
+        return [row for own in self._summaries.values() for each in own for row in each.windows]
+
     def _shown(self, topic: str) -> list[Source]:
         finished, others = [], []
         for source in filter(None, map(self.fold.unretired, self.fold.sources([topic]))):

@@ -78,6 +78,8 @@ class SourceSummary:
         }
         totals = past.including(source, {run.id for run in source.runs})
         self.losses = totals.losses
+        self.kept = [row for run in self._current for row in _kept(source.name, run)]
+        self.windows = [row for run in self._current for row in _windows(source.name, run)]
         self._fixed: Row = {
             "source": source.name,
             "stable": source.is_stable,
@@ -173,6 +175,38 @@ def _backlog_age_s(run: Run, now_ms: int) -> float:
     if run.is_online(now_ms) or (heartbeat.state == "stopped" and oldest_ns is None):
         return reported_s
     return reported_s + _age_s(run.logged_ms, now_ms)
+
+
+def _kept(name: str, run: Run) -> list[Row]:
+    """These rows and those of `_windows` have record times, which `fleet fetch` expects."""
+    return [
+        {
+            "source": name,
+            "topic": each.topic,
+            "start_ms": each.start_ns // NS_PER_MS,
+            "end_ms": each.end_ns // NS_PER_MS,
+            "ring_bytes": run.ring.size_bytes,
+            "ring_bytes_max": run.ring.bytes_max,
+        }
+        for each in run.kept()
+        if run.ring is not None and not each.is_overwritten
+    ]
+
+
+def _windows(name: str, run: Run) -> list[Row]:
+    return [
+        {
+            "source": name,
+            "cause": "trigger" if each.is_trigger else "fetch",
+            "start_ms": each.start_ns // NS_PER_MS,
+            "end_ms": each.end_ns // NS_PER_MS,
+            "state": "pending" if each.is_open or each.waiting else "finished",
+            "samples": each.samples,
+            "waiting": each.waiting,
+            "waiting_bytes": each.waiting_bytes,
+        }
+        for each in run.windows()
+    ]
 
 
 def _losses(source: Source) -> Iterator[tuple[Run, Row]]:

@@ -71,6 +71,40 @@ function lakeGaps(source) {
   });
 }
 
+const kept = (source) => table({
+  heading: "Still on the robot",
+  path: "fleet/kept",
+  where: { source },
+  sort: "-end_ms",
+  size: 10,
+  nothing: () => empty("No kept topics", "A bridge with ", code("--keep"), " records topics on its own disk until a window of them is requested."),
+  columns: [
+    ["Source", "source", null, "name"],
+    ["Topic", "topic", null, "name"],
+    ["From (UTC)", "start_ms", time],
+    ["To (UTC)", "end_ms", time],
+    ["Ring", "ring_bytes", (size, row) => [bytes(size), line(`of ${bytes(row.ring_bytes_max)}`)], "number"],
+  ],
+});
+
+const windows = (source) => table({
+  heading: "Requested windows",
+  path: "fleet/windows",
+  where: { source },
+  sort: "-waiting",
+  size: 10,
+  nothing: () => empty("No windows", code("--upload-on"), " and ", code("orderwire fleet fetch"), " request windows of kept topics."),
+  columns: [
+    ["Source", "source", null, "name"],
+    ["Cause", "cause"],
+    ["From (UTC)", "start_ms", time],
+    ["To (UTC)", "end_ms", time],
+    ["State", "state", (text) => badge(text, TONES[text] ?? "warn")],
+    ["Samples", "samples", count, "number"],
+    ["Left to upload", "waiting", (n, row) => [count(n), n > 0 && line(bytes(row.waiting_bytes))], "number"],
+  ],
+});
+
 export function fleet({ source }) {
   const sources = table({
     heading: "Sources",
@@ -122,5 +156,5 @@ export function fleet({ source }) {
     ],
   });
   const retiring = { node: h("p", { class: "muted" }, code("orderwire fleet retire NAME"), " removes a source that is no longer in use.") };
-  return { live: true, subject: "The brokers are", parts: source == null ? [headline(), sources, ingests, losses, lakeGaps(), unreadableLakes()] : [sources, losses, lakeGaps(source), retiring] };
+  return { live: true, subject: "The brokers are", parts: source == null ? [headline(), sources, ingests, losses, lakeGaps(), unreadableLakes(), kept(), windows()] : [sources, losses, lakeGaps(source), kept(source), windows(source), retiring] };
 }

@@ -25,14 +25,17 @@ from orderwire.participant.persistent.appender import (
 from orderwire.participant.persistent.brokers import REQUEST_S, RETRY_S, Brokers, is_denied, kafka
 from orderwire.participant.persistent.earlier_boots import end_ns, move_out_of_future
 from orderwire.participant.persistent.kafka_topics import RETENTION_FROM
+from orderwire.participant.persistent.ring.recorder import FOLDER, Ring
+from orderwire.participant.persistent.ring.requests import Requests
 from orderwire.participant.persistent.spool.backlog import Backlog
 from orderwire.participant.persistent.spool.disk import Disk
 from orderwire.participant.persistent.spool.losses import Losses
 from orderwire.participant.persistent.spool.pacing import Pacing
 from orderwire.participant.persistent.spool.searches import Searches, skip_idle_ranges
+from orderwire.participant.persistent.spool.storage import Storage
 from orderwire.participant.persistent.spool.uplink import WATCH_S, SizeClass, Uplink
 from orderwire.participant.persistent.spool.watch import PROBE_S, LogWatch
-from orderwire.participant.persistent.status.run import RunStatus
+from orderwire.participant.persistent.status.run import BridgeRole, RunStatus
 from orderwire.participant.persistent.stream import Buffer, Stream
 from orderwire.participant.wall_time import WallTime
 from orderwire.persistence.names import parse_shared
@@ -75,7 +78,8 @@ class SpoolAppender(Appender):
         super().__init__(brokers, wall, self._uplink.classes[0].config)
         self._settings = settings
         self.incoming = Buffer(BUFFER_SAMPLES_MAX, BUFFER_BYTES_MAX, self._start_timer)
-        self._disk = Disk(settings, self.incoming, self._window_bytes)
+        self._disk = Disk(settings, self.incoming, self.window_bytes)
+        self.ring: Ring | None = None
         self._log = LogWatch(
             brokers, self._disk, holds_samples=self._holds_samples, replaced=self._leave_cluster
         )
@@ -98,8 +102,10 @@ class SpoolAppender(Appender):
         self._refused = 0
         self._warned: set[str] = set()
 
-    async def start(self) -> None:
+    async def start(self, role: BridgeRole | None = None) -> None:
         """Take over the spool, and begin to upload what it has. Raises OSError."""
+        if role is not None and role.upload_bytes_per_s:
+            self._uplink.limit(role.upload_bytes_per_s)
         for found in await self._disk.open():
             backlog = Backlog.inherited(found, self.incoming, self._wall)
             self._number = found.number
@@ -110,12 +116,36 @@ class SpoolAppender(Appender):
         if files := self._disk.store.unreadable:
             self._losses.add_unreadable(files)
         await self._disk.find_oldest(list(self._pending))
+        if (role is not None and role.kept) or (self._settings.directory / FOLDER).is_dir():
+            await self._open_ring(role)
         self._spawn(self._watch())
         self._spawn(self._watch_sockets())
         self._spawn(self._watch_clock())
         if self._pending:
             _LOG.warning("uploading %s to %s", self._describe(), self._brokers)
             self._start_timer()
+
+    async def _open_ring(self, role: BridgeRole | None) -> None:
+        self.ring = Ring(self, self._settings, role, self._wall, self._status)
+        await self.ring.open()
+        if role is not None:
+            queries = self._describe_topic, self._end_offsets
+            requests = Requests(self.ring, self._status.source, self._brokers, *queries)
+            self._spawn(requests.follow(self._is_verified))
+
+    def upload_window(self, backlog: Backlog) -> None:
+        """Upload a backlog of the ring, or continue with its further samples."""
+        if self._is_closing:
+            return
+        if backlog.source not in self._backlogs:
+            self._backlogs[backlog.source] = backlog
+            self._spawn(self._upload(backlog))
+        self._collect()
+        self._pending[backlog] = None
+        self._start_timer()
+
+    def _storage(self, backlog: Backlog) -> Storage:
+        return self.ring if self.ring is not None and backlog.source.is_background else self._disk
 
     def open(self, stream: Stream) -> None:
         """Upload a stream of `incoming`, after the earlier ones of its topic."""
@@ -271,9 +301,10 @@ class SpoolAppender(Appender):
         self._collect()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                await self._until(
-                    lambda: all(self._is_blocked(each.source) for each in self._pending)
-                )
+                await self._until(lambda: all(map(self._can_wait, self._pending)))
+
+    def _can_wait(self, backlog: Backlog) -> bool:
+        return backlog.source.is_background or self._is_blocked(backlog.source)
 
     async def finish(self) -> None:
         """Upload while the log is available. Raises `PersistenceError` if it refuses."""
@@ -285,7 +316,7 @@ class SpoolAppender(Appender):
     async def close(self, timeout_s: float) -> None:
         """Upload for a while, and store the rest. Raises `PersistenceError` for any loss.
 
-        The spool stays locked until `disk` is closed.
+        The spool stays locked until `release`.
         """
         try:
             await self.settle(timeout_s)
@@ -296,12 +327,14 @@ class SpoolAppender(Appender):
             for backlog in self._backlogs.values():
                 backlog.stop()
                 if backlog.is_on_disk:
-                    self._disk.to_update[backlog] = None
+                    self._storage(backlog).to_update[backlog] = None
             tasks = list(self._preparing)
             self._uplink.watch(self._loop.time())
             self._release_clients()
             try:
                 await self._disk.finish()
+                if self.ring is not None:
+                    await self.ring.finish()
             finally:
                 reason = self._disk.failure or "the participant closed"
                 for stream in list(self.incoming.active):
@@ -310,6 +343,14 @@ class SpoolAppender(Appender):
             if tasks:
                 await asyncio.wait(tasks, timeout=REQUEST_S)
         self._losses.raise_new([each for each in self._backlogs if not each.failure_raised])
+
+    async def release(self) -> None:
+        """Unlock the spool, after `close`."""
+        try:
+            if self.ring is not None:
+                await self.ring.close()
+        finally:
+            await self._disk.close()
 
     def warn_of_backlog(self) -> None:
         """Log how many samples this process leaves behind, and where."""
@@ -326,6 +367,7 @@ class SpoolAppender(Appender):
         store = self._disk.store
         problems = [self._log_problem(), *self._refusals.values(), *self._too_slow.values()]
         problems += [self._disk.deletion, self._disk.shortage]
+        problems += self.ring.problems if self.ring else []
         problems += self._brokers.certificate_problems()
         failed = sum(each.written - each.acknowledged for each in self._backlogs if each.failure)
         return SpoolStatus(
@@ -356,7 +398,8 @@ class SpoolAppender(Appender):
     @property
     def backlog_bytes(self) -> int:
         """See `Appender.backlog_bytes`."""
-        return self._disk.stored_bytes + self.incoming.size
+        in_ring = self.ring.waiting_bytes if self.ring else 0
+        return self._disk.stored_bytes + self.incoming.size + in_ring
 
     @property
     def accepts_log(self) -> bool:
@@ -457,7 +500,7 @@ class SpoolAppender(Appender):
             self._refusals.pop(backlog.source.kafka_topic, None)
             self._too_slow.pop(backlog.source.id, None)
             if backlog.is_on_disk:
-                self._disk.to_update[backlog] = None
+                self._storage(backlog).to_update[backlog] = None
             for loss in chain.from_iterable(complete):
                 self._losses.add(backlog.source, loss)
         if backlog.acknowledged >= backlog.end:
@@ -465,21 +508,22 @@ class SpoolAppender(Appender):
 
     def _feed(self, backlog: Backlog) -> bool:
         """Fill a stream's window from memory, or request that from the disk."""
-        window = self._window_bytes()
+        window = self.window_bytes()
         if not backlog.can_send:
             return False
         if backlog.sent < backlog.source.acknowledged:
             pauses = self._pacing.pauses(backlog, self._loop.time())
             if not pauses and backlog.sent_bytes <= window // 2:
-                self._disk.to_load[backlog] = None
-                self._disk.wake()
+                self._storage(backlog).to_load[backlog] = None
+                self._storage(backlog).wake()
             return False
         chunks = backlog.cut(backlog.sent, window - backlog.sent_bytes, window)
         for chunk in chunks:
             backlog.send(chunk)
         return bool(chunks)
 
-    def _window_bytes(self) -> int:
+    def window_bytes(self) -> int:
+        """Return how much of one stream may be in flight."""
         return min(WINDOW_BYTES_MAX, WINDOWS_BYTES_MAX // (len(self._pending) or 1))
 
     # Starting uploads.
@@ -513,6 +557,8 @@ class SpoolAppender(Appender):
         backlog.previous.clear()
         if backlog.is_inherited:
             del self._backlogs[source]
+        if source.is_background:
+            self._own.discard(source.id)
 
     def _recreate_topic(self, stream: Stream) -> None:
         self.fail(stream, _DELETED)  # the next upload also records the new topic's id
@@ -545,8 +591,8 @@ class SpoolAppender(Appender):
             backlog.begin_at(upload, topic_id, ends)
         backlog.arrival_limit_ms = self._arrival_limit_ms()
         if backlog.is_on_disk:  # a successor must know where to search
-            self._disk.to_update[backlog] = None
-            await self._disk.sync()
+            self._storage(backlog).to_update[backlog] = None
+            await self._storage(backlog).sync()
         if backlog.acknowledged >= backlog.end:
             self._refusals.pop(name, None)
         backlog.start(upload, logged)
@@ -597,7 +643,7 @@ class SpoolAppender(Appender):
         limit_ms = self._arrival_limit_ms()
         for backlog in running:
             if backlog.is_on_disk and backlog.arrival_limit_ms != limit_ms:
-                self._disk.to_update[backlog] = None
+                self._storage(backlog).to_update[backlog] = None
             backlog.arrival_limit_ms = limit_ms
 
     def _arrival_limit_ms(self) -> int:
@@ -646,7 +692,7 @@ class SpoolAppender(Appender):
     def _store_timelines(self) -> None:
         for backlog in self._backlogs.values():
             if backlog.is_on_disk:
-                self._disk.to_update[backlog] = None
+                self._storage(backlog).to_update[backlog] = None
                 self._disk.wake()
 
     def _holds_samples(self, only_inherited: bool) -> bool:

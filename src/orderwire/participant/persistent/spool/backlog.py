@@ -55,7 +55,9 @@ class Backlog:
         self.previous: dict[Backlog, int] = {}
         """Earlier streams of the same topics, and their last samples that must go first."""
         self.is_inherited = False
-        """Whether an earlier process wrote it."""
+        """Whether no writer has it: an earlier process wrote it, or it comes from the ring."""
+        self.may_grow = False
+        """Whether it gets further samples although it is inherited, as an open window does."""
         self.is_on_disk = False
         """Whether the disk has its state, or is being given it."""
         self.stored_bytes = 0
@@ -133,7 +135,8 @@ class Backlog:
     @property
     def is_finished(self) -> bool:
         """Whether the log has all samples, and there will be no more."""
-        return (self.is_inherited or bool(self.source.failure)) and self.acknowledged >= self.end
+        has_ended = (self.is_inherited and not self.may_grow) or bool(self.source.failure)
+        return has_ended and self.acknowledged >= self.end
 
     def covers(self, other: Stream) -> bool:
         """Return whether this stream's pattern includes the topic of a writer of `topic/**`."""
@@ -177,6 +180,7 @@ class Backlog:
         """Return a stream for `start`, once the appender has prepared it."""
         upload = _stream_of(self.state(), buffer)
         upload.header, upload.timeline = self.source.header, self.source.timeline
+        upload.is_background = self.source.is_background
         return upload
 
     def may_be_in(self, topic_id: str) -> bool:

@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterable
 from orderwire.participant.durability import SpoolSettings
 from orderwire.participant.persistent.spool.backlog import Backlog
 from orderwire.participant.persistent.spool.state import Chunk, Found, Update
+from orderwire.participant.persistent.spool.storage import Storage
 from orderwire.participant.persistent.spool.store import Store
 from orderwire.participant.persistent.stream import Buffer, Stream
-from orderwire.participant.persistent.worker import Worker
 
 _LOG = logging.getLogger(__name__)
 
@@ -30,31 +30,25 @@ UNSTORED_BYTES_MAX = 4 << 20
 """With more in memory, samples do not wait for the sync interval."""
 
 
-class Disk:
+class Disk(Storage):
     """Works in rounds: one commit for all backlogs, and then their reads."""
 
     def __init__(
         self, settings: SpoolSettings, memory: Buffer, window_bytes: Callable[[], int]
     ) -> None:
         """`memory` counts the samples that may yet have to be stored."""
+        super().__init__(window_bytes)
         self.store = Store(settings.directory, settings.bytes_max)
         self.sync_s = settings.sync_ms / 1_000
         self.failure = ""
         self.to_store: dict[Backlog, None] = {}
         """Backlogs whose samples in memory are to be written."""
-        self.to_update: dict[Backlog, None] = {}
-        """Backlogs whose state on disk is outdated."""
-        self.to_load: dict[Backlog, None] = {}
         self.topic_bytes: Counter[str] = Counter()
-        self._memory, self._window_bytes = memory, window_bytes
+        self._memory = memory
         self._free_bytes = self.stored_bytes = 0
-        self._worker = Worker()
-        self.call = self._worker.call
-        self._loop = asyncio.get_running_loop()
-        self._wanted, self._next_round = asyncio.Event(), asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self._retry_at = self._store_at = self._load_at = self._saved_at = 0.0
-        self._closing = self._is_awaited = False
+        self._closing = False
 
     async def open(self) -> list[Found]:
         """Raises OSError. Call `close` in either case."""
@@ -87,16 +81,6 @@ class Disk:
         closing = self.call(self.store.close)
         self._worker.close()
         await asyncio.shield(closing)
-
-    def wake(self) -> None:
-        """Start a round, or another one after the current."""
-        self._wanted.set()
-
-    async def sync(self) -> None:
-        """Wait until what is due now has been attempted."""
-        self._is_awaited = True
-        self.wake()
-        await self._next_round.wait()
 
     def account(self, backlog: Backlog) -> None:
         """Update the sizes after the store has changed."""
@@ -146,9 +130,7 @@ class Disk:
         is_last = False
         while not is_last or (self.to_store and not self.failure):
             if not is_last:
-                timer = self._loop.call_later(self._pause_s(), self.wake)
-                await self._wanted.wait()
-                timer.cancel()
+                await self._pause(self._pause_s())
             self._wanted.clear()
             is_last = self._closing
             finished, self._next_round = self._next_round, asyncio.Event()
@@ -156,7 +138,11 @@ class Disk:
                 await self._save()
             finished.set()
             if self.to_load and not is_last and self._loop.time() >= self._load_at:
-                await self._load()
+                try:
+                    await self._load(self.store.load)
+                except Exception as error:
+                    self._fail(error)
+                    self._load_at = self._retry_at
 
     def _save_at(self) -> float:
         """Return when the next commit is due. Each writes at least a block, which wears flash."""
@@ -214,26 +200,6 @@ class Disk:
         self._saved_at = self._loop.time()
         for backlog in batch:
             self.account(backlog)
-
-    async def _load(self) -> None:
-        window = self._window_bytes()
-        wanted = [
-            (each, each.upload, each.source.acknowledged)
-            for each in self.to_load
-            if each.can_send and each.sent < each.source.acknowledged and each.sent_bytes < window
-        ]
-        self.to_load.clear()
-        requests = [(each.source.id, each.sent, window - each.sent_bytes) for each, _, _ in wanted]
-        try:
-            loaded = await self.call(self.store.load, requests)
-        except Exception as error:
-            self._fail(error)
-            self._load_at = self._retry_at
-            return
-        for (backlog, upload, stored), chunks in zip(wanted, loaded, strict=True):
-            if backlog.upload is upload and backlog.can_send:
-                for chunk in chunks or [Chunk(stored)]:
-                    backlog.send(chunk)
 
     def _fail(self, error: Exception) -> None:
         is_bug = not isinstance(error, OSError)

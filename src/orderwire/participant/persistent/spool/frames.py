@@ -10,12 +10,14 @@ import struct
 import zlib
 from collections.abc import Iterator
 from enum import IntEnum
+from itertools import groupby
 from pathlib import Path
 from typing import NamedTuple
 
 VERSION = 2
 BLOCK_BYTES = 4_096
 _READ_AHEAD_BYTES = 64 << 10
+_UNCOPIED_BYTES = 256 << 10
 _MAGIC = b"\x89OWS"
 _START = struct.Struct("<4sI")
 """The magic number and the checksum."""
@@ -146,17 +148,23 @@ class FrameWriter:
         self.position = self.size = 0
         self._reserve_bytes = reserve_bytes
 
-    def append(self, data: bytes) -> None:
-        """Write after the previous data."""
+    def append(self, *parts: bytes) -> None:
+        """Write after the previous data. Large parts are not copied."""
+        start = self.position
+        for is_large, group in groupby(parts, lambda part: len(part) >= _UNCOPIED_BYTES):
+            for data in group if is_large else [b"".join(group)]:
+                self._write(data)
+        if self.position > self.size:
+            self.size = self.position
+            if self.position - start < 4 * BLOCK_BYTES:
+                self._reserve()
+
+    def _write(self, data: bytes) -> None:
         rest = memoryview(data)
         while rest:
             written = os.pwrite(self.descriptor, rest, self.position)
             self.position += written
             rest = rest[written:]
-        if self.position > self.size:
-            self.size = self.position
-            if len(data) < 4 * BLOCK_BYTES:
-                self._reserve()
 
     def _reserve(self) -> None:
         # One large write would make Linux cache the range as a unit, and account it as one.

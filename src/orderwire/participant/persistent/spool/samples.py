@@ -126,6 +126,13 @@ def last_sequences(frame: Frame) -> dict[int, int]:
     return {stream: _decode_entries(raw)[-1].sequence for stream, raw in streams.items()}
 
 
+def read_stamps(frame: Frame, stream: int) -> Iterator[tuple[int, int]]:
+    """Yield the sequence number and the time of each of a stream's samples in a frame."""
+    raw = _decode_streams(frame.metadata).get(stream)
+    for entry in _decode_entries(raw) if raw is not None else ():
+        yield entry.sequence, entry.stamp
+
+
 def read_samples(reader: FrameReader, frame: Frame, stream: int, after: int) -> Iterator[Stored]:
     """Yield a stream's intact samples in a frame that follow a sequence number."""
     crc32c = import_crc32c()

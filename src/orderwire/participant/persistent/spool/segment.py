@@ -21,6 +21,7 @@ import msgspec
 
 from orderwire.kernel.files import sync_data, sync_directory, write_atomically
 from orderwire.participant.persistent.spool.frames import (
+    Frame,
     FrameReader,
     FrameWriter,
     Kind,
@@ -30,6 +31,7 @@ from orderwire.participant.persistent.spool.samples import (
     Stored,
     last_sequences,
     read_samples,
+    read_stamps,
     split_into_frames,
 )
 from orderwire.participant.persistent.spool.state import Update
@@ -165,7 +167,7 @@ class FrameSegment(Segment):
         encoded = _encode(summary)
         parts.append(encode_frame(Kind.SUMMARY, position, encoded))
         try:
-            self._data.append(b"".join(parts))
+            self._data.append(*parts)
             sync_data(self._data.descriptor)
             self._index.append(encode_frame(Kind.SUMMARY, self._index.position, encoded))
         finally:
@@ -287,14 +289,24 @@ class FrameSegment(Segment):
 
     def samples(self, stream: int, after: int) -> Iterator[Stored]:
         """See `Segment.samples`."""
+        with closing(FrameReader(self.path)) as reader:
+            for frame in self._frames(reader, stream, after):
+                yield from read_samples(reader, frame, stream, after)
+
+    def stamps(self, stream: int) -> Iterator[tuple[int, int]]:
+        """Yield the intact sequence numbers and times of a stream, without reading payloads."""
+        with closing(FrameReader(self.path)) as reader:
+            for frame in self._frames(reader, stream, 0):
+                yield from read_stamps(frame, stream)
+
+    def _frames(self, reader: FrameReader, stream: int, after: int) -> Iterator[Frame]:
         positions = self._positions_of(stream)
         first = bisect_right(positions.lasts, after)
         committed = bisect_right(positions.lasts, self.spans[stream].last)
-        with closing(FrameReader(self.path)) as reader:
-            for position in positions.starts[first:committed]:
-                frame = reader.frame_at(position)
-                if frame is not None and frame.kind == Kind.SAMPLES:
-                    yield from read_samples(reader, frame, stream, after)
+        for position in positions.starts[first:committed]:
+            frame = reader.frame_at(position)
+            if frame is not None and frame.kind == Kind.SAMPLES:
+                yield frame
 
     def _positions_of(self, stream: int) -> Positions:
         if self._positions is None:

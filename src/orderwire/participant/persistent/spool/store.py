@@ -356,9 +356,7 @@ class Store:
             self._waiting_bytes(each) if isinstance(each, DatabaseSegment) else each.size
             for each in self._segments
         )
-        disk = os.statvfs(self.directory)
-        reserve = min(RESERVE_BYTES_MAX, disk.f_blocks * disk.f_frsize // 20)
-        available = disk.f_bavail * disk.f_frsize - reserve
+        available = available_bytes(self.directory)
         self.free_bytes = min(self.bytes_max - self.used_bytes, available) - 2 * self.batch_bytes
 
     @contextlib.contextmanager
@@ -368,6 +366,13 @@ class Store:
         except OSError as error:
             problem = error.strerror or error
             raise OSError(f"cannot use the spool {self.directory}: {problem}") from None
+
+
+def available_bytes(directory: Path, reserves: int = 1) -> int:
+    """Return the free space of a file system, less this multiple of its reserve."""
+    disk = os.statvfs(directory)
+    reserve = min(RESERVE_BYTES_MAX, disk.f_blocks * disk.f_frsize // 20)
+    return disk.f_bavail * disk.f_frsize - reserves * reserve
 
 
 def waiting_samples(directory: Path) -> int:

@@ -49,7 +49,7 @@ class DropLog:
         slots = self._series.setdefault(series, [])
         if slots:
             last = self.slots[slots[-1]]
-            if drop.start_ns <= last.end_ns + JOIN_NS:
+            if drop.start_ns <= last.end_ns + JOIN_NS and last.start_ns <= drop.end_ns + JOIN_NS:
                 self.slots[slots[-1]] = _joined(last, drop)
                 return
             drop = replace(drop, before=last.before + (last.count or 0))
@@ -63,7 +63,7 @@ class DropLog:
         for series, slots in self._series.items():
             for earlier, later in pairwise(slots):
                 end_ns = self.slots[later].end_ns
-                width_ns = end_ns - self.slots[earlier].start_ns
+                width_ns = abs(end_ns - self.slots[earlier].start_ns)
                 candidates.append((width_ns / max(1, now_ns - end_ns), later, series))
         has_grown: set[int] = set()
         for _, later, series in sorted(candidates):

@@ -89,7 +89,7 @@ class Snapshot(msgspec.Struct, frozen=True):
         )
 
     def dated(self, page: Page) -> Page:
-        """Return a page with record times."""
+        """Return a page with record times. Kept intervals and windows have them already."""
         origin_ns = self.origin_ns
         streams = tuple(
             replace(each, first_ns=each.first_ns + origin_ns, last_ns=each.last_ns + origin_ns)

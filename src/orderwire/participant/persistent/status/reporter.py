@@ -76,6 +76,7 @@ class StatusReporter:
         due_at = 0.0
         while True:
             began = self._loop.time()
+            self.run.logged_serial = self._delivery.serial
             if self.run.update():
                 due_at = began
                 await self._report(2 * INTERVAL_S, SPOOL_S)
@@ -111,6 +112,7 @@ class StatusReporter:
                 return
             await asyncio.sleep(pause_s)
             pause_s = min(1.2 * pause_s, _POLL_MAX_S)
+        self.run.logged_serial = delivery.serial
         await self._in_spool(Journal.remove, snapshot.heartbeat.run)
 
     async def _in_spool(self, method: Callable[[Journal, Any], None], argument: object) -> None:

@@ -4,7 +4,7 @@ import hashlib
 import os
 import re
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -12,10 +12,20 @@ from msgspec.structs import replace
 
 from orderwire.kernel import NS_PER_MS
 from orderwire.participant.persistent.status.drops import DropLog
-from orderwire.participant.persistent.status.pages import Snapshot
+from orderwire.participant.persistent.status.pages import PAGE_ENTRIES, Snapshot
 from orderwire.participant.persistent.status.streams import StreamTable, Totals
 from orderwire.participant.wall_time import WallTime
-from orderwire.persistence.status.records import Backlog, Continuity, Heartbeat, Identity, Page
+from orderwire.persistence.status.records import (
+    PAGES_MAX,
+    Backlog,
+    Continuity,
+    Heartbeat,
+    Identity,
+    KeptInterval,
+    Page,
+    RingStatus,
+    WindowStatus,
+)
 from orderwire.persistence.status.topics import COMMON_TOPIC, status_topic
 
 _GENERATED_NAME = re.compile(r"^cli-\d+|[0-9a-f]{8}")
@@ -24,12 +34,16 @@ _ORIGIN_STEP_NS = 100 * NS_PER_MS
 
 
 class BridgeRole(NamedTuple):
-    """What a bridge records. The fields are those of `Identity`."""
+    """What a bridge records. The first fields are those of `Identity`."""
 
     kind: str
     prefix: str
     patterns: tuple[str, ...]
     kafka_topic: str
+    kept: tuple[str, ...] = ()
+    """The patterns of `--keep`, with the prefix."""
+    ring_bytes: int = 0
+    upload_bytes_per_s: float | None = None
 
 
 class RunStatus:
@@ -48,6 +62,8 @@ class RunStatus:
         self._wall = wall
         self.id = secrets.randbits(63)
         self._serial = 0
+        self.logged_serial = 0
+        """The log has the heartbeat with this serial number, and its pages."""
         self._origin_ns = self._present_origin_ns()
         self._totals = Totals(0, 0, None, None)
         identity = Identity(participant, spool=0 if spool is None else _path_hash(spool))
@@ -74,6 +90,30 @@ class RunStatus:
     def monotonic_ns(self, record_ns: int) -> int:
         """Convert a record time."""
         return record_ns - self._present_origin_ns()
+
+    @property
+    def next_serial(self) -> int:
+        """That of the first heartbeat that will include the present changes."""
+        return self._serial + 1
+
+    def set_ring(
+        self, ring: RingStatus, kept: Sequence[KeptInterval], windows: Sequence[WindowStatus]
+    ) -> None:
+        """Replace the ring's pages, whose numbers descend from the highest."""
+        self._set_page(replace(self._pages[0], ring=ring))
+        self._set_entries("kept", kept, PAGES_MAX - 1)
+        self._set_entries("windows", windows, PAGES_MAX - 2)
+
+    def _set_entries(self, field: str, entries: Sequence[object], number: int) -> None:
+        while entries or number in self._pages:
+            content = {field: tuple(entries[:PAGE_ENTRIES])}
+            self._set_page(replace(Page(self.id, 0, number), **content))
+            entries, number = entries[PAGE_ENTRIES:], number - 2
+
+    def _set_page(self, page: Page) -> None:
+        known = self._pages.get(page.number)
+        if known is None or known != replace(page, serial=known.serial):
+            self._pages[page.number] = replace(page, serial=self.next_serial)
 
     def update(self) -> bool:
         """Read the streams and the clock; return whether the last snapshot is outdated."""

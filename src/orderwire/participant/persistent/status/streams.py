@@ -10,13 +10,12 @@ from orderwire.participant.persistent.status.drops import DropLog
 from orderwire.participant.persistent.status.pages import Slots
 from orderwire.participant.persistent.stream import Stream
 from orderwire.persistence.names import parse_shared
-from orderwire.persistence.status.records import Drop, StreamStatus
+from orderwire.persistence.status.records import ENDED_STREAMS_MAX, Drop, StreamStatus
 
 if TYPE_CHECKING:
     from orderwire.participant.persistent.spool.backlog import Backlog
 
-FAILED_MAX = 4_096
-"""Failed streams that stay listed. A writer that is created again gets a new stream."""
+FAILED_MAX = ENDED_STREAMS_MAX
 
 
 class Totals(NamedTuple):
@@ -54,9 +53,10 @@ class StreamTable:
 
     def add(self, stream: Stream, backlog: "Backlog | None", now_ns: int) -> None:
         """List a new or an inherited stream."""
-        inherited = backlog is not None and backlog.is_inherited
+        is_window = stream.is_background
+        inherited = backlog is not None and backlog.is_inherited and not is_window
         names = stream.id, stream.topic, stream.kafka_topic
-        slot = self.slots.add(StreamStatus(*names, 0, 0, 0, now_ns, now_ns, inherited))
+        slot = self.slots.add(StreamStatus(*names, 0, 0, 0, now_ns, now_ns, inherited, is_window))
         self._watched[_Watched(stream, backlog, slot, now_ns)] = None
 
     def update(self, origin_ns: int) -> Totals:
@@ -65,6 +65,11 @@ class StreamTable:
         oldest_waiting, oldest_unannounced = [], []
         for watched in list(self._watched):
             stream, backlog = watched.stream, watched.backlog
+            if backlog is not None and stream.is_background:  # its samples' age is no delay
+                waiting += stream.written - self._update(watched, origin_ns).acknowledged
+                if backlog.is_finished:
+                    self._retire(watched)
+                continue
             if backlog is None or not backlog.is_inherited:
                 written += stream.written
             if stream.written == watched.settled and not stream.failure:
@@ -80,6 +85,7 @@ class StreamTable:
                 if status.last < stream.written:
                     oldest_unannounced.append(watched.unstored_ns)
             if stream.failure and status.acknowledged == status.held:
+                self._written_by_failed += stream.written
                 self._retire(watched)
         return Totals(
             written,
@@ -114,7 +120,6 @@ class StreamTable:
 
     def _retire(self, watched: _Watched) -> None:
         del self._watched[watched]
-        self._written_by_failed += watched.stream.written
         if not self.slots[watched.slot].last:
             self.slots.pop(watched.slot)
             return

@@ -1,0 +1,114 @@
+"""What status records show about a source's kept topics, apart from its windows' streams."""
+
+from collections import defaultdict
+from collections.abc import Iterator
+
+from orderwire.kernel.intervals import Interval, difference
+from orderwire.kernel.names import overlap
+from orderwire.persistence.requests import Request
+from orderwire.persistence.status.records import (
+    ENDED_STREAMS_MAX,
+    OVERWRITTEN,
+    TRIGGER_STORM,
+    KeptInterval,
+)
+from orderwire.persistence.status.runs import Run, Source
+from orderwire.pipeline.account.evidence import shown_topic
+from orderwire.pipeline.account.report import Gap
+
+
+def kept_patterns(source: Source) -> set[str]:
+    """Return the patterns of `--keep` in any of its runs."""
+    return {pattern for run in source.runs if run.ring for pattern in run.ring.patterns}
+
+
+def unrequested(source: Source) -> Iterator[KeptInterval]:
+    """Yield the times that no window has asked for.
+
+    Only a bridge's latest run knows what its ring has now. Everything else that any run has listed
+    is overwritten, except for the windows, whose streams and drops account for them.
+    """
+    listed: dict[str, list[Interval]] = defaultdict(list)
+    present: dict[str, list[Interval]] = defaultdict(list)
+    has_ended = source.has_ended
+    for run in source.runs:
+        is_current = not has_ended and run.id not in source.successors
+        for each in run.kept():
+            own = present if is_current and not each.is_overwritten else listed
+            own[each.topic].append((each.start_ns, each.end_ns))
+    if not (listed or present):
+        return
+    requested = _requested(source)
+    for topic in listed.keys() | present.keys():
+        for start_ns, end_ns in present[topic]:
+            yield KeptInterval(topic, start_ns, end_ns)
+        unkept = [_time_of(run) for run in source.runs if _uploads_all(run, topic)]
+        others = [*present[topic], *requested[topic], *unkept]
+        for start_ns, end_ns in difference(listed[topic], others):
+            yield KeptInterval(topic, start_ns, end_ns, is_overwritten=True)
+
+
+def _requested(source: Source) -> dict[str, list[Interval]]:
+    times: dict[str, list[Interval]] = defaultdict(list)
+    for run in source.runs:
+        windows = [each for each in run.streams() if each.is_window]
+        for stream in windows:
+            times[shown_topic(stream.topic).removesuffix("/**")].append(
+                (stream.first_ns, stream.last_ns)
+            )
+        if len(windows) >= ENDED_STREAMS_MAX:  # it no longer lists its earlier ones
+            unlisted = run.heartbeat.started_ns, min(each.first_ns for each in windows)
+            for own in times.values():
+                own.append(unlisted)
+        for drop in run.drops():
+            if drop.reason == OVERWRITTEN:
+                times[drop.topic].append((drop.start_ns, drop.end_ns))
+    return times
+
+
+def _time_of(run: Run) -> Interval:
+    return run.heartbeat.started_ns, run.covered_ns
+
+
+def _uploads_all(run: Run, topic: str) -> bool:
+    if run.ring is not None and any(overlap(each, topic) for each in run.ring.patterns):
+        return False
+    return any(overlap(each, topic) for each in run.identity.patterns)
+
+
+def window_losses(source: Source, request: Request) -> list[Gap]:
+    """Return the drops and downtimes that may concern a requested window."""
+    kept, gaps = kept_patterns(source), []
+    for run in source.runs:
+        windows = {each.id for each in run.streams() if each.is_window}
+        for drop in run.drops() if run.ring else ():
+            if drop.reason != TRIGGER_STORM and (not drop.stream or drop.stream in windows):
+                gap = Gap(
+                    source=source.name,
+                    topic=drop.topic or "**",
+                    start_ns=drop.start_ns,
+                    end_ns=drop.end_ns,
+                    state="unknown" if drop.count is None else "lost",
+                    count=drop.count,
+                    reason=drop.reason,
+                    is_lower_bound=drop.count is not None and drop.is_lower_bound,
+                )
+                gaps.append(gap)
+    for run, start_ns, end_ns, reason, excuse in source.uncovered():
+        if run.ring and end_ns is not None and not excuse:
+            gap = Gap(
+                source=source.name,
+                topic="**",
+                start_ns=start_ns,
+                end_ns=end_ns,
+                state="unknown",
+                count=None,
+                reason=reason,
+            )
+            gaps.append(gap)
+    return [
+        gap
+        for gap in gaps
+        if gap.overlaps(request.start_ns, request.end_ns)
+        and any(overlap(pattern, gap.topic) for pattern in request.topics or kept)
+    ]
