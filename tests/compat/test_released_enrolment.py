@@ -1,9 +1,12 @@
 """Enrolled robots keep their logins, ACLs, topics and spools. See `capture_fleet.py`."""
 
 import contextlib
+import time
 
 import pytest
 import released
+from bridge_harness.processes import Bridge, Mosquitto
+from broker_harness.status import source_when
 from confluent_kafka import KafkaError, Producer
 from lake_harness.recorders import totals
 from release_harness import fleet
@@ -66,3 +69,23 @@ def test_a_revoked_robot_stays_revoked(brokers):
     until(lambda: producer.poll(0.1) >= 0 and KafkaError._AUTHENTICATION in errors)
     operator = ("--bootstrap", brokers, fleet.ADMIN)
     assert released.run("fleet", "revoke", "fleet/r2", *operator)[0]["had_login"] is False
+
+
+@pytest.mark.timeout(240)
+def test_a_robot_gets_the_right_to_read_its_requests_with_the_first_fetch(brokers, tmp_path):
+    options = ["--prefix=fleet/r1", "--kafka-topic=orderwire_source.fleet.r1", "--keep=camera"]
+    options += [f"--brokers={brokers}", "--client-config=r1.properties", "--durability=persistent"]
+    with contextlib.ExitStack() as stack:
+        server = Mosquitto(stack, tmp_path)
+        options += [f"--url={server.url}", f"--spool={tmp_path / 'spool'}"]
+        bridge = Bridge(stack, tmp_path, "mqtt", *options, env={"XDG_STATE_HOME": str(tmp_path)})
+        bridge.wait_for("connected to").wait_for("needs this bridge to have Read")
+        server.publish("camera", lines=range(3))
+        until(lambda: bridge.count("in", "kept") == 3)
+        admin = fleet.read_properties(fleet.ADMIN.partition("=")[2])
+        source_when(brokers, "fleet/r1", lambda source: source.runs[-1].ring, admin)
+        window = "--start=0", f"--end={time.time_ns() // 10**6 + 1}", "--wait"
+        (result,) = released.run(
+            "fleet", "fetch", "fleet/r1", *window, "--bootstrap", brokers, fleet.ADMIN
+        )
+    assert (result["samples"], result["complete"]) == (3, True)

@@ -250,7 +250,7 @@ class Inbound:
             key = name if key is None else b"%s %s" % (name, key)
             if channel.kept is None:
                 is_large = len(data) > _SMALL_BYTES_MAX or channel.name in self._large
-                is_separate = is_large or is_latched
+                is_separate = is_large or (is_latched and len(self._large) < LARGE_TOPICS_MAX // 2)
                 channel = self._large_channel(channel.name, shared) if is_separate else shared
         if self.backlog or not self._write(channel, data, key, headers, keep):
             self.backlog.append((channel, data, key, headers, keep))

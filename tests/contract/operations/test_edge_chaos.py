@@ -8,7 +8,7 @@ from bridge_harness.processes import program
 from click.testing import CliRunner
 from released import check_out
 
-from orderwire.chaos.edge.plan import COVERAGE_FAULTS, FAULTS, SILENT_FAULTS
+from orderwire.chaos.edge.plan import COVERAGE_FAULTS, FAULTS, SILENT_FAULTS, WINDOW_FAULTS
 from orderwire.chaos.pubsub.network import obstacle
 from orderwire.cli.main import main
 
@@ -16,7 +16,8 @@ pytestmark = [pytest.mark.serial, pytest.mark.network, pytest.mark.timeout(600)]
 
 SILENT = [f"--fault={kind}" for kind in SILENT_FAULTS]
 COVERAGE = [f"--fault={kind}" for kind in COVERAGE_FAULTS]
-REPORTED = [f"--fault={kind}" for kind in FAULTS if kind not in SILENT_FAULTS + COVERAGE_FAULTS]
+OTHERS = SILENT_FAULTS + COVERAGE_FAULTS + WINDOW_FAULTS
+REPORTED = [f"--fault={kind}" for kind in FAULTS if kind not in OTHERS]
 
 
 def valid_round(folder, *options):
@@ -41,6 +42,13 @@ def valid_round(folder, *options):
             ["in_tables", "missing", "reported_lost", "lost_in_gaps", "unknown_gaps"],
             {},
             id="a full spool, a kill and poison",
+        ),
+        pytest.param(
+            ["--fault=trigger", "--fault=fetch"],
+            {"trigger", "fetch"},
+            ["rows_of_windows"],
+            {"duplicates": 0},
+            id="a trigger and a fetch",
         ),
         pytest.param(
             ["--fault=cut-uplink"],

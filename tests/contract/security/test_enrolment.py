@@ -235,6 +235,28 @@ def test_retention_bounds_what_a_robot_can_write(operator, monkeypatch):
             until(partial(is_trimmed, topic), topic)
 
 
+def test_a_robot_reads_only_its_own_requests_and_can_make_none(operator):
+    login = operator.enrol("asked/r1") | {"bootstrap.servers": operator.address, "log_level": 0}
+    operator.enrol("asked/r2")
+    own, other = "_orderwire_fetch.asked.r1", "_orderwire_fetch.asked.r2"
+    producer, errors, read = Producer(login), [], []
+    for topic in own, other:
+        operator.append(ADMIN, topic, [(b"1", b"request", None)])
+        producer.produce(topic, b"x", None, 0, lambda error, _: errors.append(error.name()))
+        with closing(Consumer(login | {"group.id": "g", "enable.auto.commit": False})) as consumer:
+            listed = consumer.list_topics(topic, WAIT_S).topics[topic]
+            if listed.error is not None:
+                read.append(listed.error.name())
+                continue
+            consumer.assign([TopicPartition(topic, 0, 0)])
+            while (record := consumer.poll(WAIT_S)).error():
+                assert record.error().name() == "GROUP_AUTHORIZATION_FAILED"
+            read.append(record.value())
+    producer.flush(WAIT_S)
+    assert errors == ["TOPIC_AUTHORIZATION_FAILED"] * 2
+    assert read == [b"request", "TOPIC_AUTHORIZATION_FAILED"]
+
+
 def test_mistakes_are_refused(operator, tmp_path):
     operator.enrol("e/r1")
     file = tmp_path / "new.properties"

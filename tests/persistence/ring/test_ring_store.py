@@ -221,12 +221,13 @@ def test_the_ring_shrinks_when_its_file_system_fills(tmp_path, monkeypatch):
 def test_a_correction_of_the_clock_applies_to_earlier_samples_after_a_reboot(tmp_path):
     with Camera(tmp_path) as camera:
         camera.record(9)
+        camera.request(1, 2)
         camera.timeline = replace(camera.timeline, wall_origin_ns=5_000 * SECOND)
         camera.checkpoint()
     with Camera(tmp_path, 6_000, boot="second") as camera:
-        (upload,) = camera.request(5_003, 5_005).uploads.values()
-        assert offset_ns(upload.found.state.timeline) == 5_000 * SECOND
-        assert camera.upload() == [3, 4, 5]
+        uploads = camera.request(5_003, 5_005).uploads.values()
+        assert [offset_ns(each.found.state.timeline) for each in uploads] == [5_000 * SECOND] * 2
+        assert camera.upload() == frames(1, 5)
 
 
 def test_the_ledger_does_not_grow_and_admits_what_it_has_forgotten(tmp_path, monkeypatch):

@@ -1,34 +1,36 @@
-"""The incident guide leads from an alarm to an MCAP file."""
-
-import doctest
-import json
+"""The incident guide leads from an alarm on a bridged robot to an MCAP file with its frames."""
 
 import pytest
-from loopback import free_members
 from mcap.reader import make_reader
+from namespaces import network
 from snippets import ROOT, Snippet, run_in_shell, snippets
+
+from orderwire.pipeline import Lake
+
+SLOW_LINK = """. .venv/bin/activate && PATH=$PATH:/usr/sbin &&
+ip link set lo mtu 1500 &&
+tc qdisc add dev lo root handle 1: htb direct_qlen 10000 &&
+tc class add dev lo parent 1: classid 1:1 htb rate 2mbit &&
+tc filter add dev lo parent 1: protocol ip u32 match ip dport 9092 0xffff flowid 1:1
+"""
 
 
 @pytest.mark.extended
 @pytest.mark.spark
-@pytest.mark.timeout(300)
-@pytest.mark.usefixtures("spark")  # the job's getOrCreate() returns the shared session
-def test_guide_prints_what_it_shows(tmp_path, capsys, monkeypatch):
-    page = (ROOT / "docs/guides/incidents.md").read_text(encoding="utf-8")
-    for port, address in free_members("9092", "7401", "7402").items():
-        page = page.replace(f"127.0.0.1:{port}", address)
-    blocks = snippets(page)
-    [job] = [block for block in blocks if block.file == "explain.py"]
-    blocks.remove(job)
-    run_in_shell([Snippet("sh", "", ". .venv/bin/activate\n", ""), *blocks], tmp_path)
+@pytest.mark.timeout(600)
+def test_guide_prints_what_it_shows(tmp_path):
+    blocks = snippets((ROOT / "docs/guides/incidents.md").read_text(encoding="utf-8"))
+    with network(1) as [host], host.entered():
+        run_in_shell([Snippet("sh", "", SLOW_LINK, ""), *blocks], tmp_path)
 
-    monkeypatch.chdir(tmp_path)
-    exec(compile(job.code, job.file, "exec"), {})
-    printed = capsys.readouterr().out
-    assert doctest.OutputChecker().check_output(job.output, printed, doctest.ELLIPSIS), printed
-
+    lake = Lake(tmp_path / "lake")
+    frames = lake.read_arrow("camera.image").sort_by("_stamp_ns").to_pylist()
+    assert 0 < len(frames) < lake.rows("motor.heat")
+    assert 6e9 < frames[-1]["_stamp_ns"] - frames[0]["_stamp_ns"] <= 7e9
     with (tmp_path / "incident.mcap").open("rb") as file:
-        saved = [json.loads(message.data) for _, _, message in make_reader(file).iter_messages()]
-    before = saved[: saved.index({"alarm": "too hot"})]
-    aligned = [int(line.split()[2]) for line in printed.splitlines()[1:]]
-    assert [each["celsius"] for each in before if "celsius" in each] == aligned
+        messages = list(make_reader(file).iter_messages())
+    saved = [it.data[-50_000:] for _, channel, it in messages if channel.topic.endswith("image")]
+    readings = [it for _, channel, it in messages if channel.topic.endswith("heat")]
+    assert len(readings) - 1 <= len(saved) <= len(readings) + 1
+    images = [each["data"] for each in frames]
+    assert saved == images[images.index(saved[0]) :][: len(saved)]

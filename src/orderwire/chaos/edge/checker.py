@@ -25,7 +25,8 @@ def _some(ids: Iterable[str]) -> str:
 
 def silent_loss(site: Site) -> Iterator[str]:
     """Every published message is in a table, or is counted in its bridge's totals."""
-    missing = [each["id"] for each in site.missing if not site.is_lost_unseen(each)]
+    expected = [each for each in site.missing if each["fate"] != "window"]
+    missing = [each["id"] for each in expected if not site.is_lost_unseen(each)]
     if len(missing) > site.reported + _uncountable(site):
         yield f"{site.reported} messages are reported, but missing are {_some(missing)}"
 
@@ -149,10 +150,12 @@ def integrity(site: Site) -> Iterator[str]:
 
 
 def order(site: Site) -> Iterator[str]:
-    """Each topic's messages keep their order, unless Mosquitto was killed."""
+    """Each topic's messages keep their order, unless Mosquitto was killed, or within a window."""
     last: dict[str, int] = {}
     for key in () if site.kills("mosquitto") else site.copies:
         _, topic, number = key.split()
+        if site.published.get(key, {}).get("fate") == "window":
+            topic = site.copies[key][0].stream + topic
         if int(number) < last.get(topic, 0):
             yield f"{key} follows number {last[topic]}"
             return

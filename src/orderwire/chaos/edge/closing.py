@@ -8,7 +8,7 @@ import shutil
 from collections import Counter
 from collections.abc import Callable, Iterable
 
-from orderwire.chaos.edge import gap_checker
+from orderwire.chaos.edge import gap_checker, window_checker
 from orderwire.chaos.edge.deployment import Deployment
 from orderwire.chaos.edge.history import DEAD_LETTERS, Row, Site
 from orderwire.chaos.edge.plan import Plan
@@ -74,7 +74,7 @@ class Closing:
     def _check_gaps(self, report: Report, when: str) -> None:
         for plan, outcome in self._valid():
             sites = self._survey(plan)
-            if found := gap_checker.check(sites, report.gaps):
+            if found := window_checker.check(sites, report.gaps):
                 outcome.violations.extend(Violation(r, f"{text}, {when}") for r, text in found)
                 folder, rows = self._folder / plan.name, self._rows_of(plan)
                 self._progress(describe(outcome))

@@ -10,6 +10,7 @@ arguments are the site, the round's folder and a DDS domain. Each line of input 
 | `trickle` | Small messages at 1 Hz, except on the first topic |
 | `send BYTES` | One message of random text on the first topic |
 | `advertise` | From a new DDS writer of a new topic, without waiting for a reader |
+| `alarm` | One message on the trigger topic |
 | `poison` | Messages that must not stop the others |
 """
 
@@ -30,7 +31,17 @@ from random import Random
 from typing import Any
 
 from orderwire.chaos.edge.host_clock import open_clock
-from orderwire.chaos.edge.plan import CAMERA, EVENTS, HTTP, MQTT_PORT, PLANT, REFUSED, TOPICS
+from orderwire.chaos.edge.plan import (
+    ALARM,
+    BLACK_BOX,
+    CAMERA,
+    EVENTS,
+    HTTP,
+    MQTT_PORT,
+    PLANT,
+    REFUSED,
+    TOPICS,
+)
 from orderwire.chaos.pubsub.journal import Journal
 
 TICK_S = 0.05
@@ -40,10 +51,13 @@ _BURST = 3
 _SMALL_BYTES = 200
 """Makes a backlog of some seconds span many blocks of a spool."""
 _FLOOD_BYTES = {CAMERA: 900 << 10, TOPICS[PLANT][0]: 20 << 10}
+_KEPT_BYTES = {"start": 8 << 10, "flood": 50 << 10}
+"""By command, the size of a kept frame. A flood fills the ring in about 2 s."""
 _BROKEN = "broken"
 _HEARD_EVENTS = 10
 _SERIES = {
     "forwarded": 'bridge_messages_total{direction="in",event="forwarded"',
+    "kept": 'bridge_messages_total{direction="in",event="kept"',
     "dropped": 'bridge_dropped_messages_total{direction="in"',
     "connected": 'bridge_connected{side="(?!orderwire)',
     "unstored": "bridge_unstored_messages",
@@ -108,6 +122,8 @@ class Robot(Device):
             ),
             _BROKEN: declare(string, data=idl.types.uint64),
         }
+        if site == BLACK_BOX:
+            self._types[ALARM] = self._types["odom"]
         self._clock = open_clock(folder / site / "clock")
         self._refusal = core.DDSException
         node, policy = domain.DomainParticipant(dds_domain), qos.Policy
@@ -130,7 +146,8 @@ class Robot(Device):
 
     def publish(self, topic: str, filling: str) -> None:
         """See `Device.publish`."""
-        name, text = self.message(topic, filling)
+        is_conditional = self.site == BLACK_BOX and topic in (CAMERA, ALARM)
+        name, text = self.message(topic, filling, "window" if is_conditional else "row")
         fields = (0, 0, "", "", text) if topic == CAMERA else (text,)
         try:
             self._write(topic, self._types[topic](*fields))
@@ -247,13 +264,14 @@ def _watch_bridge(journal: Journal) -> None:
 
 def _publish_due(device: Device, mode: str, tick: int) -> None:
     topics = TOPICS[device.site]
+    kept_bytes = {CAMERA: _KEPT_BYTES.get(mode, 0)} if device.site == BLACK_BOX else {}
     if mode == "flood":
         for topic in topics:
-            device.publish(topic, "x" * _FLOOD_BYTES.get(topic, 0))
+            device.publish(topic, "x" * (_FLOOD_BYTES | kept_bytes).get(topic, 0))
     elif mode == "start" and tick % _BURST == 0:
         for topic in topics:
             for _ in range(1 if topic == CAMERA else _BURST):
-                device.publish(topic, "x" * _SMALL_BYTES)
+                device.publish(topic, "x" * kept_bytes.get(topic, _SMALL_BYTES))
     elif mode == "trickle" and tick % round(1 / TICK_S) == 0:
         for topic in topics[1:]:
             device.publish(topic, "")
@@ -280,6 +298,8 @@ def main() -> None:
                 return
             if command == "poison":
                 device.poison()
+            elif command == ALARM:
+                device.publish(ALARM, "")
             elif command == "advertise" and isinstance(device, Robot):
                 device.advertise()
             elif command.startswith("send "):

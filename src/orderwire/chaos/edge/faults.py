@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 
+from orderwire.chaos.edge import window_faults
 from orderwire.chaos.edge.clock_faults import ClockFault
 from orderwire.chaos.edge.damage import corrupt
 from orderwire.chaos.edge.deployment import INGEST_S, Deployment
@@ -209,4 +210,6 @@ _FAULTS: dict[str, Callable[[Sites, Fault], Awaitable[None]]] = {
     "delete-spool": delete_spool,
     "slow-uplink": _slow_uplink,
     "busy-fleet": _busy_fleet,
+    "trigger": window_faults.trigger,
+    "fetch": window_faults.fetch,
 }

@@ -24,7 +24,7 @@ from orderwire.chaos.edge.history import (
 )
 from orderwire.chaos.edge.matching import Matching
 
-STATES = "lost", "unknown", "pending", "dead_letter", "stopped", "duplicate"
+STATES = "lost", "unknown", "pending", "dead_letter", "stopped", "duplicate", "kept", "overwritten"
 MARGIN_S = 3.0
 """How far an `unknown` interval may exceed its cause on a busy machine."""
 _DELAY_S = 600.0
@@ -335,7 +335,8 @@ def dead_letters(case: Comparison) -> Iterator[str]:
 def malformed(case: Comparison) -> Iterator[str]:
     """A gap has a known state, times in order, and a count unless it is an interval."""
     for gap in case.gaps:
-        has_right_count = (gap.size is None) == (gap.state in ("unknown", "stopped"))
+        in_ring = ("kept", "overwritten") if case.site.has_ring else ()
+        has_right_count = (gap.size is None) == (gap.state in ("unknown", "stopped", *in_ring))
         if gap.state not in STATES or gap.start > gap.end or not has_right_count:
             yield case.show_gap(gap)
 
@@ -379,13 +380,17 @@ RULES: dict[str, Callable[[Comparison], Iterator[str]]] = {
 }
 
 
-def check(sites: Iterable[Site], gaps: list[Gap]) -> list[tuple[str, str]]:
+def check(
+    sites: Iterable[Site],
+    gaps: list[Gap],
+    rules: dict[str, Callable[[Comparison], Iterator[str]]] | None = None,
+) -> list[tuple[str, str]]:
     """Return each rule that a final report breaks, with its description."""
     cases = [Comparison(site, gaps) for site in sites]
     return [
         (rule, f"{case.site.name}: {text}")
         for case in cases
-        for rule, test in RULES.items()
+        for rule, test in (rules or RULES).items()
         for text in test(case)
     ]
 

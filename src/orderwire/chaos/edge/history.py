@@ -2,7 +2,8 @@
 
 An event is a JSON object with a `kind`, a time `at` on the monotonic clock, and its site as
 `process`. A message's id is the first three words of its text, of which the last is its number.
-Its fate is `row` or `dropped`. An event with `began` ends an interval. `wall_ns` is the true time.
+Its fate is `row`, `dropped`, or `window` for a kept frame or its trigger. An event with `began`
+ends an interval. `wall_ns` is the true time.
 
 | Kind | Fields |
 |---|---|
@@ -25,6 +26,7 @@ Its fate is `row` or `dropped`. An event with `began` ends an interval. `wall_ns
 | `removed` | `id` and `timestamp_ms` of a record that the proxy has removed, or of a deleted row |
 | `suspended` | `began`: the bridge's process did not run |
 | `restored` | `began`: the time of the backup to which the log has gone back |
+| `fetch` | `start_ns` and `end_ns` of a request; `is_late` if the ring has turned since |
 | `slow` | `began`: the uplink was limited to `kilobits` per second |
 | `transfer` | `bytes` that the host has sent and received since its return at `began` |
 """
@@ -111,6 +113,7 @@ class Site:
 
     def __init__(self, name: str, prefix: str, events: Iterable[Event], rows: list[Row]) -> None:
         self.name, self.prefix, self.is_dds = name, prefix, name != "plant"
+        self.has_ring = name == "blackbox"
         self.of: defaultdict[str, list[Event]] = defaultdict(list)
         for event in events:
             if event["process"] == name:

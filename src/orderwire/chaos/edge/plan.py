@@ -11,10 +11,15 @@ from orderwire.kernel import stream
 ROBOT, PLANT = SITES = "robot", "plant"
 NEIGHBOUR = "neighbour"
 """The second robot, in rounds with the fault `busy-fleet`."""
+BLACK_BOX = "blackbox"
+"""A robot whose camera is kept in a ring, in rounds with `WINDOW_FAULTS`."""
+ALARM, WINDOW_S = "alarm", 3.0
+"""Its trigger topic, and the length of a window on each side of an alarm."""
 CAMERA, REFUSED, EVENTS = "camera/image", "line/9/temp", "camera/events"
 TOPICS = {
     ROBOT: (CAMERA, "odom", "cmd_vel"),
     NEIGHBOUR: (CAMERA, "odom"),
+    BLACK_BOX: (CAMERA, "odom"),
     PLANT: ("line/1/temp", "line/2/temp"),
 }
 """A site's first topic has its large messages."""
@@ -32,6 +37,7 @@ SILENT_FAULTS = ("delete-spool", "remove-records", "delete-rows")
 LOSSLESS_FAULTS = ("cut-uplink", "kill-broker", "kill-ingest", "step-clock")
 COVERAGE_FAULTS = ("stall-bridge", "restart-bridge", "upgrade", "new-publisher", "restore-log")
 """They show whether the lake's account reaches from the publisher to the table."""
+WINDOW_FAULTS = ("trigger", "fetch")
 HOSTS = {
     **dict.fromkeys((*LINK_FAULTS, "kill-bridge", "change-patterns", "poison"), SITES),
     "kill-mosquitto": (PLANT,),
@@ -41,9 +47,11 @@ HOSTS = {
     **dict.fromkeys(("stall-bridge", "restart-bridge", "upgrade"), SITES),
     "new-publisher": (ROBOT,),
     "restore-log": (SERVER,),
+    **dict.fromkeys(WINDOW_FAULTS, (BLACK_BOX,)),
 }
 FAULTS = tuple(HOSTS)
 FAULTS_PER_ROUND = 4
+_WINDOW_FAULT_SHARE = 0.3
 _DURATIONS_S = {(0, 3): 60, (3, 8): 25, (8, 16): 15}
 """Weights of ranges. Failure detection takes 10 s, so only the longest remove a member."""
 _CONFLICTS = [
@@ -97,7 +105,8 @@ class Plan(msgspec.Struct, frozen=True):
     @property
     def sites(self) -> tuple[str, ...]:
         """The sites that take part."""
-        return (*SITES, NEIGHBOUR) if self.having("busy-fleet") else SITES
+        neighbours = [NEIGHBOUR] if self.having("busy-fleet") else []
+        return *SITES, *neighbours, *self.having(*WINDOW_FAULTS)
 
     @property
     def kafka_prefixes(self) -> tuple[str, str]:
@@ -111,7 +120,27 @@ class Plan(msgspec.Struct, frozen=True):
 
 
 def draw(seed: int, number: int, kinds: Sequence[str]) -> Plan:
-    """Choose a round's faults. Consecutive rounds begin with each kind in turn.
+    """Choose a round's faults. Window faults have a site of their own, and join the others."""
+    others = [kind for kind in kinds if kind not in WINDOW_FAULTS]
+    plan = _draw_others(seed, number, others) if others else Plan(number, [], [], [])
+    rng = stream(seed, f"edge-windows-{number}")
+    is_lossless = all(fault.kind in LOSSLESS_FAULTS for fault in plan.faults)
+    if len(others) > len(WINDOW_FAULTS):
+        share = 0 if is_lossless else _WINDOW_FAULT_SHARE
+    else:
+        share = 1
+    for kind in () if plan.having("restore-log") else WINDOW_FAULTS:
+        if kind in kinds and rng.random() < share:
+            times = round(rng.uniform(0.5, 4), 1), round(rng.uniform(0, 3), 1)
+            plan.faults.append(Fault(kind, BLACK_BOX, *times, rng.getrandbits(32)))
+    for sites in plan.shared, plan.standalone:
+        if rng.random() < 0.5:
+            sites.append(BLACK_BOX)
+    return plan
+
+
+def _draw_others(seed: int, number: int, kinds: Sequence[str]) -> Plan:
+    """Consecutive rounds begin with each kind in turn.
 
     In two cycles of three, a round that begins with a lossless fault has only such faults. A
     restore needs the whole deployment, so it only begins a round, and has it to itself.

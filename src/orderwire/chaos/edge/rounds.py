@@ -9,14 +9,14 @@ from pathlib import Path
 
 import msgspec
 
-from orderwire.chaos.edge import checker, gap_checker
+from orderwire.chaos.edge import checker, gap_checker, window_checker
 from orderwire.chaos.edge.clock_faults import ClockFault
 from orderwire.chaos.edge.deployment import INGEST_S, Deployment
 from orderwire.chaos.edge.faults import inject
 from orderwire.chaos.edge.gap_checker import Gap
 from orderwire.chaos.edge.history import DEAD_LETTERS, Event, Row, Site
 from orderwire.chaos.edge.log import Log
-from orderwire.chaos.edge.plan import CLOCK_FAULTS, Plan
+from orderwire.chaos.edge.plan import CAMERA, CLOCK_FAULTS, Plan
 from orderwire.chaos.edge.silent_faults import Removal
 from orderwire.chaos.edge.sites import Sites, StuckError
 from orderwire.chaos.pubsub.checker import Violation
@@ -153,7 +153,7 @@ class Round:
             deployment.check_ingest()
 
     def _check_gaps(self, sites: list[Site]) -> None:
-        found = gap_checker.check(sites, self._gaps)
+        found = window_checker.check(sites, self._gaps)
         for site in sites:
             for losses in self._deployment.reports.losses[site.prefix]:
                 found = found or gap_checker.check_interim(site, list(losses))
@@ -226,6 +226,7 @@ def _counts(sites: list[Site]) -> dict[str, int]:
         "removed_by_proxy": sum(len(each.removed) for each in sites),
         "lost_in_restores": sum(len(each.rolled_back - each.copies.keys()) for each in sites),
         "lost_in_short_queues": sum(len(each.missing) for each in sites if each.has_short_queue),
+        "rows_of_windows": sum(CAMERA in key for it in sites if it.has_ring for key in it.copies),
         "rounds_without_loss": int(not any(each.missing for each in sites)),
     }
 

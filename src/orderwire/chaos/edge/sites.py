@@ -14,7 +14,19 @@ from typing import Any
 
 from orderwire.aio.child_process import kill_group, reap
 from orderwire.chaos.edge.hosts import Host
-from orderwire.chaos.edge.plan import HTTP, MQTT_PORT, NEIGHBOUR, PLANT, ROBOT, TOPICS, Plan
+from orderwire.chaos.edge.plan import (
+    ALARM,
+    BLACK_BOX,
+    CAMERA,
+    HTTP,
+    MQTT_PORT,
+    NEIGHBOUR,
+    PLANT,
+    ROBOT,
+    TOPICS,
+    WINDOW_S,
+    Plan,
+)
 from orderwire.chaos.pubsub.journal import Journal, Journals
 from orderwire.chaos.pubsub.network import program
 from orderwire.chaos.pubsub.servers import Servers, until
@@ -30,6 +42,7 @@ _SHORT_QUEUE_BYTES = 15_000
 _SMALL_SPOOL_MIB = {ROBOT: 32, PLANT: 1}
 _PATTERNS = {
     NEIGHBOUR: (["/**"], ["/**"]),
+    BLACK_BOX: (["/**"], ["/**"]),
     ROBOT: (["/odom", "/cmd_vel", "/camera/*", "/broken"], ["/**"]),
     PLANT: (["line/+/temp"], ["line/#"]),
 }
@@ -110,6 +123,9 @@ class Sites:
             options += [f"--address={self.servers.address}", "--insecure"]
         if site in plan.shared:
             options.append(f"--kafka-topic=round{plan.number}-fleet")
+        if site == BLACK_BOX:
+            options += [f"--keep=/{CAMERA}", "--keep-mib=2", "--upload-kbit=2000"]
+            options += [f"--upload-on=/{ALARM}", f"--before={WINDOW_S}", f"--after={WINDOW_S}"]
         if site in plan.having("full-spool"):
             options.append(f"--spool-mib={_SMALL_SPOOL_MIB[site]}")
         if site not in plan.having("busy-fleet"):  # a position asks for the whole Kafka topic
@@ -210,8 +226,9 @@ class Sites:
 
         def arrived() -> bool:
             logged = latest("logged", "removed")
-            return all(logged[topic] >= wanted[topic] for topic in TOPICS[site])
+            return all(logged[topic] >= wanted[topic] for topic in uploaded)
 
+        uploaded = [topic for topic in TOPICS[site] if (site, topic) != (BLACK_BOX, CAMERA)]
         wanted = latest("publish")
         return await until(arrived, seconds, 0.25)
 

@@ -30,6 +30,7 @@ from orderwire.pipeline.source.status_follower import StatusFollower
 AHEAD_S_MAX = 3_600
 """How far --end may lie in the future."""
 _POLL_S = 0.5
+_CLOCK_WARNING_S = 5
 _NAMES_SHOWN = 10
 
 
@@ -179,6 +180,12 @@ def _request(robot: _Robot, start_ns: int, end_ns: int, topics: tuple[str, ...])
         raise click.UsageError(
             f"--end {time_text(end_ns)} is over {AHEAD_S_MAX} s in the future; a time without an "
             f"offset is UTC, and it is now {time_text(now_ns)}"
+        )
+    offset_s = max((run.heartbeat.clock_offset_ms or 0 for run in bridges), key=abs) / 1_000
+    if abs(offset_s) > _CLOCK_WARNING_S:
+        progress(
+            f"warning: the clock of {robot.name!r} differs from the brokers' by {offset_s:+.0f} s, "
+            "and --start and --end are times of the robot's clock"
         )
     kept = {topic for run in bridges for topic in _kept_by(run)}
     patterns = []

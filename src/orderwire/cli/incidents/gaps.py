@@ -20,7 +20,7 @@ from orderwire.kernel import OrderwireError
 from orderwire.pipeline.account.amendments.explanations import EXPLANATIONS, explained
 from orderwire.pipeline.account.filters import select
 from orderwire.pipeline.account.lakes import find_gaps
-from orderwire.pipeline.account.report import Coverage, GapReport
+from orderwire.pipeline.account.report import INTENDED, Coverage, GapReport
 from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.source.names import has_wildcard
 from orderwire.report.timeline import timeline_page
@@ -166,7 +166,7 @@ def some_names(names: set[str]) -> str:
 def _summary(report: GapReport) -> str:
     verdict = f"Incomplete ({gap_totals(report.gaps)})." if report.gaps else "No gaps."
     if not report.has_failures and any(
-        it.explanation or it.state == "stopped" for it in report.gaps
+        it.explanation or it.state in INTENDED for it in report.gaps
     ):
         verdict += " Nothing is unexplained."
     times = [at for it in report.coverage for at in (it.start_ns, it.end_ns) if at is not None]

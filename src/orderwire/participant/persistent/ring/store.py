@@ -245,6 +245,10 @@ class RingStore:
             if timeline.boot == present.boot and timeline.wall_origin_ns != present.wall_origin_ns:
                 each.timeline = replace(timeline, wall_origin_ns=present.wall_origin_ns)
                 self._is_changed = True
+        for transfer in self._ledger.transfers.values():
+            timeline = self._ledger.streams[transfer.stream].timeline
+            if timeline.boot == present.boot:
+                transfer.progress = replace(transfer.progress, timeline=timeline)
 
     def checkpoint(
         self, now: Moment, progress: Mapping[int, Progress], *, has_logged_losses: bool
@@ -262,10 +266,11 @@ class RingStore:
             del ledger.losses[:done]
             self._shown_losses, self._is_changed = self._shown_losses - done, True
         for window in self._windows.open_windows():
-            has_ended, self._is_changed = _has_ended(window, now), True
+            has_ended = _has_ended(window, now)
             stored_ns = now.stamp + offset_ns(now.timeline)
             self._windows.schedule(window, stored_ns if has_ended else None)
             window.is_open = not has_ended
+            self._is_changed |= has_ended or window.has_match
         uploads = dict(self._describe_uploads())
         if self._is_changed:
             self._windows.trim()

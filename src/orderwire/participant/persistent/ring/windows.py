@@ -50,7 +50,8 @@ class Windows:
         """Accept a new window, or the later end of a known one."""
         ledger = self._ledger
         if (known := ledger.windows.get(window.id)) is not None:
-            known.end, known.is_open = max(known.end, window.end), True
+            if window.end > known.end:
+                known.end, known.is_open = window.end, True
             return
         ledger.windows[window.id] = window
         forgotten_ns = ledger.forgotten_ns

@@ -1,0 +1,120 @@
+"""The rules for a site with a ring. Like `gap_checker`, it shares no code with what it checks.
+
+A window comes from a fetch, or from an alarm that has a row. The ordinary rules apply to the site
+too, except those that expect a row for every frame.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+
+from orderwire.chaos.edge import gap_checker
+from orderwire.chaos.edge.gap_checker import MARGIN_S, Comparison, Gap
+from orderwire.chaos.edge.history import CLOCK_S, Site
+from orderwire.chaos.edge.plan import ALARM, CAMERA, WINDOW_S
+
+_UNREQUESTED = "kept", "overwritten"
+_ROUNDING_S = 0.01
+
+
+def _alarms(site: Site) -> list[tuple[float, float | None]]:
+    """Return when each was published, and the time of its row. It was received between these."""
+    return [
+        (sent["wall_ns"] / 1e9, site.copies[key][0].stamp_ns / 1e9 if key in site.copies else None)
+        for key, sent in site.published.items()
+        if sent["topic"] == ALARM
+    ]
+
+
+def _fetches(site: Site, *, is_late: bool) -> list[tuple[float, float]]:
+    own = [each for each in site.of["fetch"] if each["is_late"] == is_late]
+    return [(each["start_ns"] / 1e9, each["end_ns"] / 1e9) for each in own]
+
+
+def _certain_windows(site: Site) -> list[tuple[float, float]]:
+    triggered = [(row - WINDOW_S, sent + WINDOW_S) for sent, row in _alarms(site) if row]
+    return triggered + _fetches(site, is_late=False) + _fetches(site, is_late=True)
+
+
+def _frames(site: Site) -> dict[str, float]:
+    """Return the time of each frame's row."""
+    return {key: rows[0].stamp_ns / 1e9 for key, rows in site.copies.items() if CAMERA in key}
+
+
+def unaccounted(case: Comparison) -> Iterator[str]:
+    """Each missing message lies in a gap. Only a frame outside all windows may be unrequested."""
+    windows, outside = _certain_windows(case.site), []
+    for message in case.missing:
+        states = ["lost", "unknown", "stopped"]
+        is_requested = any(start <= message.times[0] <= end - CLOCK_S for start, end in windows)
+        if message.sent["topic"] == CAMERA and not is_requested:
+            states += _UNREQUESTED
+        if not any(case.covering(state, message) for state in states):
+            outside.append(message)
+    if outside:
+        yield f"missing, but in no gap: {'; '.join(case.show_messages(outside))}"
+
+
+def unrequested_upload(case: Comparison) -> Iterator[str]:
+    """Each frame in a table lies in a window, and has the time of its publication."""
+    site = case.site
+    possible = _certain_windows(site) + [
+        (sent - WINDOW_S, (row or sent + MARGIN_S) + WINDOW_S) for sent, row in _alarms(site)
+    ]
+    for key, time in _frames(site).items():
+        if not any(start - _ROUNDING_S <= time <= end + _ROUNDING_S for start, end in possible):
+            yield f"{key} was uploaded without a request"
+            return
+        if not -_ROUNDING_S <= time - site.published[key]["wall_ns"] / 1e9 <= MARGIN_S:
+            yield f"{key} has the time {case.show_time(time)}"
+            return
+
+
+def falsely_unrequested(case: Comparison) -> Iterator[str]:
+    """No `kept` or `overwritten` interval has a row, and no `kept` one reaches into a window."""
+    rows = [(time, time) for time in _frames(case.site).values()]
+    for state, others in (("kept", rows + _certain_windows(case.site)), ("overwritten", rows)):
+        for gap in case.of[state]:
+            if any(
+                gap.start + _ROUNDING_S < end and start < gap.end - _ROUNDING_S
+                for start, end in others
+            ):
+                yield f"a window overlaps {case.show_gap(gap)}"
+
+
+def lost_in_ring(case: Comparison) -> Iterator[str]:
+    """The ring loses a requested frame only to corruption, or to a fetch that came too late."""
+    late = _fetches(case.site, is_late=True)
+    for gap in case.of["lost"] + case.of["unknown"]:
+        if gap.reason == "overwritten":
+            is_explained = any(
+                start - CLOCK_S < gap.start and gap.end < end + CLOCK_S for start, end in late
+            )
+        elif gap.reason in ("spool_corrupt", "ring_unreadable"):
+            is_explained = bool(case.site.of["damage"])
+        else:
+            is_explained = gap.reason not in (None, "not_uploaded", "ring_full", "ring_failed")
+        if not is_explained:
+            yield case.show_gap(gap)
+
+
+def needless_unknown(case: Comparison) -> Iterator[str]:
+    """The ordinary rule, for the gaps that `lost_in_ring` does not bound."""
+    others = [gap for gap in case.gaps if gap.reason != "overwritten"]
+    return gap_checker.needless_unknown(Comparison(case.site, others))
+
+
+RULES: dict[str, Callable[[Comparison], Iterator[str]]] = gap_checker.RULES | {
+    "gap-missed": unaccounted,
+    "gap-unknown": needless_unknown,
+    "window-unrequested": unrequested_upload,
+    "window-hidden": falsely_unrequested,
+    "window-lost": lost_in_ring,
+}
+
+
+def check(sites: Iterable[Site], gaps: list[Gap]) -> list[tuple[str, str]]:
+    """As `gap_checker.check`, for sites with and without a ring."""
+    return [
+        found
+        for site in sites
+        for found in gap_checker.check([site], gaps, RULES if site.has_ring else None)
+    ]

@@ -1,0 +1,69 @@
+"""The edge checker accepts the right rows and gaps of a black box, and rejects wrong ones."""
+
+import pytest
+
+from orderwire.chaos.edge import window_checker
+from orderwire.chaos.edge.gap_checker import Gap
+from orderwire.chaos.edge.history import Row, Site
+from orderwire.chaos.edge.plan import ALARM, BLACK_BOX, CAMERA, FAULTS, WINDOW_FAULTS, draw
+
+NS = 10**9
+UPLOADED = {*range(47, 54), *range(70, 81)}
+
+
+def gap(start, end, state, size=None, reason=None):
+    return Gap("p", f"p/{CAMERA}", start, end, state, size, reason)
+
+
+RIGHT = [
+    gap(0, 9, "overwritten"),
+    gap(10, 20, "lost", 11, "overwritten"),
+    gap(21, 46, "overwritten"),
+    gap(54, 69, "kept"),
+    gap(81, 99, "kept"),
+]
+
+
+def broken(uploaded, gaps, delay=0):
+    """Frame N is published at second N, and the alarm at second 50."""
+    events = [
+        {"kind": "started", "at": -2},
+        {"kind": "fetch", "at": 90, "start_ns": 10 * NS, "end_ns": 20 * NS, "is_late": True},
+        {"kind": "fetch", "at": 90, "start_ns": 70 * NS, "end_ns": 80 * NS, "is_late": False},
+        {"kind": "exited", "at": 101, "began": 100, "log": ""},
+    ]
+    rows = []
+    for topic, at in [(ALARM, 50), *((CAMERA, at) for at in range(100))]:
+        sent = {"id": f"r {topic} {at}", "topic": topic, "fate": "window", "wall_ns": at * NS}
+        events.append({"kind": "publish", "at": at, **sent})
+        if topic == ALARM or at in uploaded:
+            rows.append(Row(0, sent["id"], stamp_ns=(at + delay * (at == 70)) * NS, offset=at))
+    site = Site(BLACK_BOX, "p", [each | {"process": BLACK_BOX} for each in events], rows)
+    return {rule for rule, _ in window_checker.check([site], gaps)}
+
+
+@pytest.mark.parametrize(
+    ("uploaded", "gaps", "rules"),
+    [
+        (UPLOADED, RIGHT, set()),
+        (UPLOADED - {49}, RIGHT, {"gap-missed"}),
+        (UPLOADED - {75}, [*RIGHT, gap(75, 75, "overwritten")], {"gap-missed"}),
+        (UPLOADED, RIGHT[:-1], {"gap-missed"}),
+        (UPLOADED, [gap(0, 46, "overwritten"), *RIGHT[3:]], {"gap-missed"}),
+        (UPLOADED | {99}, RIGHT, {"window-unrequested"}),
+        (UPLOADED, [*RIGHT, gap(72, 76, "kept")], {"window-hidden"}),
+        (UPLOADED - {49}, [*RIGHT, gap(49, 49, "lost", 1, "overwritten")], {"window-lost"}),
+        (UPLOADED - {49}, [*RIGHT, gap(49, 49, "lost", 1, "spool_corrupt")], {"window-lost"}),
+    ],
+)
+def test_each_wrong_result_breaks_its_rule(uploaded, gaps, rules):
+    assert broken(uploaded, gaps) == rules
+
+
+def test_a_frame_must_have_its_original_time():
+    assert broken(UPLOADED, RIGHT, delay=8) == {"window-unrequested"}
+
+
+def test_fifty_rounds_have_several_triggers_and_fetches():
+    kinds = [fault.kind for number in range(1, 51) for fault in draw(1, number, FAULTS).faults]
+    assert min(map(kinds.count, WINDOW_FAULTS)) >= 5
