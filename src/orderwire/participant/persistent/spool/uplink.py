@@ -3,18 +3,26 @@
 A request delays those after it on its connection, so each size class of records has connections of
 its own. A class has about as much in flight as the log has recently acknowledged. On a fast link
 that doubles with each round trip; on a slow one, a new record waits for only a short queue.
+
+Background streams have a further class, which yields while an ordinary one waits for the link.
 """
 
+import math
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterator
 from itertools import accumulate, islice
 from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
 from orderwire.participant.durability import SMALL_RECORD_BYTES_MAX
+from orderwire.participant.persistent.spool.cap import BACKGROUND_SHARE, Bucket, Cap
 from orderwire.participant.persistent.spool.sockets import (
+    IS_LINUX,
     MARKER_PROPERTY,
+    Meter,
     Socket,
+    Usage,
     marked_sockets,
     new_marker,
 )
@@ -30,6 +38,10 @@ REQUEST_MAX_S = 300.0
 ESTIMATE_S = 20.0
 """How long a large record is in flight before its arrival is predicted."""
 WATCH_S = 0.25
+REGULATE_S = 0.04
+"""The least interval at which the rates are adjusted, under a cap or for background streams."""
+CONNECT_S = 0.25
+"""Under a cap, a new producer of large records waits until it opens no connection for this long."""
 _SLOW_BYTES_PER_S = 500_000
 """Below this rate, the buffer of a modem or router can hold many seconds of data."""
 _SOCKET_BYTES_MIN = 12 << 10
@@ -37,6 +49,13 @@ _SOCKET_QUEUE_S = 0.3
 """A limited socket holds the data of two round trips and this time."""
 _PROGRESS_BYTES = 1_000
 """More than a metadata request."""
+_BACKGROUND_QUEUE_S = 0.05
+"""Replaces `_SOCKET_QUEUE_S` for the background, because ordinary records wait in that queue."""
+_SEGMENT_MAX_S, _YIELDING_SEGMENT_MAX_S = 10.0, 2.0
+"""The longest pauses between paced segments. The kernel does not shorten one that has begun."""
+_BROKER_STALL_S = 3 * QUEUE_S
+"""The background does not yield to records that have made no progress for this long."""
+_COMPRESSION_MAX = 100
 
 
 class _Flight(NamedTuple):
@@ -76,6 +95,38 @@ class SizeClass:
         self.progress_at = 0.0
         self._flight_bytes = 0
         self._acknowledged = _RecentBytes()
+        self.bucket: Bucket | None = None
+        """Its part of the cap, if there is one."""
+        self.usage = Usage(0, [], False)
+        self.transmitted = _RecentBytes()
+        self._deferred_at = -math.inf
+
+    def defer(self, stream: Stream, now: float) -> None:
+        """Note that a stream has more records than it may add, unless its broker has stalled."""
+        flights = self.flights.get(stream)
+        if not flights or now < flights[0].began + _BROKER_STALL_S:
+            self._deferred_at = now
+
+    def measure(self, usage: Usage, now: float) -> None:
+        """Account for what its connections have sent."""
+        self.usage = usage
+        self.transmitted.add(usage.sent_bytes, now)
+        if self.bucket is not None:
+            self.bucket.pay(usage.sent_bytes if IS_LINUX else self.bucket.reserved, now)
+
+    def wire_ratio(self, now: float) -> float:
+        """Return the recent bytes sent per byte of the records' sizes, which are upper bounds."""
+        sent, acknowledged = self.transmitted.total(now), self._acknowledged.total(now)
+        return max(sent / acknowledged, 1 / _COMPRESSION_MAX) if 0 < sent < acknowledged else 1
+
+    def waits_for_link(self, since: float, now: float) -> bool:
+        """Return whether a faster link would help it, which it would not if its broker stalls."""
+        if now > self.progress_at + _BROKER_STALL_S and not self.transmitted.total(now):
+            return False
+        return self._deferred_at >= since or self._is_queued(now)
+
+    def _is_queued(self, now: float) -> bool:
+        return any(each.unsent_bytes for each in self.usage.connections)
 
     def allowance(self, stream: Stream, size: int, now: float) -> int:
         """Return how many bytes a stream may add, if its next record has this size."""
@@ -117,6 +168,8 @@ class LargeClass(SizeClass):
     These requests have the longest timeout, so a dead connection is detected by its socket.
     """
 
+    _socket_queue_s = _SOCKET_QUEUE_S
+
     def __init__(self, silence_s: float) -> None:
         """`silence_s`: how long a connection with requests in flight may make no progress."""
         super().__init__()
@@ -131,9 +184,51 @@ class LargeClass(SizeClass):
         self._previous_counters: dict[int, int] = {}
         self._round_trip_s = 0.0
         self._is_limited = False
+        self._connected_at = 0.0
+        self._unpaced_since: WeakKeyDictionary[Any, float | None] = WeakKeyDictionary()
+        """By producer, when it was first used, or `None` once its connections are paced."""
+
+    def measure(self, usage: Usage, now: float) -> None:
+        """See `SizeClass.measure`."""
+        super().measure(usage, now)
+        if self.bucket is not None:
+            self.bucket.may_catch_up = self._is_queued(now)
+        if not usage.connections:
+            self._unpaced_since.clear()
+        if usage.has_new:
+            self._connected_at = now
+        for producer, since in list(self._unpaced_since.items()):
+            if since is not None and now >= max(since, self._connected_at) + CONNECT_S:
+                self._unpaced_since[producer] = None
+
+    def _is_queued(self, now: float) -> bool:
+        """With a limited socket, the rest of a record waits in the producer instead."""
+        oldest = min((flights[0].began for flights in self.flights.values()), default=now)
+        return super()._is_queued(now) or any(
+            each.is_sending and now > oldest + 2 * each.round_trip_s + _SOCKET_QUEUE_S
+            for each in self.usage.connections
+        )
+
+    def _awaits_pacing(self, producer: Any, now: float) -> bool:
+        """On a connection that is opened for it, a record would leave at the link's speed."""
+        if self.bucket is None or not IS_LINUX:
+            return False
+        return self._unpaced_since.setdefault(producer, now) is not None
+
+    def pace(self) -> float:
+        """Return the bytes per second for each of its connections."""
+        return math.inf if self.bucket is None else self._divide(self.bucket.pace, _SEGMENT_MAX_S)
+
+    def _divide(self, bytes_per_s: float, segment_max_s: float) -> float:
+        connections = self.usage.connections
+        busy = sum(each.unsent_bytes > 0 for each in connections)
+        segment_bytes = max([_PROGRESS_BYTES, *(each.segment_bytes for each in connections)])
+        return max(bytes_per_s / max(busy, 1), segment_bytes / segment_max_s)
 
     def allowance(self, stream: Stream, size: int, now: float) -> int:
         """See `SizeClass.allowance`."""
+        if self._awaits_pacing(stream.producer, now):
+            return 0
         self._turns[stream] = now
         if stream not in self.flights and self._idle_at > self._sending_at + 2 * WATCH_S:
             return size  # the others wait for their brokers, not for the link
@@ -193,12 +288,14 @@ class LargeClass(SizeClass):
     def _limit_sockets(self, now: float) -> None:
         rate = self._delivered.total(now) / QUEUE_S
         is_slow = rate < _SLOW_BYTES_PER_S
-        size = max(int(rate * (2 * self._round_trip_s + _SOCKET_QUEUE_S)), _SOCKET_BYTES_MIN)
-        is_waiting = now >= self._measured_from + WATCH_S and self._sending_at == now
-        if self._is_limited or (is_slow and is_waiting):
+        size = max(int(rate * (2 * self._round_trip_s + self._socket_queue_s)), _SOCKET_BYTES_MIN)
+        if self._is_limited or (is_slow and self._may_fill_queue(now)):
             self._is_limited = is_slow
             for _, connection in marked_sockets([self.marker]):
                 connection.limit_sending(size if is_slow else None)
+
+    def _may_fill_queue(self, now: float) -> bool:
+        return now >= self._measured_from + WATCH_S and self._sending_at == now
 
     def too_slow(self, now: float) -> Iterator[tuple[Stream, str]]:
         """Yield the streams whose record in flight cannot arrive at the present rate, and why."""
@@ -223,18 +320,67 @@ class LargeClass(SizeClass):
         return bool(self.flights) and is_moving and now >= deadline
 
 
+class BackgroundClass(LargeClass):
+    """Records of any size, which get the part of the link that the other classes leave."""
+
+    _socket_queue_s = _BACKGROUND_QUEUE_S
+
+    def __init__(self, silence_s: float) -> None:
+        """See `LargeClass`."""
+        super().__init__(silence_s)
+        self._is_yielding = False
+        self._yielded_at = -math.inf
+        self._yielding_per_s = math.inf
+
+    def yield_to(self, waiting: list[SizeClass], link_bytes_per_s: float, now: float) -> None:
+        """Start no record while these classes wait, and slow down the records in flight."""
+        self._is_yielding = bool(waiting)
+        if waiting:
+            self._yielded_at = now
+        # A class that waits with a full bucket has a link that is slower than the cap.
+        is_link_full = any(each.bucket is None or each.bucket.space < 1 for each in waiting)
+        self._yielding_per_s = BACKGROUND_SHARE * link_bytes_per_s if is_link_full else math.inf
+
+    def allowance(self, stream: Stream, size: int, now: float) -> int:
+        """See `SizeClass.allowance`."""
+        return 0 if self._is_yielding else super().allowance(stream, size, now)
+
+    def pace(self) -> float:
+        """See `LargeClass.pace`."""
+        return min(super().pace(), self._divide(self._yielding_per_s, _YIELDING_SEGMENT_MAX_S))
+
+    def _may_fill_queue(self, now: float) -> bool:
+        return self._sending_at == now
+
+    def too_slow(self, now: float) -> Iterator[tuple[Stream, str]]:
+        """A record that has yielded may catch up, so it is reported only near its time limit."""
+        has_yielded = self._yielded_at >= self._measured_from
+        if not has_yielded or now >= self._measured_from + REQUEST_MAX_S - ESTIMATE_S:
+            yield from super().too_slow(now)
+
+
 class Uplink:
     """Decides which records go to which producers, and when."""
 
     def __init__(self, silence_s: float) -> None:
         """See `LargeClass`."""
-        self.large = [LargeClass(silence_s) for _ in CLASS_BYTES_MAX]
-        self.classes = [SizeClass(), *self.large]
-        self._bytes_per_s: float | None = None
+        large = [LargeClass(silence_s) for _ in CLASS_BYTES_MAX]
+        self._ordinary = [SizeClass(), *large]
+        self._background = BackgroundClass(silence_s)
+        self.large = [*large, self._background]
+        self.classes = [*self._ordinary, self._background]
+        self._meter = Meter([each.marker for each in self.classes])
+        self._cap: Cap | None = None
+        self._regulated_at = 0.0
 
     def limit(self, bytes_per_s: float) -> None:
-        """Cap the bytes that the participant sends to the brokers."""
-        self._bytes_per_s = bytes_per_s
+        """Cap the bytes that the process sends to the brokers. Call it before the first upload."""
+        self._cap = Cap(bytes_per_s, len(self._ordinary))
+        self._background.bucket = self._cap.background
+        for size_class, bucket in zip(self._ordinary, self._cap.ordinary, strict=True):
+            size_class.bucket = bucket
+        for large in self.large:
+            large.config["enable.sparse.connections"] = False  # connect before the first record
 
     @property
     def progress_at(self) -> float:
@@ -245,9 +391,13 @@ class Uplink:
         """Account for acknowledgements."""
         for size_class in self.classes:
             size_class.collect(now)
+        if self._cap is not None or self._background.flights:
+            self._regulate(now)
 
     def class_for(self, stream: Stream) -> SizeClass:
         """Return the class that a stream needs next. It keeps one while records are in flight."""
+        if stream.is_background:
+            return self._background
         for size_class in self.classes:
             if stream in size_class.flights:
                 return size_class
@@ -261,13 +411,57 @@ class Uplink:
         sizes = list(islice(stream.sizes, start, start + STEP_RECORDS_MAX))
         if not sizes or bisect_left(CLASS_BYTES_MAX, max(sizes)) > self.classes.index(size_class):
             return False
+        if stream.is_background:
+            self._regulate(now)
         totals = list(accumulate(sizes))
-        allowance = size_class.allowance(stream, sizes[0], now)
+        allowance = self._allowance(stream, size_class, sizes[0], now)
+        if allowance < totals[-1]:
+            size_class.defer(stream, now)
+        if allowance < sizes[0]:
+            return False
         try:
             return stream.produce(bisect_left(totals, allowance + 1))
         finally:
-            if count := stream.produced - before:
-                size_class.sent(stream, totals[count - 1], now)
+            count = stream.produced - before
+            size = totals[count - 1] if count else 0
+            if count:
+                size_class.sent(stream, size, now)
+            if size_class.bucket is not None:
+                size_class.bucket.reserve(stream, size * size_class.wire_ratio(now))
+                if count in (0, len(sizes)):
+                    size_class.bucket.withdraw(stream)
+
+    def _allowance(self, stream: Stream, size_class: SizeClass, size: int, now: float) -> int:
+        allowance = size_class.allowance(stream, size, now)
+        if size_class.bucket is None:
+            return allowance
+        if allowance < size:
+            size_class.bucket.withdraw(stream)
+            return 0
+        if credit := size_class.bucket.allowance(stream, now):
+            return min(allowance, max(size, int(credit / size_class.wire_ratio(now))))
+        if not size_class.flights:
+            size_class.progress_at = now  # waiting for the cap is no stall
+        return 0
+
+    def _regulate(self, now: float) -> None:
+        """Measure what was sent, and set the rates until the next call."""
+        since = self._regulated_at
+        if now < since + REGULATE_S:
+            return
+        self._regulated_at = now
+        usages = self._meter.read()
+        for size_class in self.classes:
+            size_class.measure(usages[size_class.marker], now)
+        if self._cap is not None:
+            overhead, has_request = usages[None].sent_bytes, bool(self._background.flights)
+            self._cap.refill(now - since, overhead, has_background_request=has_request)
+        waiting = [each for each in self._ordinary if each.waits_for_link(since, now)]
+        rate = sum(each.transmitted.total(now) for each in self.classes) / QUEUE_S
+        self._background.yield_to(waiting, rate, now)
+        paces = {each.marker: each.pace() for each in self.large}
+        for marker, connection in marked_sockets(paces):
+            connection.pace(paces[marker])
 
     def watch(self, now: float) -> None:
         """Attend to the producers' sockets. Call it every `WATCH_S`."""
@@ -278,3 +472,5 @@ class Uplink:
                 size_class.observe(connection, now)
         for large in self.large:
             large.adjust(now)
+        if self._cap is not None:
+            self._regulate(now)
