@@ -61,8 +61,8 @@ _RECORDERS: dict[str, type[Recorder] | type[McapRecorder]] = {
 @click.option(
     "--scan-all",
     is_flag=True,
-    help="Search every record for the window, instead of relying on status records and on the "
-    "brokers' time index.",
+    help="Search every record for the window and its latched messages, instead of relying on "
+    "status records and on the brokers' time index.",
 )
 @OVERWRITE
 @click.option("--json", "as_json", is_flag=True, help="Print the summary as a JSON object.")
@@ -86,7 +86,8 @@ def command(
     whose order has no lifetime wait if the recording falls behind.
 
     With --start or --end it saves that window of the persistent topics from the log instead, in
-    replay order, and ends. It exits with status 1 if part of the window has expired or is missing.
+    replay order, and ends. The file begins with the last latched messages before the window, such
+    as /tf_static. It exits with status 1 if part of the window has expired or is missing.
     """
     if start_ns is not None or end_ns is not None:
         if count is not None or seconds is not None:

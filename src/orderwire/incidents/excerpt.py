@@ -2,7 +2,7 @@
 
 import sqlite3
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from typing import NamedTuple
 
@@ -10,6 +10,7 @@ from confluent_kafka import KafkaException
 from msgspec.structs import replace
 
 from orderwire.incidents.coverage import beyond_account, beyond_sources, unknown
+from orderwire.incidents.latched import LatchedSearch
 from orderwire.incidents.scan import Scan
 from orderwire.incidents.span import Span
 from orderwire.incidents.stage import Stage
@@ -52,6 +53,8 @@ class Excerpt(NamedTuple):
     end_ns: int
     unread: int
     """Later records that were not searched. No status record places any of them in the window."""
+    latched: Iterable[Sample] = ()
+    """The last latched samples before the window."""
 
 
 @contextmanager
@@ -77,14 +80,17 @@ def read_window(
             partitions = client.partitions(list(selection.kafka_topics()))
             refuse_unanswered(partitions, bounds := client.bounds(partitions))
             with closing(Stage(partitions)) as stage:
-                scan = Scan(client, LogSchemas({"log_level": 0, **config}), selection, span, stage)
+                schemas = LogSchemas({"log_level": 0, **config})
+                latched = LatchedSearch(client, selection.matches, span.start_ns, sources)
+                scan = Scan(client, schemas, selection, span, stage, latched)
                 streams = [each for source in sources for each in source.streams().values()]
                 scan.run(bounds, streams, everything=request.scan_all)
                 gaps = _gaps(request, span, selection, scan, sources)
-                warnings = _warnings(scan, statuses.unreadable)
+                warnings = _warnings(scan, latched, statuses.unreadable)
                 if statuses.unreadable:
                     gaps.append(unknown("", "**", request.start_ns, span.end_ns, "status_missing"))
-                yield Excerpt(stage.samples(), gaps, warnings, span.end_ns, scan.unread)
+                earlier = stage.latched(span.start_ns)
+                yield Excerpt(stage.samples(), gaps, warnings, span.end_ns, scan.unread, earlier)
     except KafkaException as error:
         raise BrokerUnavailableError(
             f"cannot read from {config['bootstrap.servers']}: {error.args[0].str()}"
@@ -170,12 +176,17 @@ def _gaps(
     return gaps
 
 
-def _warnings(scan: Scan, unreadable: Mapping[str, str]) -> list[str]:
+def _warnings(scan: Scan, latched: LatchedSearch, unreadable: Mapping[str, str]) -> list[str]:
     warnings = [f"cannot read {topic}: {reason}" for topic, reason in unreadable.items()]
     if scan.without_schema:
         warnings.append(
             f"samples were saved without their schemas: {SCHEMAS_TOPIC} lacks them, or this client "
             "may not read that topic"
+        )
+    if unfinished := latched.unfinished():
+        warnings.append(
+            f"only part of the Kafka topic {unfinished[0]} was searched for latched samples "
+            "before the window, so some may be missing or outdated; --scan-all searches all of it"
         )
     if scan.without_status:
         warnings.append(

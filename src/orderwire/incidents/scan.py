@@ -12,6 +12,8 @@ from itertools import groupby
 import msgspec
 from msgspec.structs import force_setattr
 
+from orderwire.incidents.latched import LatchedSearch, is_latched
+from orderwire.incidents.reading import header_of, offsets_at
 from orderwire.incidents.span import Edges, Span
 from orderwire.incidents.stage import Stage
 from orderwire.incidents.topics import Selection
@@ -19,13 +21,13 @@ from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 from orderwire.participant.persistent.decoding import entries_of
 from orderwire.participant.samples import Sample
 from orderwire.persistence.merge import ENTRY_BYTES, Entry, Merge, MergeLimits
-from orderwire.persistence.records import HEADER, RecordHeader, decode_header_cached
+from orderwire.persistence.records import RecordHeader
 from orderwire.persistence.schemas import LogSchemas
 from orderwire.persistence.status.records import StreamStatus
 from orderwire.pipeline.account.window import Window
 from orderwire.pipeline.source import anchors
 from orderwire.pipeline.source.kafka_client import KafkaClient, Polled
-from orderwire.pipeline.source.offsets import Bounds, OffsetRange, TopicPartition, refuse_unanswered
+from orderwire.pipeline.source.offsets import Bounds, OffsetRange, TopicPartition
 
 MARGIN_NS = NS_PER_S
 """Records this close to the window pass on their causes, as the writers' clocks may differ."""
@@ -60,10 +62,13 @@ class _Schemas:
         self.lacking: set[str] = set()
 
     def attach(self, sample: Sample, header: bytes) -> None:
-        if self._span.has(sample.stamp):
+        if self._span.has(sample.stamp) or self._is_earlier_value(sample):
             force_setattr(sample, "schema", self._log.of_header(header))
             if sample.schema is None:
                 self.lacking.add(sample.topic)
+
+    def _is_earlier_value(self, sample: Sample) -> bool:
+        return sample.stamp < self._span.start_ns and is_latched(sample.key, sample.headers)
 
 
 class Scan:
@@ -76,6 +81,7 @@ class Scan:
         selection: Selection,
         span: Span,
         stage: Stage,
+        latched: LatchedSearch,
     ) -> None:
         self.account = Window()
         self.samples = 0
@@ -88,6 +94,9 @@ class Scan:
         self._span = span
         self._near = span.widened(MARGIN_NS)
         self._stage = stage
+        self._latched = latched
+        self._from_rings: set[int] = set()
+        """The streams that upload windows of kept topics."""
         self._edges: dict[str, dict[int, Edges]] = {log: {} for log in self._names}
         self._ranges: dict[TopicPartition, _Range] = {}
         self._fresh_merge = Merge(lambda cause: True, MergeLimits())
@@ -97,12 +106,14 @@ class Scan:
         for status in announced:
             if status.kafka_topic in self._edges and self._matches(status.topic):
                 self._edges[status.kafka_topic][status.id] = Edges(self._span, status)
+                if status.is_window:
+                    self._from_rings.add(status.id)
         if everything:
             for where, (low, high) in bounds.items():
                 self._ranges[where] = _Range(low, low, high, high)
         elif bounds:
-            starts = self._offsets_at(self._near.start_ns, bounds)
-            ends = self._offsets_at(self._near.end_ns, bounds)
+            starts = offsets_at(self._client, self._near.start_ns, bounds)
+            ends = offsets_at(self._client, self._near.end_ns, bounds)
             for where, (low, high) in bounds.items():
                 # One more record on each side usually shows the edges, and the oldest time.
                 start, end = max(low, starts[where] - 1), min(high, ends[where] + 1)
@@ -111,6 +122,9 @@ class Scan:
         step = FIRST_STEP
         while self._read(self._later(step)) | self._read(self._earlier(step)):
             step *= 4
+        floors = {where: each.start for where, each in self._ranges.items()}
+        for record in self._latched.records(bounds, floors):
+            self._add_latched(record)
 
     @property
     def unread(self) -> int:
@@ -162,14 +176,6 @@ class Scan:
             return False
         return any(each.status and each.status.first_ns < self._span.start_ns for each in streams)
 
-    def _offsets_at(self, time_ns: int, bounds: Bounds) -> dict[TopicPartition, int]:
-        found = self._client.offsets_for_times(dict.fromkeys(bounds, max(0, time_ns // NS_PER_MS)))
-        refuse_unanswered(bounds, found)
-        return {
-            where: high if found[where] < 0 else min(found[where], high)
-            for where, (_, high) in bounds.items()
-        }
-
     def _later(self, step: int) -> list[OffsetRange]:
         """Extend the ranges that may end too early, and return the additions."""
         logs = {log for log, it in self._edges.items() if any(e.needs_later for e in it.values())}
@@ -186,7 +192,13 @@ class Scan:
 
     def _earlier(self, step: int) -> list[OffsetRange]:
         """Extend the ranges that may start too late, and return the additions."""
-        logs = {log for log, it in self._edges.items() if any(e.needs_earlier for e in it.values())}
+        growing = {where.topic for where, each in self._ranges.items() if each.end < each.high}
+        logs = {
+            log
+            for log, streams in self._edges.items()
+            for each in streams.values()
+            if each.needs_earlier and not (each.is_expected_later and log in growing)
+        }
         added = []
         for where, each in self._ranges.items():
             if where.topic in logs:
@@ -212,9 +224,12 @@ class Scan:
         read = self._ranges[where]
         read.records += len(records)
         read.size += sum(map(len, records))
-        near = []
+        near, latched_offsets = [], set()
         for record in records:
-            offset, time_ns = record.offset(), self._account_for(where, record)
+            header = header_of(record)
+            offset, time_ns = record.offset(), self._account_for(where, record, header)
+            if header is not None and self._latched.observe(record, header):
+                latched_offsets.add(offset)
             if read.oldest is None or offset < read.oldest[0]:
                 read.oldest = offset, time_ns
             if time_ns >= self._near.end_ns:
@@ -225,19 +240,33 @@ class Scan:
                 if read.passed is not None:
                     self._stage.add(where, _placeholder(*read.passed))
                     read.passed = None
-        name = self._names[where.topic]
-        for entry in entries_of(
-            near, self._fresh_merge, self._matches, _PLAIN, name, Instant(0), self._schemas
-        ):
+            elif offset in latched_offsets:
+                self._add_latched(record)
+        for entry in self._decode(where.topic, near):
+            if entry.offset in latched_offsets:
+                self._stage.add_latched(entry)
             if entry.sample is not None and not self._span.has(entry.sample.stamp):
                 entry.sample = None
             self.samples += entry.sample is not None
-            self._stage.add(where, entry)
+            if entry.stream in self._from_rings:
+                self._stage.add_by_time(entry)
+            else:
+                self._stage.add(where, entry)
 
-    def _account_for(self, where: TopicPartition, record: Polled) -> int:
+    def _add_latched(self, record: Polled) -> None:
+        for entry in self._decode(record.topic(), [record]):
+            self._stage.add_latched(entry)
+
+    def _decode(self, log: str, records: Sequence[Polled]) -> list[Entry]:
+        """Decode records of one partition. That consumes their headers."""
+        merge, name = self._fresh_merge, self._names[log]
+        return entries_of(records, merge, self._matches, _PLAIN, name, Instant(0), self._schemas)
+
+    def _account_for(
+        self, where: TopicPartition, record: Polled, header: RecordHeader | None
+    ) -> int:
         """Count a record's sequence number, and return its record time."""
-        header = _header_of(record)
-        if header is None or not header.belongs(*where):
+        if header is None:
             self.without_status.add(where.topic)
             return record.timestamp()[1] * NS_PER_MS
         if self._matches(header.topic):
@@ -248,16 +277,6 @@ class Scan:
             streams[header.stream].add(header)
             self.account.add(header)
         return header.stamp
-
-
-def _header_of(record: Polled) -> RecordHeader | None:
-    try:
-        pairs = record.headers()
-    except (UnicodeDecodeError, SystemError):  # a name is not UTF-8
-        return None
-    if not pairs or pairs[0][0] != HEADER:
-        return None
-    return decode_header_cached(pairs[0][1] or b"")
 
 
 def _placeholder(time_ns: int, offset: int) -> Entry:

@@ -72,6 +72,11 @@ class Edges(msgspec.Struct):
         return (self.after is None and self.highest < self.status.last) or self._has_spread_hole
 
     @property
+    def is_expected_later(self) -> bool:
+        """Whether it is a late upload from a ring, which the scan has yet to reach."""
+        return self.status is not None and self.status.is_window and not self.highest
+
+    @property
     def _is_outside(self) -> bool:
         if (status := self.status) is None or self.inside:
             return False

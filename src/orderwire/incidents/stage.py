@@ -1,11 +1,13 @@
 """Keeps the records of a window on disk, and returns them in replay order."""
 
+import heapq
 import sqlite3
 from collections.abc import Iterable, Iterator
 from itertools import count
 
 import msgspec
 
+from orderwire.incidents.latched import is_retained
 from orderwire.kernel import Instant
 from orderwire.participant.samples import Sample
 from orderwire.persistence.merge import Entry, Merge, MergeLimits, Partition
@@ -21,6 +23,15 @@ PRAGMA journal_mode = OFF;
 CREATE TABLE samples (data BLOB);
 CREATE TABLE entries (part INT, position INT, data BLOB, PRIMARY KEY (part, position))
 WITHOUT ROWID;
+CREATE TABLE timed (time INT, stream INT, sequence INT, data BLOB, UNIQUE (time, stream, sequence));
+CREATE TABLE latched (
+    topic TEXT, writer BLOB, time INT, sequence INT, data BLOB, UNIQUE (topic, writer)
+);
+"""
+_KEEP_LAST = """
+INSERT INTO latched VALUES (?, ?, ?, ?, ?) ON CONFLICT (topic, writer)
+DO UPDATE SET time = excluded.time, sequence = excluded.sequence, data = excluded.data
+WHERE (excluded.time, excluded.sequence) > (time, sequence)
 """
 
 
@@ -31,6 +42,8 @@ class _Stored(msgspec.Struct, array_like=True, gc=False):
     key: bytes | None
     headers: dict[str, bytes]
     schema: int
+    source: str
+    number: int
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -43,7 +56,8 @@ class Stage:
 
     def __init__(self, partitions: Iterable[TopicPartition]) -> None:
         self._numbers = {where: number for number, where in enumerate(sorted(partitions))}
-        self._schemas: dict[Schema | None, int] = {}
+        self._schema_numbers: dict[Schema | None, int] = {}
+        self._schemas: dict[int, Schema | None] = {}
         self._firsts: dict[int, tuple[int, str]] = {}
         """Stream → its lowest sequence number here, and its topic."""
         self._lasts: dict[int, int] = {}
@@ -58,11 +72,7 @@ class Stage:
         """Store a record. One without a sample only affects the order of the others."""
         row, size = None, entry.size
         if (sample := entry.sample) is not None:
-            schema = self._schemas.setdefault(sample.schema, len(self._schemas))
-            headers = dict(sample.headers)
-            data = _encode(
-                _Stored(sample.topic, sample.data, sample.stamp, sample.key, headers, schema)
-            )
+            data = self._pack(entry, sample)
             row = self._database.execute("INSERT INTO samples VALUES (?)", (data,)).lastrowid
             size -= len(sample.data)
         data = _encode(msgspec.structs.replace(entry, sample=row, size=size))
@@ -74,28 +84,73 @@ class Stage:
             self._firsts[stream] = min(first, self._firsts.get(stream, first))
             self._lasts[stream] = max(entry.sequence, self._lasts.get(stream, 0))
 
+    def add_by_time(self, entry: Entry) -> None:
+        """Store a record whose position in the log says nothing about its order."""
+        if (sample := entry.sample) is not None:
+            row = sample.stamp, entry.stream, entry.sequence, self._pack(entry, sample)
+            self._database.execute("INSERT OR IGNORE INTO timed VALUES (?, ?, ?, ?)", row)
+
+    def add_latched(self, entry: Entry) -> None:
+        """Store a sample from before the window, if it is its DDS writer's or MQTT topic's last."""
+        if (sample := entry.sample) is None:
+            return
+        writer = b"" if is_retained(sample.headers) else sample.key
+        data = self._pack(entry, sample) if sample.data else None  # which clears a retained value
+        row = sample.topic, writer, sample.stamp, entry.sequence, data
+        self._database.execute(_KEEP_LAST, row)
+
+    def latched(self, start_ns: int) -> Iterator[Sample]:
+        """Yield those samples, oldest first, as delivered in the nanoseconds before the window."""
+        query = "SELECT rowid FROM latched WHERE data IS NOT NULL ORDER BY time, sequence"
+        rows = self._database.execute(query).fetchall()
+        for time_ns, row in enumerate(rows, start_ns - len(rows)):
+            found = self._database.execute("SELECT data FROM latched WHERE rowid = ?", row)
+            sample = self._unpack(found.fetchone()[0])
+            yield msgspec.structs.replace(sample, delivered=Instant(time_ns))
+
     def samples(self) -> Iterator[Sample]:
         """Yield each sample once, with its record time and its number in its stream."""
-        schemas = list(self._schemas)
+        rows = self._database.execute("SELECT data FROM timed ORDER BY time, stream, sequence")
+        timed = (self._unpack(data) for (data,) in rows)
+        return heapq.merge(self._replayed_samples(), timed, key=lambda each: each.stamp)
+
+    def _replayed_samples(self) -> Iterator[Sample]:
+        query = "SELECT data FROM samples WHERE rowid = ?"
         for entry in self._replay():
-            if entry.sample is None:
-                continue
-            query = "SELECT data FROM samples WHERE rowid = ?"
-            stored = _decode_stored(self._database.execute(query, (entry.sample,)).fetchone()[0])
-            stamp = Instant(stored.stamp)
-            yield Sample(
-                topic=stored.topic,
-                data=stored.data,
-                source=entry.source,
-                number=entry.sequence if entry.stream > 0 else entry.offset,
-                stamp=stamp,
-                arrived=stamp,
-                delivered=stamp,
-                key=stored.key,
-                headers=stored.headers,
-                replayed=True,
-                schema=schemas[stored.schema],
-            )
+            if entry.sample is not None:
+                yield self._unpack(self._database.execute(query, (entry.sample,)).fetchone()[0])
+
+    def _pack(self, entry: Entry, sample: Sample) -> bytes:
+        schema = self._schema_numbers.setdefault(sample.schema, len(self._schema_numbers))
+        self._schemas[schema] = sample.schema
+        stored = _Stored(
+            topic=sample.topic,
+            data=sample.data,
+            stamp=sample.stamp,
+            key=sample.key,
+            headers=dict(sample.headers),
+            schema=schema,
+            source=entry.source,
+            number=entry.sequence if entry.stream > 0 else entry.offset,
+        )
+        return _encode(stored)
+
+    def _unpack(self, data: bytes) -> Sample:
+        stored = _decode_stored(data)
+        stamp = Instant(stored.stamp)
+        return Sample(
+            topic=stored.topic,
+            data=stored.data,
+            source=stored.source,
+            number=stored.number,
+            stamp=stamp,
+            arrived=stamp,
+            delivered=stamp,
+            key=stored.key,
+            headers=stored.headers,
+            replayed=True,
+            schema=self._schemas[stored.schema],
+        )
 
     def _replay(self) -> Iterator[Entry]:
         """Run a reader's merge. No record can arrive any more, so its timeouts pass at once."""

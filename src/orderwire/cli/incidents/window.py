@@ -2,7 +2,6 @@
 
 import signal
 import time
-from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -16,19 +15,24 @@ from orderwire.cli.options.times import check_window, time_text
 from orderwire.cli.output import EXIT_FAILED, EXIT_GOOD, emit_json, progress
 from orderwire.cli.shell.mcap_files import McapRecorder
 from orderwire.incidents.excerpt import END_WAIT_S, Excerpt, Request, read_window
+from orderwire.incidents.latched import is_latched
 from orderwire.kernel import NS_PER_S, LocalProtocolError, OrderwireError
 from orderwire.kernel.files import replacing
-from orderwire.participant import Fifo, Sample
+from orderwire.participant import Fifo
 from orderwire.participant.persistent.brokers import Brokers
 
 DISPLACED_NS = NS_PER_S
 """A log time that replay order raises by more than this causes a warning."""
+_NO_FAILURE = "stopped", "overwritten"
+"""States of gaps whose samples were never meant to reach the log."""
 
 
 class _Saved(NamedTuple):
     samples: int
     data_bytes: int
     displaced: int
+    latched: int
+    """Those of `samples` that are from before the window."""
 
 
 def save_window(
@@ -46,7 +50,7 @@ def save_window(
             McapRecorder(temporary, order) as recorder,
             read_window(_client_config(joining), request, progress) as excerpt,
         ):
-            saved = _write(recorder, excerpt.samples)
+            saved = _write(recorder, excerpt)
     except LocalProtocolError as error:
         raise click.UsageError(str(error)) from None
     except (OrderwireError, OSError) as error:
@@ -54,7 +58,7 @@ def save_window(
     finally:
         signal.signal(signal.SIGTERM, on_terminate)
     _report(file, request, excerpt, saved, as_json=as_json)
-    return EXIT_FAILED if any(gap.state != "stopped" for gap in excerpt.gaps) else EXIT_GOOD
+    return EXIT_FAILED if any(gap.state not in _NO_FAILURE for gap in excerpt.gaps) else EXIT_GOOD
 
 
 def _check(path: Path, request: Request) -> None:
@@ -85,24 +89,32 @@ def _client_config(joining: Joining) -> dict[str, str]:
     return {**joining.client_config, "bootstrap.servers": servers}
 
 
-def _write(recorder: McapRecorder, samples: Iterable[Sample]) -> _Saved:
+def _write(recorder: McapRecorder, excerpt: Excerpt) -> _Saved:
+    for sample in excerpt.latched:
+        recorder.add(sample, is_latched=True)
+    latched = recorder.samples
     latest_ns = displaced = 0
-    for sample in samples:
-        recorder.add(sample)
+    for sample in excerpt.samples:
+        recorder.add(sample, is_latched=is_latched(sample.key, sample.headers))
         latest_ns = max(latest_ns, sample.stamp)
         displaced += latest_ns - sample.stamp > DISPLACED_NS
-    return _Saved(recorder.samples, recorder.data_bytes, displaced)
+    return _Saved(recorder.samples, recorder.data_bytes, displaced, latched)
 
 
 def _report(file: str, request: Request, excerpt: Excerpt, saved: _Saved, *, as_json: bool) -> None:
     gaps, warnings = excerpt.gaps, list(excerpt.warnings)
     start, end = time_text(request.start_ns), time_text(excerpt.end_ns)
-    if not saved.samples:
+    if saved.samples == saved.latched:
         warnings.append(f"the log has no selected sample from {start or 'its start'} to {end}")
     if saved.displaced:
         warnings.append(
             f"{saved.displaced} samples follow later ones in replay order, as after a late upload, "
             "so only their publish_time is exact. To play one robot, select it with --read"
+        )
+    for robot in sorted({gap.source for gap in gaps if gap.state == "kept"}):
+        warnings.append(
+            f"{robot} still keeps samples of this window; upload them with `orderwire fleet fetch "
+            f"{robot} --start {start or 'TIME'} --end {end}`, and record again"
         )
     if excerpt.unread:
         warnings.append(
@@ -115,6 +127,7 @@ def _report(file: str, request: Request, excerpt: Excerpt, saved: _Saved, *, as_
             "start": start,
             "end": end,
             "samples": saved.samples,
+            "latched": saved.latched,
             "data_bytes": saved.data_bytes,
             "dropped": sum(gap.count or 0 for gap in gaps if gap.state == "lost"),
             "complete": not gaps,
@@ -130,4 +143,5 @@ def _report(file: str, request: Request, excerpt: Excerpt, saved: _Saved, *, as_
     if gaps:
         progress(gap_table(gaps))
         verdict = f"part of the window is or may be missing ({gap_totals(gaps)})"
-    progress(f"{saved.samples} samples, {saved.data_bytes} bytes, {verdict}")
+    earlier = f" ({saved.latched} latched before the window)" if saved.latched else ""
+    progress(f"{saved.samples} samples{earlier}, {saved.data_bytes} bytes, {verdict}")

@@ -42,11 +42,11 @@ class McapRecorder(Closing):
         self._file = path.open("wb" if overwrite else "xb")
         self._writer = McapWriter(self._file)
 
-    def add(self, sample: Sample, order: Order | None = None) -> None:
+    def add(self, sample: Sample, order: Order | None = None, *, is_latched: bool = False) -> None:
         """Buffer a sample. A reader only logs a callback's error, so `flush` raises it."""
         if self._failure is not None:
             return
-        key = sample.topic, sample.schema, order, is_last_value(sample)
+        key = sample.topic, sample.schema, order, is_latched or is_last_value(sample)
         headers = dict(sample.headers) if sample.headers else None
         details = Details(sample.source, sample.key, headers, sample.lifetime_ns)
         try:
