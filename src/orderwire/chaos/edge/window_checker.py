@@ -43,11 +43,17 @@ def unaccounted(case: Comparison) -> Iterator[str]:
     """Each missing message lies in a gap. Only a frame outside all windows may be unrequested."""
     windows, outside = _certain_windows(case.site), []
     for message in case.missing:
-        states = ["lost", "unknown", "stopped"]
-        is_requested = any(start <= message.times[0] <= end - CLOCK_S for start, end in windows)
-        if message.sent["topic"] == CAMERA and not is_requested:
-            states += _UNREQUESTED
-        if not any(case.covering(state, message) for state in states):
+        if any(case.covering(state, message) for state in ("lost", "unknown", "stopped")):
+            continue
+        sent = message.times[0]
+        is_requested = any(start <= sent <= end - CLOCK_S for start, end in windows)
+        # These intervals have the times of arrival, which `unrequested_upload` bounds for rows.
+        is_listed = any(
+            gap.start - MARGIN_S <= sent <= gap.end + _ROUNDING_S
+            for state in _UNREQUESTED
+            for gap in case.of[state]
+        )
+        if message.sent["topic"] != CAMERA or is_requested or not is_listed:
             outside.append(message)
     if outside:
         yield f"missing, but in no gap: {'; '.join(case.show_messages(outside))}"
