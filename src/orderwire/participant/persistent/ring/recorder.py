@@ -5,7 +5,7 @@ import logging
 import math
 from collections import defaultdict
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from msgspec.structs import asdict, replace
 
@@ -24,15 +24,12 @@ from orderwire.participant.persistent.ring.windows import new_id
 from orderwire.participant.persistent.spool.backlog import Backlog
 from orderwire.participant.persistent.spool.storage import Storage
 from orderwire.participant.persistent.status.run import BridgeRole, RunStatus
-from orderwire.participant.persistent.stream import Stream
+from orderwire.participant.persistent.stream import Buffer, Stream
 from orderwire.participant.persistent.timeline import Timeline
 from orderwire.participant.wall_time import WallTime
 from orderwire.persistence.records import HEADER, SCHEMA_HEADER, encode_header
 from orderwire.persistence.status.records import Drop
 from orderwire.schemas import Schema
-
-if TYPE_CHECKING:
-    from orderwire.participant.persistent.spool.appender import SpoolAppender
 
 _LOG = logging.getLogger(__name__)
 
@@ -48,6 +45,18 @@ WINDOWS_MAX = 256
 TRANSFERS_MAX = 4_096
 """Beyond these limits on unfinished work, triggers are refused and requests wait."""
 _FRAMING_BYTES, _HEADER_FRAMING_BYTES = 256, 10
+
+
+class Uploader(Protocol):
+    """What a ring needs from the spool's appender."""
+
+    incoming: Buffer
+
+    def window_bytes(self) -> int:
+        """Return how much of one backlog may be in flight."""
+
+    def upload_window(self, backlog: Backlog) -> None:
+        """Upload a backlog, or continue with its further samples."""
 
 
 class KeptTopic:
@@ -78,7 +87,7 @@ class Ring(Storage):
 
     def __init__(
         self,
-        appender: "SpoolAppender",
+        appender: Uploader,
         spool: SpoolSettings,
         role: BridgeRole | None,
         wall: WallTime,
