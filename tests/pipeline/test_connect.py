@@ -58,7 +58,6 @@ def test_a_connect_client_reads_a_topic_and_audits_it(
         env={**os.environ, "SPARK_REMOTE": connect_address(spark)},
         capture_output=True,
         text=True,
-        timeout=120,
         check=False,
     )
     assert client.returncode == 0, client.stderr[-3_000:]

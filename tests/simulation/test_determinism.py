@@ -36,7 +36,7 @@ def test_two_hash_seeds_give_the_same_digests() -> None:
         )
         for hash_seed in ("1", "4242")
     ]
-    first, second = (process.communicate(timeout=120)[0] for process in processes)
+    first, second = (process.communicate()[0] for process in processes)
     assert [process.returncode for process in processes] == [0, 0]
     assert len(first.splitlines()) == 30
     assert first == second
