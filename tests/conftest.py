@@ -9,16 +9,13 @@ from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
+from process_harness import jvms
 
 # Without cached bytecode each of several hundred child processes compiles its imports again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
-# The JVM's defaults take more CPU time for jobs as short as those of the tests.
-os.environ.setdefault(
-    "SPARK_SUBMIT_OPTS",
-    "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -XX:MetaspaceSize=256m"
-    " -XX:+UnlockDiagnosticVMOptions -XX:-BytecodeVerificationRemote",
-)
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # NumPy's idle threads spin at each import
+jvms.set_environment()
 
 settings.register_profile(
     "ci",

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from tiers import TESTS
+from tiers import TESTS, next_unit
 
 pytestmark = pytest.mark.extended
 
@@ -121,6 +121,23 @@ def test_a_function_that_ci_would_not_run_is_a_collection_error(tmp_path, tests,
     output = run_pytest(tmp_path, tests, "-n0")
     assert error in output
     assert "1 error during collection" in output
+
+
+def test_workers_keep_to_their_spark_group_and_then_help_the_others():
+    waiting = [f"pipeline/{name}" for name in ("test_a", "test_b", "test_c", "test_d", "typed/e")]
+    waiting += ["interop/", "unit/f"]
+    owners = {}
+    for worker, expected in [
+        ("first", "pipeline/test_a"),
+        ("second", "pipeline/typed/e"),
+        ("third", "interop/"),
+        ("first", "pipeline/test_b"),
+        ("second", "pipeline/test_c"),
+        ("third", "unit/f"),
+        ("third", "pipeline/test_d"),
+    ]:
+        assert next_unit(waiting, worker, owners) == expected
+        waiting.remove(expected)
 
 
 def test_long_lists_are_compared_without_a_full_diff(tmp_path, monkeypatch):

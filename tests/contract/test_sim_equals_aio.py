@@ -245,6 +245,7 @@ def all_cases(seed: int) -> dict[str, Timelines]:
     return {case.name: happened for case, happened in zip(CASES, outcome, strict=True)}
 
 
+@pytest.mark.ci_cases("*-0")
 @pytest.mark.extended
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)

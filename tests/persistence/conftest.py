@@ -14,7 +14,7 @@ def orderwire_broker(tmp_path_factory):
         yield broker.address
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def apache_kafka(tmp_path_factory):
     with running_kafka(tmp_path_factory.mktemp("kafka")) as address:
         yield address

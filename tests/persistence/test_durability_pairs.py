@@ -179,6 +179,16 @@ def play(request, name):
     return play
 
 
+@pytest.mark.ci_cases(
+    "stays-unordered-volatile",
+    "*-fifo-*",
+    "stays-causal-*",
+    "closes-unordered-persistent",
+    "stays-expiring-shallow",
+    "closes-expiring-deep",
+    "closes-causal-persistent",
+    "closes-published-shallow",
+)
 @pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("order", "durability"),

@@ -23,6 +23,12 @@ CONNECT_SERVER = {
     "spark.connect.grpc.binding.port": "0",
 }
 """The test session also serves Spark Connect clients, at a port that the system chooses."""
+NO_DIAGNOSTICS = {
+    "spark.python.sql.dataFrameDebugging.enabled": "false",
+    "spark.sql.ui.explainMode": "simple",
+    "spark.sql.ui.retainedExecutions": "10",
+}
+"""By default Spark records the call site of each column expression, and a text of each plan."""
 
 
 @pytest.fixture(scope="session")
@@ -35,7 +41,7 @@ def connector() -> list[str]:
 def spark(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[SparkSession]:
-    more = dict(CONNECT_SERVER)
+    more = CONNECT_SERVER | NO_DIAGNOSTICS
     wanted = {name for test in request.session.items for name in getattr(test, "fixturenames", ())}
     # Without the jars only those tests fail that ask for them.
     with contextlib.suppress(AssertionError, subprocess.TimeoutExpired):

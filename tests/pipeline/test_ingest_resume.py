@@ -185,6 +185,7 @@ def test_a_commit_names_its_source_and_offsets(topic: Topic) -> None:
     assert list(recorded["files"].values()) == [6]
 
 
+@pytest.mark.ci_cases("3-ingest", "10-*", "15-ingest_without_records")
 @pytest.mark.parametrize("first", [Topic.ingest, Topic.ingest_without_records])
 @pytest.mark.parametrize("count", [3, 10, 15])
 def test_a_recreated_topic_is_refused_until_accepted(

@@ -107,6 +107,7 @@ def run_bounded(seed: int, mode: str, bound: str) -> None:
     assert probes.hits[OVERTAKEN] == overtaken, where
 
 
+@pytest.mark.ci_cases("exact clocks-cap 0", "everything-*", "*-cap and budget")
 @pytest.mark.parametrize("bound", BOUNDS)
 @pytest.mark.parametrize("mode", MODES)
 def test_every_promise_is_kept_within_every_bound(mode: str, bound: str) -> None:

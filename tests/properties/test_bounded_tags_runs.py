@@ -76,6 +76,7 @@ def run(case: str, seed: int | Random, how: dict[str, Any]) -> tuple[Schedule, R
     return schedule, replayed
 
 
+@pytest.mark.ci_cases("*-exact clocks", "*-everything")
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("case", CASES)
 def test_every_promise_is_kept(case: str, mode: str) -> None:

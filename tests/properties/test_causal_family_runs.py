@@ -108,6 +108,7 @@ def run(name: str, seed: int, mode: str) -> None:
             check(name, schedule, reference, exact=exact, where=where)
 
 
+@pytest.mark.ci_cases("bounded-jang-*", "*-for ever", "*-everything")
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("name", FAMILY)
 def test_every_promise_is_kept(name: str, mode: str) -> None:

@@ -178,6 +178,7 @@ def test_the_rate_recovers_when_the_bottleneck_goes():
     simulate(scenario, {"ana": Link(), "ben": link})
 
 
+@pytest.mark.ci_cases("0.1-[1-4]", "0-*")
 @pytest.mark.parametrize(
     ("loss", "seed"), [*((0.1, seed) for seed in range(1, 17)), (0, 12), (0, 13)]
 )

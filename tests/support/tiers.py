@@ -14,6 +14,7 @@ CI does not run the release tier, so a function that has only release cases is a
 """
 
 import re
+from collections.abc import Collection
 from fnmatch import fnmatchcase
 from pathlib import Path
 from random import Random
@@ -22,22 +23,36 @@ import pytest
 from xdist import get_xdist_worker_id, is_xdist_worker
 from xdist.remote import Producer
 from xdist.scheduler import LoadFileScheduling
+from xdist.workermanage import WorkerController
 
 TESTS = Path(__file__).parents[1]
 TIERS = ("slow", "release", "extended")
 """The tiers after the default one. A test with several of these markers is in the first."""
 WORKERS = 4
 """More than a small machine has cores, because many tests wait for timers."""
-SHARING_SERVERS = (
+SHARING_SPARK = (
     ("pipeline/test_", "pipeline/cluster/"),
     ("pipeline/typed/", "pipeline/upkeep/", "pipeline/upserts/"),
     ("pipeline/",),
-    ("interop/",),
 )
-"""Path prefixes of the files that run on one worker, so that Spark and the brokers start once.
+"""Path prefixes of the files that one worker runs, so that Spark starts once for them.
 
-These are the longest units of work, and start first. Every other file is a unit of its own.
+A worker that has finished its group, or has nothing else to do, takes files from the others.
 """
+SHARING_BROKERS = (
+    ("interop/",),
+    (  # these also run on Apache Kafka
+        "persistence/test_log_faults.py",
+        "persistence/test_persistent_topics.py",
+        "persistence/test_positions.py",
+        "persistence/test_record_times.py",
+        "persistence/test_spool_uplink.py",
+        "persistence/test_status.py",
+    ),
+)
+"""Path prefixes of the files that always run on one worker, so that the brokers start once."""
+GROUPS = SHARING_SPARK + SHARING_BROKERS
+"""These take longest, and start first. Every other file goes to the next free worker."""
 
 
 def _paths(config: pytest.Config) -> set[Path]:
@@ -46,16 +61,35 @@ def _paths(config: pytest.Config) -> set[Path]:
 
 
 def _group(nodeid: str) -> int:
-    """Return the test's index in `SHARING_SERVERS`, or the number of groups if it is in none."""
+    """Return the test's index in `GROUPS`, or the number of groups if it is in none."""
     path = nodeid.removeprefix("tests/")
-    matches = (at for at, prefixes in enumerate(SHARING_SERVERS) if path.startswith(prefixes))
-    return next(matches, len(SHARING_SERVERS))
+    matches = (at for at, prefixes in enumerate(GROUPS) if path.startswith(prefixes))
+    return next(matches, len(GROUPS))
+
+
+def next_unit(waiting: Collection[str], worker: object, owners: dict[int, object]) -> str:
+    """Choose a worker's next unit of work. `owners` records the worker of each Spark group."""
+    on_spark = [unit for unit in waiting if _group(unit) < len(SHARING_SPARK)]
+    for unit in on_spark:
+        if owners.setdefault(_group(unit), worker) is worker:
+            return unit
+    others = [unit for unit in waiting if unit not in on_spark]
+    return (on_spark + others if worker in owners.values() else others + on_spark)[0]
 
 
 class _Scheduler(LoadFileScheduling):
+    def __init__(self, config: pytest.Config, log: Producer) -> None:
+        super().__init__(config, log)
+        self._owners: dict[int, object] = {}
+
     def _split_scope(self, nodeid: str) -> str:
         group = _group(nodeid)
-        return str(group) if group < len(SHARING_SERVERS) else super()._split_scope(nodeid)
+        shares_brokers = len(SHARING_SPARK) <= group < len(GROUPS)
+        return GROUPS[group][0] if shares_brokers else super()._split_scope(nodeid)
+
+    def _assign_work_unit(self, node: WorkerController) -> None:
+        self.workqueue.move_to_end(next_unit(self.workqueue, node, self._owners), last=False)
+        super()._assign_work_unit(node)
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> _Scheduler:

@@ -28,6 +28,7 @@ def stop_receiving(participant):
         domain.channel.detach()
 
 
+@pytest.mark.ci_cases("writer-unordered", "participant-fifo", "writer-bounded-jang-*")
 @pytest.mark.extended
 @pytest.mark.parametrize(
     "order", [Unordered(), Fifo(), DeltaCausal(lifetime_ms=60_000)], ids=lambda order: order.label

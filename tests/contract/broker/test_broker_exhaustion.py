@@ -153,6 +153,7 @@ def leader_of(cluster, topic):
     pytest.fail(f"no broker accepts writes to {topic}")
 
 
+@pytest.mark.ci_cases("shorten_retention-True", "delete_records-True", "delete_topic-False")
 @pytest.mark.parametrize(
     ("free", "keeps_reserve"),
     [

@@ -19,7 +19,7 @@ READY = "import urllib.request as u; u.urlopen('http://127.0.0.1:800{}/readyz')"
 def test_two_hosts_restart_with_the_data_and_serve_every_command(tmp_path):
     old = released.check_out("0.3.0", tmp_path)
     with network(1) as [machine]:
-        hosts = LocalHosts(machine, tmp_path)
+        hosts = LocalHosts(machine, tmp_path, monitored=True)
         servers = hosts.serve([0, 1, 2])
         hosts.run("pub", "log", "1", "--durability=persistent", ADDRESS)
         deadline = time.monotonic() + 60

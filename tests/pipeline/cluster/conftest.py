@@ -44,7 +44,7 @@ def free_ports(*names):
     return {name: address.partition(":")[2] for name, address in free_members(*names).items()}
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def seaweedfs(tmp_path_factory):
     """The endpoint of a SeaweedFS server, which may still be starting."""
     require(shutil.which("weed"), "needs SeaweedFS (conda-forge: seaweedfs)")

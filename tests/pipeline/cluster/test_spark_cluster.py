@@ -12,6 +12,7 @@ from bag_harness import TEXT, text, write_mcap
 from broker_harness.persistent_topics import logged, produce
 from confluent_kafka import Producer
 from maven import s3a_jars
+from process_harness.jvms import extra_class_path
 from registry_harness.producers import framed_avro, record
 from registry_harness.server import RegistryServer
 
@@ -104,8 +105,14 @@ def test_workers_without_the_libraries_decode_widen_and_upsert(cluster, lake, se
     assert {row["_key"]: row["data"] for row in rows} == {b"a": 2, b"c": 1, b"d": 0.5}
 
 
+def audited(request):
+    """Return the sources that the selected cases audit."""
+    test = test_an_audit_finds_what_one_process_finds
+    return [case.callspec.id for case in request.session.items if case.function is test]
+
+
 @pytest.fixture(scope="module")
-def results(cluster, bucket, lake, servers, new_topic, orders, trace):
+def results(request, cluster, bucket, lake, servers, new_topic, orders, trace):
     """Status, output and errors of commands that run through spark-submit."""
     topic = new_topic("trace", 1)
     with TopicSink(servers, topic) as sink:
@@ -122,13 +129,12 @@ def results(cluster, bucket, lake, servers, new_topic, orders, trace):
         content = gzip.compress(f"event,message\n{rows}".encode())
         put(bucket / f"log/process={process}/part-0.csv.gz", content, sync=False)
     typed = f"ingest --bootstrap {servers} --topic {orders} --table orders --format json"
+    sources = {"lake": lake.root, "file": bucket / "cluster.arrow", "topic": f"{topic}@{servers}"}
     commands = {
         "private lake": f"{typed} --lake private",
         "private trace": "audit private.parquet --engine spark",
         "trace": f"ingest --bootstrap {servers} --trace-topic {topic} --lake {lake.root}",
-        "audit lake": f"audit {lake.root} --engine spark",
-        "audit file": f"audit {bucket}/cluster.arrow --engine spark",
-        "audit topic": f"audit {topic}@{servers} --engine spark",
+        **{f"audit {name}": f"audit {sources[name]} --engine spark" for name in audited(request)},
         "audit log": f"audit {bucket}/log --engine spark",
         "chain": f"ingest --bootstrap {servers} --topic {chain} --table {chain} --lake {lake.root}",
         "audit table": f"audit {lake.root}/{chain} --column process=_source --column message=n "
@@ -138,7 +144,7 @@ def results(cluster, bucket, lake, servers, new_topic, orders, trace):
         "lab": "lab run worst-case --quick --seeds 1",
         "follow": f"metrics {topic}@{servers} --follow --lake {lake.root}",
     }
-    jars = ":".join(s3a_jars())
+    jars = extra_class_path(s3a_jars())
     submit = [cluster.home / "bin/spark-submit", "--master", cluster.url]
     submit += [f"--conf=spark.{role}.extraClassPath={jars}" for role in ("driver", "executor")]
     driver = cluster.start_driver(

@@ -62,6 +62,7 @@ def test_a_stalled_ingest_resumes_after_a_takeover(plant):
     assert plant.stored() == list(range(5))
 
 
+@pytest.mark.ci_cases("topic-fleet", "partition-raw", "first topic-typed")
 @only("raw", "typed", "fleet")
 @pytest.mark.parametrize("new", ["topic", "partition", "first topic"])
 def test_records_that_expired_before_they_were_seen_are_a_gap(plant, new):

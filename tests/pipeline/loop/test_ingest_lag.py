@@ -48,6 +48,7 @@ def shown(plant):
     del client.api
 
 
+@pytest.mark.ci_cases("fleet")
 @pytest.mark.parametrize("plant", ["raw", "typed", "fleet"], indirect=True)
 def test_the_lag_keeps_growing_after_an_ingest_has_ended(plant, shown):
     def polls():

@@ -1,7 +1,6 @@
 """delta-spark, as the platform that reads and changes our tables."""
 
 import json
-import os
 import time
 import uuid
 from urllib.parse import quote
@@ -9,6 +8,7 @@ from urllib.parse import quote
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
+from process_harness.jvms import extra_class_path
 
 from orderwire.trace.locations import put
 
@@ -36,7 +36,7 @@ _AS_JSON = """to_json(struct(*), map(
 def jvm_settings(jars):
     """Return the settings that a local Spark needs at its start."""
     return {
-        "spark.driver.extraClassPath": os.pathsep.join(jars),
+        "spark.driver.extraClassPath": extra_class_path(jars),
         "spark.sql.extensions": "io.delta.sql.DeltaSparkSessionExtension",
     }
 

@@ -32,10 +32,14 @@ def shell(host, code, folder):
 
 
 class LocalHosts:
-    """Host N keeps its data in `folder/N`. `cwd=` selects a release from `released.check_out`."""
+    """Host N keeps its data in `folder/N`. `cwd=` selects a release from `released.check_out`.
 
-    def __init__(self, machine, folder, data="{}"):
+    If `monitored`, host N serves HTTP at port 800N. That costs each start a further process.
+    """
+
+    def __init__(self, machine, folder, data="{}", *, monitored=False):
         self._machine, self._folder, self._data = machine, folder, data
+        self._monitored = monitored
 
     def start(self, *arguments, cwd=None, **options):
         return self._machine.python(
@@ -52,7 +56,9 @@ class LocalHosts:
     def up(self, index):
         """Return the command of a host."""
         common = "up", f"--hosts={','.join(reversed(HOSTS))}", "--no-web", "--json"
-        own = f"--listen={HOSTS[index]}", f"--http=127.0.0.1:800{index}"
+        own = [f"--listen={HOSTS[index]}"]
+        if self._monitored:
+            own.append(f"--http=127.0.0.1:800{index}")
         return *common, *own, f"--data={self._folder / self._data.format(index)}"
 
     def serve(self, indexes, *arguments, **options):

@@ -58,6 +58,7 @@ def test_a_run_without_discovery_has_no_picture() -> None:
     assert known_of(table, "another") is None
 
 
+@pytest.mark.ci_cases("2", "60")
 @pytest.mark.extended
 @pytest.mark.parametrize("participants", [2, 10, 60])
 def test_a_domain_is_drawn_to_svg_and_png(tmp_path: Path, participants: int) -> None:
