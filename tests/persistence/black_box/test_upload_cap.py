@@ -145,6 +145,15 @@ def test_ordinary_streams_go_first_and_a_window_gets_the_rest(
     assert link.rate(10) > 0.9 * RATE
 
 
+@pytest.mark.parametrize("speed", [0.95 * RATE, RATE / 2])
+def test_ordinary_streams_also_go_first_on_a_link_below_the_cap(monkeypatch, speed):
+    link = Link(monkeypatch, is_capped=True)
+    link.speed = speed
+    link.add(FRAME, is_background=True)
+    link.rate(3)
+    assert link.seconds_for(link.add(10_000, 500)) < 1.2 * 5_000_000 / speed
+
+
 def test_a_backlog_leaves_a_live_stream_its_share_of_the_cap(monkeypatch):
     link = Link(monkeypatch, is_capped=True)
     link.add(16_000, 10_000)

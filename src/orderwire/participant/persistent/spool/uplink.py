@@ -55,6 +55,8 @@ _SEGMENT_MAX_S, _YIELDING_SEGMENT_MAX_S = 10.0, 2.0
 """The longest pauses between paced segments. The kernel does not shorten one that has begun."""
 _BROKER_STALL_S = 3 * QUEUE_S
 """The background does not yield to records that have made no progress for this long."""
+_CAPPED_WAIT_S = 1.0
+"""Under a cap, the buckets divide the rate. A longer wait may be for a link that is slower."""
 _COMPRESSION_MAX = 100
 
 
@@ -329,16 +331,18 @@ class BackgroundClass(LargeClass):
         """See `LargeClass`."""
         super().__init__(silence_s)
         self._is_yielding = False
-        self._yielded_at = -math.inf
+        self._yielded_at = self._free_at = -math.inf
         self._yielding_per_s = math.inf
 
-    def yield_to(self, waiting: list[SizeClass], link_bytes_per_s: float, now: float) -> None:
-        """Start no record while these classes wait, and slow down the records in flight."""
-        self._is_yielding = bool(waiting)
-        if waiting:
+    def give_way(self, link_bytes_per_s: float, now: float, *, others_wait: bool) -> None:
+        """Start no record while ordinary classes wait, and slow down the records in flight."""
+        self._is_yielding = others_wait
+        if others_wait:
             self._yielded_at = now
-        # A class that waits with a full bucket has a link that is slower than the cap.
-        is_link_full = any(each.bucket is None or each.bucket.space < 1 for each in waiting)
+        else:
+            self._free_at = now
+        has_waited = now > self._free_at + _CAPPED_WAIT_S
+        is_link_full = others_wait and (self.bucket is None or has_waited)
         self._yielding_per_s = BACKGROUND_SHARE * link_bytes_per_s if is_link_full else math.inf
 
     def allowance(self, stream: Stream, size: int, now: float) -> int:
@@ -456,9 +460,9 @@ class Uplink:
         if self._cap is not None:
             overhead, has_request = usages[None].sent_bytes, bool(self._background.flights)
             self._cap.refill(now - since, overhead, has_background_request=has_request)
-        waiting = [each for each in self._ordinary if each.waits_for_link(since, now)]
+        others_wait = any(each.waits_for_link(since, now) for each in self._ordinary)
         rate = sum(each.transmitted.total(now) for each in self.classes) / QUEUE_S
-        self._background.yield_to(waiting, rate, now)
+        self._background.give_way(rate, now, others_wait=others_wait)
         paces = {each.marker: each.pace() for each in self.large}
         for marker, connection in marked_sockets(paces):
             connection.pace(paces[marker])
