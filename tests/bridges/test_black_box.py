@@ -212,6 +212,7 @@ def test_a_kill_during_a_slow_upload_neither_loses_nor_repeats_a_frame(stack, tm
         ("--keep=a --upload-on=b --after=nan", "nan is not a number"),
         ("--keep=a --upload-on=b --before=0 --after=0", "give the window a length"),
         ("--in=a --upload-kbit=100 --no-spool", "--no-spool cannot be combined"),
+        ("--keep=a*b", "each wildcard as a whole level"),
         ("--keep=a/b --exclude=a/#", "--exclude leaves out 'a/b'"),
     ],
 )

@@ -97,7 +97,7 @@ def _command(name: str, summary: str, example: str) -> click.Command:
             )
 
         gc.set_threshold(_YOUNG_OBJECTS)
-        run_bridge(joining, flow, create, translate)
+        run_bridge(joining, flow.with_kept_patterns(translate), create)
 
     return command
 

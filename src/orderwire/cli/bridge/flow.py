@@ -65,6 +65,16 @@ class Flow(msgspec.Struct, frozen=True, kw_only=True):
         except LocalProtocolError as error:
             raise click.BadParameter(str(error), param_hint="--kafka-topic") from None
 
+    def with_kept_patterns(self, translate: Callable[[str], str]) -> "Flow":
+        """Return a copy that has `--keep` and `--upload-on` in Orderwire's notation."""
+        try:
+            keep = Selection([*map(translate, self.keeping.keep)]).patterns
+            upload_on = Selection([*map(translate, self.keeping.upload_on)]).patterns
+        except LocalProtocolError as error:
+            raise click.BadParameter(str(error), param_hint="--keep or --upload-on") from None
+        keeping = msgspec.structs.replace(self.keeping, keep=keep, upload_on=upload_on)
+        return msgspec.structs.replace(self, keeping=keeping)
+
     def selections(self, translate: Callable[[str], str] = str) -> tuple[Selection, Selection]:
         """Return `--in` and `--out`. `translate` accepts the other system's notation.
 

@@ -214,4 +214,4 @@ def command(
         )
 
     gc.set_threshold(_YOUNG_OBJECTS)
-    run_bridge(joining, flow, create, pattern_of)
+    run_bridge(joining, flow.with_kept_patterns(pattern_of), create)

@@ -54,15 +54,10 @@ _NOT_MISSED = ("unclaimed", "unsent", "unconfirmed")
 _REJOINED = MembershipLostError, PersistenceError, TimeoutError, ConnectionError
 
 
-def run_bridge(
-    joining: Joining,
-    flow: Flow,
-    create: Callable[[], Adapter],
-    translate: Callable[[str], str] = str,
-) -> None:
+def run_bridge(joining: Joining, flow: Flow, create: Callable[[], Adapter]) -> None:
     """Run the adapter until Ctrl-C or SIGTERM, and exit with status 1 if any message was lost.
 
-    `translate` accepts the other system's notation for patterns.
+    `flow` must be the result of `Flow.with_kept_patterns` if it keeps topics.
     """
     if (flow.durability == "persistent" or flow.position) and not _has_log(joining):
         raise click.UsageError(
@@ -87,7 +82,7 @@ def run_bridge(
         with optional_imports():
             adapter = create()
             named = msgspec.structs.replace(joining, me=name)
-            bridge = _Bridge(kind, named, flow, adapter, stop, translate)
+            bridge = _Bridge(kind, named, flow, adapter, stop)
             _report_risks(bridge.report, joining, flow)
             _warn_of_download(adapter, flow)
             monitor = None
@@ -174,13 +169,7 @@ class _Bridge:
     """Joins again whenever the participant loses its membership or cannot read the log."""
 
     def __init__(
-        self,
-        kind: str,
-        joining: Joining,
-        flow: Flow,
-        adapter: Adapter,
-        stop: asyncio.Event,
-        translate: Callable[[str], str] = str,
+        self, kind: str, joining: Joining, flow: Flow, adapter: Adapter, stop: asyncio.Event
     ) -> None:
         self._joining = msgspec.structs.replace(joining, http=None)
         prefix = flow.prefix and f"{flow.prefix}/"
@@ -191,11 +180,11 @@ class _Bridge:
             flow.prefix,
             patterns,
             flow.kafka_topic or "",
-            kept=tuple(prefix + translate(each) for each in keeping.keep),
+            kept=tuple(prefix + each for each in keeping.keep),
             ring_bytes=keeping.ring_bytes,
             upload_bytes_per_s=keeping.upload_kbit and keeping.upload_kbit * 1_000 / 8,
         )
-        triggers = tuple(prefix + translate(each) for each in keeping.upload_on)
+        triggers = tuple(prefix + each for each in keeping.upload_on)
         self._triggers = Triggers(triggers, *keeping.window_ns)
         self._flow, self._adapter, self._stop = flow, adapter, stop
         self.report = adapter.report
