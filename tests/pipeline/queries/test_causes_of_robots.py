@@ -14,7 +14,7 @@ from orderwire.pipeline import Lake, TopicSource, causes, ingest_fleet
 from orderwire.pipeline.source.kafka_client import CLIENTS
 
 pytestmark = [pytest.mark.spark, pytest.mark.extended]
-HOPS = {"odom": 1, "cmd": 2, "touch": 2, "map": 3, "obstacles": 4, "scan": 5}
+HOPS = {"odom": 1, "cmd": 2, "touch": 3, "map": 3, "obstacles": 4, "scan": 5}
 
 
 @pytest.fixture(scope="module")
@@ -63,7 +63,7 @@ def test_all_has_every_true_cause_and_no_unrelated_topic(spark, robot):
         waiting += new
     assert {written[name]["run"] for name in true if name.startswith("scan")} == {1, 2}
     found = by_message(spark, lake, alarm, all=True)
-    assert {name.partition(":")[0] for name in true - found.keys()} == {traced_robot.UNRECORDED}
+    assert {name.partition(":")[0] for name in true - found.keys()} == {"contact", "force"}
     assert {(each.table, each.hops) for each in found.values()} == set(HOPS.items())
 
 
@@ -81,4 +81,5 @@ def test_the_chain_passes_the_loop_once_and_ends_at_the_restarted_sensor(spark, 
     [used] = written[names["map"]]["inputs"]  # the mapper has a backlog of 3
     assert int(names["obstacles"].split(":")[2]) >= int(used.split(":")[2]) + 3
     assert "fleet/r1/contact: upstream, but not recorded" in caplog.text
+    assert "fleet/r1/force: part of the window is still on the robot" in caplog.text
     assert "parameter_events" not in caplog.text

@@ -1,7 +1,7 @@
 """A robot of Cyclone DDS processes whose messages name the inputs that they used.
 
     lidar → scan → filter → obstacles → mapper → map → controller ⇄ base → odom → monitor → alarm
-    bumper → touch → debouncer → contact (not recorded) → monitor
+    bumper → touch → scale → force (kept) → debouncer → contact (not recorded) → monitor
     battery → voltage → charger → charge (unrelated, but in the processes of lidar and filter)
 
 As a program, it runs one of `PROCESSES`, and prints each message.
@@ -12,10 +12,11 @@ import subprocess
 import sys
 import time
 from collections import deque
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple
 
-UNRECORDED = "contact"
+UNRECORDED, KEPT = "contact", "force"
 
 
 class Role(NamedTuple):
@@ -38,7 +39,8 @@ PROCESSES = {
     "navigation": [
         Role("mapper", ("obstacles",), "map", backlog=3),
         Role("controller", ("map", "odom"), "cmd", 0.02),
-        Role("debouncer", ("touch",), UNRECORDED),
+        Role("scale", ("touch",), KEPT),
+        Role("debouncer", (KEPT,), UNRECORDED),
     ],
     "base": [Role("base", ("cmd",), "odom")],
     "safety": [Role("monitor", ("odom", UNRECORDED), "alarm", 0.11)],
@@ -73,7 +75,8 @@ def record(stack, folder, brokers, alarms, *options):
         )
 
     logged = "--in=**", f"--exclude={UNRECORDED}", "--durability=persistent", f"--brokers={brokers}"
-    bridge = Bridge(stack, folder, "ros2", *logged, f"--spool={folder / 'spool'}", *options)
+    stored = f"--spool={folder / 'spool'}", f"--keep={KEPT}", "--keep-mib=100"
+    bridge = Bridge(stack, folder, "ros2", *logged, *stored, *options)
     bridge.wait_for("connected to DDS")
     others = [start(name, 0) for name in PROCESSES if name != "sensors"]
     sensors = start("sensors", 1)
@@ -164,7 +167,10 @@ def _wait_for_bridge(writer):
     def is_bridge(handle):
         return "orderwirebridge" in repr(writer.get_matched_subscription_data(handle).qos)
 
-    while not any(map(is_bridge, writer.get_matched_subscriptions())):
+    while True:
+        with suppress(IndexError):  # if another reader matches during the call
+            if any(map(is_bridge, writer.get_matched_subscriptions())):
+                return
         time.sleep(0.02)
 
 

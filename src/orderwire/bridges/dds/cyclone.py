@@ -37,6 +37,7 @@ _SERDATA_OPS_AT, _FLAGS_AT, _REQUEST_KEY_HASH = 8, 20, 2
 _BLOCKING_NS = 1_000_000
 """A write blocks with the GIL held. Fast DDS also needs a value other than the default."""
 _READY_MAX = 1_024
+_MATCHED_MAX = 65_536
 _POLICIES = {
     2: "durability",
     3: "presentation",
@@ -167,6 +168,12 @@ class Node:
     def take_labelled(self, reader: int) -> list[Taken]:
         """Return a reader's samples with their sequence numbers."""
         return self.receiver.take(self._with_gil, reader)
+
+    def matched_writers(self, reader: int) -> list[int]:
+        """Return their handles. The package's method fails if another writer matches meanwhile."""
+        handles, size = (ctypes.c_uint64 * _MATCHED_MAX)(), ctypes.c_size_t(_MATCHED_MAX)
+        count = self._library.dds_get_matched_publications(reader, handles, size)
+        return handles[: max(0, count)]
 
     def participants(self) -> Iterator[tuple[str, str, list[bytes]]]:
         """Yield the GUID of each participant that has appeared, and a bridge's name and origins."""

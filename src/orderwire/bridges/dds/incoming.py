@@ -72,6 +72,7 @@ class Incoming:
         """The last checks. It takes two to find that a sample has expired."""
         self.has_found = False
         """Whether a selected topic has had a DDS writer or reader."""
+        self._kept_topics: set[str] = set()
         self._graph = NodeGraph(self._role, self._has_rows, report)
         self._ros_nodes = RosNodes(node, report)
         if inbound.persistent:
@@ -97,8 +98,8 @@ class Incoming:
         return TopicRole(self._inbound.full_name(name), name in self._topics) if name else None
 
     def _has_rows(self, writer: Profile) -> bool:
-        """Samples of an unknown type become dead letters."""
-        if not self._selected(writer.topic):
+        """Kept samples may stay on the robot, and those of an unknown type are dead letters."""
+        if not self._selected(writer.topic) or writer.topic in self._kept_topics:
             return False
         return bool(self._naming.schema(writer.type_name).schema_encoding)
 
@@ -148,6 +149,8 @@ class Incoming:
         self.has_found = True
         definition = self._naming.writer_type(profile.topic, profile.type_name, profile.type_hash)
         channel = self._channel(name, endpoint, definition.schema)
+        if channel.kept is not None:
+            self._kept_topics.add(profile.topic)
         via = b" ".join([*self._origins, participant_origin(endpoint.guid)])
         source = Source(name, endpoint, reader, definition, channel, via)
         source.instances = profile.keyed and profile.durable and not self._inbound.persistent
@@ -366,7 +369,7 @@ class Incoming:
                     self._forget(handle, source)
             elif source.check_at < now_s:
                 source.check_at, entity = math.inf, source.reader.entity
-                if handle not in (each % 2**64 for each in entity.get_matched_publications()):
+                if handle not in self._node.matched_writers(source.reader_id):
                     policy = policy_name(entity.get_requested_incompatible_qos_status())
                     self._report.mismatch(
                         f"incompatible QoS: cannot read a writer of "

@@ -25,6 +25,7 @@ _TEXTS = {
     "window, or check that it is published and ingested",
     "absent": "a recorded cause is before the window, or not in the lake",
     "gap": "the lake has a gap in the window, so a cause may be missing",
+    "kept": "part of the window is still on the robot; request it with `orderwire fleet fetch`",
     "too_deep": f"the search stops here, after {HOPS_MAX} hops",
 }
 

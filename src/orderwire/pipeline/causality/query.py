@@ -190,6 +190,6 @@ def _upstream_gaps(lake: Lake, findings: Findings, within_ns: int) -> GapReport:
         end_ns = effect.record_ns
         part = select(report, topics=topic, start_ns=end_ns - within_ns, end_ns=end_ns)
         relevant.update(part.gaps)
-        if any(gap.state != "duplicate" for gap in part.gaps):
-            findings.warn(topic, "gap")
+        for state in {gap.state for gap in part.gaps} - {"duplicate"}:
+            findings.warn(topic, "kept" if state == "kept" else "gap")
     return replace(report, gaps=tuple(gap for gap in report.gaps if gap in relevant))
