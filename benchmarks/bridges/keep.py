@@ -1,8 +1,9 @@
 """A bridge that keeps a camera in its ring, against a bare DDS reader that writes MCAP.
 
 Both receive the same reliable stream of 6 MB frames at 15 Hz, with the same Cyclone settings, and
-write it to ext4 on a loop device, whose writes count. The bare reader neither parses nor compresses
-a frame. Like the ring, it computes checksums, syncs, and deletes its oldest file at the size limit.
+write it to ext4 on a loop device, whose writes count. Its image is in memory, so that the speed of
+the host's disk does not matter. The bare reader does not parse, compress or checksum a frame. Like
+the ring, it syncs, and deletes its oldest file at the size limit.
 The measurement begins once that limit is reached. A run that loses a frame is an error.
 
 Needs root, iproute2 and mkfs.ext4:
@@ -109,9 +110,7 @@ def bare_reader(folder):
         Path(folder, f"{number - files_max}.mcap").unlink(missing_ok=True)
         with Path(folder, f"{number}.mcap").open("wb") as file:
             # Without chunks, the library copies a frame least often.
-            bag = Writer(
-                file, compression=CompressionType.NONE, use_chunking=False, enable_data_crcs=True
-            )
+            bag = Writer(file, compression=CompressionType.NONE, use_chunking=False)
             bag.start("ros2")
             channel = bag.register_channel("/camera", "cdr", 0)
             for _ in range(FILE_FRAMES):
@@ -131,7 +130,7 @@ def ask(child, question=""):
 def mount_card(stack, folder):
     image, card = folder / "image", folder / "card"
     options = "-qb4096", "-Elazy_itable_init=0"
-    subprocess.run([program("mkfs.ext4"), *options, image, "2G"], check=True, capture_output=True)
+    subprocess.run([program("mkfs.ext4"), *options, image, "1G"], check=True, capture_output=True)
     card.mkdir()
     subprocess.run(["mount", "-oloop", image, card], check=True)
     stack.callback(subprocess.run, ["umount", card])
@@ -169,7 +168,7 @@ def await_frames(received, count):
 
 def measure(start, frames):
     with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm")))
         os.environ["XDG_STATE_HOME"] = str(folder)
         card = mount_card(stack, folder)
         host = stack.enter_context(stack.enter_context(network(1))[0].entered())
@@ -212,7 +211,7 @@ def medians(runs):
 
 def main():
     parser = harness.arguments(__doc__, repeats=2)
-    parser.add_argument("--seconds", type=harness.at_least(2), default=18, help="length of a run")
+    parser.add_argument("--seconds", type=harness.at_least(2), default=15, help="length of a run")
     parser.add_argument("--role", nargs="+", help=argparse.SUPPRESS)
     given = parser.parse_args()
     if given.role:
