@@ -11,6 +11,7 @@ import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 from lake_harness import delta_spark
 from maven import connector_jars, delta_jars
+from py4j.protocol import Py4JError
 from pyspark.sql import SparkSession
 
 from orderwire.aio.launch.broker import BrokerProcess
@@ -71,6 +72,16 @@ def delta_sql(delta: SparkSession):
 def checkpoint(tmp_path: Path) -> str:
     """Where a streaming query of this test keeps its progress."""
     return str(tmp_path / "checkpoint")
+
+
+def pytest_exception_interact(node: pytest.Item | pytest.Collector) -> None:
+    """Reconnect to the JVM. After a timeout, each call would get the previous call's response."""
+    if spark := (getattr(node, "funcargs", None) or {}).get("spark"):
+        if connection := spark.sparkContext._gateway._gateway_client.get_thread_connection():
+            connection.close()
+        with contextlib.suppress(Py4JError, OSError):  # the JVM may have ended
+            spark.sparkContext.cancelAllJobs()
+            spark._jvm.SparkSession.setActiveSession(spark._jsparkSession)
 
 
 @pytest.fixture(autouse=True)

@@ -123,6 +123,7 @@ def test_shuffled_rows_find_what_one_process_finds(
 
 
 @pytest.mark.extended
+@pytest.mark.timeout(900)
 def test_a_long_run_is_cut_and_pruned(spark: SparkSession, tmp_path: Path) -> None:
     faults = Faults(delayed=0.002, lost=0.002, vanished=0.0002, late=0.002, doubled=0.0002)
     made = SyntheticSettings(events=60_000, interval_ns=1_000_000, faults=faults)

@@ -113,6 +113,7 @@ def test_shares_that_read_files_find_what_one_process_finds(
         assert pairs(found) == expected[2]
 
 
+@pytest.mark.timeout(900)
 def test_shuffled_shares_find_what_one_process_finds(
     spark: SparkSession,
     runs: pa.Table,

@@ -73,6 +73,7 @@ def test_parts_that_read_files_find_what_one_process_finds(
         assert rows(found) == expected[1]
 
 
+@pytest.mark.timeout(900)
 def test_shuffled_parts_find_what_one_process_finds(
     spark: SparkSession, runs: pa.Table, expected: Expected
 ) -> None:

@@ -16,7 +16,7 @@ PRODUCERS = 6
 def test_every_producer_commits_during_the_cut(tmp_path, pair):
     with network(4) as (*hosts, client), client.entered(), ThreadPoolExecutor(PRODUCERS) as pool:
         names = ",".join(host.address for host in hosts)
-        command = "-m", "orderwire", "up", "--hosts", names, "--insecure"
+        command = "-m", "orderwire", "up", "--hosts", names, "--insecure", "--no-web"
         servers = [host.python(*command, "--data", tmp_path / host.address) for host in hosts]
         try:
             (address,) = {each.stdout.readline().strip().partition("=")[2] for each in servers}
