@@ -4,7 +4,7 @@ import json
 from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, TypeAlias
 
 import click
 from msgspec.structs import replace
@@ -20,9 +20,6 @@ from orderwire.incidents.coverage import beyond_account
 from orderwire.kernel import OrderwireError
 from orderwire.pipeline.lake import Lake
 from orderwire.report.causes import causes_page
-
-if TYPE_CHECKING:
-    from pyspark.sql import DataFrame
 
 CAUSES_MAX = 200_000
 PREVIEW_LENGTH = 100
@@ -144,7 +141,8 @@ def _lake_with(location: str, table: str) -> Lake:
     return lake
 
 
-def _items(rows: "DataFrame") -> list[_Item]:
+def _items(rows: Any) -> list[_Item]:
+    """Collect a DataFrame of effects or causes."""
     from orderwire.pipeline.queries.results import json_rows
 
     items: list[_Item] = []
