@@ -19,6 +19,7 @@ ROOT = Path(__file__).parents[2]
 _BLOCK = re.compile(
     r'^```(\w+)(?: title="([^"]+)")?\n(.*?)^```\n(?:\n```text\n(.*?)^```\n)?', re.M | re.S
 )
+_FENCED = re.compile(r"^```.*?^```$", re.M | re.S)
 _FINISHED = "snippet finished with status "
 
 
@@ -31,6 +32,16 @@ class Snippet(NamedTuple):
 
 def snippets(page: str) -> list[Snippet]:
     return [Snippet(*found) for found in _BLOCK.findall(page)]
+
+
+def section(page: str, heading: str) -> str:
+    """Return the text under a heading, with its subsections. `page` is relative to the checkout."""
+    text = (ROOT / page).read_text(encoding="utf-8")
+    prose = _FENCED.sub(lambda block: " " * len(block[0]), text)  # comments look like headings
+    start = re.search(rf"^(#+) {re.escape(heading)}\n", prose, re.M)
+    assert start, f"{page} has no heading {heading!r}"
+    end = re.compile(rf"^#{{1,{len(start[1])}}} ", re.M).search(prose, start.end())
+    return text[start.end() : end.start() if end else None]
 
 
 def run_in_shell(blocks: Sequence[Snippet], folder: Path) -> None:
