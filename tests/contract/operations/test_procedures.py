@@ -16,6 +16,7 @@ from broker_harness.monitoring import TIMEOUT_S, Scrape, free_address, get, unti
 from certificates import Authority
 from click.testing import CliRunner
 from confluent_kafka import Consumer, Producer, TopicPartition, admin
+from process_harness.systemd_unit import TEMPLATE
 from snippets import ROOT, snippets
 
 from orderwire.aio.child_process import reap, spawn
@@ -171,7 +172,7 @@ class Host:
         return re.sub(pattern, lambda found: self._replaced[found[0]], text)
 
     def start(self):
-        (line,) = re.findall("ExecStart=(.*)", documented("deployment.md", "[Unit]"))
+        (line,) = re.findall("ExecStart=(.*)", TEMPLATE.read_text())
         command = [sys.executable, "-m", *self.local(line.replace("%i", "broker")).split()]
         self.process = spawn(command, self.root / "journal")
         self._stack.callback(reap, self.process)
@@ -200,7 +201,7 @@ def stop(hosts):
 
 
 def test_the_systemd_unit_is_valid(tmp_path):
-    unit = documented("deployment.md", "[Unit]")
+    unit = TEMPLATE.read_text()
     path = tmp_path / "orderwire@broker.service"
     path.write_text(unit.replace("/opt/orderwire/bin", str(Path(sys.executable).parent)))
     done = subprocess.run(["systemd-analyze", "verify", path], capture_output=True, text=True)

@@ -1,4 +1,4 @@
-"""Runs the command of the manual's systemd unit under its restrictions. Needs root."""
+"""Runs the command of the example systemd unit under its restrictions. Needs root."""
 
 import configparser
 import os
@@ -7,8 +7,9 @@ import sys
 from pathlib import Path
 
 from bridge_harness.processes import program
-from snippets import ROOT, snippets
+from snippets import ROOT
 
+TEMPLATE = ROOT / "examples/systemd/orderwire@.service"
 STOP_S = 90
 SANDBOX = """
 mount --bind "$STATE_DIRECTORY" "$STATE_DIRECTORY"
@@ -32,10 +33,8 @@ class Unit:
     """`orderwire@NAME`, whose file is `folder/NAME.toml`."""
 
     def __init__(self, stack, folder, name):
-        blocks = snippets((ROOT / "docs/operating/deployment.md").read_text())
-        template = next(each.code for each in blocks if "[Unit]" in each.code)
         unit = configparser.ConfigParser(interpolation=None)
-        unit.read_string(relocated(template.replace("%i", name), folder))
+        unit.read_string(relocated(TEMPLATE.read_text().replace("%i", name), folder))
         self.state = folder / unit["Service"]["StateDirectory"]
         self.journal = folder / f"{name}.journal"
         private = folder / f"{name}-tmp"
