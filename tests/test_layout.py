@@ -88,6 +88,16 @@ with sync.Participant("a") as participant:
     assert output.split() == ["False", "True"]
 
 
+def test_the_baselines_do_not_load_the_catalog_even_dynamically() -> None:
+    program = """
+import sys
+import orderwire.research.baselines.causal.catalog
+
+print("orderwire.ordering.catalog" in sys.modules)
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], text=True).strip() == "False"
+
+
 def test_a_program_can_add_an_algorithm_to_the_catalog(monkeypatch):
     monkeypatch.setitem(ALGORITHMS, "own", ALGORITHMS["fifo"])
     assert algorithm("own") is algorithm("fifo")

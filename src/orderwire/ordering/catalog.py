@@ -1,12 +1,14 @@
-"""The ordering algorithms by name."""
+"""The ordering algorithms by name.
+
+A topic may name one of the research package's baselines, so this module imports them when a program
+first looks one up. The baselines must not import this module, and an import contract checks that.
+"""
 
 from collections import ChainMap
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
-from importlib import import_module
-from typing import Any
+from collections.abc import Iterator, Mapping
 
-from orderwire.kernel import LocalProtocolError, ProcessId
+from orderwire.kernel import LocalProtocolError
+from orderwire.ordering.algorithm import Algorithm
 from orderwire.ordering.bounded_jang import BoundedJang
 from orderwire.ordering.bounded_jang_codec import BoundedJangCodec
 from orderwire.ordering.bounded_jang_codec import printed_bytes as bounded_printed_bytes
@@ -14,49 +16,10 @@ from orderwire.ordering.fifo import Fifo, FifoCodec
 from orderwire.ordering.jang_delta import JangDelta
 from orderwire.ordering.jang_delta_codec import JangDeltaCodec
 from orderwire.ordering.jang_delta_codec import printed_bytes as jang_printed_bytes
-from orderwire.ordering.pdu import Codec, Ordering
 from orderwire.ordering.settings import OrderingSettings
 from orderwire.ordering.unordered import Unordered, UnorderedCodec
 
 __all__ = ["ALGORITHMS", "Algorithm", "OrderingSettings", "algorithm"]
-
-
-def _nothing_printed(pdu: Any, settings: OrderingSettings) -> int:
-    """Return 0, for algorithms without control information."""
-    return 0
-
-
-@dataclass(frozen=True, kw_only=True)
-class Algorithm:
-    """One entry of the catalog."""
-
-    name: str
-    summary: str
-    create: Callable[[ProcessId, OrderingSettings], Ordering[Any]]
-    codec: Callable[[ProcessId, OrderingSettings], Codec[Any]]
-    printed_bytes: Callable[[Any, OrderingSettings], int] = _nothing_printed
-    """Size of a PDU's control information in the papers' layout of 4-byte integers, in bytes.
-
-    The common header (sender, timestamp, destinations), is not counted.
-    """
-    expectation: str | None = None
-    """Which expectation of the causal test vectors it must meet, e.g. "exact".
-
-    A bounded family, e.g. "maxcb-paper", covers every bound: "maxcb-paper:3" is met with
-    `max_cb=3`.
-    """
-    own_lifetimes: bool = False
-    """Whether a message may have a lifetime of its own, shorter than the domain's."""
-    needs_lifetime: bool = False
-    """Whether, without Δ, it can wait indefinitely for messages addressed to other members."""
-    delivers_at_deadline: bool = False
-    """Whether messages wait until the last instant at which they may be delivered."""
-    max_cb: bool = False
-    """Whether `OrderingSettings.max_cb` bounds its tags."""
-    bursts: bool = False
-    """Whether participants send consecutive writes as one `Burst`."""
-    twin: bool = False
-    """Whether this is a slow reference implementation, which tests compare with the fast one."""
 
 
 _BUILT_IN: Mapping[str, Algorithm] = {
@@ -119,9 +82,9 @@ class _Baselines(Mapping[str, Algorithm]):
     def __getitem__(self, name: str) -> Algorithm:
         if name not in _BASELINE_NAMES:
             raise KeyError(name)
-        module = import_module("orderwire.research.baselines.causal.catalog")
-        entry: Algorithm = module.BASELINES[name]
-        return entry
+        from orderwire.research.baselines.causal.catalog import BASELINES
+
+        return BASELINES[name]
 
     def __iter__(self) -> Iterator[str]:
         return iter(_BASELINE_NAMES)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Protocol, cast, runtime_checkable
 
 from orderwire.kernel import Effects, Indicate, Instant, ProcessId, probe
-from orderwire.ordering.catalog import Algorithm
+from orderwire.ordering.algorithm import Algorithm
 from orderwire.ordering.causal_node import CausalPdu, Wait
 from orderwire.ordering.pdu import (
     Bursting,

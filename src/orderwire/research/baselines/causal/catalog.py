@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from orderwire.ordering.catalog import Algorithm
+from orderwire.ordering.algorithm import Algorithm
 from orderwire.ordering.jang_delta_codec import JangDeltaCodec
 from orderwire.ordering.jang_delta_codec import printed_bytes as jang_printed_bytes
 from orderwire.research.baselines.causal.adelstein_singhal import (
