@@ -1,4 +1,4 @@
-"""The Spark guide's examples print what the guide shows."""
+"""The examples of the Spark guide and the lake guide print what the guides show."""
 
 import pytest
 from lake_harness.frames import active
@@ -11,11 +11,11 @@ from orderwire.aio.launch.broker import BrokerProcess
 pytestmark = [pytest.mark.extended, pytest.mark.spark]
 
 FRAME_BLOCKS = 3
-"""The two jobs with typed rows, and the commands that write their records."""
+"""The commands that write the first records, and the two jobs that read them as typed rows."""
 
 
-def guide(servers, tmp_path):
-    page = (ROOT / "docs/guides/spark.md").read_text(encoding="utf-8")
+def guide(name, servers, tmp_path):
+    page = (ROOT / f"docs/guides/{name}.md").read_text(encoding="utf-8")
     for port, address in free_members("7401", "7402").items():
         page = page.replace(f"127.0.0.1:{port}", address)
     page = page.replace('"checkpoints/', f'"{tmp_path}/')  # the JVM has another working directory
@@ -27,7 +27,7 @@ def test_the_first_example_streams_into_a_delta_catalog_table(delta, tmp_path, c
     delta.conf.set("spark.sql.sources.default", "delta")
     try:  # with its own broker, because other tests use plant/# too
         with BrokerProcess.start(tmp_path / "data") as broker, active(delta):
-            *jobs, commands = guide(broker.address, tmp_path)[:FRAME_BLOCKS]
+            commands, *jobs = guide("spark", broker.address, tmp_path)[:FRAME_BLOCKS]
             assert [job.file for job in jobs] == ["readings.py", "misfits.py"]
             run([commands, *jobs], tmp_path, capsys)
         assert delta.sql("describe detail plant.readings").first().format == "delta"
@@ -38,7 +38,7 @@ def test_the_first_example_streams_into_a_delta_catalog_table(delta, tmp_path, c
 
 @pytest.mark.usefixtures("spark")  # the job's getOrCreate() returns the shared session
 def test_examples_read_and_ingest_the_topic(servers, tmp_path, capsys, monkeypatch):
-    blocks = guide(servers, tmp_path)[FRAME_BLOCKS:]
+    blocks = guide("spark", servers, tmp_path)[FRAME_BLOCKS:] + guide("lake", servers, tmp_path)
     assert {"totals.py", "large.py", "alarm.py"} <= {block.file for block in blocks}
     monkeypatch.chdir(tmp_path)
     run(blocks, tmp_path, capsys)

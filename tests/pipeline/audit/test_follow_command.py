@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
 from loopback import free_members
-from snippets import ROOT, Snippet, run_in_shell, snippets
+from snippets import Snippet, run_in_shell, section, snippets
 
 from orderwire.cli.main import main
 from orderwire.pipeline import DataLossError, TopicChangedError, follow_audit
@@ -32,7 +32,7 @@ def produce(servers, topic, *values):
 
 
 def test_the_guide_prints_what_it_shows_and_agrees_with_the_batch_audit(servers, tmp_path):
-    page = (ROOT / "docs/guides/streaming-audit.md").read_text(encoding="utf-8")
+    page = section("docs/guides/audit.md", "Audit a running system")
     blocks = snippets(page.replace("127.0.0.1:9092", servers))
     run_in_shell([Snippet("sh", "", ". .venv/bin/activate\n", ""), *blocks], tmp_path)
     source = f"orderwire.trace@{servers}"

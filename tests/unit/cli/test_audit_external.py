@@ -14,7 +14,7 @@ import pyarrow.parquet as pq
 import pytest
 from click.testing import CliRunner
 from deltalake import DeltaTable, write_deltalake
-from snippets import ROOT, run_in_shell, snippets
+from snippets import ROOT, Snippet, run_in_shell, section, snippets
 
 from orderwire.cli.main import main
 from orderwire.research.generators.group_synthetic import GroupTraceSettings, synthetic_group
@@ -304,8 +304,8 @@ def test_report_of_a_trace_that_lost_its_metadata(total):
 
 @pytest.mark.extended
 def test_guide_works_as_written(tmp_path):
-    page = (ROOT / "docs/guides/other-systems.md").read_text(encoding="utf-8")
-    run_in_shell(snippets(page), tmp_path)
+    blocks = snippets(section("docs/guides/audit.md", "Audit another system"))
+    run_in_shell([Snippet("sh", "", ". .venv/bin/activate\n", ""), *blocks], tmp_path)
     assert "order-007</text>" in Path("shop.html").read_text(encoding="utf-8")
 
 
