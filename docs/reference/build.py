@@ -1,13 +1,16 @@
 """Write the generated parts of the reference pages. With `--check`, only report outdated ones."""
 
 import ast
+import copy
 import importlib
 import inspect
 import re
 import sys
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, pairwise
 from pathlib import Path
+from typing import NamedTuple
 
 import click
 
@@ -19,9 +22,13 @@ from orderwire.broker.requests.admin.entries import static_entries
 from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.wire.apis import API_BY_KEY
 from orderwire.cli.main import COMMANDS, GROUPS, module_of
+from orderwire.cli.shell.help import HELP_ALL, OWN, SectionedCommand, full_help
 
 FOLDER = Path(__file__).parent
 REGION = re.compile(r"(<!-- generated: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
+HELP_COLUMNS = 100
+SHARED_COMMANDS_MIN = 3
+"""An option that this many commands describe in the same words is listed only once."""
 UNSUPPORTED_APIS = {
     "Delegation tokens; use SCRAM users": (38, 39, 40, 41),
     "KRaft quorum and feature versions; ZooKeeper holds the metadata": (55, 57, 80, 81),
@@ -39,13 +46,63 @@ def _table(header: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
     )
 
 
-def _help(command: click.Command, name: str) -> Iterator[str]:
-    context = click.Context(command, info_name=name, terminal_width=100)
-    yield f"{'#' * (name.count(' ') + 1)} {name}\n\n```text\n{command.get_help(context)}\n```"
+class _Option(NamedTuple):
+    """An option as a command's help shows it."""
+
+    section: str
+    flag: str
+    row: tuple[str, str]
+
+
+def _contexts(command: click.Command, name: str) -> Iterator[click.Context]:
+    yield click.Context(command, info_name=name)
     if isinstance(command, click.Group):
-        for child in command.list_commands(context):
-            if (found := command.get_command(context, child)) and not found.hidden:
-                yield from _help(found, f"{name} {child}")
+        for word, subcommand in sorted(command.commands.items()):
+            if not subcommand.hidden:
+                yield from _contexts(subcommand, f"{name} {word}")
+
+
+def _titled_options(context: click.Context) -> Iterator[_Option]:
+    """Yield the visible options outside the command's own section."""
+    if isinstance(context.command, SectionedCommand):
+        for section, options in context.command.options_by_title(context).items():
+            for option in options:
+                if section != OWN and (row := option.get_help_record(context)):
+                    yield _Option(section, option.opts[0], row)
+
+
+def _shared_options(contexts: Iterable[click.Context]) -> dict[str, list[_Option]]:
+    """Return the options to list once, by section. A flag has only its most common description."""
+    uses = Counter(option for context in contexts for option in _titled_options(context))
+    usual: dict[tuple[str, str], _Option] = {}
+    for option, count in uses.most_common():
+        if count >= SHARED_COMMANDS_MIN:
+            usual.setdefault((option.section, option.flag), option)
+    sections = defaultdict(list)
+    for option in uses:
+        if option in usual.values():
+            sections[option.section].append(option)
+    return dict(sorted(sections.items(), key=lambda item: (item[0].startswith("Expert"), item[0])))
+
+
+def _help(context: click.Context, shared: dict[str, list[_Option]]) -> str:
+    """Return a command's full help, with links in place of its shared options."""
+    present = set(_titled_options(context))
+    omitted, links = {HELP_ALL}, []
+    for section, options in shared.items():
+        if flags := [option.flag for option in options if option in present]:
+            omitted.update(flags)
+            anchor = re.sub(r"\W+", "-", section.lower())
+            which = "All" if len(flags) == len(options) else ", ".join(map(_code, flags))
+            links.append((f"[{section}](#{anchor})", which))
+    command, name = copy.copy(context.command), context.command_path
+    command.params = [each for each in command.params if each.opts[0] not in omitted]
+    command.add_help_option = False
+    text = full_help(click.Context(command, info_name=name, terminal_width=HELP_COLUMNS))
+    parts = [f"{'#' * (name.count(' ') + 1)} {name}", f"```text\n{text}\n```"]
+    if links:
+        parts.append(_table(("Shared options", "This command takes"), links))
+    return "\n\n".join(parts)
 
 
 def _commands() -> str:
@@ -53,8 +110,17 @@ def _commands() -> str:
     for title, names in GROUPS.items():
         rows = [(f"[`{name}`](#orderwire-{name})", COMMANDS[name]) for name in names]
         parts.append(_table((title, "Purpose"), rows))
+    contexts: list[click.Context] = []
     for name in chain.from_iterable(GROUPS.values()):
-        parts += _help(importlib.import_module(module_of(name)).command, f"orderwire {name}")
+        contexts += _contexts(importlib.import_module(module_of(name)).command, f"orderwire {name}")
+    shared = _shared_options(contexts)
+    parts += [_help(context, shared) for context in contexts]
+    parts.append("## Shared options")
+    parts.append(f"Every command takes `--help` for its common options, and `{HELP_ALL}` for all.")
+    for section, options in shared.items():
+        formatter = click.HelpFormatter(width=HELP_COLUMNS)
+        formatter.write_dl([option.row for option in options])
+        parts.append(f"### {section}\n\n```text\n{formatter.getvalue()}```")
     return "\n\n".join(parts)
 
 

@@ -163,7 +163,7 @@ def test_every_algorithm_can_be_chosen(name: str) -> None:
     [order] = seen
     assert order.algorithm == (DeltaCausal.conference().algorithm if "causal" in name else name)
     assert order.lifetime_ns == 300_000_000
-    shown = CliRunner().invoke(main, ["participant", "--help"]).output
+    shown = CliRunner().invoke(main, ["participant", "--help-all"]).output
     assert f"{name}|" in "".join(shown.split()).replace("]", "|")
 
 

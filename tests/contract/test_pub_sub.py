@@ -89,7 +89,7 @@ def test_pub_takes_the_names_of_ros_2_and_mqtt(given, name):
 
 @pytest.mark.parametrize("command", ["pub", "sub"])
 def test_help_lists_everyday_options_first(command):
-    text = CliRunner().invoke(main, [command, "--help"]).stdout
+    text = CliRunner().invoke(main, [command, "--help-all"]).stdout
     options = ["  --json", "  --order", "  --address", "  --zookeeper", "  --gateway"]
     assert sorted(options, key=text.index) == options
 

@@ -9,6 +9,7 @@ import click
 from orderwire._compiled import why_interpreted
 from orderwire.cli.options.paths import require_local_paths
 from orderwire.cli.output import printable
+from orderwire.cli.shell.help import HELP_ALL, add_help_forms, help_all_option, shows_all
 from orderwire.kernel.extras import advice, release
 from orderwire.kernel.systems import require_posix
 
@@ -52,7 +53,9 @@ GROUPS: Mapping[str, tuple[str, ...]] = {
     "Run single services": ("broker", "bootstrap", "channel", "zookeeper"),
     "Test and research": ("chaos", "sim", "vectors", "lab"),
 }
-"""The sections of --help and of the reference. They follow a message from a device to a table."""
+"""The sections of --help-all and of the reference. They follow a message from device to table."""
+_COMMON = "demo up doctor bridge pub sub topic record replay ingest lake audit web fleet certs"
+"""The commands that --help describes. It only names the others."""
 EXTRA_OF: Mapping[str, str] = {
     **dict.fromkeys(("broker", "fleet", "log", "position", "topic", "up"), "broker"),
     **dict.fromkeys(("audit", "count", "ingest", "lake", "metrics"), "spark"),
@@ -87,6 +90,7 @@ class _LazyGroup(click.Group):
         command = module.command
         assert isinstance(command, click.Command)
         require_local_paths(command)
+        add_help_forms(command, cmd_name)
         return command
 
     def resolve_command(
@@ -105,7 +109,7 @@ class _LazyGroup(click.Group):
             message = advice(error, EXTRA_OF.get(self.loading))
             if message is None:
                 raise
-            if "--help" not in ctx.meta[_WORDS]:
+            if {"--help", HELP_ALL}.isdisjoint(ctx.meta[_WORDS]):
                 raise click.ClickException(message) from None
         from orderwire.cli.options.bare_help import help_without_extras
 
@@ -114,10 +118,24 @@ class _LazyGroup(click.Group):
         raise click.exceptions.Exit
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        if not shows_all(ctx):
+            common = _COMMON.split()
+            with formatter.section("Common commands"):
+                formatter.write_dl([(name, COMMANDS[name]) for name in common])
+            with formatter.section("Other commands"):
+                formatter.write_text(", ".join(name for name in COMMANDS if name not in common))
+            return
         width = max(map(len, COMMANDS))
         for title, names in GROUPS.items():
             with formatter.section(title):
                 formatter.write_dl([(name.ljust(width), COMMANDS[name]) for name in names])
+
+    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        if shows_all(ctx):
+            super().format_epilog(ctx, formatter)
+        else:
+            formatter.write_paragraph()
+            formatter.write_text(f"Use {HELP_ALL} for a description of every command.")
 
 
 def _print_version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
@@ -142,6 +160,7 @@ def _print_version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None
     callback=_print_version,
     help="Show the version and exit.",
 )
+@help_all_option
 def main() -> None:
     """Orderwire: ordered messaging from device to Spark table.
 

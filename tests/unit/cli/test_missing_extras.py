@@ -30,7 +30,7 @@ HELP = """
 import json, sys
 from click.testing import CliRunner
 from orderwire.cli.main import main
-results = [CliRunner().invoke(main, [*path, "--help"]) for path in json.load(sys.stdin)]
+results = [CliRunner().invoke(main, words) for words in json.load(sys.stdin)]
 print(json.dumps([each.stdout if each.exit_code == 0 else repr(each) for each in results]))
 """
 
@@ -62,9 +62,9 @@ def paths(command, path=()):
 
 
 def test_the_help_of_every_command_needs_no_extra(install):
-    asked = list(paths(main))
-    assert len(asked) > len(COMMANDS)
-    full = [CliRunner().invoke(main, [*path, "--help"]).stdout for path in asked]
+    asked = [(*path, flag) for path in paths(main) for flag in ("--help", "--help-all")]
+    assert len(asked) > 2 * len(COMMANDS)
+    full = [CliRunner().invoke(main, words).stdout for words in asked]
     install()
     done = python("-c", HELP, stdin=json.dumps(asked))
     assert dict(zip(asked, json.loads(done.stdout), strict=True)) == dict(

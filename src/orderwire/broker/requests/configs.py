@@ -299,7 +299,7 @@ def _alter_broker(
         if key not in BROKER_KEYS:
             message = (
                 f"{key[:200]} cannot be changed while the broker runs; only topic defaults and"
-                " replication throttles can (see `orderwire broker --help` for other options)"
+                " replication throttles can (see `orderwire broker --help-all` for other options)"
             )
             return Refusal(ErrorCode.INVALID_REQUEST, message)
     if not broker.upgraded:

@@ -14,6 +14,7 @@ from unittest.mock import MagicMock
 
 import click
 
+from orderwire.cli.shell.help import HELP_ALL, full_help
 from orderwire.kernel.extras import EXTRAS
 
 
@@ -49,6 +50,6 @@ def help_without_extras(context: click.Context, words: Sequence[str]) -> str:
             if found is None:
                 break
             context = click.Context(found, context, word, **found.context_settings)
-        return context.get_help()
+        return full_help(context) if HELP_ALL in words else context.get_help()
     finally:
         sys.meta_path.remove(finder)

@@ -128,7 +128,7 @@ def read_config(
     values: dict[str, Any] = {}
     for written, value in table.items():
         if (key := keys.get(f"--{written.replace('_', '-')}")) is None:
-            hint = "keys are the long options of --help, at the top level of the file"
+            hint = "keys are the long options of --help-all, at the top level of the file"
             raise click.UsageError(f"{path}: {unknown_key(written, options, hint)}")
         if key in values:
             raise click.UsageError(f"{path}: key {key!r} is set twice; remove one")

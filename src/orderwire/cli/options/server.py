@@ -93,7 +93,7 @@ class _ServerCommand(ConfiguredCommand):
         known = {name for option in self.params for name in option.envvar or ()}
         for name in sorted(os.environ.keys() - known):
             if name.startswith(self._prefix):
-                progress(f"warning: {name} is ignored, because it names no option; see --help")
+                progress(f"warning: {name} is ignored, because it names no option; see --help-all")
         settings = ctx.meta[_SETTINGS]
         with _logging_at(settings["log_level"]):
             if settings["http"] is not None:
