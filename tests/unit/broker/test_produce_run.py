@@ -12,9 +12,15 @@ from orderwire.broker.flush import Flush
 from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.metadata.topics import TopicSettings
 from orderwire.broker.replies import Client, Outcome, Reply
+from orderwire.broker.requests.produce_admission import fast_path_partition
 from orderwire.broker.requests.produce_run import Run, produce_run
 from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.wire.apis import API_BY_KEY, ApiKey
+from orderwire.broker.wire.generated.create_topics import (
+    CreatableTopic,
+    CreatableTopicConfig,
+    CreateTopicsRequest,
+)
 from orderwire.broker.wire.generated.produce import (
     PartitionProduceData,
     ProduceRequest,
@@ -200,6 +206,27 @@ def test_a_full_disk_is_told_to_every_client_that_it_meets() -> None:
         twin.log.disk.room_bytes = 0
     assert together.serve(frames) == alone.serve(frames)
     assert together.stored() == alone.stored()
+
+
+def test_the_fast_paths_admit_only_an_existing_partition_without_special_rules() -> None:
+    node = Node(FAST)
+    topic_id = node.create("t", 1)
+    for name, config in (
+        ("stamped", CreatableTopicConfig("message.timestamp.type", "LogAppendTime")),
+        ("compressed", CreatableTopicConfig("compression.type", "gzip")),
+    ):
+        request = CreateTopicsRequest([CreatableTopic(name, 1, 1, configs=[config])])
+        assert node.ask(ApiKey.CREATE_TOPICS, 7, request).topics[0].error_code == 0
+
+    def admits(version: int, topic: bytes, index: int = 0) -> bool:
+        return fast_path_partition(node.broker, CLIENT, version, topic, index) is not None
+
+    assert admits(OLDEST, b"t")
+    assert admits(NEWEST, topic_id)
+    assert not admits(OLDEST, b"t", index=1)
+    assert not admits(NEWEST, bytes(16))
+    for name in (b"absent", b"\xff", b"stamped", b"compressed"):
+        assert not admits(OLDEST, name)
 
 
 def test_a_topic_that_is_gone_ends_the_run() -> None:

@@ -12,13 +12,12 @@ from orderwire.broker.requests.changes import made_by_itself
 from orderwire.broker.requests.permission import (
     FORBIDDEN,
     Operation,
-    ResourceType,
-    may,
     may_create,
     may_topic,
     may_transaction,
     unseen_topic,
 )
+from orderwire.broker.requests.produce_admission import fast_path_partition
 from orderwire.broker.requests.produce_waiting import (
     ProduceWaiting,
     SingleWaiting,
@@ -211,28 +210,13 @@ def produce_single(
     if found is None:
         return None
     acks, timeout_ms, named, index, records = found
+    if not records or acks not in ACKS_WITH_REPLY:
+        return None
+    if broker.guard is not None and is_transactional(records):
+        return None
     topic = bytes(named)
-    if version >= BY_ID_FROM:
-        by_id = broker.topics.by_id(topic)
-        if by_id is None:
-            return None
-        name = by_id.name
-    else:
-        try:
-            name = topic.decode()
-        except UnicodeDecodeError:
-            return None
-    partition = broker.partition(name, index)
-    if partition is None or not records or acks not in ACKS_WITH_REPLY or name in INTERNAL_TOPICS:
-        return None
-    if (config := partition.log.config).log_append_time or config.compression is not None:
-        return None
-    if partition.replica is not None and not partition.replica.takes_produce:
-        return None  # the general path can hold it until the replica is ready
-    if broker.guard is not None and (
-        is_transactional(records)
-        or not may(broker, client, Operation.WRITE, ResourceType.TOPIC, name)
-    ):
+    partition = fast_path_partition(broker, client, version, topic, index)
+    if partition is None:
         return None
     if partition.replica is not None:
         waiting = SingleWaiting(broker, token, version, correlation_id, topic, partition)

@@ -5,10 +5,9 @@ from crc32c import crc32c
 
 from orderwire.broker.log import Admitted, Batch, ProducerBatch, Refused, Sequenced, StorageError
 from orderwire.broker.log.validation import Validator, set_max_timestamp
-from orderwire.broker.metadata.cluster import INTERNAL_TOPICS
 from orderwire.broker.partitions import LEADER_EPOCH, Partition
 from orderwire.broker.replies import Client, Reply
-from orderwire.broker.requests.permission import Operation, ResourceType, may
+from orderwire.broker.requests.produce_admission import fast_path_partition
 from orderwire.broker.requests.produce_waiting import RunWaiting, answer_by
 from orderwire.broker.state import BrokerState
 from orderwire.broker.wire.batch import (
@@ -21,7 +20,7 @@ from orderwire.broker.wire.batch import (
     TRANSACTIONAL,
 )
 from orderwire.broker.wire.produce_run import ProduceShape
-from orderwire.broker.wire.single_produce import BY_ID_FROM, NO_TAGS
+from orderwire.broker.wire.single_produce import NO_TAGS
 from orderwire.kernel import NS_PER_MS, Instant
 
 _FRAME_OVERHEAD = 4
@@ -60,21 +59,10 @@ def produce_run(
 
     Returns None if no request was served.
     """
-    partition = _partition(broker, shape)
-    if partition is None or not may(
-        broker, client, Operation.WRITE, ResourceType.TOPIC, partition.topic
-    ):
-        return None
-    config = partition.log.config
-    if (
-        partition.topic in INTERNAL_TOPICS
-        or config.log_append_time
-        or config.compression is not None
-    ):
+    partition = fast_path_partition(broker, client, shape.version, shape.topic, shape.index)
+    if partition is None:
         return None
     if partition.replica is not None:
-        if not partition.replica.takes_produce:
-            return None
         count_max = min(requests_max, partition.log.config.batches_per_append_max)
         found = _matching_requests(shape, data, at, count_max, request_bytes_max)
         return _ask_replica(broker, shape, partition, found, client, token, now)
@@ -275,11 +263,3 @@ def _ask_replica(
         waiting.parked = True
         broker.parked.park(waiting, answer_by(broker, shape.timeout_ms, now))
     return Run(waiting.done, len(found.asked), found.end)
-
-
-def _partition(broker: BrokerState, shape: ProduceShape) -> Partition | None:
-    if shape.version >= BY_ID_FROM:
-        topic = broker.topics.by_id(shape.topic)
-        return None if topic is None else broker.partition(topic.name, shape.index)
-    # Invalid UTF-8 matches no topic, because no topic name has a replacement character.
-    return broker.partition(shape.topic.decode(errors="replace"), shape.index)
