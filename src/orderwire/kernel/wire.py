@@ -1,8 +1,13 @@
-"""Variable-length integers (LEB128), as used in Orderwire's own PDUs."""
+"""Variable-length integers (LEB128), as Orderwire's own PDUs, Kafka, Avro and Protobuf use them.
+
+Compiled modules, and codecs that run for every field of a message, have their own loops to save the
+call. The checkers in `verify` have one too, because they share no code with what they check.
+"""
 
 from orderwire.kernel.errors import RemoteProtocolError
 
 VARINT_BYTES_MAX = 10
+_ONE_BYTE = tuple(bytes((value,)) for value in range(0x80))
 
 
 def write_varint(out: bytearray, value: int) -> None:
@@ -12,6 +17,19 @@ def write_varint(out: bytearray, value: int) -> None:
         out.append(value & 0x7F | 0x80)
         value >>= 7
     out.append(value)
+
+
+def encode_varint(value: int) -> bytes:
+    """Return the varint of this value."""
+    if value < 0x80:
+        return _ONE_BYTE[value]
+    if value < 0x4000:
+        return bytes((value & 0x7F | 0x80, value >> 7))
+    if value < 0x200000:
+        return bytes((value & 0x7F | 0x80, value >> 7 & 0x7F | 0x80, value >> 14))
+    out = bytearray()
+    write_varint(out, value)
+    return bytes(out)
 
 
 def varint_bytes(value: int) -> int:

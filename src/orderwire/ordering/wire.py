@@ -23,6 +23,7 @@ from orderwire.kernel import (
     varint_bytes,
     write_varint,
 )
+from orderwire.kernel.wire import encode_varint as encode_varint
 from orderwire.ordering.settings import OrderingSettings
 
 INTEGER_BYTES = 4
@@ -38,20 +39,6 @@ COPIED_BYTES_MAX = 64 << 10
 _STAMP = struct.Struct("<Q")
 _encoded: dict[int, bytes] = {0: b"\x00"}
 """Cache of encoded destination sets, which recur often."""
-_number_heads: list[bytes] = [bytes((n,)) for n in range(128)]
-
-
-def encode_varint(value: int) -> bytes:
-    """Return the varint of this value."""
-    if value < 0x80:
-        return _number_heads[value]
-    if value < 0x4000:
-        return bytes((value & 0x7F | 0x80, value >> 7))
-    if value < 0x200000:
-        return bytes((value & 0x7F | 0x80, value >> 7 & 0x7F | 0x80, value >> 14))
-    out = bytearray()
-    write_varint(out, value)
-    return bytes(out)
 
 
 def encode_set(mask: Destinations | int) -> bytes:

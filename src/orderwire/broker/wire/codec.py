@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 from orderwire.broker.wire.parts import Buffer, Part, joined
 from orderwire.kernel.errors import LocalProtocolError, RemoteProtocolError
+from orderwire.kernel.wire import encode_varint
 
 ZERO_UUID = bytes(16)
 """How Kafka writes "no UUID"."""
@@ -25,14 +26,7 @@ UVARINT = tuple(bytes((value,)) for value in range(128))
 
 def uvarint(value: int) -> bytes:
     """Encode a non-negative integer, seven bits a byte, lowest first."""
-    if value < 128:
-        return UVARINT[value]
-    out = bytearray()
-    while value > 0x7F:
-        out.append(value & 0x7F | 0x80)
-        value >>= 7
-    out.append(value)
-    return bytes(out)
+    return UVARINT[value] if value < 128 else encode_varint(value)
 
 
 def read_uvarint(data: Buffer, at: int) -> tuple[int, int]:

@@ -13,6 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from orderwire.kernel import names as bridged
+from orderwire.kernel.wire import encode_varint
 from orderwire.persistence.names import kafka_name
 from orderwire.pipeline.erasure.values import Value, is_bytes, is_text, variants_as_json
 from orderwire.pipeline.errors import LakeError
@@ -131,12 +132,7 @@ def _numeric(value: Value) -> Iterator[bytes]:
         yield from (struct.pack(f"{order}d", float(value.number)) for order in "<>")
     if (integer := value.integer) is not None and 0 <= integer < 2**64:
         packed = integer.to_bytes((integer.bit_length() + 7) // 8, "big")
-        yield from (packed, packed[::-1], _varint(integer), _varint(2 * integer))
-
-
-def _varint(number: int) -> bytes:
-    groups = [number >> shift & 0x7F for shift in range(0, number.bit_length() or 1, 7)]
-    return bytes([*(each | 0x80 for each in groups[:-1]), groups[-1]])
+        yield from (packed, packed[::-1], encode_varint(integer), encode_varint(2 * integer))
 
 
 def _literal(content: bytes) -> bytes:

@@ -1,6 +1,5 @@
 """Which schema each record of a batch has: by Confluent's framing, or by Orderwire's header."""
 
-import io
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -11,6 +10,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.kernel import RemoteProtocolError
+from orderwire.kernel.wire import VARINT_BYTES_MAX, read_varint
 from orderwire.persistence.schemas import reference_of
 from orderwire.pipeline.errors import SchemaLookupError
 from orderwire.pipeline.typed.encodings.columns import Reader
@@ -149,13 +150,7 @@ class Grouper:
             return reference, (0,), end
         if value[end : end + 1] == b"\0":
             return reference, (0,), end + 1
-        content = io.BytesIO(value)
-        content.seek(end)
-        try:
-            indexes = tuple(_varint(content) for _ in range(_varint(content)))
-        except IndexError:
-            indexes = ()
-        return reference, indexes or _TRUNCATED, content.tell()
+        return reference, *_message_indexes(value, end)
 
     def _group(
         self, reference: Reference, rows: np.ndarray, skip: int = 0, indexes: tuple[int, ...] = (0,)
@@ -213,11 +208,19 @@ def _labels(values: pa.Array, group: Group) -> Iterator[tuple[np.ndarray, tuple[
                 yield where(pc.equal(frames, frame)), ("", str(int.from_bytes(frame[:5])))
 
 
-def _varint(content: io.BytesIO) -> int:
-    """Read a zigzag integer. Raises IndexError."""
-    number = 0
-    for shift in range(0, 7 * _INDEX_BYTES_MAX, 7):
-        number |= ((byte := content.read(1)[0]) & 0x7F) << shift
-        if byte < 0x80:
-            return number >> 1 ^ -(number & 1)
-    raise IndexError
+def _message_indexes(value: bytes, at: int) -> tuple[tuple[int, ...], int]:
+    """Return the message indexes of a Protobuf frame, which follow their count, and their end."""
+    indexes = []
+    try:
+        count, at = _read_zigzag(value, at)
+        for _ in range(count):
+            index, at = _read_zigzag(value, at)
+            indexes.append(index)
+    except RemoteProtocolError:
+        return _TRUNCATED, min(len(value), at + VARINT_BYTES_MAX)
+    return tuple(indexes) or _TRUNCATED, at
+
+
+def _read_zigzag(value: bytes, at: int) -> tuple[int, int]:
+    number, at = read_varint(value, at)
+    return number >> 1 ^ -(number & 1), at
