@@ -12,7 +12,7 @@ from pathlib import Path
 import grimp
 import pytest
 
-from orderwire._moved import MOVED, PACKAGES, current_path
+from orderwire._moved import MOVED, PACKAGES, RELEASED_NAMES, current_path
 from orderwire.ordering.catalog import ALGORITHMS, algorithm
 from orderwire.research.baselines.causal.catalog import BASELINES
 
@@ -55,6 +55,22 @@ def test_former_packages_give_the_same_modules(former):
             assert importlib.import_module(old) is importlib.import_module(name)
     with pytest.raises(ModuleNotFoundError, match=f"orderwire.{former}.absent"):
         importlib.import_module(f"orderwire.{former}.absent")
+
+
+@pytest.mark.parametrize("former", RELEASED_NAMES)
+def test_released_names_stay_in_their_former_modules(former: str) -> None:
+    home, names = RELEASED_NAMES[former]
+    module = importlib.import_module(f"orderwire.{former}")
+    released = importlib.import_module(f"orderwire._released.{home}")
+    for name in names:
+        assert getattr(module, name) is getattr(released, name)
+    assert not hasattr(module, "absent")
+
+
+def test_a_star_import_includes_released_names() -> None:
+    namespace: dict[str, object] = {}
+    exec("from orderwire.aio.net.addresses import *", namespace)
+    assert {"looked_up", "looked_up_ipv4"} <= namespace.keys()
 
 
 def test_the_repository_uses_no_former_path():

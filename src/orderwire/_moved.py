@@ -1,4 +1,4 @@
-"""Released import paths whose modules have moved.
+"""Released import paths whose modules or names have moved.
 
 Both paths give the same module object, so `isinstance`, monkeypatching and old pickles work. There
 is no deprecation warning, because it would break programs that treat warnings as errors.
@@ -60,6 +60,47 @@ def _exists(module: str) -> bool:
     spec = PathFinder.find_spec(name, [os.path.join(os.path.dirname(__file__), *packages)])
     return spec is not None and spec.has_location
 
+
+def keep_released_names(module_name: str) -> None:
+    """Let a module supply its entries of `RELEASED_NAMES`, which are imported on first use."""
+    namespace = vars(sys.modules[module_name])
+    home, names = RELEASED_NAMES[module_name.removeprefix("orderwire.")]
+
+    def missing_attribute(name: str) -> object:
+        if name in names:
+            return getattr(import_module(f"orderwire._released.{home}"), name)
+        if name == "__all__":  # for `import *`
+            return [each for each in (*namespace, *names) if not each.startswith("_")]
+        raise AttributeError(f"module {module_name!r} has no attribute {name!r}")
+
+    namespace["__getattr__"] = missing_attribute
+
+
+RELEASED_NAMES = {
+    "aio.cluster.zookeeper_partition": ("constants", ["FIRST_TURN_S"]),
+    "aio.net.addresses": ("pubsub", ["looked_up_ipv4"]),
+    "aio.net.clock": ("pubsub", ["warn_about_clock"]),
+    "aio.total.port": ("pubsub", ["monotonic_now"]),
+    "bags.playback": ("bags", ["is_compressed_bag", "is_mcap_name"]),
+    "cli.auditing.external": ("audit", ["external_files"]),
+    "discovery.foreign": ("pubsub", ["foreign_of"]),
+    "discovery.map_codec": ("pubsub", ["lookup"]),
+    "participant.total.payload": ("pubsub", ["require_size"]),
+    "pipeline.audit.jobs": ("constants", ["TASKS_PER_CORE"]),
+    "pipeline.ingest": ("ingest", ["land_raw"]),
+    "pipeline.ingestion.log": ("lake", ["changed_partitions"]),
+    "pipeline.ingestion.rows": ("lake", ["tally_files"]),
+    "pipeline.lake": ("lake", ["removal"]),
+    "pipeline.typed.dead_letters": ("lake", ["files_of", "reconcile"]),
+    "pipeline.typed.encodings.keys": ("decoding", ["keys_as_json"]),
+    "pipeline.typed.kinds": ("decoding", ["from_json_schema"]),
+    "pipeline.typed.landing": ("ingest", ["as_text"]),
+    "pipeline.typed.values": ("decoding", ["infer"]),
+    "verify.external.log": ("constants", ["CELLS_MAX"]),
+    "verify.external.reader": ("audit", ["read_log"]),
+    "web.direct_requests": ("web", ["committed_offsets"]),
+}
+"""For each module that has lost names to `_released`: the module there, and the names."""
 
 PACKAGES = {
     "discovery": "research.baselines.discovery",
@@ -234,6 +275,7 @@ MOVED = {
     "cli.zookeeper_options": "cli.options.zookeeper",
     "lab": "research.lab",
     "participant.backbone": "participant.discovery.backbone",
+    "participant.batches": "_released.batches",
     "participant.discovering": "participant.discovery.discovering",
     "participant.discovery_trace": "participant.discovery.trace",
     "participant.domain_settings": "participant.discovery.domain_settings",

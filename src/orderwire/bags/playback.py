@@ -8,11 +8,12 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
+from orderwire._moved import keep_released_names
 from orderwire.bags.blocks import Details, Record
 from orderwire.bags.files import NO_FILES, BagFile, by_topic, reconcile
 from orderwire.bags.layout import QOS, BagError, Block, Channel, Layout
 from orderwire.bags.recorder import ORDER
-from orderwire.bags.rosbag2 import COMPRESSED, METADATA, Manifest, read_manifest
+from orderwire.bags.rosbag2 import METADATA, Manifest, read_manifest
 from orderwire.schemas import SchemaError
 
 
@@ -25,11 +26,6 @@ class Message(NamedTuple):
     details: Details
 
 
-def is_compressed_bag(metadata: bytes) -> bool:
-    """Return whether a `metadata.yaml` says that rosbag2 compressed whole files or messages."""
-    return COMPRESSED.search(metadata) is not None
-
-
 def cut_notice(name: object, offset: int) -> str:
     """Describe an unfinished file."""
     return f"{name} is unfinished; its messages up to byte {offset} are complete"
@@ -38,11 +34,6 @@ def cut_notice(name: object, offset: int) -> str:
 def open_bag(path: Path) -> "RosBag":
     """Open an MCAP file, a ROS 1 or ROS 2 bag, or a folder of them. Raises BagError and OSError."""
     return RosBag(path)
-
-
-def is_mcap_name(name: str) -> bool:
-    """Return whether a folder's file is an MCAP file. macOS adds hidden copies."""
-    return name.lower().endswith(".mcap") and not name.startswith(".")
 
 
 class _Part(NamedTuple):
@@ -174,3 +165,6 @@ class RosBag(McapBag):
             if not (paths := [path / name for name in manifest.select(names)]):
                 raise BagError(NO_FILES.format(path))
         super().__init__(paths, manifest, whole)
+
+
+keep_released_names(__name__)

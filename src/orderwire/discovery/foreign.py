@@ -7,9 +7,9 @@ have removed a dead member by then. A departed gateway's entries are dropped ear
 gateway of its domain has a confirmed response.
 """
 
-from collections.abc import Iterable
 from typing import TypeAlias
 
+from orderwire._moved import keep_released_names
 from orderwire.discovery.asking import Response
 from orderwire.discovery.domains import merged
 from orderwire.discovery.map_codec import decode_map, encode_map
@@ -142,6 +142,4 @@ class ForeignCache:
 Holdings = ForeignCache  # Released name.
 
 
-def foreign_of(maps: Iterable[Map]) -> tuple[ForeignData, ...]:
-    """Merge the foreign entries in the MAPs of the local domain's gateways."""
-    return merged(entry for whole in maps for entry in whole.foreign)
+keep_released_names(__name__)

@@ -16,6 +16,7 @@ from typing import Annotated, TypeVar
 
 import msgspec
 
+from orderwire._moved import keep_released_names
 from orderwire.discovery.maps import (
     ENDPOINTS_MAX,
     FOREIGN_MAX,
@@ -240,11 +241,6 @@ def partial(
     return Map(participant, tuple(found[key] for key in sorted(found)), foreign, own_ver)
 
 
-def lookup(record: MapRecord, wanted: Callable[[str], bool]) -> list[EndpointData]:
-    """Return the endpoints whose topics satisfy `wanted`."""
-    return list(partial(record, wanted).endpoints)
-
-
 def _checked_deltas(record: MapRecord) -> Sequence[bytes]:
     if len(record.deltas) > CHANGES_MAX:
         raise RemoteProtocolError(f"MAP has {len(record.deltas)} deltas; at most {CHANGES_MAX}")
@@ -424,3 +420,6 @@ def _check_foreign(entries: tuple[ForeignData, ...]) -> None:
     origins = [entry.origin for entry in entries]
     if any(a >= b for a, b in pairwise(origins)):
         raise RemoteProtocolError("foreign entries of a MAP out of order")
+
+
+keep_released_names(__name__)

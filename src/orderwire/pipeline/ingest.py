@@ -12,6 +12,7 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.streaming.query import StreamingQuery
 
+from orderwire._moved import keep_released_names
 from orderwire.persistence.names import any_name
 from orderwire.pipeline.account.watch import StatusWatch
 from orderwire.pipeline.checkpoints import CHECKPOINTS as CHECKPOINTS
@@ -61,15 +62,6 @@ class Ingested(msgspec.Struct, frozen=True, omit_defaults=True):
 def landed_messages(spark: SparkSession, lake: Lake, topic: str) -> DataFrame:
     """The messages of a topic that are in the lake, as rows of `raw_messages`."""
     return lake.read(spark, "raw_messages").where(F.col("topic") == any_name(topic))
-
-
-def land_raw(lake: Lake, application: str) -> Land:
-    """Make the function that puts a micro-batch of messages into `raw_messages`."""
-
-    def land(messages: DataFrame, batch: int) -> None:
-        lake.append_batch("raw_messages", raw_rows(messages), application, batch)
-
-    return land
 
 
 def start_ingest(
@@ -236,3 +228,6 @@ def _seconds(every: str) -> float:
     if (seconds := interval_seconds(every)) is None:
         raise OptionError(f"every={every!r}; expected an interval such as '500 milliseconds'")
     return max(seconds, _INTERVAL_MIN_S)
+
+
+keep_released_names(__name__)

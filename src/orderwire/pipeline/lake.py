@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import msgspec
 import pyarrow as pa
@@ -25,6 +25,7 @@ from deltalake import CommitProperties, DeltaTable, Schema, Transaction
 from deltalake.exceptions import CommitFailedError
 from deltalake.transaction import AddAction
 
+from orderwire._moved import keep_released_names
 from orderwire.kernel.files import make_directories
 from orderwire.pipeline import lake_files
 from orderwire.pipeline.errors import (
@@ -69,10 +70,6 @@ FILES_LOCK_SECONDS = 3_600.0
 CHECKPOINT_COMMITS = 100
 """Commits between checkpoints of a table's log. Opening a table reads those after the last one."""
 _APPLICATION = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,299}")
-_KEEPS_ROWS = re.compile(
-    "CREATE TABLE|OPTIMIZE|VACUUM.*|(ADD|CHANGE) .*|DROP CONSTRAINT|.* TBLPROPERTIES"
-    "|UPDATE .* METADATA"
-)
 REPAIR_ATTEMPTS_MAX = 10
 _COMMIT_ATTEMPTS_MAX = 100
 _FOOTER_THREADS = 8
@@ -534,17 +531,6 @@ class Lake(Catalog):
         )
 
 
-def removal(commit: Mapping[str, Any]) -> str | None:
-    """Guess from a `commitInfo` alone whether another program removed rows; return its operation.
-
-    Released in 0.2.0. `Lake.removals` reads the commit's actions instead, and is exact.
-    """
-    operation: str = commit.get("operation", "UNKNOWN")
-    appends = commit.get("operationParameters", {}).get("mode") == "Append"
-    keeps_rows = COMMIT_KEY in commit or appends or _KEEPS_ROWS.fullmatch(operation)
-    return None if keeps_rows else operation
-
-
 def spark_schema(name: str) -> "StructType":
     """Return a built-in table's schema in Spark's types."""
     from pyspark.sql.pandas.types import from_arrow_schema
@@ -580,3 +566,6 @@ def _alone(name: str) -> Iterator[None]:
         raise InterferenceError(
             f"table {name} was changed while its files were rewritten ({error}); run again"
         ) from None
+
+
+keep_released_names(__name__)

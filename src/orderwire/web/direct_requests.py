@@ -15,6 +15,7 @@ from contextlib import ExitStack, contextmanager
 from struct import pack
 from typing import Any, BinaryIO, NamedTuple
 
+from orderwire._moved import keep_released_names
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.wire.apis import API_BY_KEY, ApiKey
 from orderwire.broker.wire.generated.describe_log_dirs import DescribeLogDirsRequest
@@ -140,16 +141,6 @@ def log_in(settings: Mapping[str, Any], host: str, port: int) -> None:
         pass
 
 
-def committed_offsets(
-    settings: Mapping[str, Any], host: str, port: int, groups: Sequence[str]
-) -> dict[str, dict[tuple[str, int], int]]:
-    """Like `commits`, without their metadata."""
-    return {
-        group: {partition: commit.offset for partition, commit in own.items()}
-        for group, own in commits(settings, host, port, groups).items()
-    }
-
-
 def commits(
     settings: Mapping[str, Any], host: str, port: int, groups: Sequence[str]
 ) -> dict[str, dict[tuple[str, int], Commit]]:
@@ -184,3 +175,6 @@ def log_sizes(settings: Mapping[str, Any], host: str, port: int) -> dict[tuple[s
         for each in topic.partitions
         if not each.is_future_key
     }
+
+
+keep_released_names(__name__)

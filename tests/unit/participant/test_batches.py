@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from orderwire._released.batches import BATCH_DATA_MAX, cut, pack, unpack
 from orderwire.kernel import RemoteProtocolError
 from orderwire.ordering.wire import encode_varint
-from orderwire.participant.batches import BATCH_DATA_MAX, cut, pack, unpack
 
 DATA = st.lists(st.binary(max_size=70), min_size=1, max_size=40)
 

@@ -12,6 +12,7 @@ from typing import Any, Protocol, TypeAlias, assert_never
 
 import msgspec
 
+from orderwire._moved import keep_released_names
 from orderwire.aio.cluster.metadata import LocalMetadata
 from orderwire.aio.zookeeper.errors import (
     MultiRefused,
@@ -48,14 +49,11 @@ from orderwire.broker.replication.effects import (
     Switch,
     Unlock,
 )
-from orderwire.broker.replication.leadership import PRECEDENCE_NS
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.kernel import NS_PER_S
 
 EFFECTS_MAX = 256
 """Limit on queued effects. Further ones are dropped, and the view is reported again."""
-FIRST_TURN_S = PRECEDENCE_NS / NS_PER_S
-"""Unused; kept as a released name. `broker.replication.leadership` times elections."""
 _READS_MAX = 16
 """Consecutive inconsistent reads of the view before pausing."""
 
@@ -414,3 +412,6 @@ class FollowedPartition(Worker):
 
 
 Seer = PartitionListener  # A released name.
+
+
+keep_released_names(__name__)

@@ -6,6 +6,7 @@ import errno
 import ipaddress
 import socket
 
+from orderwire._moved import keep_released_names
 from orderwire.kernel import LocalProtocolError
 
 PORT_MAX = 65_535
@@ -105,14 +106,6 @@ async def looked_up(address: str) -> tuple[socket.AddressFamily, tuple[str, int]
     return family, (str(where[0]), port)
 
 
-async def looked_up_ipv4(address: str) -> tuple[str, int]:
-    """Resolve HOST:PORT to an IPv4 address and a port. Raises as `looked_up` does."""
-    family, (number, port) = await looked_up(address)
-    if family != socket.AF_INET:
-        raise LocalProtocolError(f"{address} resolves to {number}: expected an IPv4 address")
-    return number, port
-
-
 def is_bindable(host: str) -> bool:
     """Whether this machine has the numeric address."""
     try:
@@ -161,3 +154,6 @@ async def resolved(address: str) -> str:
     """
     _, (host, port) = await looked_up(address)
     return join_address(host, port)
+
+
+keep_released_names(__name__)

@@ -18,6 +18,7 @@ from pathlib import Path
 
 import msgspec
 
+from orderwire._moved import keep_released_names
 from orderwire.kernel import NS_PER_MS, NS_PER_S, NS_PER_US, Instant
 
 _LOG = logging.getLogger(__name__)
@@ -202,22 +203,4 @@ def is_synchronised() -> bool:
     return error is not None and error.synchronised
 
 
-def warn_about_clock(
-    epsilon_ns: int, read: Callable[[], ClockError | None] = kernel_clock_error
-) -> bool:
-    """Log a warning when two such clocks may differ by more than ε.  Returns whether it did.
-
-    Each clock may be off by the kernel's bound, so two of them differ by at most twice as much.
-    Members on one machine share its clock and need no such check.
-    """
-    error = read()
-    if error is None or 2 * error.bound_ns <= epsilon_ns:
-        return False
-    _LOG.warning(
-        "clock error of up to %d us on each side (%s) may exceed epsilon = %d us; "
-        "late messages may be accepted out of order: raise epsilon or synchronise the clocks",
-        error.bound_ns // NS_PER_US,
-        "synchronised" if error.synchronised else "not synchronised",
-        epsilon_ns // NS_PER_US,
-    )
-    return True
+keep_released_names(__name__)

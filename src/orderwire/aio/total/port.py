@@ -4,13 +4,13 @@ import asyncio
 import contextlib
 import logging
 import socket
-import time
 from collections import Counter, deque
 from collections.abc import Callable, Hashable
 from typing import Self
 
 import msgspec
 
+from orderwire._moved import keep_released_names
 from orderwire.aio.net.addresses import is_loopback, join_address
 from orderwire.aio.net.datagram import Address, open_socket
 from orderwire.aio.net.identity import Identity
@@ -492,6 +492,4 @@ class ChannelPort:
         )
 
 
-def monotonic_now() -> Instant:
-    """Return the monotonic clock's time."""
-    return Instant(time.monotonic_ns())
+keep_released_names(__name__)

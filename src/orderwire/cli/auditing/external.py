@@ -10,6 +10,7 @@ import click
 import pyarrow.parquet as pq
 from msgspec.structs import replace
 
+from orderwire._moved import keep_released_names
 from orderwire.cli.options.pairs import pairs
 from orderwire.cli.options.spark import session
 from orderwire.cli.output import emit, emit_json, escape_controls
@@ -91,11 +92,6 @@ def external_logs(sources: Sequence[object]) -> LogFiles:
     return LogFiles(list(files.values()), skipped)
 
 
-def external_files(sources: Sequence[object]) -> list[Location]:
-    """Return only the locations of `external_logs`."""
-    return [locate(file.name) for file in external_logs(sources).files]
-
-
 def audit_external(
     files: Sequence[Location | LogFile],
     violations_file: Path | None,
@@ -170,3 +166,6 @@ def _summary(report: ExternalReport) -> list[str]:
 def _listed(names: Sequence[str]) -> str:
     more = len(names) - NAMES_MAX
     return ", ".join(names[:NAMES_MAX]) + (f" and {more:,} more" if more > 0 else "")
+
+
+keep_released_names(__name__)

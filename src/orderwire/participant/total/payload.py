@@ -17,9 +17,9 @@ from typing import NamedTuple
 
 import msgspec
 
+from orderwire._moved import keep_released_names
 from orderwire.kernel import (
     Instant,
-    MessageTooLargeError,
     ProcessId,
     RemoteProtocolError,
     parsed,
@@ -112,15 +112,6 @@ def decode_burst(payload: bytes) -> tuple[Instant, bytes]:
     return _STAMP.unpack_from(payload, len(BURST))[0], payload[len(BURST) + _STAMP.size :]
 
 
-def require_size(data_bytes: int) -> None:
-    """Raise LocalProtocolError if a payload is too large for one message."""
-    if data_bytes > MESSAGE_BYTES_MAX:
-        raise MessageTooLargeError(
-            f"payload of {data_bytes} bytes is too large for a total-order group, at most "
-            f"{MESSAGE_BYTES_MAX}; split it into smaller messages"
-        )
-
-
 def decode(payload: bytes) -> Greeting | Entry:
     """Decode a member's message. Raises RemoteProtocolError."""
     first, at = read_varint(payload, 0)
@@ -143,3 +134,6 @@ def decode(payload: bytes) -> Greeting | Entry:
         return Entry(topic, Instant(stamp), (payload[begin:],))
     envelopes = unpack_envelopes(payload, begin)
     return Entry(topic, Instant(stamp), [each.data for each in envelopes], envelopes)
+
+
+keep_released_names(__name__)

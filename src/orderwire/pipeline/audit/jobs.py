@@ -21,6 +21,7 @@ from pyspark import StorageLevel
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
+from orderwire._moved import keep_released_names
 from orderwire.pipeline.audit.rounds import (
     PAIRS_DDL,
     VIOLATIONS_DDL,
@@ -78,8 +79,6 @@ from orderwire.verify.kernels.survey import Survey, join_surveys
 
 __all__ = ["SparkAudit", "audit_files", "audit_frame", "audit_source"]
 
-TASKS_PER_CORE = 4
-"""Not a limit; kept for programs that import it."""
 EVENTS_PER_TASK = EVENTS_TARGET
 """Minimum events per task, to amortise the cost of starting it."""
 EVENTS_PER_SURVEY = 500_000
@@ -325,3 +324,6 @@ def _surveys(spark: SparkSession, groups: Sequence[RowGroup]) -> list[list[RowGr
 def _tasks(spark: SparkSession, events: int, events_per_task: int) -> int:
     """Return the number of tasks for `events` events: at least one per core."""
     return max(spark.sparkContext.defaultParallelism, events // events_per_task)
+
+
+keep_released_names(__name__)

@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+from orderwire._moved import keep_released_names
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.ingestion.records import RECORDS as RECORDS
 from orderwire.pipeline.ingestion.records import Records, decode_versioned
@@ -22,10 +23,7 @@ from orderwire.pipeline.ingestion.state import Position as Position
 from orderwire.pipeline.ingestion.state import Skipped as Skipped
 from orderwire.pipeline.ingestion.state import Tally as Tally
 from orderwire.pipeline.ingestion.state import TypedBatch as TypedBatch
-from orderwire.pipeline.ingestion.state import named, replaced_logs
-from orderwire.pipeline.ingestion.topic_probe import TopicProbe
 from orderwire.pipeline.lake import COMMIT_KEY, Lake
-from orderwire.pipeline.source.offsets import Watermarks
 from orderwire.trace.locations import (
     Location,
     S3Path,
@@ -34,17 +32,6 @@ from orderwire.trace.locations import (
 
 _TOPIC = re.compile(r"[A-Za-z0-9._-]{1,249}")
 _NAME_CHARACTERS_MAX = 242
-
-
-def changed_partitions(
-    topic: str,
-    probe: TopicProbe,
-    positions: Mapping[int, Position],
-    bounds: Mapping[int, Watermarks],
-) -> dict[int, str]:
-    """Describe the partitions whose records before the position are not those that were read."""
-    changed = replaced_logs(probe.last_records, named({topic: positions}), named({topic: bounds}))
-    return {where.partition: why for where, why in changed.items()}
 
 
 def decode_commit(content: bytes, origin: str) -> IngestCommit:
@@ -137,3 +124,6 @@ class IngestLog:
         content = msgspec.json.encode(commit) + b"\n"
         put(self._folder / f"{batch}.json", content, sync=True)
         return {"ingest": msgspec.to_builtins(commit, str_keys=True)}
+
+
+keep_released_names(__name__)

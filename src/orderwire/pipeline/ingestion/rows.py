@@ -6,6 +6,7 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.dataset as ds
 
+from orderwire._moved import keep_released_names
 from orderwire.pipeline.ingestion.log import Tally
 from orderwire.pipeline.ingestion.topic_probe import RecordDigest
 from orderwire.pipeline.lake import Lake
@@ -15,13 +16,6 @@ from orderwire.trace.locations import (
 )
 
 _TABLE = "raw_messages"
-
-
-def tally_files(
-    topic: str, files: Mapping[str, Mapping[str, Any]], before: Mapping[int, Tally]
-) -> dict[int, Tally]:
-    """Add the topic's rows in these files to `before`."""
-    return tally_topics(files, {topic: before})[topic]
 
 
 def tally_topics(
@@ -83,3 +77,6 @@ def _scan(files: list[str], columns: list[str], **values: Any) -> Iterable[pa.Re
     for column, value in values.items():
         rows = rows.filter(ds.field(column) == value)
     return rows.to_batches(columns=columns) if files else ()
+
+
+keep_released_names(__name__)

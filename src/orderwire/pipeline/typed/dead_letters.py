@@ -12,11 +12,11 @@ from operator import and_
 import pyarrow as pa
 import pyarrow.dataset as ds
 
+from orderwire._moved import keep_released_names
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.ingestion.journal import Journal
 from orderwire.pipeline.ingestion.log import IngestCommit, IngestLog
 from orderwire.pipeline.ingestion.records import APPLICATION
-from orderwire.pipeline.ingestion.writer import TopicWriter
 from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.lake_files import reported_files
 from orderwire.pipeline.storage.snapshot import TRANSACTION_RETENTION
@@ -109,11 +109,6 @@ def files_by_topic(lake: Lake, table: str, topics: Collection[str]) -> dict[str,
     return found
 
 
-def files_of(log: IngestLog) -> list[str]:
-    """Return the files that hold dead letters of the topic."""
-    return files_by_topic(log.lake, log.table, [log.topic]).get(log.topic, [])
-
-
 def resume(journal: Journal, *, accept_deleted_rows: bool) -> int:
     """Finish the last commit, and return the rows added. Raises LakeError."""
     journal.number_after(journal.lake.recorded(journal.table + SUFFIX, APPLICATION))
@@ -140,14 +135,6 @@ def reconcile_topics(
             added += publish(log, state)
     _remove_undone(journal, states)
     return added
-
-
-def reconcile(writer: TopicWriter, *, accept_deleted_rows: bool = False) -> int:
-    """Match the table to the state from which a writer continues; return the rows added."""
-    journal, states = writer.planner.journal, writer.planner.states
-    added = resume(journal, accept_deleted_rows=accept_deleted_rows)
-    added += reconcile_topics(journal, states, accept_deleted_rows=accept_deleted_rows)
-    return added + publish(writer.log, writer.state)
 
 
 def _check_retries(log: IngestLog, batch: int) -> None:
@@ -188,3 +175,6 @@ def _remove_undone(journal: Journal, states: Mapping[str, IngestCommit]) -> None
                 f'and "offset" >= case "partition" {ends} end'
             )
             delete(lake, table, predicate)
+
+
+keep_released_names(__name__)

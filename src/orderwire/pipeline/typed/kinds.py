@@ -7,12 +7,12 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from decimal import Decimal
 from itertools import count
-from typing import Any
 
 import msgspec
 import pyarrow as pa
 from msgspec.structs import replace
 
+from orderwire._moved import keep_released_names
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.order.columns import CAUSAL, ORDER
 from orderwire.pipeline.source.arrow import HEADERS_TYPE
@@ -816,11 +816,6 @@ def _marked(kind: Kind, metadata: dict[bytes, bytes]) -> Kind:
     return replace(kind, unit=metadata.get(_UNIT, b"").decode(), union=_UNION in metadata)
 
 
-def from_json_schema(document: Any) -> Kind:
-    """Like `of_json`, for a parsed JSON Schema."""
-    return of_json(Schema("", "json", "jsonschema", msgspec.json.encode(document)))
-
-
 def of_json(schema: Schema) -> Kind:
     """Translate the schema of JSON records. Unions and recursive types become JSON text."""
     names = {"bool": "boolean", "int64": "long", "float64": "double", "bytes": "binary"}
@@ -842,3 +837,6 @@ def of_json(schema: Schema) -> Kind:
     if kind.name == "array":  # a struct that is encoded by position
         return struct_of([(VALUE, JSON)])
     return kind if kind.name == "struct" else EMPTY
+
+
+keep_released_names(__name__)

@@ -12,6 +12,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyspark.sql import SparkSession
 
+from orderwire._moved import keep_released_names
 from orderwire.pipeline.errors import InterferenceError, OptionError
 from orderwire.pipeline.ingestion.jobs import described, map_tasks
 from orderwire.pipeline.ingestion.shares import ONE_TASK_BYTES_MAX, make_folder
@@ -308,6 +309,4 @@ class Landing:
         return kind
 
 
-def as_text(kind: Kind, column: ColumnPath) -> Kind:
-    """Released in 0.3.0; see `evolution.loosened`."""
-    return evolution.loosened(kind, column)
+keep_released_names(__name__)

@@ -14,6 +14,7 @@ from typing import Any, Literal
 import msgspec
 import numpy as np
 
+from orderwire._moved import keep_released_names
 from orderwire.pipeline.typed.advice import AMBIGUOUS, STRAY, UNREADABLE
 from orderwire.pipeline.typed.inference.places import is_earlier
 from orderwire.pipeline.typed.inference.rules import NOT_TEXT, Inference, given_spellings
@@ -380,6 +381,4 @@ def _decimal(exact: Context, unit: Decimal, packed: bool, value: int | Decimal |
     return number
 
 
-def infer(value: Any, known: Kind, depth: int = 0) -> Kind:
-    """Released in 0.2.0; see `Inference.infer`."""
-    return Inference().infer(value, known, depth)
+keep_released_names(__name__)

@@ -10,6 +10,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire._moved import keep_released_names
 from orderwire.trace.errors import TraceError
 from orderwire.trace.locations import Location
 from orderwire.verify.external.reader import (
@@ -23,8 +24,6 @@ from orderwire.verify.external.reader import (
 from orderwire.verify.external.times import time_ranks
 from orderwire.verify.kernels.columns import DELIVER, I64, OTHER, SEND, Bools, Columns, whole
 
-CELLS_MAX = 500_000_000
-"""No longer a limit; kept for programs that import it."""
 SIMILAR_NAMES_MAX = 5
 """Groups of similar names that a note lists."""
 NO_TIMES = (
@@ -324,3 +323,6 @@ def split_names(text: str, known: Mapping[str, int]) -> list[str]:
         ]
         names = [name if name in known else name.strip("[]'\"") for name in names]
     return [name for name in names if name]
+
+
+keep_released_names(__name__)

@@ -18,6 +18,7 @@ import pyarrow.compute as pc
 import pyarrow.csv as pcsv
 import pyarrow.parquet as pq
 
+from orderwire._moved import keep_released_names
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.kernel.text import decode_text
 from orderwire.trace.errors import TraceError
@@ -67,13 +68,6 @@ class Part:
     columns: dict[str, str] = field(default_factory=dict)
     """The field that each of the file's columns was used for; empty if it was ignored."""
     notes: list[str] = field(default_factory=list)
-
-
-def read_log(file: Location, columns: Mapping[str, str], notes: list[str]) -> pa.Table:
-    """Return the rows of `read_part`, and add its notes to `notes`."""
-    part = read_part(LogFile(file, str(file)), columns)
-    notes += part.notes
-    return part.rows
 
 
 def read_part(file: LogFile, columns: Mapping[str, str]) -> Part:
@@ -425,3 +419,6 @@ def _text(value: object) -> str:
     if isinstance(value, bytes):
         return value.decode(errors="backslashreplace")
     return "" if value is None else str(value)
+
+
+keep_released_names(__name__)

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from orderwire._released.batches import pack
 from orderwire.kernel import Instant, LocalProtocolError, ProcessId, RemoteProtocolError
 from orderwire.ordering.total.pdu import Member
-from orderwire.participant.batches import pack
 from orderwire.participant.total.payload import (
     MESSAGE_BYTES_MAX,
     Entry,

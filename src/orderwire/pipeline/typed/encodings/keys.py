@@ -8,6 +8,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire._moved import keep_released_names
 from orderwire.pipeline.typed import kinds
 from orderwire.pipeline.typed.encodings.columns import Reader
 from orderwire.pipeline.typed.encodings.framing import type_columns
@@ -54,11 +55,6 @@ def _stored(rows: pa.Table) -> list[pa.Array]:
     ]
 
 
-def keys_as_json(keys: pa.Array, groups: Sequence[Group]) -> pa.Array:
-    """Return each key with sorted fields and without null ones; null unless decoded in full."""
-    return key_columns(keys, groups, {})[0]
-
-
 def key_columns(
     keys: pa.Array, groups: Sequence[Group], defaults: Mapping[str, str]
 ) -> list[pa.Array]:
@@ -101,3 +97,6 @@ def _shortened(value: Any, kind: Kind, path: str, defaults: Mapping[str, bytes])
         for name, (_, each) in kind.fields.items()
         if _encode(value.get(name)) != defaults.get(inner := f"{path}.{name}", b"null")
     }
+
+
+keep_released_names(__name__)
