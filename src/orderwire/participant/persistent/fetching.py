@@ -1,7 +1,10 @@
 """Takes records from a consumer, and finds out which of the offsets that it skips are lost.
 
 Transactions, compaction and repaired corruption all leave gaps between offsets. Only the brokers
-can distinguish them, so the records after a gap wait for their response.
+can distinguish them, so the records after a gap wait for their response. If that request fails, the
+fetcher drops the waiting records of those partitions and marks them to be fetched again.
+
+This code runs on the participant's event loop, so it cannot use the pipeline's blocking client.
 """
 
 import asyncio
@@ -40,9 +43,13 @@ class Fetcher:
         self._partitions = partitions
         self._report = report
         self._batches: deque[Batch] = deque()
+        """Messages that wait for the search, oldest first. `take` returns them before new ones."""
         self._searched: list[Key] = []
+        """The partitions that the last search covers."""
         self._search: asyncio.Future[list[tuple[Key, range]]] | None = None
+        """The request for lost offsets. `take` returns no message until it has ended."""
         self._lost: list[tuple[Key, range]] = []
+        """The result of the last search that succeeded."""
         self._worker: Worker | None = None
         self._client: Any = None
         """A second consumer: on the first one's connection, a request would wait for a fetch."""
