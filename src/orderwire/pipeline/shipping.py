@@ -1,4 +1,10 @@
-"""Prepare the executors of a cluster: send them this package and the libraries that they lack."""
+"""Prepare the executors of a cluster: send them this package and the libraries that they lack.
+
+Workers thus need only what PySpark itself needs for Arrow. The package is sent once per Spark
+context, and one task reports which libraries are missing. The driver sends its own installed files
+of those, which works only on the same platform and Python version. Otherwise PipelineError names
+the packages to install on the workers.
+"""
 
 import atexit
 import importlib.metadata
@@ -27,6 +33,7 @@ _REQUIRED = ("numpy", "pandas", "pyarrow")
 _LIBRARIES = ("confluent_kafka", "cramjam", "crc32c", "msgspec")
 _DISTRIBUTIONS = {"google.protobuf": "protobuf"}
 _available: WeakKeyDictionary[Any, set[str]] = WeakKeyDictionary()
+"""For each Spark context that has received this package, the libraries that its executors have."""
 _lock = Lock()
 
 

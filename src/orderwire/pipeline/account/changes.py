@@ -1,4 +1,9 @@
-"""An ingest's view of the status records: the open runs, and what it has yet to store."""
+"""An ingest's view of the status records: the open runs, and what it has yet to store.
+
+A run is the time from one start of a writer or bridge to its end. An old fleet has more runs than
+an ingest should hold in memory, so past runs are forgotten once their changes are written out. If
+the temporary file for them cannot be written, PipelineError is raised and nothing is forgotten.
+"""
 
 import struct
 import tempfile
@@ -30,9 +35,13 @@ class ChangeFold(StatusFold):
     """
 
     unsaved: dict[str, set[int]] = field(default_factory=dict)
+    """By status topic, the ids of the runs whose latest changes are only in memory."""
     unsaved_count: int = 0
+    """The total number of ids in `unsaved`."""
     spilled: IO[bytes] | None = None
+    """The temporary file. Each entry is a size and packed `Changes`, older than those in memory."""
     spilled_bytes: int = 0
+    """The end of its last complete entry. The next entry overwrites what a failed write left."""
 
     def add(self, kafka_topic: str, offset: int, logged_ms: int, value: bytes | None) -> None:
         """Raises PipelineError, without having added the record."""

@@ -1,4 +1,13 @@
-"""Keeps a table's account up to date with its commits."""
+"""Keeps a table's account up to date with its commits.
+
+The account lists the sequence numbers that have arrived, and `lake gaps` derives from it what is
+missing. Each batch's commit record carries the account as it is after that batch, so a crash or a
+restore changes the rows and the account together.
+
+A missing or corrupt account is rebuilt from the rows and dead letters. After upserts, a transform
+or a filter, the rows do not show what has arrived, so the new account begins at the table's current
+position.
+"""
 
 import logging
 import zlib

@@ -1,4 +1,11 @@
-"""The numbers of one stream that have not arrived, and whether they still can."""
+"""The numbers of one stream that have not arrived, and whether they still can.
+
+A stream is one writer's samples, which are numbered from 1. Each partition keeps their order, so a
+missing number is lost once every partition of the stream has a later one. It is also lost if a
+status record has announced it, the source no longer holds it, and the ingest has caught up with the
+log. Until then it is pending. Numbers that may precede the ingest's start position are not reported
+as lost.
+"""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -43,6 +50,7 @@ class Stream:
         self.unjudged_ms = NO_TIME
         """The end of the last hole between two rows that may precede the start position."""
         self._overtaken = self._last_overtaken()
+        """No missing number up to this one can still arrive, whatever the status records say."""
 
     def holes(self) -> Iterator[Hole]:
         """Yield what is missing, up to the last number that has arrived or was announced."""

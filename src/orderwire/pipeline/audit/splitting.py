@@ -1,4 +1,12 @@
-"""Which runs get the split audit of `verify.split`, and how their events reach it."""
+"""Which runs get the split audit of `verify.split`, and how their events reach it.
+
+The cheapest way to divide a run is into slices of time that read their rows straight from files.
+That does not work for total order, for a DataFrame, or if the files are far from the order of time.
+The split audit shuffles the events of such a run instead.
+
+It refuses some malformed traces, such as one with two different events at one position. The run is
+then audited in one task, with a warning.
+"""
 
 import logging
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,4 +1,12 @@
-"""Plans the batches of many topics for one journal, and checks them against the log."""
+"""Plans the batches of many topics for one journal, and checks them against the log.
+
+`survey` compares the table's positions with the brokers' topic ids and watermarks. `plan` fixes a
+batch's ranges, and identifies the last record of each before any task reads it. `commit` checks
+those records and the topic ids again, so that no batch mixes the records of two different logs.
+
+A topic that is recreated or truncated meanwhile raises InterferenceError, and the batch is not
+committed. `resume` decides how a new planner continues from there.
+"""
 
 import logging
 import time
@@ -68,6 +76,7 @@ class Planner:
         must_commit (bool): Whether that commit is needed even without new records.
         shared (frozenset[str]): The Kafka topics that are keyed by topic names.
         record_filter (RecordFilter): Leaves out the excluded topics in those.
+        surveyed (Survey): The latest topic ids and watermarks. No batch ends beyond these.
     """
 
     def __init__(

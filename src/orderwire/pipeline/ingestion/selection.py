@@ -1,4 +1,12 @@
-"""Which topics an ingest reads, and where those begin that it has not seen before."""
+"""Which topics an ingest reads, and where those begin that it has not seen before.
+
+Patterns are matched again whenever the brokers' catalog of topics changes. The user's start
+position applies to the topics of the first run. A topic that a pattern matches later is read from
+offset 0, so that records which have already expired are reported instead of being skipped.
+
+A missing named topic raises UnknownTopicError, unless it may appear later. A selection that matches
+nothing raises OptionError in a single run, and causes a warning in a following ingest.
+"""
 
 import hashlib
 import logging
@@ -66,9 +74,11 @@ class Selection:
                 catalog.warn_of_shared(name)
                 self.named.add(topic)
         self._topics: set[str] | None = None
+        """The Kafka topics that are selected now; None before the first survey."""
         self._has_started = self._is_marked = False
         self._has_other_topics = self._is_outdated = False
         self._filled: set[str] = set()
+        """The topics for whose first new records the catalog has been refreshed."""
 
     def survey(self, planner: Planner) -> dict[str, Resume]:
         """Let the planner survey the topics that are selected now. Raises PipelineError."""

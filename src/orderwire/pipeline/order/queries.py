@@ -1,4 +1,14 @@
-"""Queries about the order of rows from persistent topics."""
+"""Queries about the order of rows from persistent topics.
+
+`replay_order` computes positions from the ordering metadata alone, and joins them to the rows. It
+divides a large input among tasks, as `slices` describes. `causal_past` and `causal_future` follow
+causes in up to `ROUNDS_MAX` parallel scans. That is usually enough, because writers pass on the
+causes of what they read; `reach` follows longer paths.
+
+An input that cannot be divided goes to one task, with the same result. The driver holds a few
+numbers per stream, partition and slice, but no rows. Intermediate results are local checkpoints on
+the executors, so a query fails if an executor is lost.
+"""
 
 from collections.abc import Sequence
 from contextlib import suppress

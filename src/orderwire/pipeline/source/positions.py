@@ -1,4 +1,9 @@
-"""A stream's position as its checkpoint holds it: offsets, and which logs they refer to."""
+"""A stream's position as its checkpoint holds it: offsets, and which logs they refer to.
+
+Offsets alone cannot reveal a topic that was recreated or truncated and has since grown past them.
+The checkpoint's extra key `#logs` therefore holds each topic's id, and the leader epoch and digest
+of each partition's last record; see `anchors`. An unknown format version raises PipelineError.
+"""
 
 from collections.abc import Mapping
 from typing import Any

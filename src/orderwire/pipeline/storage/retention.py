@@ -1,4 +1,12 @@
-"""Which versions of a table stay readable, and which files of its Delta log they need."""
+"""Which versions of a table stay readable, and which files of its Delta log they need.
+
+Other programs share the table, so its Delta properties are the minimum that maintenance keeps. A
+version is readable as long as its data files, a checkpoint at or before it, and all commits since
+that checkpoint exist. The log is therefore cut only at a checkpoint, and not at all if the table
+sets `delta.enableExpiredLogCleanup` to false.
+
+A retention property that cannot be parsed raises LakeError, because a guess could delete too much.
+"""
 
 import os
 import re

@@ -1,4 +1,12 @@
-"""The maintenance that a following ingest does between its batches."""
+"""The maintenance that a following ingest does between its batches.
+
+For each table, it deletes expired files, stores the ingest's settings, removes superseded
+checkpoints of the Delta log, and merges small files. The ingest waits meanwhile, so each call does
+only the work that is due, and one step of merging.
+
+Failed maintenance does not stop the ingest. After a conflict with another writer, the next call
+continues. After an error of the table or its storage, that table is left alone for `RETRY_S`.
+"""
 
 import logging
 import math
@@ -31,7 +39,9 @@ class _Schedule:
     """When a table's next work is due. Times are monotonic."""
 
     vacuum_at: float = -math.inf
+    """When expired files are next deleted: at once after a start or a change of the settings."""
     retry_at: float = -math.inf
+    """After a failure, no work is done on the table before this time."""
     checkpoints: int = 0
     """The table's version at the last removal of checkpoints, divided by their interval."""
     is_stored: bool = False

@@ -1,4 +1,10 @@
-"""Upserts: the last record of each key replaces the stored rows of that key."""
+"""Upserts: the last record of each key replaces the stored rows of that key.
+
+The batch is already decoded into staged files, and `latest.choice` has chosen the records that
+count. Tasks rewrite each stored file that has one of their keys, without those rows. One commit
+then replaces these files and adds the new rows, so a crash before it leaves the table unchanged.
+New files have at most `parts.UPSERT_FILE_ROWS` rows, which bounds the cost of updating one key.
+"""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

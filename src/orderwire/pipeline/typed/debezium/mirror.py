@@ -1,4 +1,13 @@
-"""The driver's part of mirroring a source table."""
+"""The driver's part of mirroring a source table.
+
+A mirror is a table of upserts whose records are Debezium's change events. Between decoding and the
+commit, `Mirror.complete` checks that the keys still identify the source's rows, and fills in the
+large values that the events leave out; see `unchanged`. For this it saves the deleted row of each
+key change in `FOLDER`, which may be removed whenever the ingest has caught up.
+
+Changed key columns and duplicate keys raise LakeError, so the batch is not committed. A value that
+cannot be restored only causes a warning, and is marked in the column `_inexact`.
+"""
 
 import logging
 from collections import Counter
@@ -87,6 +96,7 @@ class Mirror:
 
     target: Target
     _warned: set[str] = field(default_factory=set)
+    """The notes of earlier batches, so that a lasting condition is reported only once."""
     _key_columns: dict[str, set[key_columns.KeyColumns]] = field(default_factory=dict)
     """By topic, those that the last batch had."""
     _displacing: dict[str, set[str]] = field(default_factory=dict)

@@ -1,4 +1,13 @@
-"""The driver's part: plan a batch in replay order, and choose the records that the table takes."""
+"""The driver's part: plan a batch in replay order, and choose the records that the table takes.
+
+A table of upserts holds, for each key, the record that a reader would deliver last. That need not
+be the last one in the log, because an effect can be logged before its cause. One task ranks the
+batch's records, and further tasks compare each key's last record with the index of all keys. If a
+record of an earlier batch now comes last, the caller reads it again and repeats the choice.
+
+The new files of the index take effect only with the commit that names them, so a crash or a restore
+changes the table and its index together. A missing file raises LakeError.
+"""
 
 import logging
 from collections import defaultdict

@@ -49,7 +49,9 @@ class KeyOrder(msgspec.Struct, frozen=True, kw_only=True):
 
     version: int = VERSION
     topic_id: str | None = None
+    """The id of the topic that was ranked. Another id begins a new generation."""
     ends: dict[int, int] = {}
+    """The next offset to rank in each partition. It never decreases within a generation."""
     generation: int = 0
     """Counts the times that the topic was recreated or truncated."""
     scan_stamps: dict[int, int] = {}
@@ -57,8 +59,9 @@ class KeyOrder(msgspec.Struct, frozen=True, kw_only=True):
     awaited: dict[int, int] = {}
     """Stream → the highest sequence number that a record with a final rank follows or has."""
     window: tuple[str, ...] = ()
+    """The files with the recent records, in the schema `WINDOW`."""
     index: dict[str, int] = {}
-    """Rows per file."""
+    """The files of the key index, and the number of rows in each."""
     complete: bool = True
     """False if the table has rows that an earlier release wrote, which are not in the index."""
 

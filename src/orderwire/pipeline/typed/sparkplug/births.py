@@ -1,4 +1,14 @@
-"""Which birth message defined the metrics of a record."""
+"""Which birth message defined the metrics of a record.
+
+A Sparkplug data message may give a metric only an alias, and no data type. Both are defined by the
+last birth that its node or device sent before it; `order` decides what "before" means. A device's
+birth ends with its death or with the node's next birth. A node's death ends only the session with
+the same `bdSeq`, because the will of an old connection can arrive after the new birth.
+
+If no birth is in effect, `Lifecycle.birth_of` returns a `Birth` without metrics, whose `problem`
+explains why. This module cannot notice a birth that never reached the log and followed no death.
+The previous birth then stays in effect.
+"""
 
 import hashlib
 from bisect import bisect_left, bisect_right
@@ -199,6 +209,7 @@ class Lifecycle:
     histories: dict[str, History]
     """By message type."""
     _latest: tuple[Event, Birth] | None = None
+    """The birth that was last looked up, kept because consecutive records mostly share one."""
 
     def birth_of(self, record: Event) -> Birth:
         """Return the birth that was in effect when a record was sent."""

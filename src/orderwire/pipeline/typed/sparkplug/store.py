@@ -1,4 +1,13 @@
-"""The driver's record of births and deaths, which can be older than the log's retention."""
+"""The driver's record of births and deaths, which can be older than the log's retention.
+
+A node may send one birth and then data for months. The driver therefore reads the births and deaths
+from the log, whether or not their topics are ingested, and saves them in the table's folder. Each
+file holds events together with the offsets up to which they were read.
+
+If the broker has deleted unread records, one of them may have been a birth. An event without
+metrics then ends the known birth, so that no record is decoded with outdated aliases. A file that
+is corrupt or has an unknown version raises LakeError.
+"""
 
 import hashlib
 from collections import defaultdict
