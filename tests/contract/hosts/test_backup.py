@@ -10,11 +10,12 @@ import released
 from confluent_kafka import admin
 from namespaces import network
 from process_harness.local_hosts import ADDRESS, WAIT_S, LocalHosts
-from snippets import ROOT, snippets
+from snippets import section, snippets
 
 pytestmark = [pytest.mark.network, pytest.mark.timeout(900), pytest.mark.extended]
 
-BACK_UP, RESTORE = snippets((ROOT / "docs/operating/backup.md").read_text(encoding="utf-8"))
+[BACK_UP] = snippets(section("docs/operating/recovery.md", "Back up"))
+[RESTORE] = snippets(section("docs/operating/recovery.md", "Restore"))
 ONE_HOST = "up", "--data=0/orderwire-data", "--no-web"
 
 

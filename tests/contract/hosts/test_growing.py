@@ -1,4 +1,4 @@
-"""The manual's page on adding and moving hosts, run in network namespaces under traffic."""
+"""The manual's section on adding and moving hosts, run in network namespaces under traffic."""
 
 import json
 import select
@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from namespaces import network
 from process_harness.local_hosts import SCP, WAIT_S, power_off, shell
-from snippets import ROOT, snippets
+from snippets import section, snippets
 
 pytestmark = [pytest.mark.network, pytest.mark.serial, pytest.mark.timeout(900)]
 
@@ -26,19 +26,22 @@ ONE_HOST = (
 )
 
 
+def procedure(name, addresses):
+    """Return the manual's three steps, with this certificate name and these hosts."""
+    text = section("docs/operating/deployment.md", "Add or move hosts").replace("three", name)
+    shown = "10.0.0.1", "10.0.0.2", "10.0.0.3"
+    for separator in " --host ", " ", ",", ":9092,":
+        text = text.replace(separator.join(shown), separator.join(addresses))
+    return snippets(text)
+
+
 class Plant:
     """Servers, and a last host that has the keys and the application."""
 
     def __init__(self, hosts, folder):
         self.hosts, self.folder, self.servers = hosts, folder, {}
-        page = (ROOT / "docs/operating/growing.md").read_text(encoding="utf-8")
-        for number, host in enumerate(hosts, 1):
-            page = page.replace(f"10.0.0.{number}", host.address)
+        for host in hosts:
             (folder / host.address).mkdir()
-        self.blocks = snippets(page)
-
-    def block(self, text):
-        return next(block for block in self.blocks if text in block.code)
 
     def start(self, index, code):
         return shell(self.hosts[index], code, self.folder / self.hosts[index].address)
@@ -68,9 +71,10 @@ class Plant:
         self.await_traffic()
 
     def change(self, name, indexes):
-        """Follow the section whose certificate has this name, restarting hosts in this order."""
-        self.run(-1, self.block(f"certs keys {name}").code)
-        up = self.block(f"--tls-cert {name}.pem")
+        """Follow the procedure with a new certificate, restarting the hosts in this order."""
+        addresses = [self.hosts[index].address for index in sorted(indexes)]
+        certs, up, self.rebalancing = procedure(name, addresses)
+        self.run(-1, certs.code)
         for index in indexes:
             self.stop(index)
             self.serve(index, up.code.partition("\n")[2])
@@ -84,7 +88,7 @@ class Plant:
 
     def rebalance(self):
         """Return the hosts that have replicas. Each partition must be on three."""
-        self.run(2, self.block("cluster rebalance").code)
+        self.run(2, self.rebalancing.code)
         reports = json.loads(self.run(2, "orderwire cluster status --data orderwire-data --json"))
         used = set()
         for report in reports["brokers"]:

@@ -1,4 +1,4 @@
-"""The three-host guide, run in network namespaces under traffic while one link is captured."""
+"""The manual's three hosts, run in network namespaces under traffic while one link is captured."""
 
 import json
 import shutil
@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from namespaces import INTERFACE, network
 from process_harness.local_hosts import SCP, power_off, shell
-from snippets import ROOT, snippets
+from snippets import section, snippets
 
 pytestmark = [pytest.mark.network, pytest.mark.serial, pytest.mark.timeout(600)]
 
@@ -22,7 +22,7 @@ class Guide:
 
     def __init__(self, hosts, folder):
         self.hosts, self.folder = hosts, folder
-        page = (ROOT / "docs/guides/three-hosts.md").read_text(encoding="utf-8")
+        page = section("docs/operating/deployment.md", "Several hosts")
         assert "insecure" not in page
         for number, host in enumerate(hosts, 1):
             page = page.replace(f"10.0.0.{number}", host.address)

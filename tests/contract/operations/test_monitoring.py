@@ -6,11 +6,13 @@ import os
 import re
 import signal
 import socket
+import subprocess
 import time
 from pathlib import Path
 
 import pytest
 import released
+from bridge_harness.processes import program
 from broker_harness.monitoring import TIMEOUT_S, Scrape, free_address, get, until
 from click.testing import CliRunner
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition, admin
@@ -24,13 +26,14 @@ from orderwire.cli.main import main
 
 pytestmark = pytest.mark.network
 HTTP = "--http=127.0.0.1:0"
-GUIDE = (Path(__file__).parents[3] / "docs/operating/monitoring.md").read_text()
+ROOT = Path(__file__).parents[3]
+REFERENCE = (ROOT / "docs/reference/metrics.md").read_text()
 
 
 def documented(scrape):
     names = {family.name for family in scrape.families if family.name.startswith("orderwire_")}
     pattern = "`(orderwire_)?{}(_total)?[`{{]"
-    assert {n for n in names if not re.search(pattern.format(n[10:]), GUIDE)} == set()
+    assert {n for n in names if not re.search(pattern.format(n[10:]), REFERENCE)} == set()
     return scrape
 
 
@@ -286,3 +289,12 @@ def test_a_cluster_reports_dead_followers_offline_partitions_and_a_lost_zookeepe
         cluster.server.kill()
         until(lambda: get(survivors[0].http, "/readyz") == (503, "no ZooKeeper session\n"))
         assert get(survivors[0].http, "/healthz")[0] == 200
+
+
+@pytest.mark.extended
+def test_the_example_alert_rules_are_valid_and_use_documented_metrics():
+    files = sorted(ROOT.glob("examples/prometheus/*.yml"))
+    subprocess.run([program("promtool"), "check", "rules", *files], check=True)
+    used = {name for file in files for name in re.findall(r"orderwire_(\w+)", file.read_text())}
+    assert used
+    assert used <= set(re.findall(r"`(\w+)[`{]", REFERENCE))

@@ -17,7 +17,7 @@ from certificates import Authority
 from click.testing import CliRunner
 from confluent_kafka import Consumer, Producer, TopicPartition, admin
 from process_harness.systemd_unit import TEMPLATE
-from snippets import ROOT, snippets
+from snippets import section, snippets
 
 from orderwire.aio.child_process import reap, spawn
 from orderwire.aio.launch.broker import BrokerProcess
@@ -29,11 +29,14 @@ pytestmark = [pytest.mark.extended, pytest.mark.interop]
 TOPICS = [mode.value for mode in Mode]
 PARTITIONS = [(topic, index) for topic in TOPICS for index in range(3)]
 BROKERS = (1, 2, 3)
+SETUP = "docs/operating/deployment.md", "Brokers"
+BACKUP = "docs/operating/recovery.md", "Brokers that run separately"
+REBUILD = "docs/operating/recovery.md", "ZooKeeper is empty or was restored"
 
 
-def documented(page, text):
-    """Return the first code block of a page that contains this text."""
-    blocks = snippets((ROOT / "docs/operating" / page).read_text())
+def documented(place, text):
+    """Return the first code block under a page's heading that contains this text."""
+    blocks = snippets(section(*place))
     return next(block.code for block in blocks if text in block.code)
 
 
@@ -159,7 +162,7 @@ class Host:
             **{f"{host}:9192": internal for host in ("0.0.0.0", "10.0.0.1")},
         }
         self.etc.mkdir(parents=True)
-        (self.etc / "broker.toml").write_text(self.local(documented("deployment.md", "node-id =")))
+        (self.etc / "broker.toml").write_text(self.local(documented(SETUP, "node-id =")))
         for file in (authority.ca, *authority.issue("broker")):
             shutil.copy(file, self.etc)
         secrets = {"users.txt": "admin=admin-password", "zookeeper-user.txt": "brokers:secret"}
@@ -246,7 +249,7 @@ def test_lose_a_zookeeper_server_replace_a_broker_back_up_and_restore(tmp_path):
 
         stop(hosts)
         for host in hosts:
-            host.run(documented("recovery.md", "-czf"))
+            host.run(documented(BACKUP, "-czf"))
         start(hosts)
         manager = admin.AdminClient(client)
         released.results(manager.delete_topics(TOPICS[:1]))
@@ -256,10 +259,10 @@ def test_lose_a_zookeeper_server_replace_a_broker_back_up_and_restore(tmp_path):
 
         stop(hosts)
         for number, host in zip(BROKERS, hosts, strict=True):
-            host.run(documented("recovery.md", "-xpzf"))
-            host.run(documented("recovery.md", "--export"))
+            host.run(documented(BACKUP, "-xpzf"))
+            host.run(documented(REBUILD, "--export"))
             (host.etc / "broker1.json").rename(etc / f"broker{number}.json")
-        rebuild = documented("recovery.md", "--summary")
+        rebuild = documented(REBUILD, "--summary")
         assert f"records the deletion of {TOPICS[0]}" in hosts[0].run(rebuild)
         hosts[0].run(rebuild.replace("/production", "/restored").replace("--dry-run", ""))
         status[0] = status[0].replace("/production", "/restored")
@@ -279,7 +282,7 @@ def test_lose_a_zookeeper_server_replace_a_broker_back_up_and_restore(tmp_path):
 
 def test_back_up_and_restore_a_standalone_broker(tmp_path):
     def run(text):
-        script = documented("recovery.md", text).replace("/var/lib/orderwire", str(tmp_path))
+        script = documented(BACKUP, text).replace("/var/lib/orderwire", str(tmp_path))
         subprocess.run(["bash", "-ec", script], cwd=tmp_path, check=True)
 
     with BrokerProcess.start(tmp_path / "broker") as broker:

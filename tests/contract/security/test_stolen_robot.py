@@ -4,6 +4,7 @@ import asyncio
 import gc
 import os
 import re
+import shutil
 import socket
 import ssl
 import subprocess
@@ -39,11 +40,10 @@ class Site:
     def __init__(self, host, folder, stack):
         self.host, self.folder, self.stack = host, folder, stack
         self.address = f"{host.address}:9092"
-        page = (ROOT / "docs/operating/robots.md").read_text().replace("10.0.0.1", host.address)
+        page = (ROOT / "docs/operating/security.md").read_text().replace("10.0.0.1", host.address)
         self.keys, self.up, self.enrol, self.bridge, self.certify, self.revoke = snippets(page)
         self.live_options = re.search("`(--address [^`]+)`", page)[1]
-        node = snippets((ROOT / "docs/guides/fleets.md").read_text())[0]
-        (folder / node.file).write_text(node.code)
+        shutil.copy(ROOT / "examples/ros2/drive.py", folder)
 
     def start(self, code):
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
@@ -142,6 +142,7 @@ def check_refusals(site, producer):
         OWN,
         "_orderwire_status.fleet.r1",
         "_orderwire_schemas.fleet.r1",
+        "_orderwire_fetch.fleet.r1",
         "_orderwire_clock",
     }
     entry = admin.ConfigEntry(

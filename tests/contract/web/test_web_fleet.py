@@ -25,7 +25,8 @@ pytestmark = pytest.mark.extended
 
 
 ROOT = Path(__file__).parents[3]
-GUIDE = (ROOT / "docs/operating/monitoring.md").read_text()
+REFERENCE = (ROOT / "docs/reference/metrics.md").read_text()
+RULES = (ROOT / "examples/prometheus/fleet-rules.yml").read_text()
 INGEST = """
 import sys
 from lake_harness.inline_spark import inline_spark
@@ -96,7 +97,8 @@ def test_the_server_exports_each_documented_metric_until_its_subject_is_retired(
     assert site.metric("ingest_state", ingest="/lake/t", state="dead") == 1
     assert site.metric("ingest_lag_seconds") >= 1_000
     exported = {each.name for family in Scrape(site.up["http"]).families for each in family.samples}
-    named = {f"orderwire_{name}" for name in re.findall(r"(?:`|orderwire_)(fleet_\w+)", GUIDE)}
+    documented = re.findall(r"(?:`|orderwire_)(fleet_\w+)", REFERENCE + RULES)
+    named = {f"orderwire_{name}" for name in documented}
     named.discard("orderwire_fleet_certificate_expiry_timestamp_seconds")  # only with TLS
     assert named == {name for name in exported if name.startswith("orderwire_fleet_")}
 

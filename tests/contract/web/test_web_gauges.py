@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import shutil
 import struct
 import time
 import uuid
@@ -12,7 +13,7 @@ from broker_harness.monitoring import Scrape, free_address, until
 from click.testing import CliRunner
 from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
-from snippets import ROOT, snippets
+from snippets import ROOT, section, snippets
 from web_harness.console import serving
 from web_harness.prometheus import Prometheus
 
@@ -186,9 +187,9 @@ def test_prometheus_fires_the_manuals_rules(tmp_path, monkeypatch):
     monkeypatch.delenv("JAVA_HOME", raising=False)  # without Java, `up` runs one broker
     (programs := tmp_path / "bin").mkdir()
     http = free_address()
-    for block in snippets((ROOT / "docs/operating/monitoring.md").read_text()):
-        if block.file in ("up.toml", "device-rules.yml"):
-            (tmp_path / block.file).write_text(block.code.replace("127.0.0.1:9100", http))
+    [config] = snippets(section("docs/operating/monitoring.md", "Values in messages"))
+    (tmp_path / config.file).write_text(config.code.replace("127.0.0.1:9100", http))
+    shutil.copy(ROOT / "examples/prometheus/device-rules.yml", tmp_path)
     (tmp_path / "prometheus.yml").write_text(
         "global: {scrape_interval: 2s, evaluation_interval: 1s}\nrule_files: [device-rules.yml]\n"
         f"scrape_configs: [{{job_name: orderwire, static_configs: [{{targets: ['{http}']}}]}}]"

@@ -26,9 +26,9 @@ async def check_not_restored(client: ZookeeperClient, data: Path, nodes: Iterabl
         raise LocalProtocolError(
             f"{data} has ZooKeeper's current state, but an older backup of {', '.join(restored)}. "
             "No log was changed. To return to the backup, stop every host and restore the whole "
-            "--data directory of each; the manual's page Backup also covers archives of only the "
-            "brokers. To keep the current state, move that backup away: an empty broker copies "
-            "its records from the other replicas"
+            "--data directory of each; the manual's page Backup and recovery also covers archives "
+            "of only the brokers. To keep the current state, move that backup away: an empty "
+            "broker copies its records from the other replicas"
         )
 
 

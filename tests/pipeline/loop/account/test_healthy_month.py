@@ -5,7 +5,6 @@ commands, the console's metrics and Prometheus's evaluation of the rules are rea
 """
 
 import json
-import re
 import subprocess
 from collections import defaultdict
 from contextlib import closing
@@ -38,7 +37,7 @@ from orderwire.web.polling import Snapshot
 pytestmark = pytest.mark.extended
 
 HOUR = 3_600
-MONITORING = Path(__file__).parents[4] / "docs/operating/monitoring.md"
+RULES = Path(__file__).parents[4] / "examples/prometheus/fleet-rules.yml"
 
 
 class Robot:
@@ -133,7 +132,7 @@ class Fleet:
     def assert_alerts(self, expected):
         """Compare the alerts that were ever pending or firing, except pending `SourceStopped`."""
         folder = self.plant.root.parent
-        rules = re.search(r'"fleet-rules.yml"\n(.*?)```', MONITORING.read_text(), re.S)[1]
+        rules = RULES.read_text()
         (folder / "rules.yml").write_text(rules)
         series = [
             {"series": name, "values": " ".join(own.get(hour, "_") for hour in range(self.hour))}

@@ -1,0 +1,18 @@
+# Alerts on the values that `orderwire up --http HOST:PORT --gauge 'plant/#=celsius'` exports.
+# Add `for: 5m` to a rule to ignore shorter episodes.
+groups:
+  - name: orderwire-devices
+    rules:
+      - alert: TooHot
+        expr: max by (topic) (orderwire_field_value{field="celsius"}) > 90
+        annotations:
+          summary: "{{ $labels.topic }} is at {{ $value }} °C."
+      - alert: DeviceSilent
+        expr: min by (topic) (orderwire_field_age_seconds and on (instance) orderwire_field_readable == 1) > 600
+        annotations:
+          summary: "{{ $labels.topic }} has sent no value for 10 minutes."
+      - alert: DevicesUnwatched
+        expr: absent(orderwire_field_readable == 1) or increase(orderwire_field_refused_values_total[1h]) > 0
+        for: 5m
+        annotations:
+          summary: The other rules may miss problems. Read web.log.
