@@ -1,4 +1,12 @@
-"""Follows volatile and transient-local topics by polling the participants that write them."""
+"""Follows volatile and transient-local topics by polling the participants that write them.
+
+A reader could apply backpressure, so the console requests copies of written samples instead; see
+`participant.flow.tap`. A page therefore shows what was written, whether or not a reader received
+it. Writers copy only part of a fast topic, and filters see only those copies.
+
+All users share the feed of a pattern, so `read` applies each user's permissions. A participant that
+does not respond is listed under `failures`, and is polled again.
+"""
 
 import asyncio
 import secrets
@@ -61,12 +69,17 @@ class _Feed:
 
     def __init__(self) -> None:
         self.id = secrets.token_hex(4)
+        """Part of each cursor. A cursor of another feed restarts at the oldest message."""
         self.until = 0.0
+        """The event loop's time at which the feed ends, unless a browser reads it again."""
         self.polled = asyncio.Event()
         self.messages: deque[_Message] = deque()
         self.written: Counter[str] = Counter()
+        """Samples per topic, including those that were not copied."""
         self.persistent: set[str] = set()
+        """Matching persistent topics, which the page must read from the brokers instead."""
         self._bytes = 0
+        """The total size of `messages`, at most `BUFFER_BYTES_MAX`."""
 
     def add(self, message: _Message) -> None:
         self.messages.append(message)

@@ -1,4 +1,10 @@
-"""What every request passes: the Host check, the login, and the response's security headers."""
+"""What every request passes: the Host check, the login, and the response's security headers.
+
+A console on loopback may have no login, so other web sites must not reach it through the user's
+browser. The Host check stops DNS rebinding (421), and the browser's `Sec-Fetch-Site` header stops
+cross-site requests (403). A login uses HTTP Basic, and fails if it is wrong or revoked (401), or if
+its address has failed too often (429).
+"""
 
 import base64
 import hmac
@@ -46,6 +52,7 @@ class Guard:
         self._hosts = {host.lower() for host in hosts}
         self._users = users
         self._failures: Counter[str] = Counter()
+        """Failed logins per client address. All counts restart at `_window_end`."""
         self._window_end = 0.0
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:

@@ -1,4 +1,9 @@
-"""Snapshots of the system, polled once for all browsers and only while one is watching."""
+"""Snapshots of the system, polled once for all browsers and only while one is watching.
+
+A request returns the latest snapshot, so the load on the system does not grow with the number of
+browsers. A failed poll replaces the snapshot with its error, so that no page or metric presents old
+values as current. The next poll tries again.
+"""
 
 import asyncio
 import logging
@@ -47,8 +52,11 @@ class Poller:
     def __init__(self, source: Source) -> None:
         self._source = source
         self._latest: Snapshot | str = ""
+        """The result of the last poll, or its error message."""
         self._polled = asyncio.Event()
+        """Set while `_latest` is recent. It is cleared when polling stops."""
         self._wanted_until = 0.0
+        """The event loop's time at which polling stops. It never decreases."""
         self._task: asyncio.Task[None] | None = None
 
     async def latest(self) -> Snapshot:

@@ -1,4 +1,14 @@
-"""Rebuild a stopped cluster's metadata in ZooKeeper from the brokers' data directories."""
+"""Rebuild a stopped cluster's metadata in ZooKeeper from the brokers' data directories.
+
+Each broker keeps a copy of the metadata. `plan_recovery` merges these copies with what ZooKeeper
+still has, and refuses before the first write if they cannot be reconciled. No broker may run
+meanwhile: one that has been down since before a backup of ZooKeeper cannot detect its restore, and
+could accept conflicting writes.
+
+The result may need several ZooKeeper transactions. The persistent znode `RECOVERING` marks the
+metadata as incomplete until the last one removes it, so an interrupted recovery must be repeated.
+The ephemeral lock below it excludes a second recovery.
+"""
 
 import asyncio
 import contextlib

@@ -1,4 +1,15 @@
-"""The hosts of `orderwire up --hosts` read each other's records, over mutual TLS. Decision 0149."""
+"""The hosts of `orderwire up --hosts` read each other's records, over mutual TLS.
+
+This exchange runs before ZooKeeper, whose credentials it distributes. Each host polls the others
+and derives its next record from theirs. A new deployment needs all hosts, and a later start needs a
+majority. Records hold the shared secrets, so only an unrestricted certificate that names a listed
+host gets the whole record.
+
+An unreachable host is retried indefinitely. A host with another list, CA or deployment is a
+*conflict*. A starting host exits if it conflicts with a majority, or if it is new, finds a conflict
+in its first round and has no majority on its side. Otherwise it logs the difference and waits. A
+directory that has been replaced is refused, because it lacks what its host has acknowledged since.
+"""
 
 import asyncio
 import ipaddress
@@ -143,6 +154,7 @@ class HostExchange:
         self._credentials = credentials
         self._may_change = may_change
         self._problems: dict[str, str] = {}
+        """Why each other host is missing from `peers`."""
         self._subjects: dict[str, object] = {}
         """The subject of the certificate that each host on loopback has presented as a server."""
         self._responses: set[asyncio.Task[None]] = set()

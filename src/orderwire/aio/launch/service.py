@@ -1,4 +1,12 @@
-"""An `orderwire` server as a child process: one launch, and a service that is restarted."""
+"""An `orderwire` server as a child process: one launch, and a service that is restarted.
+
+`Service.start` raises if the first launch fails, so that `up` reports a bad configuration at once.
+After that, every exit and failed launch is retried with exponential backoff, indefinitely. A server
+that hangs is not restarted.
+
+The child exits when its standard input closes, so it ends even if `up` is killed. It also inherits
+the data directory's lock, which keeps a second `up` out until every child has exited.
+"""
 
 import asyncio
 import logging

@@ -1,4 +1,13 @@
-"""All services of a deployment on one host, for `orderwire up`. Decision 0069."""
+"""All services of a deployment on one host, for `orderwire up`.
+
+Each server is a child process that `Service` restarts. Clients know only one address, at which they
+look up the other services' ports. Those ports are stored in `ports.json` and reused, so that
+running clients find the services again after a restart.
+
+The start is refused if another `up` holds the directory, if it belongs to a deployment on several
+hosts, or if `--replicas` would leave out a broker with data. Without Java or without disk space for
+ZooKeeper, a single broker starts without total order.
+"""
 
 import asyncio
 import importlib.util

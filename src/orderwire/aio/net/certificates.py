@@ -1,4 +1,18 @@
-"""Checks of certificates and revocation lists, so that bad files are never put to use."""
+"""Checks of certificates and revocation lists, so that bad files are never put to use.
+
+Operators replace these files one at a time under running processes, so a process may see an
+incomplete set. The functions here raise LocalProtocolError for such a set, and the caller keeps the
+earlier files. ValidityPeriodError marks a problem with dates, which can pass with time.
+
+A replacement is rejected if the certificate or a CA on its chain is outside its validity period, or
+if the CA file no longer holds its issuer. A revocation file is rejected if a list has a wrong
+signature or wrong dates, if no list is from the certificate's issuer, or if the list of a trusted
+CA has disappeared.
+
+A listener for Kafka clients or browsers has no CA file, so it cannot check that its clients trust a
+new issuer. The list of an intermediate CA is verified here only if that CA is in the CA file or in
+the process's own chain.
+"""
 
 import re
 from collections.abc import Sequence

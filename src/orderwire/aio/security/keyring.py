@@ -1,4 +1,13 @@
-"""The datagram keys of one member or relay, applied where datagrams enter and leave its sockets."""
+"""The datagram keys of one member or relay, applied where datagrams enter and leave its sockets.
+
+Each sender creates its keys and sends them over the peer's TLS connection. Each direction therefore
+has its own key, and a reconnection replaces it. The multicast key is replaced whenever a peer
+connects or leaves, so a former member cannot read later datagrams.
+
+A datagram that cannot be accepted is dropped and counted: as `altered` if it fails authentication,
+as `replayed` if it is a duplicate or older than the replay window, and as `foreign` if it is
+unencrypted or its key does not arrive in time.
+"""
 
 import asyncio
 from collections import Counter, deque
@@ -33,6 +42,7 @@ class Session:
         self.identity = identity
         self.send_key = send_key
         self.openers: dict[int, dict[int, Opener]] = {UNICAST: {}, MULTICAST: {}}
+        """The peer's latest `KEYS_MAX` keys of each kind, by key id, the oldest first."""
         self.rekey()
 
     def rekey(self) -> None:
@@ -69,10 +79,13 @@ class Keyring:
         self._rejected = rejected
         self._group = group
         self._group_sealer: Sealer | None = None
+        """None if the next multicast datagram needs a new key."""
         self._own_ids: deque[int] = deque(maxlen=KEYS_MAX)
+        """Our multicast keys' ids, by which we ignore our own datagrams when they loop back."""
         self._unicast_only: list[Address] = []
         self._loop = asyncio.get_running_loop()
         self._early: deque[tuple[float, memoryview, Address, Instant]] = deque()
+        """Datagrams that wait for their key, in the order of their deadlines."""
         self._timer: asyncio.TimerHandle | None = None
 
     def connect(

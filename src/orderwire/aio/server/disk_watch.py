@@ -1,4 +1,10 @@
-"""Detects a hung disk. It has its own thread, because a hung write blocks the event loop."""
+"""Detects a hung disk. It has its own thread, because a hung write blocks the event loop.
+
+A disk is *slow* once a file operation has taken `SLOW_S`. It is *hung* once one has taken `HUNG_S`
+while a commit, the event loop or a test write is waiting too. A broker with a hung or full disk
+hands its partitions to the other replicas. One with a slow disk keeps them, but takes over none
+from a bad disk.
+"""
 
 import asyncio
 import os
@@ -50,11 +56,14 @@ class DiskWatch:
         self._checked = checked
         self._loop = asyncio.get_running_loop()
         self._ages: dict[object, float] = {}
+        """Seconds that each unfinished operation has taken, without long pauses of the process."""
         self._ping: Event | None = None
         self._probe: Event | None = None
         """Each is set once it has finished."""
         self._stall = DiskState.OK
+        """`state` without regard to free space. It never returns from hung to slow."""
         self._good_for_s = 0.0
+        """Time since an operation was last slow."""
         self._closed = Event()
 
     def start(self) -> None:

@@ -1,4 +1,10 @@
-"""Brings back a log that was quarantined as `aside-*` for a whole copy.  [S004:9.10]"""
+"""Brings back a log that was quarantined as `aside-*` for a whole copy.  [S004:9.10]
+
+A replica quarantines its files and copies the whole partition if it cannot repair by range: its
+`replica` or `lane-cuts` file is corrupt, or it has lost both its `epochs` file and the first batch
+of an epoch. Those files may turn out to be the last copy of some records. `restore` notes each of
+its two steps in the `damaged` file, so that it can continue after a crash.
+"""
 
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,4 +1,10 @@
-"""The state and lag of each ingest, from the offsets that it commits for monitoring."""
+"""The state and lag of each ingest, from the offsets that it commits for monitoring.
+
+An ingest commits its position to a consumer group, with a heartbeat as the commit's metadata. It
+never resumes from that group. The console subtracts the position from the log's end, so it needs no
+connection to the ingest, and the lag of a dead ingest keeps growing. The lag is unknown while the
+end of one of its partitions cannot be read.
+"""
 
 import time
 from collections.abc import Mapping

@@ -1,4 +1,14 @@
-"""Reads the new records of the selected topics from the brokers."""
+"""Reads the new records of the selected topics from the brokers.
+
+Each poll makes one *pass*, which reads every selected partition up to its present end. The values
+and offsets are saved together, so they survive a restart even if the log has deleted the records.
+After the selection changes, the first pass reads the last `BACKLOG_RECORDS_MAX` records of each
+partition again.
+
+A failed pass keeps the values and sets `field_readable` to 0, by which an alert distinguishes a
+silent device from an unreadable log. A partition that ends before its known offset has been
+replaced, and is read again.
+"""
 
 import asyncio
 import logging
@@ -50,11 +60,15 @@ class Gauges:
         self._latest = Latest(selection, series_max, saved.readings if saved else ())
         positions = saved.positions if saved else ()
         self._saved_offsets = {(at.kafka_topic, at.partition): at.offset for at in positions}
+        """The previous process had read the records before these offsets."""
         self._offsets: dict[Partition, int] = {}
+        """The next offset to read in each partition."""
         self._passed_ms: int | None = None
+        """When the last finished pass began, on `_timeline`."""
         if saved and saved.gauges == selection.gauges:  # other fields are looked up in the log
             self._offsets, self._passed_ms = dict(self._saved_offsets), saved.saved_ms
         self._has_caught_up = False
+        """Whether this process has finished a pass. Nothing is saved before that."""
         self._save_at_ms = 0
         self._problem: str | None = ""
         """Why the last pass was incomplete; empty before the first."""
