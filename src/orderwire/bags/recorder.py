@@ -1,4 +1,9 @@
-"""Writes samples to an MCAP file."""
+"""Writes samples to an MCAP file.
+
+MCAP has no fields for a sample's source, key and headers, so an attachment before each chunk holds
+them. CDR topics get ROS 2's names and QoS profiles, which makes the file a ROS 2 bag. If the
+process is killed, the file lacks its summary and the messages since the last `flush`.
+"""
 
 from collections.abc import Mapping
 from typing import Any, BinaryIO
@@ -47,7 +52,9 @@ class McapWriter:
         self._schemas: dict[Schema, int] = {}
         self._channels = 0
         self._details: dict[int, Details] = {}
+        """Those of the buffered messages, by log time, which is unique in the file."""
         self._bytes = self._time_ns = 0
+        """The approximate size of the buffered messages, and the last log time."""
 
     def add_channel(self, topic: str, schema: Schema | None, metadata: Mapping[str, str]) -> int:
         """Return the id of a new channel. A CDR topic gets its ROS 2 name. Raises BagError."""

@@ -1,4 +1,10 @@
-"""`--keep` and `--upload-on`: which messages go to the ring, and which windows are uploaded."""
+"""`--keep` and `--upload-on`: which messages go to the ring, and which windows are uploaded.
+
+A trigger message is held until its window is on disk, so that a crash does not leave a logged alarm
+without its window. `HOLD_S` bounds that delay. If the ring cannot take another window, or an alarm
+is stuck, the trigger is refused: its message is still logged, and the status reports a
+`trigger_storm`.
+"""
 
 import asyncio
 import math

@@ -1,4 +1,10 @@
-"""Writes another system's messages to Orderwire topics."""
+"""Writes another system's messages to Orderwire topics.
+
+An adapter describes each topic as a `Channel`. Its messages go to a writer of its own, to the
+writer of a pattern with `--kafka-topic`, or to the ring with `--keep`. A write that finds no buffer
+space waits in a backlog, and later writes queue after it to keep the order. A message that cannot
+be written is counted in the `Report`. `refusals` describes what happens after a failed append.
+"""
 
 import asyncio
 import contextlib
@@ -158,11 +164,13 @@ class Inbound:
         self._ordered: set[str] = set()
         self._order, self._report, self._events = order, report, report.events
         self._open: dict[Channel, None] = {}
+        """The channels that have a writer, in the order in which they were opened."""
         self._unflushed: dict[_Appends, None] = {}
         self._holding: dict[Channel, Refusal] = {}
         self._dequeued = 0
         self._flushed_at = 0.0
         self._log_accepts = False
+        """Whether any message has been stored, so that a refusal is specific to its topic."""
         self._flushing = asyncio.Lock()
 
     def full_name(self, name: str) -> str:

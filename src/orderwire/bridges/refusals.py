@@ -1,4 +1,10 @@
-"""What a bridge does with the messages of a topic that the log refuses."""
+"""What a bridge does with the messages of a topic that the log refuses.
+
+Without a spool, a refused message can only stay unacknowledged at its source. That loses nothing at
+first, but fills an MQTT server's in-flight window and so stops all topics. The bridge therefore
+drops a refused topic's messages, unless the failure seems to affect every topic, as a wrong login
+does. A retry writes a message again, so live readers may receive it twice.
+"""
 
 import time
 from collections import deque
@@ -26,7 +32,9 @@ class Refusal:
 
     def __init__(self) -> None:
         self.held: deque[Write] = deque()
+        """The messages for the next attempt, in their original order."""
         self.retry_at = 0.0
+        """The `time.monotonic()` of the next attempt. The first retry is immediate."""
         self._reason = ""
         self._held_bytes = self._failures = self._dropped = 0
         self._backoff = Backoff(RETRY_MIN_S, RETRY_MAX_S)

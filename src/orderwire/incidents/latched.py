@@ -3,6 +3,11 @@
 They may be days older, so the log is not read back to them. Status records give the times at which
 each stream of a bridge begins and ends, and the brokers' time index finds those places. A stream's
 sequence numbers then show whether further records lie in between.
+
+A latched stream with up to `SPARSE_SAMPLES_MAX` earlier samples is read completely. For longer
+ones, such as an MQTT pattern in a shared Kafka topic, the search reads back from the window. Both
+steps have a budget, so a sample can be missed. That causes a warning only for a stream in which
+some latched sample was found.
 """
 
 from collections import defaultdict
@@ -96,7 +101,9 @@ class LatchedSearch:
     ) -> None:
         self._client, self._matches, self._start_ns = client, matches, start_ns
         self._streams: dict[int, _Stream] = {}
+        """By id, the bridges' selected streams that began before the window."""
         self._outdated: set[int] = set()
+        """The streams of runs whose latched samples no longer apply when the window starts."""
         self._with_latched: set[str] = set()
         """Kafka topics in which a latched sample from before the window was found."""
         self._floors: dict[TopicPartition, int] = {}

@@ -1,4 +1,9 @@
-"""Divides among the topics the memory for samples that wait for Orderwire."""
+"""Divides among the topics the memory for samples that wait for Orderwire.
+
+A keep-last DDS writer does not wait for its readers, so the bridge keeps reading while Orderwire
+applies backpressure. The caller drops a sample that does not fit its topic's share, and counts it
+as `overflow`. A camera therefore loses its own new samples, and not those of other topics.
+"""
 
 from collections import Counter, deque
 
@@ -15,8 +20,11 @@ class Shares:
 
     def __init__(self) -> None:
         self._waiting: deque[tuple[str, int]] = deque()
+        """The topic and charged size of each waiting sample, oldest first."""
         self._bytes: Counter[str] = Counter()
+        """The sum of those sizes per topic."""
         self._free = BACKLOG_BYTES_MAX
+        """Always the limit minus the sum of `_bytes`."""
 
     def keep_last(self, count: int) -> None:
         """Free the space of all but the last `count` samples."""

@@ -1,4 +1,10 @@
-"""Keeps a backlog of old commands from the robot, wherever it has built up."""
+"""Keeps a backlog of old commands from the robot, wherever it has built up.
+
+A sample's age counts from its write in Orderwire, so it includes every queue on the way. State such
+as a map stays valid however old it is. An old last value is therefore held for up to `SETTLE_S`,
+and offered unless a newer one replaces it. Other old samples are dropped as `stale`, except that
+history from before the bridge's start counts as `old`, which is no loss.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -27,6 +33,7 @@ class Freshness:
         self._now_ns, self._report, self._offer = now_ns, report, offer
         self._started_ns = now_ns()
         self._held: dict[str, dict[bytes | None, Sample]] = {}
+        """By topic and key, the newest last value that is too old. `_timer` releases them."""
         self._timer: asyncio.TimerHandle | None = None
 
     @property

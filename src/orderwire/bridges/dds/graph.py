@@ -1,4 +1,10 @@
-"""Which node reads and writes which topics, as the header that `lake causes` reads."""
+"""Which node reads and writes which topics, as the header that `lake causes` reads.
+
+DDS discovery supplies the readers and writers, and `ros_discovery_info` assigns them to nodes.
+Without it, a participant counts as one node. If the upstream part of the graph does not fit into a
+header, only the writer's own node is logged. If that does not fit either, the bridge warns, and the
+search for causes stops at that node.
+"""
 
 import time
 from collections import OrderedDict, defaultdict

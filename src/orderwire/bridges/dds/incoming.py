@@ -1,4 +1,14 @@
-"""From DDS writers to Orderwire."""
+"""From DDS writers to Orderwire.
+
+Each discovered writer of a selected topic becomes a `Source`. Its samples pass from a DDS reader
+through the `Merge` to `Inbound`. Several readers can match one writer, so its sequence numbers
+serve both to skip copies and to count the samples that never arrived.
+
+Under backpressure the bridge stops reading only if every writer would wait (`can_pause`). Otherwise
+it drops and counts what exceeds a topic's share of the backlog. DDS does not reveal whether a
+writer that left within `SHORT_LIFE_S` published anything, so one without samples is reported as a
+gap.
+"""
 
 import math
 import time
@@ -67,12 +77,14 @@ class Incoming:
         known = known or KnownTopics(report)
         self._readers = Readers(node, known, report)
         self._sources: dict[int, Source] = {}
+        """By the writer's handle. One that has left stays for `FORGET_S`, for its last samples."""
         self._channels: dict[tuple[str, Schema], Channel] = {}
         self._checked_s = deque([time.monotonic()], maxlen=2)
         """The last checks. It takes two to find that a sample has expired."""
         self.has_found = False
         """Whether a selected topic has had a DDS writer or reader."""
         self._kept_topics: set[str] = set()
+        """The DDS topics whose samples go to the ring."""
         self._graph = NodeGraph(self._role, self._has_rows, report)
         self._ros_nodes = RosNodes(node, report)
         if inbound.persistent:

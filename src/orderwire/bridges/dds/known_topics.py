@@ -1,4 +1,10 @@
-"""Remembers the topics that have had writers, so that a restarted bridge subscribes ahead."""
+"""Remembers the topics that have had writers, so that a restarted bridge subscribes ahead.
+
+A volatile writer sends only to the readers that it has discovered. A one-off publisher would be
+gone before the bridge had created a reader for it. The list is kept in the spool, or else in the
+state directory. If the file cannot be read or written, the bridge warns and continues without that
+head start.
+"""
 
 import contextlib
 import hashlib
@@ -46,6 +52,7 @@ class KnownTopics:
         """The key lacks the type hash, so that a changed definition replaces the old one."""
         self._path: Path | None = None
         self._changed = False
+        """Whether `save` has to write the file. A failed write sets it again."""
         self._disk = ThreadPoolExecutor(1, "orderwire-dds-topics")
 
     @property

@@ -1,4 +1,9 @@
-"""Merges samples by source timestamp, within a bounded delay."""
+"""Merges samples by source timestamp, within a bounded delay.
+
+DDS orders only the samples of one writer, but readers and the log need one order across topics. The
+merge never drops a sample and never waits for a silent writer. A delayed sample or a wrong clock
+therefore affects only the order, and `late` counts those cases.
+"""
 
 import heapq
 from collections import deque
@@ -27,7 +32,9 @@ class Merge(Generic[_T]):
         self._overtaken: list[tuple[int, int, int, _T]] = []
         """A heap of the others. Each is earlier than the last of `_ordered`."""
         self._count = self._bytes = 0
+        """A counter that breaks ties in the heap by arrival, and the size of all held samples."""
         self._released = -1
+        """The highest timestamp released so far."""
 
     def add(self, timestamp: int, size: int, item: _T, now_s: float) -> None:
         """Hold a sample. Equal timestamps keep their order of arrival."""

@@ -2,6 +2,11 @@
 
 A domain has no identity: every robot may use the id 0. A record therefore lists several things
 that belong to its domain, and any one of them identifies it.
+
+The header `orderwire-via` holds their digests, each of which survives a different change. The host
+and its network namespace survive new options. The position survives a move to another host. The DDS
+participant survives both, for as long as it runs. A name from `--origin` survives everything, and
+replaces the first two. If none matches, `--position` sends a robot its own records.
 """
 
 import hashlib
@@ -36,7 +41,9 @@ class Origins:
         self.written = tuple(given or [hosts[0], *positions])
         """What this bridge's records list. A given name distinguishes domains on one host."""
         self._own = {*given, *hosts, *positions}
+        """The names that need no discovery. They include all of `written`."""
         self._learned: OrderedDict[bytes, None] = OrderedDict()
+        """The names of discovered participants and bridges. The oldest is forgotten first."""
 
     def learn(self, origins: Iterable[bytes]) -> None:
         """Add names of this domain."""

@@ -1,4 +1,10 @@
-"""Two kinds of DDS writer. With either, an unresponsive reader does not stop other topics."""
+"""Two kinds of DDS writer. With either, an unresponsive reader does not stop other topics.
+
+`TimelySender` serves a bridge with a maximum age. Its volatile writers have a DDS lifespan, so a
+Cyclone DDS reader also discards the samples that its application does not take in time, which the
+bridge cannot count. `LosslessSender` serves a bridge without one. It applies backpressure while a
+reader is slow, and for an unresponsive reader only once its queue is full.
+"""
 
 import asyncio
 import time
@@ -81,7 +87,9 @@ class LosslessSender(Sender):
         super().__init__(node, node.writer(profile), threads)
         self._topic, self._report = profile.topic, report
         self._bytes = 0
+        """The size of the samples in `waiting`."""
         self._stalls_at = 0.0
+        """When the reader counts as unresponsive, unless DDS accepts a sample before then."""
 
     def write(self, data: bytes) -> bool:
         """See `Sender.write`."""

@@ -1,4 +1,11 @@
-"""Recognises the further copies that a server sends when a topic matches several filters."""
+"""Recognises the further copies that a server sends when a topic matches several filters.
+
+MQTT lets a server send a publication once, or once per matching filter. A device may also repeat a
+value, so equal content does not prove a copy. Subscription identifiers decide that exactly. Without
+them the bridge infers the server's behaviour, which can fail in two ways. A device that sends each
+of its first `PROOF_RUNS` values once per filter is taken for a server that copies. And messages
+that are withheld as possible copies are never written if the bridge stops first.
+"""
 
 import asyncio
 import time
@@ -32,6 +39,7 @@ class LabelledCopies:
 
     def __init__(self) -> None:
         self._counts: OrderedDict[int, Counter[int]] = OrderedDict()
+        """By a message's digest, its arrivals per subscription identifier. Oldest first."""
 
     def awaits(self, message: Message) -> bool:
         """Return what `is_copy` would, without counting the message."""
@@ -78,6 +86,7 @@ class _Evidence:
         self.sends = _Sends.UNKNOWN
         self.complete_runs = self.last_content = self.withheld_bytes = 0
         self.withheld: list[Message] = []
+        """Possible copies. It is empty unless `sends` is `UNKNOWN`."""
 
 
 class UnlabelledCopies:
@@ -94,6 +103,7 @@ class UnlabelledCopies:
         self._restore = restore
         self._evidence = {False: _Evidence(), True: _Evidence()}
         self._runs: dict[str, _Run] = {}
+        """By topic, the run that is still shorter than its number of filters."""
         self._newest: _Run | None = None
         """The run that the previous message with a packet id has begun."""
         self._has_runs = asyncio.Event()

@@ -1,4 +1,9 @@
-"""Recognises a bridge's own publications when an MQTT 3.1.1 server sends them back."""
+"""Recognises a bridge's own publications when an MQTT 3.1.1 server sends them back.
+
+That version has no properties with which to mark a publication, so only the topic and payload
+identify it. A device's equal message that arrives while an echo is expected is taken for the echo,
+and another bridge's publications are not recognised.
+"""
 
 import asyncio
 import time
@@ -27,6 +32,7 @@ class Echoes:
 
     def __init__(self) -> None:
         self._expected: OrderedDict[int, tuple[int, float]] = OrderedDict()
+        """By the hash of topic and payload, how many echoes are expected, and until when."""
         self.in_bridge_mode = True
         self._seen = 0
         self._accepted: set[int] = set()

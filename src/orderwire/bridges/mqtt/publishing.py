@@ -1,4 +1,10 @@
-"""Publishes Orderwire's samples on an MQTT server, in order and once if the server allows it."""
+"""Publishes Orderwire's samples on an MQTT server, in order and once if the server allows it.
+
+An MQTT 5 server throttles with a reason code, and a 3.1.1 server by not acknowledging. Both cause a
+retry after a pause. A retry after a late acknowledgement or a broken connection can deliver a
+sample twice. A sample is dropped and counted if it is too old or too large, if the server refuses
+it, or if `ATTEMPTS_MAX` connections end while it is unacknowledged.
+"""
 
 import asyncio
 import math
@@ -88,11 +94,15 @@ class Publisher:
         self._report, self._on_sent, self._on_result = report, on_sent, on_result
         self._connection: Connection | None = None
         self._in_flight: dict[int, Publication] = {}
+        """By packet id, the publications that await a response on the present connection."""
         self._retries: deque[Publication] = deque()
+        """Sorted by `order`. No new publication is sent until it is empty."""
         self._count = self._waiting = 0
+        """The last `order` that was assigned, and the number of callers in `wait_ready`."""
         self._attempts = 0
         """Connections that ended while the oldest publication was unacknowledged."""
         self._window, self._window_max = 1, SEND_WINDOW
+        """How many publications may be in flight now, and at most on this connection."""
         self._grows_at = self._responded_at = -math.inf
         self._gap_s = 0.0
         self._patience = Backoff(ACKNOWLEDGE_S, ACKNOWLEDGE_MAX_S)

@@ -1,4 +1,15 @@
-"""Passes on each retained value once, although a server replays it for every subscription."""
+"""Passes on each retained value once, although a server replays it for every subscription.
+
+`Values` remembers a digest of each topic's value, and saves it only once the spool or the log has
+the message. A crash or a lost file therefore repeats values instead of hiding them. The digests
+cover the server, the log, the prefix and the Kafka topic, so a change of those logs all values
+again.
+
+A replay at QoS 1 passes through the session's queue, which drops the excess. A new MQTT 5 session
+therefore subscribes at QoS 0 first. After a resumed session or a long replay, a `Snapshot` reads
+the values on a second connection. If the server does not allow that, only the replay at QoS 1
+remains: the bridge warns from `QUEUE_MIN` values on, and reports a gap from `QUEUE_DEFAULT`.
+"""
 
 import asyncio
 import contextlib
@@ -47,7 +58,9 @@ class Values:
         """Values with another `scope` came from another server, or went to other topics."""
         self._scope = scope
         self._values: dict[bytes, bytes] = {}
+        """From a topic's digest to its value's digest, in the order of their last changes."""
         self._unsaved: deque[tuple[float, bytes]] = deque()
+        """The pairs that the file lacks, each with the time of its write. Oldest first."""
         self._path: Path | None = None
         self._pairs = 0
         """The pairs in the file, once this run has written to it."""

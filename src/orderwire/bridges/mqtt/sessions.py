@@ -2,6 +2,11 @@
 
 A new session's client id derives from the patterns, so that the bridges of one host differ. A file
 per session records its present patterns, and a lock shows that a bridge is using it.
+
+Without `--mqtt-client-id`, the bridge prefers the session of the same patterns. It then tries
+unused sessions with overlapping patterns, and the ids that subsets of its patterns would have had.
+If the server has none of them, the bridge starts a new session and warns about the recorded ones,
+in which messages may be waiting.
 """
 
 import contextlib
@@ -71,6 +76,7 @@ class Sessions:
         self._known = {each.client_id: each for each in recorded if each.server == server}
         self._mine = [each for each in recorded if each.owner == owner]
         self._alternatives: list[Session] = []
+        """The sessions to try if the server does not have `current`. `choose` clears it."""
         same = (
             each for each in self._mine if (each.server, each.patterns) == (server, self._patterns)
         )
