@@ -6,6 +6,7 @@ import re
 import signal
 import subprocess
 import sys
+import tarfile
 import time
 from contextlib import ExitStack, nullcontext
 from datetime import UTC, datetime, timedelta
@@ -23,9 +24,9 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from lake_harness import device_payloads
 from lake_harness.inline_spark import inline_spark
 from loopback import free_members
-from process_harness.systemd_unit import Unit, relocated
+from process_harness.systemd_unit import TEMPLATE, Unit, relocated
 from process_state import is_running
-from snippets import ROOT, snippets
+from snippets import ROOT, section, snippets
 from view_cluster import until
 from web_harness.console import Api
 from web_harness.prometheus import Prometheus
@@ -43,6 +44,20 @@ pytestmark = pytest.mark.extended
 WAIT_S = 150
 GUIDE = (ROOT / "docs/guides/plant.md").read_text()
 AS_ROOT = pytest.mark.skipif(os.geteuid() != 0, reason="needs root for a mount namespace")
+DUCKDB_QUERY = """
+import sys
+import duckdb
+from deltalake import DeltaTable
+
+plant = DeltaTable(sys.argv[1]).scan(["_topic_name", "power", "value"])
+query = '''
+    SELECT _topic_name, max(coalesce(power, value)) AS watts FROM plant
+    WHERE power IS NOT NULL OR _topic_name LIKE 'shellies/%/power' GROUP BY 1 ORDER BY 1
+'''
+for topic, watts in duckdb.sql(query).fetchall():
+    print(topic, watts)
+"""
+WATTS = "shellies/shelly1pm-0A1B2C/relay/0/power 118.25\nzigbee2mqtt/plug 26.0\n"
 
 
 @pytest.mark.parametrize(("setting", "files"), [("", 4), ("no-maintenance = true", 23)])
@@ -130,12 +145,20 @@ def test_up_refuses_a_wrong_file_before_it_starts_anything(tmp_path, text, messa
     assert not (tmp_path / "data").exists()
 
 
-def guide(folder, addresses):
-    """Return the guide's blocks, with these addresses in place of its ports."""
-    page = relocated(GUIDE, folder).replace("/etc/prometheus", str(folder)).replace(": 15s", ": 5s")
-    for port, address in addresses.items():
-        page = page.replace(f'127.0.0.1:{port}"', f'{address}"')
-    return snippets(page.replace('"10s"', '"200ms"'))
+def local_blocks(text, folder, addresses):
+    """Return the blocks of a text, with this folder and these addresses in place of its own."""
+    text = relocated(re.sub("/etc/prometheus|/root", "/etc/orderwire", text), folder)
+    text = re.sub(r"127\.0\.0\.1:(\d+)", lambda found: addresses.get(found[1], found[0]), text)
+    return snippets(text.replace(": 15s", ": 5s").replace('"10s"', '"200ms"'))
+
+
+def run_section(heading, folder, addresses):
+    """Run the one block under a heading of the plant guide. The caller does systemd's part."""
+    [block] = local_blocks(section("docs/guides/plant.md", heading), folder, addresses)
+    code = block.code.replace("-p 1883", f"-p {addresses['1883'].partition(':')[2]}")
+    code = code.replace(f" {folder} ", f" {folder}/*.toml ")  # the folder also has the archive
+    code = re.sub("(?m)^systemctl .*", "", code)
+    subprocess.run(["bash", "-ec", code], check=True, timeout=WAIT_S)
 
 
 def wait(unit, condition):
@@ -159,10 +182,10 @@ def log_an_old_record(servers):
     assert producer.flush(60) == 0
 
 
-def drawn(console, lake):
+def drawn(console, lake, **changes):
     """Return the series of the guide's link to the Tables page."""
     (link,) = re.findall(r"/#tables\?(\S+)>", GUIDE)
-    view = dict(parse_qsl(link)) | {"lake": lake}
+    view = dict(parse_qsl(link)) | {"lake": lake} | changes
     assert Api(console).get("tables")["lakes"] == [{"lake": str(lake), "tables": ["plant"]}]
     return Api(console).get("tables/history", **view)["charts"][0][0]
 
@@ -175,11 +198,15 @@ def test_the_plants_two_services(tmp_path, monkeypatch, killed):
     monkeypatch.setattr(device_payloads, "START", began)
     messages = [*device_payloads.messages(), ("zigbee2mqtt/boiler", b'{"temperature": 95}')]
     kept = [topic for topic, _ in messages if not topic.startswith("zigbee2mqtt/bridge/")]
+    kept.append("plant/boiler")
+    assert str(TEMPLATE.relative_to(ROOT)) in GUIDE
+    [queue] = [each.code for each in snippets(GUIDE) if each.file.startswith("/etc/mosquitto")]
     with ExitStack() as stack:
-        plant, ports = Mosquitto(stack, tmp_path), free_members("8092", "9092", "9100", "9101")
-        *blocks, query, _ = guide(tmp_path, ports | {"1883": plant.address})
-        for each in (*blocks, query):
-            if each.file:
+        settings = "allow_anonymous true", f"persistence_location {tmp_path}/", queue
+        plant = Mosquitto(stack, tmp_path, *settings)
+        ports = free_members("8092", "9092", "9100", "9101") | {"1883": plant.address}
+        for each in local_blocks(GUIDE, tmp_path, ports):
+            if each.file.startswith(str(tmp_path)):
                 (tmp_path / each.file).write_text(each.code)
         bridge, up = Unit(stack, tmp_path, "bridge"), Unit(stack, tmp_path, "up")
         stack.callback(lambda: print(*(log.read_text() for log in up.state.glob("*/ingest.log"))))
@@ -188,6 +215,7 @@ def test_the_plants_two_services(tmp_path, monkeypatch, killed):
         publish(plant, messages)
         wait(up, lambda: "web console" in up.journal.read_text())
         log_an_old_record(ports["9092"])
+        run_section("See the history", tmp_path, ports)
         wait(up, lambda: has_added(ports["9100"], len(kept) + 1))
         wait(up, lambda: Lake(lake).rows("plant") == len(kept))
         rows = Lake(lake).read_arrow("plant").select(["_topic_name", "_time"]).to_pylist()
@@ -196,12 +224,15 @@ def test_the_plants_two_services(tmp_path, monkeypatch, killed):
         assert first.replace(microsecond=0) == began
 
         run = subprocess.run(
-            [sys.executable, tmp_path / query.file], capture_output=True, text=True
+            [sys.executable, "-c", DUCKDB_QUERY, lake / "plant"], capture_output=True, text=True
         )
-        assert (run.returncode, run.stdout) == (0, query.output), run.stderr
-        series = drawn(f"http://{ports['8092']}/", lake)
+        assert (run.returncode, run.stdout) == (0, WATTS), run.stderr
+        console = f"http://{ports['8092']}/"
+        assert max(drawn(console, lake)["max"]) == 95
+        series = drawn(console, lake, column="power", device="zigbee2mqtt/plug")
         assert (min(series["min"]), max(series["max"]), sum(series["count"])) == (0, 26, 4)
-        wait(up, lambda: "zigbee2mqtt/boiler is at 95 °C." in prometheus.firing())
+        alerts = {"plant/boiler is at 95 °C.", "zigbee2mqtt/boiler is at 95 °C."}
+        wait(up, lambda: alerts <= prometheus.firing())
 
         children = psutil.Process(up.process.pid).children(recursive=True)
         if killed:
@@ -213,6 +244,9 @@ def test_the_plants_two_services(tmp_path, monkeypatch, killed):
         assert (bridge.stop(), up.stop()) == (0, 0)
         until(lambda: not any(is_running(child.pid) for child in children))
     assert Lake(lake).rows("plant") == len(kept) + killed
+    run_section("Back up and upgrade", tmp_path, ports)
+    with tarfile.open(tmp_path / "orderwire-backup.tar.gz") as backup:
+        assert {f"{lake}/plant", f"{up.state}/data"} <= {f"/{name}" for name in backup.getnames()}
 
 
 @AS_ROOT
@@ -220,7 +254,8 @@ def test_the_plants_two_services(tmp_path, monkeypatch, killed):
 def test_its_own_service_is_not_ready_without_the_broker(devices, tmp_path):
     ports = free_members("9092", "9102")
     devices.servers, http = ports.values()
-    (tmp_path / "ingest.toml").write_text(guide(tmp_path, ports)[-1].code)
+    text = section("docs/operating/deployment.md", "The ingest as a service")
+    (tmp_path / "ingest.toml").write_text(local_blocks(text, tmp_path, ports)[0].code)
     with ExitStack() as stack:
         unit = Unit(stack, tmp_path, "ingest")
         with BrokerProcess.start(tmp_path / "log", listen=devices.servers, tied=True):

@@ -237,7 +237,7 @@ class Receiver:
         if self._has_other_layout:
             raise OSError(
                 f"cyclonedds has an unknown memory layout; install cyclonedds {VERSION} from its "
-                f"wheel, or build it against Cyclone DDS {VERSION} as docs/guides/arm.md describes"
+                f"wheel, or build it against Cyclone DDS {VERSION} (see docs/guides/install.md)"
             )
         free = library.ddsi_serdata_unref
         if not fast_path.IS_AVAILABLE:
