@@ -1,4 +1,13 @@
-"""A participant's group time: runs the clock estimator over the control streams."""
+"""A participant's group time: runs the clock estimator over the control streams.
+
+Two members exchange clock readings before they match, so that no message is aged by an unrelated
+clock. The local time is *anchored* if the host's clock is trusted, and becomes so once an ordering
+domain has used it. From then on it only steps forward.
+
+A peer is refused if sharing its time would move a trusted clock by more than a day. Smaller offsets
+are compensated and logged. If the remaining skew stays above half the shortest lifetime, an error
+is logged, because messages may then expire early or late.
+"""
 
 import asyncio
 import logging
@@ -68,6 +77,7 @@ class Clocks:
         self._users: list[ClockUser] = []
         self._lifetimes_ns: set[int] = set()
         self._peers: dict[ProcessId, _Reported] = {}
+        """The connected peers whose first reading has been accepted."""
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
 

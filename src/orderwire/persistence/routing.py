@@ -1,4 +1,11 @@
-"""Assigns the samples of one stream to partitions, and gives each record what a reader needs."""
+"""Assigns the samples of one stream to partitions, and gives each record what a reader needs.
+
+A key determines its partition, and samples without a key fill one partition after another. The
+partitions depend only on `RouterState` and the samples, so a spool can repeat them after a crash.
+
+A crash can leave a sample in the log without its predecessors in other partitions. A record
+therefore also lists the causes that have changed since the previous record of its own partition.
+"""
 
 from collections import Counter
 from collections.abc import Callable
@@ -43,8 +50,12 @@ class Router:
         """May only grow."""
         self._partition_of = partition_of
         self._turn = turn
+        """Modulo `partitions`, the partition of the samples without a key."""
         self._sticky_bytes = self._sequence = self._stamp = self._changed_at = 0
+        """The bytes without a key in this turn; the number and timestamp of the last sample; and
+        the last sample that had a new cause."""
         self._indexes: Counter[int] = Counter()
+        """Partition → the number of the stream's records in it."""
         self._last: dict[int, int] = {}
         """Partition → sequence number of its last record."""
         self._past: dict[int, tuple[int, Cause]] = {}

@@ -1,4 +1,8 @@
-"""Tracks a reader's queued entries, so that a commit need not examine the whole queue."""
+"""Tracks a reader's queued entries, so that a commit need not examine the whole queue.
+
+A committed position must not pass a sample that is still in the reader's queue, or a restart would
+skip it. Only each stream's oldest queued entry matters for that.
+"""
 
 from collections import deque
 
@@ -12,7 +16,10 @@ class Unread:
         self._new: deque[Entry] = deque()
         """Indexed only on demand, which keeps that work out of delivery."""
         self._indexed: deque[int] = deque()
+        """The stream of each entry in `_streams`, oldest first. All are older than those in
+        `_new`."""
         self._streams: dict[int, deque[Entry]] = {}
+        """The indexed entries by stream, oldest first. No queue is empty."""
         self.append = self._new.append
         self.extend = self._new.extend
 

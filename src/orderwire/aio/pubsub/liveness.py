@@ -1,4 +1,9 @@
-"""Detects a frozen member while nothing is being sent to it.  Decision 0142."""
+"""Detects a frozen member while nothing is being sent to it.  Decision 0142.
+
+The kernel of a stopped process keeps its connections open, so only a response from the process
+shows that it is alive. A member has failed once nothing has arrived for the failure-detection
+timeout and it has also left `PROBES_MIN` probes unanswered.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -31,6 +36,7 @@ class Liveness:
         self._probes: dict[Link, int] = {}
         """The watched links, each with its unanswered probes."""
         self._checked_at = 0
+        """The time of the previous check. Any input since then resets a link's count of probes."""
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
 

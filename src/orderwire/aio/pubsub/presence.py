@@ -1,4 +1,10 @@
-"""What happens to a link when its peer connects, restarts, disconnects or fails."""
+"""What happens to a link when its peer connects, restarts, disconnects or fails.
+
+A broken stream may be a short outage, so the link keeps its messages for `GONE_AFTER_S`, and a
+handshake with the same session resumes it. A handshake with another session means that the peer has
+restarted, and resets the lanes. Once a peer has failed, the lanes without a lifetime are abandoned,
+because their writers would otherwise wait indefinitely.
+"""
 
 import asyncio
 from collections.abc import Callable, Mapping
@@ -48,7 +54,9 @@ class Presence:
         self._end_backlogs = end_backlogs
         self._loop = asyncio.get_running_loop()
         self._timers: dict[ProcessId, asyncio.TimerHandle] = {}
+        """For each disconnected peer, the timer that ends `GONE_AFTER_S`."""
         self._await_timers: dict[ProcessId, asyncio.TimerHandle] = {}
+        """For each disconnected peer with a holding reader, the next of the `AWAIT_STEPS`."""
         self._failed: set[ProcessId] = set()
         """Members that were removed or declared unresponsive since their last handshake."""
 

@@ -1,4 +1,8 @@
-"""Samples that never reached a reader, and the later sample that reports them."""
+"""Samples that never reached a reader, and the later sample that reports them.
+
+A loss can become known while earlier samples are still in the reader's queue. Each gap therefore
+has two times, and counts in the `dropped_before` of its source's first sample that reaches both.
+"""
 
 from collections import deque
 from collections.abc import Callable
@@ -29,7 +33,8 @@ class ReaderGaps:
 
     def __init__(self) -> None:
         self.pending: dict[str, dict[int, deque[tuple[int, int, int]]]] = {}
-        """By name and incarnation."""
+        """By name and incarnation, the `samples`, `stamp` and `delivered` of each gap, as in
+        `add`."""
         self.has_ended: Callable[[int], bool] = lambda incarnation: False
         self._lock = Lock()
 
@@ -63,6 +68,8 @@ class SkipTotals:
 
     def __init__(self) -> None:
         self._totals: dict[tuple[ProcessId, int, int], int] = {}
+        """The highest count by member, session and topic. The least recently updated one is
+        first."""
         self.samples = 0
 
     def update(self, source: ProcessId, session: int, topic: int, total: int) -> int:

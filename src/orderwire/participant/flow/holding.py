@@ -1,4 +1,13 @@
-"""Makes writers wait while a reader with `Overflow.HOLD` is full.  Decision 0141."""
+"""Makes writers wait while a reader with `Overflow.HOLD` is full.  Decision 0141.
+
+When a delivery fills such a reader, the channel stops processing and acknowledging that source's
+input. The source's send buffer then fills, and its writers wait. The pause covers the whole
+ordering domain, but no control traffic. The delivery itself is completed, so the queue can exceed
+its limit by about one burst or large message per source.
+
+A reader may stay full indefinitely. Only if two members have stalled readers that wait for each
+other do their writers get `BufferFullError`. Longer cycles cause only a warning.
+"""
 
 import asyncio
 import logging
@@ -48,7 +57,9 @@ class Holding:
         self, channel: Channel, me: ProcessId, names: Sequence[str], routes: Routes, causal: bool
     ) -> None:
         self.readers: set[Reader] = set()
+        """The open readers with `Overflow.HOLD`."""
         self.full: dict[Reader, _Full] = {}
+        """The readers for which writers wait. A source stays paused while any of them names it."""
         self._channel, self._me, self._names = channel, me, names
         self._routes, self._causal = routes, causal
         self._loop = asyncio.get_running_loop()

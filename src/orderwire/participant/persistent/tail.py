@@ -1,4 +1,17 @@
-"""Feeds a `Merge` from Kafka. Fetching never blocks; other requests run in a worker thread."""
+"""Feeds a `Merge` from Kafka. Fetching never blocks; other requests run in a worker thread.
+
+The tail finds the Kafka topics that match a reader, and queues their records by partition. It
+pauses a partition whose queue is full, and fetches records again that the merge has discarded.
+
+Outages are retried indefinitely. If retention, a deletion or an unclean election has removed
+records, the tail reports the loss to the merge and continues. It waits at corrupt records, because
+an operator may still restore them. A denied request, a recreated topic or a corrupt position raises
+`PersistenceError`.
+
+While the merge waits for a cause, `maintain` reports the ends of the partitions to it. It reports
+none while the log is unreachable or has too few in-sync replicas, because the cause's writer may
+then only be waiting.
+"""
 
 import asyncio
 import contextlib
@@ -78,6 +91,7 @@ class Tail:
         self._since = since
         self.group = group
         self._aliases = {} if only is None else dict([only])
+        """Topic → Kafka topic, where the one cannot be derived from the other."""
         self._aliases_offset: int | None = None
         self._aliases_read = 0
         self._aliases_checked = False
@@ -85,10 +99,13 @@ class Tail:
         """Kafka topic → the topic under which its plain records appear."""
         self._partitions: dict[_Key, Partition] = {}
         self._listed: set[_Key] = set()
+        """The partitions that the brokers listed in the last search."""
         self._deleted: set[_Key] = set()
+        """The members of `_partitions` that the brokers no longer list."""
         self._in_sync: dict[str, int] = {}
         """Kafka topic → the fewest live in-sync replicas of a partition that lacks some."""
         self._topic_ids: dict[str, str] = {}
+        """Kafka topic → the id under which it was first read."""
         self._admin: Any = None
         self._searches = 0
         self._awaited: dict[str, int] = {}
@@ -96,7 +113,9 @@ class Tail:
         self._active: set[_Key] = set()
         """The partitions of the last batch."""
         self._paused: set[_Key] = set()
+        """The partitions that are not assigned to the consumer until `_steer` resumes them."""
         self._out_of_range: set[_Key] = set()
+        """The partitions whose offset the broker has refused, until `_reset` has handled that."""
         self._diverged: dict[_Key, int] = {}
         """Offsets at which to continue, once the records fetched before have been examined."""
         self._verified: set[_Key] = set()

@@ -1,4 +1,11 @@
-"""Chooses Kafka timestamps: a record's own time, unless the brokers would refuse or delete it."""
+"""Chooses Kafka timestamps: a record's own time, unless the brokers would refuse or delete it.
+
+After a refusal, timestamps follow the brokers' clock until the local clock is stepped. If the
+brokers' clock is unknown or the refusals continue, records get no timestamp. Where retention counts
+from timestamps, a local clock that is behind is corrected too, and a record from an unset clock
+gets the time of its upload. A record that really is older than the retention keeps its time, with a
+warning. The time in the record's header is never changed here.
+"""
 
 import logging
 from collections.abc import Sequence
@@ -51,6 +58,7 @@ class Timestamps:
         self._refused_origin_ns: int | None = None
         """The wall clock at the last refusal. Once it is stepped, its times are tried again."""
         self._refused_record = self._refusals = 0
+        """The record that was last refused, and how often in a row."""
         self._awaits_reading = self._expires = False
         self._warned: set[str] = set()
 

@@ -1,4 +1,10 @@
-"""Writes that have returned to their caller while the event loop was blocked or in mid-step."""
+"""Writes that have returned to their caller while the event loop was blocked or in mid-step.
+
+A finalizer or logging handler may write while it interrupts the loop, and another thread may write
+while it holds a lock that the loop needs. Waiting would deadlock, so these writes are queued and
+sent in order later. Their callers cannot receive an error any more, so the first failure is logged,
+and the next `flush` raises it.
+"""
 
 import asyncio
 import contextlib

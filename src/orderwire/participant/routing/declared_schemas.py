@@ -1,4 +1,9 @@
-"""Schemas in topic declarations, and messages that arrive before their declaration."""
+"""Schemas in topic declarations, and messages that arrive before their declaration.
+
+A writer declares its topics on the control stream, so a datagram can overtake the declaration that
+has its schema. The receiver then holds back that burst and all later ones of the ordering domain.
+After `WAIT_S` or half the lifetime, it delivers the samples without their schema.
+"""
 
 import asyncio
 from collections import deque

@@ -1,4 +1,12 @@
-"""The caller's side of request/reply: choosing a responder, and matching its reply."""
+"""The caller's side of request/reply: choosing a responder, and matching its reply.
+
+A request goes to the responder with the fewest of this caller's requests outstanding, and among
+those to the one that was used longest ago. A responder that recently left a request unanswered is
+the last choice.
+
+A handler must run at most once, so a request is sent again only after a responder has explicitly
+refused it. After a timeout or a disconnection the outcome is unknown, and the caller gets an error.
+"""
 
 import itertools
 import math
@@ -140,9 +148,11 @@ class Caller:
     ) -> None:
         self.me, self.time = me, time
         self.pending: dict[ProcessId, dict[int, _Call]] = {}
+        """The calls that await a response, by member and request id."""
         self._domain = domain
         self._courier = courier
         self._records: dict[ProcessId, dict[int, _Record]] = {}
+        """How each responder has served this caller, by member and token."""
         self._ids = itertools.count(secrets.randbits(62))  # a restart must not reuse them
 
     def start(self, request: Request, found: list[Address], finished: Callable[[], object]) -> None:

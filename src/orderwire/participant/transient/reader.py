@@ -1,4 +1,12 @@
-"""A reader that delivers each writer's history first, and ends with each key's last value."""
+"""A reader that delivers each writer's history first, and ends with each key's last value.
+
+Histories arrive separately from live samples. The reader holds live samples back while it collects
+the histories, and queues those first, in the agreed order or by timestamp. If a history makes no
+progress for `STALLED_S`, it warns and continues with the live samples.
+
+It later requests missed samples from the writer's history. A sample that the writer has replaced
+meanwhile counts as lost.
+"""
 
 import asyncio
 import heapq
@@ -58,13 +66,16 @@ class TransientReader(Reader):
             self._limit = REPLAY_QUEUE_SAMPLES_MAX
         self._joining = joining
         self._positions: dict[int, Progress] = {}
+        """What has been received of each history, by its id."""
         self._positions_max = CLOSED_WRITERS_MAX
         self._held: deque[Sample | MemberChange] = deque()
+        """The live samples and membership changes that wait for histories, in order of delivery."""
         self._held_bytes = 0
         self._due: set[int] = set()
         """Histories that held samples wait for."""
         self._receiving: set[ProcessId] = set()
         self._replay: dict[ProcessId, list[tuple[Kept, Sample]]] = {}
+        """By member, the samples of histories that have arrived and are not queued yet."""
         self._replay_bytes = 0
         self._replay_from: dict[int, int] = {}
         """History → the sequence number from which `_replay` has its samples."""

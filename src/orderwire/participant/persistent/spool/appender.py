@@ -2,6 +2,11 @@
 
 A sample goes to disk only if the log does not acknowledge it promptly, or if a caller waits for it.
 Each stream has its own window of samples in flight, so that no backlog starves another.
+
+Writers need only one of the log and the disk. If the log is unreachable or refuses a topic, the
+samples stay on disk and the upload is retried indefinitely. If the disk is full or fails, a topic
+without a backlog still goes straight to a responding log, and other writes raise `SpoolFullError`.
+A kill loses the samples that neither has confirmed.
 """
 
 import asyncio
@@ -78,6 +83,7 @@ class SpoolAppender(Appender):
         super().__init__(brokers, wall, self._uplink.classes[0].config)
         self._settings = settings
         self.incoming = Buffer(BUFFER_SAMPLES_MAX, BUFFER_BYTES_MAX, self._start_timer)
+        """Counts the samples that neither the disk nor the log has confirmed."""
         self._disk = Disk(settings, self.incoming, self.window_bytes)
         self.ring: Ring | None = None
         self._log = LogWatch(
@@ -88,19 +94,26 @@ class SpoolAppender(Appender):
         self._status = status
         self._losses = Losses(settings.directory, status)
         self._backlogs: dict[Stream, Backlog] = {}
+        """By source stream. An inherited backlog is removed once it is finished."""
         self._pending: dict[Backlog, None] = {}
+        """An ordered set of the backlogs that may have samples to upload."""
         self._newest: dict[tuple[str, str], Backlog] = {}
+        """By topic and Kafka topic, the backlog that a new stream has to wait for."""
         self._number = 0
+        """The highest `Backlog.number` so far."""
         self._refusals: dict[str, str] = {}
         """Kafka topic → why its upload has failed."""
         self._too_slow: dict[int, str] = {}
         """Stream id → why its next sample cannot arrive."""
         self._searches = Searches(brokers, self._end_offsets)
         self._has_claims: bool | None = None
+        """Whether the brokers make copies of a spool take turns; `None` until that is known."""
         self._progress_at = self._age_at = 0.0
         self._is_behind = self._is_closing = False
         self._refused = 0
+        """The number of samples whose write found the spool full."""
         self._warned: set[str] = set()
+        """The topics that were logged as full since the spool was last empty."""
 
     async def start(self, role: BridgeRole | None = None) -> None:
         """Take over the spool, and begin to upload what it has. Raises OSError."""

@@ -1,4 +1,20 @@
-"""The unacknowledged samples of one stream: in memory, on disk, and on their way to the log."""
+"""The unacknowledged samples of one stream: in memory, on disk, and on their way to the log.
+
+A stream numbers its samples from 1, and a backlog tracks how far each step has come:
+
+    acknowledged <= sent <= source.ordered <= source.written
+    acknowledged <= source.acknowledged
+
+The samples after `source.acknowledged` are only in memory. Those between `acknowledged` and it are
+only on disk, and must be loaded before they are sent. The *window* consists of the chunks between
+`acknowledged` and `sent`.
+
+When an upload fails or the process dies, the log may have any part of the window. The next upload
+therefore starts after `acknowledged` again, and skips what a search of the log has found (see
+`searches`). That works only if each sample gets the same partition again, so the partitioner's
+state is stored too. A sample that is corrupt or too large is skipped, and `advance` returns it as a
+`Loss` once the rest of its chunk is in the log. This module does no I/O.
+"""
 
 import asyncio
 from bisect import bisect_left
@@ -33,6 +49,8 @@ class Loss(NamedTuple):
 
 
 class _Sent(NamedTuple):
+    """A chunk in the window, with the state that applies once the log has it."""
+
     last: int
     records: int
     """How many records the upload has acknowledged once this chunk is in the log."""
@@ -40,7 +58,7 @@ class _Sent(NamedTuple):
     routing: RouterState | None
     losses: list[Loss]
     stamp: int
-    """That of the last intact sample so far."""
+    """The timestamp of the last intact sample so far."""
 
 
 class Backlog:
@@ -51,7 +69,9 @@ class Backlog:
     """
 
     def __init__(self, number: int, source: Stream) -> None:
-        self.number, self.source = number, source
+        self.number = number
+        """Orders a spool's streams by their creation, also across processes."""
+        self.source = source
         self.previous: dict[Backlog, int] = {}
         """Earlier streams of the same topics, and their last samples that must go first."""
         self.is_inherited = False
@@ -61,29 +81,50 @@ class Backlog:
         self.is_on_disk = False
         """Whether the disk has its state, or is being given it."""
         self.stored_bytes = 0
+        """The size of its unacknowledged samples on disk."""
         self.oldest_stamp = 0
-        """That of the oldest unacknowledged sample on disk, or of the one before it."""
-        self.acknowledged = self.sent = self.aged = 0
-        """Sequence numbers. The samples up to `aged` go to disk unless they are acknowledged."""
+        """The timestamp of the oldest unacknowledged sample on disk, or of the one before it."""
+        self.acknowledged = 0
+        """Every sample up to this one is in the log or was reported as lost. It never decreases."""
+        self.sent = 0
+        """The last sample that the running upload was given or has skipped. It returns to
+        `acknowledged` when the upload stops."""
+        self.aged = 0
+        """The last sample that existed at the appender's previous check. If it is still only in
+        memory at the next check, the log is too slow and the stream goes to disk."""
         self.upload: Stream | None = None
+        """The running upload. While there is none, the window is empty."""
         self.sent_bytes = 0
+        """The total size of the chunks in the window."""
         self.loaded_at: float | None = None
+        """When `Pacing` last let it load a window, or `None` while it is not paced."""
         self.busy_until = 0.0
-        """While its upload is paced: when the last window began and ended."""
+        """When `Pacing` last saw that window in flight."""
         self.stopped = asyncio.Event()
+        """Set when an upload ends, so that the appender can start the next one."""
         self.offsets: dict[int, int] | None = None
+        """By partition, the offset from which the log may have samples after `acknowledged`. `None`
+        means that it has none, so that there is nothing to search for."""
         self.topic_id = ""
+        """The id of the Kafka topic to which `offsets` refer. A recreated topic has another one."""
         self.arrival_limit_ms = 0
+        """The time after which no sample sent so far is expected to reach the log; 0 if unknown."""
         self._routing: RouterState | None = None
+        """The partitioner's state after sample `acknowledged`; `None` without a partitioner."""
         self._window: deque[_Sent] = deque()
+        """The chunks that the log has not fully acknowledged, oldest first."""
         self._logged: dict[int, int] = {}
         """Partition → the last sample that an earlier upload has left there."""
         self._unkeyed_logged: int | None = None
-        """After a gap, a sample without a key may get another partition than in that upload."""
+        """After corrupt samples, a sample without a key may get another partition than in the
+        earlier upload. It is then skipped only up to this number, which all partitions have
+        reached."""
         self._is_whole = True
         """Whether one upload has been given every sample, so that its checksum is the stream's."""
         self._produced = self._checksum = 0
+        """For the trace: the number of records produced while `_is_whole`, and their checksum."""
         self._traced = (0, 0, 0)
+        """The counts that `progress` last reported: written, produced and acknowledged."""
 
     @classmethod
     def inherited(cls, found: Found, buffer: Buffer, wall: WallTime) -> Self:

@@ -31,13 +31,18 @@ class Bucket:
 
     def __init__(self, bytes_per_s: float) -> None:
         self._credit = bytes_per_s * BURST_S
+        """The bytes that the class may still send. It is negative after an overdraft."""
         self._cap_per_s = self._available_per_s = bytes_per_s
+        """The whole cap, and a moving average of the part that was offered to this bucket."""
         self.may_catch_up = False
+        """Whether the bucket holds the bytes of `CATCH_UP_S` instead of `BURST_S`."""
         self.reserved = 0.0
         """The estimated bytes of the records that were started since the last `pay`."""
         self._served: dict[Hashable, float] = {}
         """By stream, its bytes so far. A stream that was idle starts level with the others."""
         self._level = 0.0
+        """The fewest bytes that a waiting stream was served. A stream that is more than
+        `TURN_BYTES` above it must wait."""
         self._waiting: dict[Hashable, float] = {}
         """When each stream with further records has last requested credit."""
 
@@ -102,6 +107,7 @@ class Cap:
         self.background = Bucket(bytes_per_s)
         self._bytes_per_s = bytes_per_s
         self._overhead = 0.0
+        """Bytes of the process's other Kafka clients that have not been deducted yet."""
 
     def refill(self, elapsed_s: float, overhead: int, *, has_background_request: bool) -> None:
         """Distribute the bytes of an interval, less the `overhead` that no class has sent."""

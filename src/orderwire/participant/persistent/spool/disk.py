@@ -1,4 +1,12 @@
-"""Runs a spool's store in a thread, and decides which samples it has space for."""
+"""Runs a spool's store in a thread, and decides which samples it has space for.
+
+Every commit wears flash storage, so all backlogs share one commit per sync interval. It comes
+sooner if a caller waits for it, or if much has accumulated in memory. After a commit that a caller
+waited for, the next one may take one and a half intervals.
+
+Samples leave memory only after their commit has succeeded. After an error, the spool counts as
+having no free space, and the commit is retried every `CHECK_S`.
+"""
 
 import asyncio
 import contextlib
@@ -41,13 +49,17 @@ class Disk(Storage):
         self.store = Store(settings.directory, settings.bytes_max)
         self.sync_s = settings.sync_ms / 1_000
         self.failure = ""
+        """The last error, or an empty string once a commit has succeeded."""
         self.to_store: dict[Backlog, None] = {}
         """Backlogs whose samples in memory are to be written."""
         self.topic_bytes: Counter[str] = Counter()
+        """The size of the unacknowledged samples on disk, by topic. `stored_bytes` is their sum."""
         self._memory = memory
         self._free_bytes = self.stored_bytes = 0
         self._task: asyncio.Task[None] | None = None
         self._retry_at = self._store_at = self._load_at = self._saved_at = 0.0
+        """Event-loop times: the end of the pause after an error, when samples are next written,
+        when reads may resume after an error, and when the last commit ended."""
         self._closing = False
 
     async def open(self) -> list[Found]:

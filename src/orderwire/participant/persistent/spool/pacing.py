@@ -1,4 +1,12 @@
-"""Slows the upload of a large backlog while the participant has live traffic."""
+"""Slows the upload of a large backlog while the participant has live traffic.
+
+After an outage, an upload at full speed would delay the live samples. A paced backlog therefore
+sends one window and then pauses, so that it is busy for about a twentieth of the time. For example,
+a window that took 20 ms is followed by a pause of 380 ms. No pause exceeds `PAUSE_MAX_S`.
+
+Pacing must not make the spool grow. It applies only while each observation finds fewer waiting
+samples than all earlier ones since the upload fell behind.
+"""
 
 from collections.abc import Callable
 
@@ -15,6 +23,8 @@ class Pacing:
         """`live_count` returns a number that changes while samples are sent or delivered live."""
         self._live_count, self._large_bytes = live_count, large_bytes
         self._last_live_count = self._fewest = 0
+        """The live count at the previous observation, and the fewest waiting samples since the
+        upload fell behind, which is 0 while it keeps up."""
         self._is_paced = False
 
     def observe(self, samples: int, used_bytes: int, *, is_behind: bool) -> None:

@@ -1,4 +1,11 @@
-"""Decides which backlogs need a search of the log before their upload, and shares the searches."""
+"""Decides which backlogs need a search of the log before their upload, and shares the searches.
+
+An upload can end without seeing the acknowledgement of its last records. Before the next one
+begins, `scan` finds each stream's last record in the log, starting at the backlog's offsets.
+
+A record that the search misses is appended twice, but none is lost. That happens if the writer may
+not read the topic, or if the record becomes readable more than `IN_FLIGHT_S` late.
+"""
 
 import asyncio
 import logging
@@ -30,9 +37,11 @@ class Searches:
         """`end_offsets` returns those of some partitions of a Kafka topic."""
         self._brokers, self._end_offsets = brokers, end_offsets
         self._claimant = secrets.token_hex(8)
+        """Distinguishes this process from others that upload a copy of the same spool."""
         self._slots = asyncio.Semaphore(SEARCHES_MAX)
         self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._unsearched: defaultdict[str, list[Backlog]] = defaultdict(list)
+        """By Kafka topic, the inherited backlogs that no search has covered yet."""
         self._results: dict[Backlog, tuple[str, dict[int, int]]] = {}
         """The id of the Kafka topic that was searched, and what it had."""
 

@@ -1,4 +1,13 @@
-"""The stored streams of a spool: which segments have their samples, and which can be removed."""
+"""The stored streams of a spool: which segments have their samples, and which can be removed.
+
+All streams append to one active segment. A segment is needed for as long as any stream has
+unacknowledged samples in it, so sparse segments are merged. A crash during a commit or a merge can
+leave a sample in two segments, and reading skips the repetition.
+
+Corruption does not keep a spool from opening. `load` omits the samples that it cannot read, and the
+backlog notices the gap in their numbers. If the directory is deleted while in use, the store
+creates it again and continues.
+"""
 
 import contextlib
 import logging
@@ -44,6 +53,8 @@ class _Stream:
         self.span_bytes = 0
         """Its size in these."""
         self.mentions: set[Segment] = set()
+        """All segments that name the stream, even if they have none of its unacknowledged
+        samples."""
 
     def add(self, segment: Segment, known_bytes: int = 0) -> None:
         """Include the newest segment, of which `known_bytes` may have been counted before."""
@@ -91,6 +102,7 @@ class Store:
         self.used_bytes = self.free_bytes = 0
         """As of the last call. `free_bytes` respects the limit and the file system's reserve."""
         self.batch_bytes = BATCH_BYTES_MAX
+        """The size limit of one commit; at most a sixteenth of the spool's capacity."""
         self.unreadable: list[str] = []
         """The files whose samples could not even be counted."""
         self.deleted_at = -math.inf
@@ -98,6 +110,7 @@ class Store:
         self._directory = Directory(directory)
         self._segments: list[Segment] = []
         self._active: FrameSegment | None = None
+        """The segment to which commits append, if one is open."""
         self._number = 0
         self._streams: dict[int, _Stream] = {}
         self._unsaved: set[int] = set()

@@ -5,6 +5,13 @@ its own. A class has about as much in flight as the log has recently acknowledge
 that doubles with each round trip; on a slow one, a new record waits for only a short queue.
 
 Background streams have a further class, which yields while an ordinary one waits for the link.
+
+Background streams carry the requested windows of kept topics. With `limit`, each class also needs
+credit from `cap`.
+
+librdkafka ends every request after `REQUEST_MAX_S`. A record that the link cannot carry in that
+time is reported by `too_slow`, and stays in the spool. Only Linux reveals a socket's progress, so
+other systems neither pace connections nor detect stalled ones here.
 """
 
 import math
@@ -91,10 +98,14 @@ class SizeClass:
 
     def __init__(self) -> None:
         self.marker = new_marker()
+        """Identifies the sockets of its producers, which librdkafka does not expose."""
         self.config: dict[str, Any] = {MARKER_PROPERTY: self.marker}
         """Properties of its producers."""
         self.flights: dict[Stream, deque[_Flight]] = {}
+        """The unacknowledged records of each stream, oldest first. `_flight_bytes` is their
+        size."""
         self.progress_at = 0.0
+        """When it last made progress. Waiting for the cap counts as progress."""
         self._flight_bytes = 0
         self._acknowledged = _RecentBytes()
         self.bucket: Bucket | None = None
@@ -102,6 +113,7 @@ class SizeClass:
         self.usage = Usage(0, [], False)
         self.transmitted = _RecentBytes()
         self._deferred_at = -math.inf
+        """When a stream last had more records than it was allowed to send."""
 
     def defer(self, stream: Stream, now: float) -> None:
         """Note that a stream has more records than it may add, unless its broker has stalled."""

@@ -1,4 +1,9 @@
-"""Checks that the log responds, and that it is the cluster for which a spool holds samples."""
+"""Checks that the log responds, and that it is the cluster for which a spool holds samples.
+
+An address can lead to another cluster, for example after a configuration mistake. Uploading there
+would remove the samples from the spool without their reaching the intended log. The spool therefore
+records its cluster's id, and adopts another one only while it holds no samples.
+"""
 
 import asyncio
 import logging
@@ -35,13 +40,16 @@ class LogWatch:
         """
         self.is_verified = asyncio.Event()
         self.verified_at = 0.0
+        """The event-loop time at which `is_verified` was last set; 0 if it never was."""
         self.outage = ""
+        """Describes the present outage, and is empty while the brokers respond."""
         self.rejection = ""
         """Why the brokers that respond must not get the samples, or do not let this client in."""
         self._brokers, self._disk, self._directory = brokers, disk, disk.store.directory
         self._holds_samples, self._replaced = holds_samples, replaced
         self._loop = asyncio.get_running_loop()
         self._cluster: str | None = None
+        """The id of the cluster that this process last accepted."""
 
     async def probe(self, admin: Callable[[], Any]) -> None:
         """Wait for one response. `admin` returns the present admin client."""

@@ -1,4 +1,9 @@
-"""Brings the latest status of this run, and the last one of each earlier run, to the log."""
+"""Brings the latest status of this run, and the last one of each earlier run, to the log.
+
+A status consists of pages and a heartbeat, and normally only the changed pages are sent. If the
+offsets show that the topic has lost records, all pages are sent again. An outage is retried
+indefinitely. A refusal is logged once, and does not affect the recording of samples.
+"""
 
 import asyncio
 import logging
@@ -37,7 +42,7 @@ class Delivery:
     ) -> None:
         self.is_refused = False
         self.serial = 0
-        """That of the last heartbeat that the log has acknowledged."""
+        """The serial number of the last heartbeat that the log has acknowledged."""
         self._brokers, self._producer, self._may_send = brokers, producer, may_send
         self._latest: Snapshot
         self._offered = asyncio.Event()
@@ -48,6 +53,7 @@ class Delivery:
         """A change is sent with two heartbeats, so that one lost record costs nothing."""
         self._refresh_at = self._loop.time() + REFRESH_S
         self._offset = -1
+        """The offset of the last acknowledged heartbeat, which every later record must exceed."""
         self._warned: set[str] = set()
 
     def offer(self, snapshot: Snapshot) -> None:

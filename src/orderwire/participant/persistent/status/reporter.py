@@ -1,4 +1,10 @@
-"""Decides when a participant's status goes to the log, and when to the spool."""
+"""Decides when a participant's status goes to the log, and when to the spool.
+
+Status has its own producer, so that it does not wait behind a backlog. Its values are cumulative,
+so only the latest status matters. If the log does not acknowledge it promptly, it goes to the
+spool, and the next process sends it before its own. Without a spool, a run whose last status does
+not arrive looks as if it was killed.
+"""
 
 import asyncio
 import contextlib
@@ -40,6 +46,7 @@ class StatusReporter:
         self._loop = asyncio.get_running_loop()
         self._spool: tuple[Disk, Journal] | None = None
         self._earlier: list[Snapshot] = []
+        """The last status of each earlier run that is still to be sent, oldest first."""
         self._tasks: tuple[asyncio.Task[None], asyncio.Task[None]] | None = None
         self._has_stopped = False
 

@@ -1,4 +1,16 @@
-"""Checks the guarantees of ST and its baselines during a simulation. [S003:sec.2]"""
+"""Checks the guarantees of ST and its baselines during a simulation. [S003:sec.2]
+
+The labels of its violations are unrelated to the check ids of an audit:
+
+- O1: A message is delivered only to its destinations, once, and in its sender's order.
+- O2: Any two members agree on the order. O2': All members' orders together have no cycle.
+- O3: All destinations hold a message before any delivers it.
+- O4: When writes stop, everything is delivered and traffic ceases.
+- O5: All survivors deliver a crashed sender's message or none does, and they deliver every message
+  for them that a crashed member has delivered.
+- O6: Buffer use stays within its bound.
+- O7: A message is delivered in the view in which it was sent.
+"""
 
 from itertools import combinations
 
