@@ -6,7 +6,7 @@ import pytest
 from bag_harness import TEXT
 from click.testing import CliRunner
 from google.protobuf.type_pb2 import Field
-from snippets import ROOT, run_in_shell, snippets
+from snippets import Snippet, run_in_shell, section, snippets
 
 from orderwire import Fifo, Persistent, Schema, Topic
 from orderwire.cli.main import main
@@ -48,4 +48,6 @@ def test_topic_read_prints_binary_messages_as_json_lines(log, name):
 
 @pytest.mark.extended
 def test_the_guide_works_as_written(tmp_path):
-    run_in_shell(snippets((ROOT / "docs/guides/schemas.md").read_text(encoding="utf-8")), tmp_path)
+    activate = Snippet("sh", "", ". .venv/bin/activate\n", "")
+    program, run = snippets(section("docs/guides/python.md", "Schemas"))
+    run_in_shell([activate, program, run], tmp_path)

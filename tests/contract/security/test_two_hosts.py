@@ -1,4 +1,4 @@
-"""The two-host guide, run between network namespaces while one link is captured."""
+"""The two-host example, run between network namespaces while one link is captured."""
 
 import os
 import socket
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from namespaces import INTERFACE, network
-from snippets import ROOT, snippets
+from snippets import section, snippets
 
 pytestmark = [pytest.mark.network, pytest.mark.extended]
 
@@ -18,7 +18,7 @@ SCP = 'scp() { local to=${!#}; cp "${@:1:$#-1}" "../${to%:}"; }\n'
 
 def test_the_guide_works_and_its_traffic_is_encrypted(tmp_path):
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
-    page = (ROOT / "docs/guides/two-hosts.md").read_text(encoding="utf-8")
+    page = section("docs/guides/networks.md", "Two hosts with encryption")
     assert "insecure" not in page
     with network(2) as hosts:
         for number, host in enumerate(hosts, 1):
