@@ -2,6 +2,19 @@
 
 The runtime feeds it frames and the time, sends what it returns, asks for `parked.ready` replies
 after every call, runs `Commit`s in a worker thread, and wakes it at `next_deadline`.
+
+All clients share one event loop, so work that grows with the stored data must not run in one call.
+Loading a coordinator, expiring offsets, retention and ListGroups proceed in bounded steps.
+Recovery, topic creation, compaction and most syncs run in worker threads. The following still block
+the loop:
+
+- A few syncs per partition, when a follower truncates, when a topic is created automatically on a
+  standalone broker, and when an active-active topic is deleted.
+- A few syncs, when a standalone broker closes a corrupt log or a replica records a lost range.
+- A scan of a segment whose index or producer snapshot is found to be corrupt later.
+- A search by time through the rest of a segment in which a deleted record has the newest timestamp.
+- Python's full garbage collections, which take longer with more groups and partitions. One runs per
+  million new objects.
 """
 
 from collections import deque

@@ -1,4 +1,10 @@
-"""Opens a standalone broker's logs in worker threads, so that only their own clients wait."""
+"""Opens a standalone broker's logs in worker threads, so that only their own clients wait.
+
+The broker listens before all logs are open. A partition that is still being recovered has no leader
+in Metadata, and moves to the front of the queue when a client asks for it. A group with offsets in
+it gets COORDINATOR_LOAD_IN_PROGRESS. A log that cannot be repaired stays offline, and does not
+affect the others.
+"""
 
 from collections.abc import Callable
 from functools import partial

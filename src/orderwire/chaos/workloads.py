@@ -1,4 +1,15 @@
-"""Clients of compacted topics and transactions, which record a history for I11–I14."""
+"""Clients of compacted topics and transactions, which record a history for I11–I14.
+
+Each client records a request before it sends it, and a response after it arrives. The audit draws
+these conclusions from that order and from the replicas' files:
+
+- A transaction's record or offset is read before its commit was requested: I11 is violated.
+- A commit is confirmed, or any record or offset of the transaction is read: The transaction is
+  committed.
+- A reader passes a committed record, or a replica lacks it: I12 or I13 is violated, unless it is a
+  tombstone or a newer committed record of its key had been sent.
+- A replica's newest record of a key is a value, and a later tombstone is missing: I14 is violated.
+"""
 
 import contextlib
 import logging

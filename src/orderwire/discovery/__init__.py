@@ -5,6 +5,6 @@ its incarnation, MAP version, heartbeat counter and the age of its latest *evide
 `fdp` is the entry point; `roster` is the membership table.
 
 Tags such as `[FDP/1 R11]` cite a rule (R), gap (D), property (P) or section of
-docs/design/protocols/discovery.md. `S002` tags cite items of docs/papers/S002.toml, which indexes
-the FDP paper. Numbered decisions are in docs/design/decisions/discovery.md.
+docs/design/discovery.md, which also has the numbered decisions. `S002` tags cite items of
+docs/papers/S002.toml, which indexes the FDP paper.
 """

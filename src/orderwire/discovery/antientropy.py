@@ -1,4 +1,10 @@
-"""Push-pull anti-entropy: two peers compare headers and exchange what differs. [FDP/1 R15]"""
+"""Push-pull anti-entropy: two peers compare headers and exchange what differs. [FDP/1 R15]
+
+A broadcast can be lost, for example when a forwarder crashes after acknowledging it, or when a
+limit drops it. Periodic SYNC rounds repair all such losses. A SYNC itself is never retransmitted,
+because the next round replaces it. Rounds are more frequent after a change, but not during the
+join, when they would request MAPs that are already in flight.
+"""
 
 from random import Random
 
@@ -50,10 +56,15 @@ class AntiEntropy:
         self._timers = timers
         self._rng = chance
         self._interval_factor = 1.0
+        """Scales the time until the next round; between `NEWS_FACTOR` and 1."""
         self._round = 0
+        """Counts the rounds with a partner on the ring. Odd ones choose the successor."""
         self._synced_at = 0
+        """When the last round ran, or the timer was restarted."""
         self._met_seed = False
+        """Whether a seed has sent a SYNC or responded to one. It is never reset."""
         self._seed_tries = 0
+        """Counts the rounds that chose a seed."""
 
     def begin(self, now: Instant) -> None:
         """Restart the timer: at the fast pace, unless JOIN_ACKs are still delivering MAPs."""

@@ -1,6 +1,12 @@
 """The bootstrap server: leases ids, issues incarnation numbers and returns the member list.
 
 [S002:sec.3.1, FDP/1 R1 R2]
+
+Requests are idempotent, so a participant simply repeats a lost one. Ids are issued in bit-reversed
+order, so that no participant is every newcomer's first successor, and freed ids are reused last.
+
+The server replies FULL when no id is free. It also does so for one lease after losing its table,
+because an apparently free id may belong to a member that has yet to renew.
 """
 
 import msgspec

@@ -1,4 +1,10 @@
-"""DHT broadcast with per-hop acknowledgements and rerouting. [FDP/1 R3–R10 R14]"""
+"""DHT broadcast with per-hop acknowledgements and rerouting. [FDP/1 R3–R10 R14]
+
+Each target of a broadcast forwards it within a range of ids. A JOIN or LEAVE is retained until its
+target acknowledges it. After a broken connection, NOT_ME or `sends_max` unanswered sends, the
+target is suspected and the next member takes over its range. A target that acknowledges and then
+crashes is not noticed here; anti-entropy repairs that loss.
+"""
 
 import msgspec
 
@@ -70,6 +76,7 @@ class Broadcasts:
         self._seen: dict[tuple[int, int, int, int], int] = {}
         """The widest range forwarded for each broadcast, as a ring distance; oldest first."""
         self.pending: dict[Key, _Pending] = {}
+        """The hops of JOINs and LEAVEs that wait for an acknowledgement."""
         self.own_joins = 0
         """Unacknowledged first hops of our JOIN that have not yet timed out. [FDP/1 R9]
 

@@ -11,6 +11,11 @@ datagrams, if the window is larger than the delivery rate needs. Other loss leav
 
 A flow that sees a standing queue drains its own backlog now and then. A queue that remains is
 cross traffic, and the flow then queues as much as that traffic does.
+
+A queue counts only if it lasts for two round trips, because jitter looks the same at first. A flow
+that competes aims at twice the cross traffic's delay, up to two thirds of the lifetime, and a loss
+then cuts its window by 30 %, as in CUBIC. An overloaded flow keeps only the messages of the last
+quarter of a lifetime.
 """
 
 from collections import deque

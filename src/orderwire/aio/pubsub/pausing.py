@@ -1,4 +1,10 @@
-"""Defers the input of paused lanes, and passes it on when they resume.  Decision 0141."""
+"""Defers the input of paused lanes, and passes it on when they resume.  Decision 0141.
+
+Heartbeats and pings are still answered, so the member stays reachable. The ordering core's timeouts
+are suspended, because the message that it waits for may be in a paused lane. Flags in the reports
+let a sender exclude the pause from its round-trip times, and detect that two members wait for each
+other.
+"""
 
 from collections.abc import Callable, Mapping
 

@@ -3,6 +3,11 @@
 Each member is a peer of the relay's endpoint, so their traffic has its congestion control, repair,
 path probing, TCP fallback and encryption. The transport delivers datagrams as they arrive;
 `Resequencer` restores the order of the PDUs in them.
+
+Three mechanisms can repair a loss, and on a busy host each adds to the delay that triggers the
+next. They therefore do not overlap. For a while after a loss, small PDUs are repeated in the next
+datagram. The transport's tail-loss probe covers only the datagrams that get no such copy, and ST
+polls only after a time without progress.
 """
 
 import asyncio

@@ -1,1 +1,1 @@
-"""Log compaction: keeps the last record of each key. See docs/design/protocols/storage.md."""
+"""Log compaction: keeps the last record of each key. See docs/design/broker.md."""

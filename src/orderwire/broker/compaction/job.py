@@ -1,4 +1,16 @@
-"""Compacts one log, in short steps that alternate between the log's thread and a worker."""
+"""Compacts one log, in short steps that alternate between the log's thread and a worker.
+
+A run takes the closed segments below the last stable offset. The log must first be synced up to the
+high watermark, or a power failure could lose a record whose predecessors are already gone.
+
+A *pass* maps the keys of uncompacted records to their last offsets until the map is full. It then
+rewrites all segments up to that point, oldest first, and merges neighbours up to `segment.bytes`.
+Further passes cover the rest.
+
+The output is synced under the name `compacting`, and replaces its input in a swap (see
+`compaction_state`). A crash, a truncation or a full disk before the swap discards only that output.
+Fetches in flight keep reading the old files.
+"""
 
 from collections.abc import Callable, Generator, Iterator
 from functools import partial
@@ -45,9 +57,11 @@ class Compaction:
         """It holds no map and no unfinished output, so it may wait for other logs."""
         self._log = log
         self._cuts = log.cuts
+        """The log's number of truncations when the run was planned. Another one invalidates it."""
         self._now_ms = now_ms
         self._keys_max = keys_max
         self._spare_bytes = spare_bytes
+        """Returns the disk space that the next output segment may use."""
         self._limit, dirty = self._plan()
         self.is_due = dirty or self._expired() > 0 or log.compaction.state.swap is not None
         self._steps = self._run()

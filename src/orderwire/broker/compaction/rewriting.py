@@ -2,6 +2,18 @@
 
 The reading and writing run in a worker thread, on closed segments, and change nothing that a log
 uses. `output_segment`, `swap_steps` and `discard_output` are for the log's thread.
+
+Checksums are verified first, so that a rewrite never gives corrupt data a valid checksum. A pass
+then treats each batch as follows:
+
+- A batch with surviving records keeps its offsets, producer and codec.
+- A batch without any becomes part of a filler. If it is among a producer's last five, it becomes an
+  empty batch that keeps the sequence numbers.
+- An aborted batch is removed, and its records supersede nothing.
+- A committed batch loses its transactional flag, so that it no longer needs its marker.
+- A tombstone or marker is removed `delete.retention.ms` after the pass that first covered it. A
+  marker stays while it is the only record of its producer's epoch.
+- Seals, placeholders and batches that cannot be parsed are copied unchanged.
 """
 
 from bisect import bisect_right
@@ -176,7 +188,9 @@ class Pass:
         self._fencing = fencing - {row[:2] for row in log.producers.describe()}
         """Producer ids with an epoch that only markers record."""
         self._expired = expired
+        """Tombstones and markers below this offset are old enough to be removed."""
         self._aborted: dict[int, list[Aborted]] = {}
+        """Each producer's aborted transactions, in the order of their markers."""
         for each in log.aborted_transactions(0, limit):
             self._aborted.setdefault(each.producer_id, []).append(each)
 

@@ -8,6 +8,11 @@
 
 Only step 3 removes replicas, so the ISR is always a subset of the replicas, even if a leader
 switches to a target that has just been cancelled or replaced.
+
+The leader switches without an unreachable broker of the origin only if as many replicas stay in
+sync as the origin has now, and the switch does not take the ISR below `min.insync.replicas`. If the
+ISR shrinks, it first pauses writes until everything is committed, including acks=1 records.
+Cancelling or replacing a move starts another one with a higher id.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence

@@ -2,6 +2,11 @@
 
 A swap replaces adjacent segments by one compacted segment. It is committed when this file names
 it, and is repeated at the next start until the file no longer does.
+
+A replica that never receives a tombstone would keep the deleted value. Replication messages
+therefore state how far the source is compacted, and how far its tombstones and markers are
+*purged*. A replica continues only if its log reaches the purged offset, or was copied from a log
+that was compacted that far. Otherwise it quarantines its log and copies the partition again.
 """
 
 from threading import Lock

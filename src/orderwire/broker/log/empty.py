@@ -4,6 +4,9 @@ A log has no offset gaps, so recovery and replication treat a compacted log like
 empty batch with a producer id keeps that producer's sequence numbers, and its original bounds.
 One without is a *filler*: it may span many former batches, and can be split at any offset.
 A *placeholder* is a filler for records that were lost to corruption, marked by its base sequence.
+
+KafkaJS and kafka-go do not reliably advance past empty batches. A fetch therefore leaves them out
+unless no record follows them, and consumers see gaps in the offsets, as they do in Kafka.
 """
 
 from orderwire.broker.wire.batch import (

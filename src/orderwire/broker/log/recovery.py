@@ -1,4 +1,14 @@
-"""Opens a log: trusts the summary of a clean stop, and otherwise scans from the checkpoint."""
+"""Opens a log: trusts the summary of a clean stop, and otherwise scans from the checkpoint.
+
+A crash can leave a partly written batch at the end of the log, which recovery truncates. A bad
+batch below the offset in the file `synced` had been durable, so it is corruption instead. Recovery
+then raises LogDamaged, and `broker.repair` salvages the log. Unsynced segments that follow a gap
+are quarantined. Recovered data is synced before it is served. [S004:9.4]
+
+Checkpoints only shorten the scan. The log writes them after a number of bytes or batches, and one
+that is missing or older than the last truncation is ignored. Indexes and producer state are derived
+from the batches, so they are rebuilt if their files are lost.
+"""
 
 from contextlib import suppress
 

@@ -1,4 +1,10 @@
-"""Syncs a log's files, outside the thread that owns the log."""
+"""Syncs a log's files, outside the thread that owns the log.
+
+The file `synced` is overwritten after each sync and before the acknowledgement. Syncing that file
+too would double the syncs per write. It therefore survives a crash of the process at once, but a
+power failure only after the operating system has written it back. A stale value reports no false
+loss, but corruption above it can be taken for a torn tail.
+"""
 
 from contextlib import suppress
 from struct import Struct

@@ -1,4 +1,12 @@
-"""Schedules the repair of one broker's corrupt logs, and reports what they have lost."""
+"""Schedules the repair of one broker's corrupt logs, and reports what they have lost.
+
+A corrupt log is closed, and a worker thread rewrites it with placeholders for the unreadable
+batches. It keeps its end and its epochs, so elections and replication work as before in all modes.
+The replica then requests those ranges from its peers, and reopens with what they send. A range is
+lost only once every replica has responded that it lacks it. Decision 0146.
+
+Each of the two reopenings reconnects the broker's links, and may move the partition's leadership.
+"""
 
 from contextlib import suppress
 from functools import partial

@@ -1,4 +1,11 @@
-"""The state of each broker's disk, and which partitions can continue without a bad one."""
+"""The state of each broker's disk, and which partitions can continue without a bad one.
+
+A hung write blocks the event loop while the ZooKeeper client keeps the session alive. A thread
+therefore publishes the disk's state in the broker's registration, and the followers delete the
+leader's znode. Ending the session instead would also take partitions with one replica offline. A
+disk is reported as slow before it counts as hung, so brokers that slow down together hold no
+election. Decision 0147.
+"""
 
 from collections.abc import Mapping
 from enum import StrEnum
@@ -39,7 +46,9 @@ class DiskHealth:
         self.hung = False
         """Whether this broker's disk is hung."""
         self._full_since: Instant | None = None
+        """Since when this broker's disk has been full without a break; None if it has space."""
         self._recovered_at: dict[BrokerId, Instant] = {}
+        """When each disk recovered, for those that are still in their grace period."""
 
     def update(self, states: Mapping[BrokerId, str | None], now: Instant) -> None:
         """Take the current states. Call it periodically too."""

@@ -4,6 +4,8 @@ A client, identified by its id and host, gets the topic's next rank when it firs
 The rank selects its lane. Every broker must report the same lane, or a metadata refresh would move
 a producer that has requests in flight. A broker therefore first asks all others whether they know
 the rank, and only then asks the broker with the lowest id to allocate one.
+
+If a broker does not respond within `WAIT_NS`, a hash of the client selects the lane instead.
 """
 
 from collections import Counter, OrderedDict
@@ -55,7 +57,9 @@ class LaneRanks:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._ranks: OrderedDict[tuple[bytes, int], int] = OrderedDict()
+        """The rank by topic id and `client_key`, least recently used first."""
         self._allocated: Counter[bytes] = Counter()
+        """The next rank to allocate, by topic id."""
         self._requests: list[_Request] = []
 
     def known(self, topic_id: bytes, client: int) -> int:

@@ -2,6 +2,13 @@
 
 Only an in-sync replica can succeed a leader. So while each of them has promised not to contend,
 the leader is as certain of its leadership as it is with a live session.
+
+A leader whose session is in doubt requests these promises periodically, and relies on each for a
+little less time than the follower keeps it. Without a lease, it still serves committed records, and
+returns a retriable error wherever a successor could make the response wrong. Decision 0148.
+
+The cost is that a failover after an outage can take `PROMISE_NS` longer. An unclean election that
+an operator requests ignores leases.
 """
 
 from collections import defaultdict
@@ -60,13 +67,17 @@ class Leases:
         self._held: dict[BrokerId, dict[_Key, tuple[int, Instant]]] = {}
         """The epoch and end of each lease, by the follower that granted it."""
         self._asking: set[BrokerId] = set()
+        """The followers with a request in flight. Each has at most one."""
         self._refused: set[tuple[BrokerId, _Key, int]] = set()
+        """The follower, partition and epoch of each refused claim, which is not repeated."""
         self._joining: dict[Partition, ChangeIsr] = {}
         """The last request to add in-sync replicas. ZooKeeper may have applied it."""
         self._promised: dict[_Key, tuple[Instant, bool]] = {}
         """Until when, and whether the leader held a lease."""
         self._postponed: dict[Partition, Elect] = {}
+        """This broker's bids for leadership that wait for the end of a promise."""
         self._contend_at: Instant | None = None
+        """When the first of those promises ends; None exactly if no bid waits."""
 
     # -- as leader --------------------------------------------------------------------------
 

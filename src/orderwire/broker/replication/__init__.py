@@ -10,6 +10,6 @@ Znodes, JSON keys and released names keep the terms of Seo, Yeo and Oh [S004]:
 - round: one exchange in which the ISR replicates and commits the offsets (S, E].
 
 A *member* is a replica in the ISR. Tags such as [S004:4.6] (a section) and [S004:R3] (a rule) cite
-docs/design/protocols/replication.md, not the paper. [S004:I4] is an invariant in
-docs/reference/guarantees.md, and [S004:9.10] a section of docs/design/protocols/storage.md.
+docs/design/replication.md, not the paper. [S004:I4] is an invariant in
+docs/reference/guarantees.md, and [S004:9.10] a section of docs/design/broker.md.
 """

@@ -2,6 +2,19 @@
 
 Its owner persists `take_changes` in order, and responds only when they are durable. For a durable
 change to a prepared state it writes the markers and then calls `complete`.
+
+| State | Event | Next state |
+|---|---|---|
+| None, Empty, Complete | InitProducerId | Empty, in the next epoch |
+| Empty, Complete, Ongoing | A partition is added | Ongoing |
+| Ongoing | EndTxn | PrepareCommit or PrepareAbort; in version 2, in the next epoch |
+| Empty, Complete | EndTxn of version 2 that aborts | CompleteAbort, in the next epoch |
+| Ongoing | Timeout, InitProducerId | PrepareAbort, in the next epoch |
+| Prepare | Every marker is committed | CompleteCommit or CompleteAbort |
+
+Produce from version 12, TxnOffsetCommit 5 and EndTxn 5 select version 2 of KIP-890. A partition's
+leader then adds the partition when it verifies the first write, and a producer can abort and
+continue after a timeout. An id whose epochs are exhausted gets a new producer id.
 """
 
 from collections import OrderedDict
@@ -46,6 +59,7 @@ class TransactionCoordinator:
         self._idle: OrderedDict[str, Transaction] = OrderedDict()
         """The other ids, least recently used first."""
         self._changes: list[tuple[str, Transaction | None]] = []
+        """The changes that are applied here but not yet taken by the owner, oldest first."""
         self._check_ms: int | None = None
 
     def __iter__(self) -> Iterator[tuple[str, Transaction]]:

@@ -1,4 +1,20 @@
-"""Writes transaction markers, on this broker or through a partition's leader."""
+"""Writes transaction markers, on this broker or through a partition's leader.
+
+A late marker could end the producer's next transaction, and a late write could open one that
+nothing ends. Each kind of late message is therefore refused:
+
+- A request of an earlier producer epoch: The coordinator, and each partition with an abort marker,
+  know a later epoch.
+- A write after its transaction ended, or to a partition that was not added: The leader verifies
+  each transaction's first batch with the coordinator.
+- A write whose verification a marker or an election overtook: The leader discards the result, and
+  the producer retries.
+- A marker of a deposed coordinator: Markers carry the coordinator's leader epoch, and partitions
+  keep the highest per producer.
+- A marker that was delayed across an election: It names the leader epoch that it was sent to.
+- A marker that also took another path, or that a retry overtook: A coordinator numbers its
+  requests, and the leader accepts only rising numbers per producer.
+"""
 
 from collections import OrderedDict, deque
 from collections.abc import Iterable

@@ -4,6 +4,9 @@ Nothing else would end them, and read_committed consumers would take their start
 A partition does not know the transactional id, so its leader asks every coordinator whether the
 transaction is active. If not, it collects every broker's `Evidence`, and writes the marker that
 `was_committed` derives from it. Without a result, the transaction stays open and in doubt.
+
+The search needs a leader for every active-standby partition, and no broker of release 0.5.0 or
+older. Until then the transaction stays open.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,4 +1,29 @@
-"""Checks one partition or one group after a disk fault. It imports nothing from Orderwire."""
+"""Checks one partition or one group after a disk fault. It imports nothing from Orderwire.
+
+A consumer reads from the start of the log. Before `log repair` it may seek past the offsets that
+the brokers report as lost, and afterwards it may not seek at all. The rules cover the committed
+records that compaction may not remove. The round itself checks `read-error`, `write-stall` and
+`recovery`.
+
+- `needless-loss`: Every acknowledged record with an intact copy is served.
+- `silent-loss`, `false-report`: Exactly the acknowledged records that are not served are reported
+  as lost.
+- `offset-reuse`: New records get offsets above all earlier ones.
+- `integrity`, `order`, `read-error`: Records arrive once, in order, at their offsets and with valid
+  checksums.
+- `write-stall`: Each acks=all write is acknowledged within 20 s. The summary gives the longest wait
+  with a full or hung disk.
+- `recovery`: The brokers start, and all replicas rejoin the ISR.
+- `aborted-read`: A `read_committed` consumer gets no record of an aborted or open transaction.
+- `false-end`: Neither Fetch nor ListOffsets reports an end before a committed record.
+- `needless-error`: Outside the lost offsets, a consumer gets an error only in a transactional
+  partition with a loss, and only before the repair.
+- `group-offset`: A group gets its newest intact commit or a later one, and never an aborted one.
+- `group-reset`: A group has no offset only if none of its commits is intact, and only after the
+  repair.
+- `group-error`: A group gets an error only if its last commit is destroyed, and only before the
+  repair.
+"""
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise

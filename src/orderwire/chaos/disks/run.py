@@ -1,4 +1,18 @@
-"""The disks workload: only disk faults, also in internal topics, and with `log repair`."""
+"""The disks workload: only disk faults, also in internal topics, and with `log repair`.
+
+No other clients run, so a round may destroy records of any topic. Each round that damages files
+chooses one kind of partition, and fills it as follows:
+
+- Plain: Records without keys.
+- Compacted: Unique and overwritten keys, after a run of the cleaner.
+- Transactional, sometimes compacted: Plain records between two producers' overlapping transactions:
+  committed, aborted and open. Over half of the faults hit a marker.
+- `__consumer_offsets`: Commits of five groups, some in transactions that commit or abort.
+- `__transaction_state`: The state of the transactional producers above.
+
+An internal topic is sometimes filled until the broker trims it, so that only a snapshot has the
+earlier state. After an invalid round the brokers' files are kept, and new brokers continue.
+"""
 
 import shutil
 import time

@@ -1,4 +1,35 @@
-"""The rules for one round. Like `history`, it shares no code with what it checks."""
+"""The rules for one round. Like `history`, it shares no code with what it checks.
+
+The evidence consists of the devices' journals, the bridges' output, the log and the tables. A
+violation names one of these rules:
+
+- `silent-loss`: Each published message is in a table or in its bridge's counts. Mosquitto may
+  forget the 4 s before its kill. A DDS bridge whose saved counts are corrupt reports its restart as
+  a gap. A bridge need not count a deleted spool, removed or rolled-back records, or the overflow of
+  a short queue; the lake must report them.
+- `false-report`: No more are counted than are missing, except that a killed DDS bridge's last 4 s
+  may be counted too.
+- `needless-loss`: Only images, oversized, deleted or removed messages, and DDS samples from around
+  a restart or a suspension are missing. Corruption may also cost a message that it hits or precedes
+  by at most 8 KiB, where its header can be.
+- `duplicate`: A message has one row, except in the cases that the MQTT guide lists.
+- `returned`: No device receives its own messages.
+- `integrity`, `order`: A row has its message's content, topic and site. Each topic keeps its order,
+  unless Mosquitto was killed.
+- `exit-status`: A bridge ends only when asked to, and with status 1 exactly if it reports a loss.
+- `readiness`: `/readyz` fails during a cut of over 8 s, and when the spool is full.
+- `timestamp`: `_timestamp_ms` and `_stamp_ns` are the true time, within 1 s, unless the clock was
+  wrong while it could be uploaded. This includes samples that were spooled before a correction in
+  the same boot.
+- `expired`: After a clock fault, the round waits until retention has deleted a test record of 1970.
+  The log must still have all of the bridges' records.
+- `starvation`: On a slow uplink, small messages are logged within 5 s, and the large one within
+  twice its transmission time plus 15 s.
+- `transfer`: A returning site's interface carries at most twice the bytes of its own records, plus
+  1 MB.
+- `recovery`: After the faults, `/readyz` passes, the ingest is running, and the last messages and
+  the dead letters arrive.
+"""
 
 import math
 import re

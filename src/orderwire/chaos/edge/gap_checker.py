@@ -2,6 +2,34 @@
 
 It uses neither stream numbers nor status records, and shares no code with what it checks. Times are
 seconds since 1970. A lake may give the true time, or that of the site's wrong clock.
+
+A gap contains a message if it has the site's prefix as its source, the message's topic or a
+matching pattern, and the message's time within 1 s. Gaps may overlap, so a maximum matching assigns
+the missing messages to their counts. A violation names one of these rules:
+
+- `gap-missed`: Each missing message is counted by a `lost` gap or lies in an `unknown` or `stopped`
+  one. It must be counted if it reached the log, if one run of the bridge has rows of its topic
+  before and after it and no short MQTT queue, or if a `lost` gap spans the restart that missed it.
+  Messages that Mosquitto forgot are exempt.
+- `gap-false`: A `lost` gap of N contains N missing messages that no other gap counts, so a round
+  without loss has none. This also holds for reports during the faults. An MQTT message that is
+  repeated after a kill and dropped again may count twice.
+- `gap-duplicate`: A message with several rows lies in an `unknown` or `duplicate` gap, and each
+  `duplicate` gap has such a message.
+- `gap-stopped`: A `stopped` gap contains a boot of its host.
+- `gap-vague`: A `lost` gap begins and ends within 6 s of a missing message or an adjacent row, or
+  at a start or end of its bridge. Its start may be open only on a site whose clock was wrong.
+- `gap-unknown`: An `unknown` gap contains a message that a short queue has dropped, or lies within
+  a downtime of the bridge or of Mosquitto, a stall, a rejoin of the bridge, or the backlog of a
+  deleted or corrupt spool. A rejoin lasts from the time at which the bridge logs it, corrected for
+  the site's clock, until the bridge is next connected. After a kill or a spool fault, the gap may
+  begin one status interval earlier. The margin is 3 s.
+- `gap-pending`: Nothing is `pending` once the spools are empty and the log is ingested.
+- `gap-dead-letters`: `dead_letter` gaps have the number and the topic of the dead letters.
+- `gap-format`: Times are in order, only `unknown`, `stopped`, `kept` and `overwritten` lack a
+  count, and the exit status is 1 exactly if a gap is `lost`, `unknown` or `duplicate`.
+
+`tests/unit/chaos/test_edge_gaps.py` has the wrong reports that these rules must reject.
 """
 
 import math

@@ -2,6 +2,17 @@
 
 A window comes from a fetch, or from an alarm that has a row. The ordinary rules apply to the site
 too, except those that expect a row for every frame.
+
+- `window-unrequested`: A kept frame has a row only within a window, and with the time of its
+  publication plus at most 3 s.
+- `window-hidden`: No `kept` or `overwritten` interval has a row, and no `kept` one reaches into a
+  window.
+- `window-lost`: The ring loses a requested frame only to corruption, or to a fetch that came too
+  late.
+
+For the robot with a ring, `gap-missed` also accepts a `kept` or `overwritten` interval for a frame
+outside all windows, and requires no exact counts. Its frames and alarms are exempt from
+`silent-loss` and `needless-loss`, and keep their order only within a window.
 """
 
 from collections.abc import Callable, Iterable, Iterator

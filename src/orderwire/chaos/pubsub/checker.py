@@ -28,6 +28,55 @@ A process is one incarnation of a member. Several may run with the same `name` a
 | `transfer`, `finished` | A scene's `transfer`; the `name` of its reader, or its flush's `losses` |
 | | `any_order`: whether the transfer's samples may overtake each other |
 | `sent`, `taken` | `transfer`, `seq`; whether the write `waited`, or `size` and `dropped_before` |
+
+A violation names one of these rules:
+
+- `duplicate`: A reader receives a sample at most once.
+- `integrity`: A sample has its writer's name, topic, payload, key and headers. A write that raised
+  delivers nothing.
+- `order`: FIFO or causal order holds, except for persistent samples that `counters.out_of_order`
+  counts.
+- `agreement`: The orders of all `SelectiveTotal` readers have no cycle.
+- `total-gap`: A `SelectiveTotal` reader misses nothing until it is excluded. Survivors agree on a
+  failed writer's last samples.
+- `silent-loss`: `on_drop` or `dropped_before` reports every sample that a volatile reader missed,
+  to the reader or its writer. For a killed writer, `on_member` suffices.
+- `reader-gap`: A volatile reader is itself notified of every gap between two of its samples from an
+  open writer.
+- `hold`: A holding reader drops nothing. The interrupted transfer is complete, and neither side
+  reports a loss.
+- `viewer`: The camera never waits, and the healthy viewer gets every frame.
+- `urgent`: The reader takes at most 8 MiB of the transfer while an alarm is on its way, and misses
+  nothing of either.
+- `namesake`, `first-write`, `overtaken`: The reader takes every sample of the transfer once, and
+  neither side reports a loss.
+- `gap-count`: A `TransientLocal` reader reports every sample of an open writer that it missed.
+- `empty-flush`: Every flushed sample that did not reach a volatile reader's member is in the result
+  of a flush.
+- `false-report`: A `TransientLocal` reader reports no more than it missed. No flush names a member
+  that has only persistent readers, unless a topic's first write came while they were unknown; it
+  then counts at most the writes until the reconnection.
+- `position`: A resumed reader repeats no committed sample, except after an unclean election.
+  `flushed` and `log-hole` cover the samples after its last commit.
+- `last-value`: A `TransientLocal` reader ends with each open writer's last value of every key, or
+  another writer's later one.
+- `flushed`: A flushed persistent sample reaches every reader, unless an unclean election or a trim
+  follows its write.
+- `log-hole`: The log holds a prefix of each writer's samples; with partitions, only of writers that
+  did not fail. A reader is notified of any that it skips.
+- `request`: A handler runs at most once, and starts at most 2 s after the request's timeout. The
+  reply is that handler's.
+- `local-link`: Exactly the members of one host are connected by Unix sockets, according to the
+  kernel.
+- `recovery`, `error`: After the faults, all members exchange samples and replies, flush and close.
+  No call raises an undocumented exception, no view changes, and no reader logs a hole that no layer
+  had reported.
+
+Drop reports are counts, so the rules compare totals per ordering domain and cannot tell which
+sample a report meant. `flush` and `on_member` report names, so the rules cannot tell which of two
+namesakes a report meant either. Ordering rules do not apply to replayed `TransientLocal` samples.
+On persistent topics, only readers of the log are checked for causal order; the others are checked
+for each writer's order.
 """
 
 import math
