@@ -2,6 +2,7 @@
 
 Each `<key>.toml` lists a paper's items (`id`, `what`, and `skip` if it is not implemented). Its
 optional `rules` table names a tag prefix and the pages that define Orderwire's rules for it.
+A design page defines a decision with a paragraph that begins `**Title (NUMBER).**`.
 """
 
 import re
@@ -21,11 +22,12 @@ Tags such as `[S004:4.6]` and `[FDP/1 R11]` cite this manual."""
 
 LABEL = r"(?:[A-Z]?\d+(?:\.\d+)*[a-z]?|AS|AA-[a-z]+)"
 LABELS = rf"{LABEL}(?:(?:, | |–){LABEL}\b(?!:))*"
-DEFINITION = re.compile(rf"^(?:#+ | *- \*\*|\| )({LABEL}) (?:\| )?([^*|\n]+)", re.MULTILINE)
+DEFINITION = re.compile(rf"^(?:#+ | *- \*\*|\| )({LABEL})\** (?:\| )?([^*|(\n]+)", re.MULTILINE)
 TAG = re.compile(rf"\b(S\d{{3}}(?=:)|FDP/1(?= [^\[\]\n]*\]))[: ]({LABELS}\b|[\w.-]*\w)")
 BARE_RULES = re.compile(rf"\[((?=[RGDP](?:[1-9]|1\d|20)\b){LABELS})[\],]")
 PAPER_KEY = re.compile(r"(?<![\w\]])\[(S\d{3}|[A-Z][089]\dT?)\]")
-DECISION = re.compile(r"(?:[Dd]ecisions? |\[)(00\d\d)\b")
+DECISIONS = re.compile(r"(?:[Dd]ecisions?\s+|\[)(0[01]\d\d(?:(?:, | and )0[01]\d\d)*)\b")
+DECISION_TITLE = re.compile(r"^\*\*.* \((\d{4})\)\.\*\*", re.MULTILINE)
 
 Tag = tuple[str, str]
 
@@ -37,7 +39,8 @@ def tags(text: str, path: str) -> Iterator[Tag]:
     for prefix, labels in TAG.findall(text) + bare:
         yield from ((prefix, label) for label in re.split("[, –]+", labels))
     yield from (("paper", key) for key in PAPER_KEY.findall(text))
-    yield from (("decision", number) for number in DECISION.findall(text))
+    for numbers in DECISIONS.findall(text):
+        yield from (("decision", number) for number in re.findall(r"\d+", numbers))
 
 
 def citations(root: Path) -> dict[Tag, set[str]]:
@@ -64,8 +67,8 @@ def build(root: Path) -> tuple[str, list[str]]:
     docs, cited = root / "docs", citations(root)
     bibliography = (docs / "papers/bibliography.md").read_text("utf-8")
     known = {("paper", key) for key in re.findall(r"(?m)^\| (\w+) \|", bibliography)}
-    for path in (docs / "design/decisions").glob("*.md"):
-        known |= {("decision", n) for n in re.findall(r"## (\d{4}) ", path.read_text("utf-8"))}
+    for path in (docs / "design").glob("*.md"):
+        known |= {("decision", n) for n in DECISION_TITLE.findall(path.read_text("utf-8"))}
     lines, errors = [HEADER], []
     for path in sorted((docs / "papers").glob("*.toml")):
         paper = tomllib.loads(path.read_text("utf-8"))

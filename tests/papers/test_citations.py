@@ -31,6 +31,8 @@ def test_every_check_id_is_defined_once_under_its_printed_name() -> None:
         ("", "R10", "R11"),
         ("", "K96", "K97"),
         ("decision ", "0008", "0009"),
+        ("decision ", "0149", "0150"),
+        ("decisions ", "0070, 0145", "0070, 0009"),
     ],
 )
 def test_undefined_tags_are_reported_with_their_path(
