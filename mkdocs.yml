@@ -26,57 +26,39 @@ plugins:
   - search
 nav:
   - index.md
-  - tutorial.md
-  - benchmarks.md
-  - Guides:
-      - guides/install.md
-      - guides/arm.md
-      - guides/orders.md
-      - guides/total-order.md
-      - guides/durability.md
-      - guides/python.md
-      - guides/schemas.md
-      - guides/shell.md
-      - guides/mcap.md
-      - guides/performance.md
-      - guides/discovery.md
-      - guides/two-hosts.md
-      - guides/three-hosts.md
-      - guides/networks.md
-      - guides/clocks.md
-      - guides/kafka.md
-      - guides/ros2.md
-      - guides/mqtt.md
+  - Start:
       - guides/plant.md
       - guides/fleets.md
+      - tutorial.md
       - guides/spark.md
+      - concepts.md
+      - guides/install.md
+  - Record:
+      - guides/ros2.md
+      - guides/mqtt.md
+      - guides/durability.md
+      - guides/mcap.md
+  - Ask:
       - guides/lake.md
       - guides/queries.md
       - guides/gaps.md
       - guides/incidents.md
-      - guides/device-payloads.md
-      - guides/streaming-audit.md
-      - guides/change-feeds.md
-      - guides/other-systems.md
-      - guides/troubleshooting.md
-  - Operating:
+      - guides/audit.md
+  - Program:
+      - guides/orders.md
+      - guides/python.md
+      - guides/networks.md
+      - guides/kafka.md
+  - Operate:
       - operating/deployment.md
-      - operating/spark.md
       - operating/security.md
-      - operating/robots.md
       - operating/monitoring.md
-      - operating/scaling.md
-      - operating/growing.md
-      - operating/console.md
-      - operating/backup.md
       - operating/recovery.md
       - operating/retention.md
-      - operating/erasure.md
       - operating/upgrades.md
+      - operating/troubleshooting.md
   - Reference: reference/*.md
-  - Design:
-      - design/architecture.md
-      - design/verification.md
-      - Protocols: design/protocols/*.md
-      - Decisions: design/decisions/*.md
+  - Performance:
+      - benchmarks.md
+  - Internals: design/*.md
   - Papers: papers/*.md
