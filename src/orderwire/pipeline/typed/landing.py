@@ -1,4 +1,12 @@
-"""Decoding a batch on the executors, and giving the table the columns that it needs."""
+"""Decoding a batch on the executors, and giving the table the columns that it needs.
+
+Each task starts from the table's types and extends them as its records require. The driver combines
+the results, looks up the schemas that tasks lacked, and repeats each task whose files conflict with
+the combined type. It then widens the table, if necessary.
+
+If the stored values do not fit a new inferred type, the batch is decoded again with a looser one.
+If they do not fit a declared type, OptionError is raised, and no rows are added.
+"""
 
 import logging
 from collections import Counter

@@ -1,4 +1,10 @@
-"""Record keys as JSON text, which does not depend on the version of their schema."""
+"""Record keys as JSON text, which does not depend on the version of their schema.
+
+An encoded key contains its schema's id, so equal keys can have different bytes. `_key_json` is the
+decoded key, with sorted fields and without null ones. Upserts compare `_key_identity`: the name of
+the key's type, and its JSON without the fields that are at their default. A key therefore keeps its
+row when its schema gains such a field. Both are null for a key that cannot be decoded in full.
+"""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
