@@ -164,7 +164,7 @@ def test_a_backlog_leaves_a_live_stream_its_share_of_the_cap(monkeypatch):
 
 def test_a_stream_whose_broker_stalls_does_not_block_windows(monkeypatch):
     link = Link(monkeypatch, is_capped=True)
-    link.sockets[link.uplink.classes[0]].rate = 0
+    link.sockets[link.uplink.classes[0]].send = lambda _: 0
     link.add(1_000, 1_000)
     link.add(100_000, 1_000, is_background=True)
     assert link.rate(10) > 0.9 * RATE
@@ -177,6 +177,28 @@ def test_an_unpaced_burst_is_repaid_without_a_stall(monkeypatch):
     link.rate(20)
     assert (frames.acknowledged, link.uplink.progress_at) == (1, link.now)
     assert link.seconds_for(link.add(100)) < 0.3
+
+
+def test_fast_acknowledgements_are_not_taken_for_compression(monkeypatch):
+    link = Link(monkeypatch, is_capped=True)
+    stream, small = link.add(1_000, 10_000), link.uplink.classes[0]
+    stream.producer = link.sockets[small]
+    stream.producer.sent = 200  # the handshake
+    for _ in range(20):  # round trips between two readings of the socket
+        link.uplink.collect(link.now)
+        link.uplink.produce(stream, small, link.now)
+        stream.producer.send(FRAME)
+    assert 0.2 * RATE < stream.producer.sent < 0.3 * RATE
+
+
+def test_small_records_that_a_stalled_producer_has_queued_keep_to_the_cap(monkeypatch):
+    link = Link(monkeypatch, is_capped=True)
+    link.add(1_000, 10_000)
+    link.rate(5)
+    speed, link.speed = link.speed, 0
+    link.rate(0.5)
+    link.speed = speed
+    assert RATE < link.rate(0.2) < 1.11 * RATE
 
 
 @pytest.mark.extended

@@ -57,7 +57,12 @@ class Bucket:
         """The bytes per second for the class's connections together."""
         rate = self._available_per_s
         settling = max(rate + self._credit / _SETTLING_S, _PACE_MIN * rate)
-        return min(settling, _PACE_MAX * self._cap_per_s)
+        return min(settling, self.pace_max)
+
+    @property
+    def pace_max(self) -> float:
+        """The most bytes per second that any connection may send."""
+        return _PACE_MAX * self._cap_per_s
 
     def allowance(self, stream: Hashable, now: float) -> float:
         """Return the bytes that a stream may start. Unless it is 0, one record may exceed it."""

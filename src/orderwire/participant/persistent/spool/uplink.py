@@ -4,10 +4,9 @@ A request delays those after it on its connection, so each size class of records
 its own. A class has about as much in flight as the log has recently acknowledged. On a fast link
 that doubles with each round trip; on a slow one, a new record waits for only a short queue.
 
-Background streams have a further class, which yields while an ordinary one waits for the link.
-
-Background streams carry the requested windows of kept topics. With `limit`, each class also needs
-credit from `cap`.
+Background streams carry the requested windows of kept topics. They have a further class, which
+yields while an ordinary one waits for the link. With `limit`, each class also needs credit from
+`cap`.
 
 librdkafka ends every request after `REQUEST_MAX_S`. A record that the link cannot carry in that
 time is reported by `too_slow`, and stays in the spool. Only Linux reveals a socket's progress, so
@@ -112,6 +111,9 @@ class SizeClass:
         """Its part of the cap, if there is one."""
         self.usage = Usage(0, [], False)
         self.transmitted = _RecentBytes()
+        self.wire_ratio = 1.0
+        """The recent bytes sent per byte of the records' sizes, which are upper bounds. It is
+        computed at each reading of the sockets, when both numbers cover the same time."""
         self._deferred_at = -math.inf
         """When a stream last had more records than it was allowed to send."""
 
@@ -125,13 +127,19 @@ class SizeClass:
         """Account for what its connections have sent."""
         self.usage = usage
         self.transmitted.add(usage.sent_bytes, now)
+        sent, acknowledged = self.transmitted.total(now), self._acknowledged.total(now)
+        is_compressed = 0 < sent < acknowledged
+        self.wire_ratio = max(sent / acknowledged, 1 / _COMPRESSION_MAX) if is_compressed else 1
         if self.bucket is not None:
             self.bucket.pay(usage.sent_bytes if IS_LINUX else self.bucket.reserved, now)
 
-    def wire_ratio(self, now: float) -> float:
-        """Return the recent bytes sent per byte of the records' sizes, which are upper bounds."""
-        sent, acknowledged = self.transmitted.total(now), self._acknowledged.total(now)
-        return max(sent / acknowledged, 1 / _COMPRESSION_MAX) if 0 < sent < acknowledged else 1
+    def pace(self) -> float:
+        """Return the bytes per second for each of its connections.
+
+        The credit normally limits small records. Pacing also limits those that have piled up in a
+        producer whose thread was not running.
+        """
+        return math.inf if self.bucket is None else self.bucket.pace_max
 
     def waits_for_link(self, since: float, now: float) -> bool:
         """Return whether a faster link would help it, which it would not if its broker stalls."""
@@ -230,7 +238,7 @@ class LargeClass(SizeClass):
         return self._unpaced_since.setdefault(producer, now) is not None
 
     def pace(self) -> float:
-        """Return the bytes per second for each of its connections."""
+        """Return each connection's part of the rate at which the bucket fills."""
         return math.inf if self.bucket is None else self._divide(self.bucket.pace, _SEGMENT_MAX_S)
 
     def _divide(self, bytes_per_s: float, segment_max_s: float) -> float:
@@ -443,7 +451,7 @@ class Uplink:
             if count:
                 size_class.sent(stream, size, now)
             if size_class.bucket is not None:
-                size_class.bucket.reserve(stream, size * size_class.wire_ratio(now))
+                size_class.bucket.reserve(stream, size * size_class.wire_ratio)
                 if count in (0, len(sizes)):
                     size_class.bucket.withdraw(stream)
 
@@ -455,7 +463,7 @@ class Uplink:
             size_class.bucket.withdraw(stream)
             return 0
         if credit := size_class.bucket.allowance(stream, now):
-            return min(allowance, max(size, int(credit / size_class.wire_ratio(now))))
+            return min(allowance, max(size, int(credit / size_class.wire_ratio)))
         if not size_class.flights:
             size_class.progress_at = now  # waiting for the cap is no stall
         return 0
@@ -475,7 +483,7 @@ class Uplink:
         others_wait = any(each.waits_for_link(since, now) for each in self._ordinary)
         rate = sum(each.transmitted.total(now) for each in self.classes) / QUEUE_S
         self._background.give_way(rate, now, others_wait=others_wait)
-        paces = {each.marker: each.pace() for each in self.large}
+        paces = {each.marker: each.pace() for each in self.classes}
         for marker, connection in marked_sockets(paces):
             connection.pace(paces[marker])
 
