@@ -89,7 +89,10 @@ def _archive_zookeeper(scratch: Path) -> None:
             time.sleep(0.1)
     archive = archive.replace(ARCHIVES / archive.name)
     options = shlex.join([*_COMMON, f"-XX:SharedArchiveFile={archive}"])
-    script.write_text(_JAVA.format(options=options, java=shlex.quote(find_java("ZooKeeper")[0])))
+    java, keytool = Path(find_java("ZooKeeper")[0]).resolve(), scratch / "keytool"
+    keytool.symlink_to(java.with_name(keytool.name))  # Orderwire looks for it next to `java`
+    keytool.replace(ARCHIVES / keytool.name)
+    script.write_text(_JAVA.format(options=options, java=shlex.quote(str(java))))
     script.chmod(0o755)
     script.replace(ARCHIVES / script.name)
 
