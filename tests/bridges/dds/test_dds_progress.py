@@ -30,6 +30,13 @@ def test_a_stopped_run_is_continued_exactly(tmp_path):
     assert not report.has_loss
 
 
+def test_a_single_sample_that_was_published_during_the_stop_is_reported(tmp_path):
+    (tmp_path / FILE).write_text(SAVED % "true")
+    progress, report = start(tmp_path)
+    progress.first_sample("a", 12, has_history=False)
+    assert report.dropped == {("in", "restart"): 1}
+
+
 def test_a_killed_run_leaves_its_drops_and_a_gap_for_writers_that_have_left(tmp_path):
     (tmp_path / FILE).write_text(SAVED % "false")
     progress, report = start(tmp_path)

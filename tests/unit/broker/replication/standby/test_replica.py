@@ -20,6 +20,7 @@ from orderwire.broker.replication.effects import (
     MemberJoined,
     MemberRemoved,
     Resign,
+    Switch,
     Truncated,
 )
 from orderwire.broker.replication.settings import ReplicationSettings
@@ -37,7 +38,7 @@ from orderwire.broker.replication.standby.term import (
     PROMPT_NS,
     common_end,
 )
-from orderwire.broker.replication.view import BrokerId, PartitionView
+from orderwire.broker.replication.view import BrokerId, Move, PartitionView
 from orderwire.kernel import NS_PER_MS, NS_PER_S
 from orderwire.kernel.errors import RemoteProtocolError
 
@@ -159,6 +160,24 @@ def test_a_member_without_connection_leaves_soon_and_a_slow_one_later() -> None:
     group.shrink(0, 3)
     assert group.high(0) == 1
     assert group.answers[token] == Appended(0, 0)
+
+
+def test_a_reassignment_waits_until_its_target_has_acknowledged_the_committed_records() -> None:
+    def switches() -> bool:
+        group.shrink(0, 1, 2)
+        group.see(0, msgspec.structs.replace(group.view, move=Move(1, (0, 1), (0, 1, 2))))
+        group.pass_time(1)
+        return any(isinstance(request, Switch) for _, request in group.asked)
+
+    group = running(3, min_insync_replicas=1)
+    group.send(0, b"a")
+    group.talk([0, 1])
+    group.pass_time(TIMEOUT + 1)
+    group.shrink(0, 1)
+    assert (group.high(0), group.values(2)) == (1, [])
+    assert not switches()
+    group.talk()
+    assert switches()
 
 
 def test_a_member_that_is_asked_out_counts_until_zookeeper_says_so() -> None:
