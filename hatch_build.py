@@ -50,6 +50,7 @@ def compile_c(source: Path) -> Path:
     )
     link = "-bundle -undefined dynamic_lookup" if sys.platform == "darwin" else "-shared"
     flags = f"-O1 -fPIC -fno-plt -fwrapv -fno-strict-aliasing -DNDEBUG {link}"
+    flags += " -Wl,-x"  # local symbols would add a tenth to the size
     flags += f" {os.environ.get('CFLAGS', '')} {os.environ.get('LDFLAGS', '')}"
     includes = [f"-I{sysconfig.get_path(name)}" for name in ("include", "platinclude")]
     library = source.with_suffix(".so")
