@@ -2,16 +2,16 @@
 
 import logging
 import socket
-import time
 from collections.abc import Callable, Iterable
 
+from orderwire.aio.discovery.host import monotonic_now as monotonic_now
 from orderwire.aio.net.addresses import looked_up
 from orderwire.aio.net.clock import ClockError, kernel_clock_error
 from orderwire.discovery.domains import merged
 from orderwire.discovery.map_codec import partial
 from orderwire.discovery.maps import EndpointData, ForeignData, Map
 from orderwire.discovery.messages import MapRecord
-from orderwire.kernel import NS_PER_US, Instant, LocalProtocolError, MessageTooLargeError
+from orderwire.kernel import NS_PER_US, LocalProtocolError, MessageTooLargeError
 from orderwire.participant.total.payload import MESSAGE_BYTES_MAX
 
 _LOG = logging.getLogger("orderwire.aio.net.clock")
@@ -44,11 +44,6 @@ def warn_about_clock(
         epsilon_ns // NS_PER_US,
     )
     return True
-
-
-def monotonic_now() -> Instant:
-    """Return the monotonic clock's time."""
-    return Instant(time.monotonic_ns())
 
 
 def foreign_of(maps: Iterable[Map]) -> tuple[ForeignData, ...]:
