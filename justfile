@@ -40,9 +40,9 @@ interop:
 spark:
     {{pytest}} -m spark tests
 
-# Every benchmark prints one JSON object; run them on a quiet machine, one at a time
+# The figures of docs/benchmarks.md; needs root and an idle machine
 bench:
-    for file in $(grep -l __main__ benchmarks/*.py); do uv run --group bench python "$file" --json; done
+    uv run --group bench python benchmarks/published.py
 
 # The papers' figures in full, an hour or more on two cores; what is there is not run again
 lab *names="s000-fig4 s000-fig5 s001-maxcb":

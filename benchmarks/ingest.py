@@ -190,7 +190,7 @@ def ratio(above: dict[str, float], below: dict[str, float]) -> dict[str, float]:
 
 
 def tables(costs: dict[str, dict[str, float]], sizes: tuple[int, ...]) -> Iterator[str]:
-    """Yield the Markdown of docs/benchmarks.md."""
+    """Yield the results as Markdown."""
     yield (
         "| Records | "
         + " | ".join(f"{n}: wall (s) | {n}: CPU (s)" for n in ("Ingest", "Connector"))

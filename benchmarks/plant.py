@@ -323,7 +323,7 @@ def ratios_of(results: dict[str, dict[int, Result]]) -> dict[str, dict[int, Resu
 
 
 def tables(results: dict[str, dict[int, Result]], rates: Sequence[int]) -> Iterator[str]:
-    """Yield the Markdown of docs/benchmarks.md."""
+    """Yield the results as Markdown."""
 
     def line(*cells: object) -> str:
         return "| " + " | ".join(map(str, cells)) + " |"

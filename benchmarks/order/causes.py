@@ -11,8 +11,9 @@ import sys
 import tempfile
 import time
 from collections import Counter, defaultdict
-from contextlib import ExitStack
+from contextlib import ExitStack, redirect_stdout
 from pathlib import Path
+from typing import Any
 
 sys.path.append(str(Path(__file__).parents[2] / "tests/support"))
 
@@ -39,8 +40,8 @@ def _topic(name: str) -> str:
     return name.partition(":")[0]
 
 
-def accuracy(folder: Path) -> None:
-    """Compare each distinct link of the alarms' chains with the input that its node used."""
+def accuracy(folder: Path) -> dict[str, Any]:
+    """Count the links that name the input that their node used, a later or an earlier message."""
     lake = Lake(folder / "lake")
     os.environ["XDG_STATE_HOME"] = str(folder)
     with ExitStack() as stack:
@@ -66,31 +67,35 @@ def accuracy(folder: Path) -> None:
     for named, reader in links:
         for used in written[reader]["inputs"]:
             if _topic(used) == _topic(named):
-                miss = "earlier" if _position(used) < _position(named) else "later"
+                miss = "later" if _position(named) > _position(used) else "earlier"
                 counts[f"{_topic(named)} → {_topic(reader)}"][
                     "same" if used == named else miss
                 ] += 1
-    for edge, count in sorted(counts.items()):
-        print(f"{edge}: the true input was {dict(count)}")
+    return {edge: dict(count) for edge, count in sorted(counts.items())}
 
 
-def files(folder: Path) -> None:
+def files(folder: Path) -> dict[str, Any]:
     """Query a lake from which the files outside the window have been deleted."""
     lake = Lake(folder)
     fill_pipeline(lake, FILES, FILE_ROWS)
     number = (FILES + 1) * FILE_ROWS // 2
     remaining, total = delete_files_without(lake, number), len(STAGES) * FILES
-    print(f"{total * FILE_ROWS:,} rows; {remaining} of {total} files can be opened")
+    result: dict[str, Any] = {"rows": total * FILE_ROWS, "files": total, "readable": remaining}
     with spark_session() as spark:
         for every in (False, True):
             began = time.monotonic()
             found = causes(spark, lake, "alarm", f"n = {number}", all=every).collect()
-            print(f"all={every}: {len(found):,} causes in {time.monotonic() - began:.1f} s")
+            seconds = round(time.monotonic() - began, 1)
+            result["all" if every else "chain"] = {"causes": len(found), "seconds": seconds}
+    return result
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("what", choices=["accuracy", "files"])
-    measure = accuracy if parser.parse_args().what == "accuracy" else files
-    with tempfile.TemporaryDirectory() as temporary:
-        measure(Path(temporary))
+    parser.add_argument("--json", action="store_true", help="print one line of JSON")
+    given = parser.parse_args()
+    measure = accuracy if given.what == "accuracy" else files
+    with tempfile.TemporaryDirectory() as temporary, redirect_stdout(sys.stderr):
+        figures = measure(Path(temporary))
+    print(json.dumps(figures, indent=None if given.json else 2, ensure_ascii=False))

@@ -1,0 +1,161 @@
+"""Measure every figure of docs/benchmarks.md, and print its tables.
+
+Each part runs another script of this folder, whose docstring has the method. Needs root, the
+`bench` group, Mosquitto, nats-server, Maven, iproute2, nftables and ethtool.
+"""
+
+import argparse
+import json
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import harness
+from peers import everyday_node, robot_node
+
+Table: TypeAlias = Iterator[tuple[str | float, ...]]
+"""The column titles, and then the rows."""
+NAMES = {
+    "ours": "Orderwire",
+    "bounded-jang": "Orderwire, `DeltaCausal`",
+    "dds": "Cyclone DDS",
+    "kafka": "confluent-kafka",
+    "nats": "NATS",
+    "script": "Script",
+    "spark": "Kafka and Spark",
+    "zenoh": "Zenoh",
+    "zmq": "ZeroMQ",
+}
+
+
+def run(script: str, options: str = "") -> Any:
+    """Return a script's JSON result. Raises CalledProcessError."""
+    command = [sys.executable, str(Path(__file__).parent / script), *options.split(), "--json"]
+    return json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
+
+
+def plant() -> Table:
+    result = run("plant.py", "--rates 1000 10000 --warm-up 40")
+    costs = "CPU (% of a core)", "Memory (MiB)", "Median delay (s)"
+    yield "System", "Messages per second", *costs, "Kept up"
+    for rate in result["ours"]:
+        for system, by_rate in ({"ours": result["ours"]} | result["rivals"]).items():
+            own = by_rate[rate]
+            figures = own["cpu_percent"], own["memory_mib"], own["p50_s"]
+            yield NAMES[system], int(rate), *figures, "No" if own["behind"] else "Yes"
+
+
+def ingest() -> Table:
+    result = run("ingest.py", "--formats --repeats 1")
+    yield "Format", "Orderwire (s)", "Connector (s)", "Ratio"
+    for kind in "JSON", "Avro", "Protobuf":
+        ours = result["ours"][f"typed {kind.lower()} 1000000"]["wall_s"]
+        theirs = result["rivals"][f"connector {kind.lower()} 1000000"]["wall_s"]
+        yield kind, ours, theirs, ours / theirs
+
+
+def camera() -> Table:
+    result = run("bridges/keep.py")
+    yield "Figure", "Bridge", "Bare reader", "Ratio"
+    for key, title in (
+        ("cpu_ms_per_frame", "CPU time per frame (ms)"),
+        ("written_per_payload", "Bytes written per byte of payload"),
+        ("memory_first_third_mib", "Memory in the first third of a run (MiB)"),
+        ("memory_last_third_mib", "Memory in the last third (MiB)"),
+    ):
+        ours, theirs = result["ours"][key], result["rivals"]["bare_reader"][key]
+        yield title, ours, theirs, ours / theirs
+
+
+def causes() -> Table:
+    yield "Link", "The very input", "A later message", "An earlier message"
+    for link, counts in run("order/causes.py", "accuracy").items():
+        yield link, *(counts.get(key, 0) for key in ("same", "later", "earlier"))
+
+
+def network() -> Table:
+    cases = "plain-64 causal-64 causal-1k blocking-take-4k log-write log-replay rtt-causal"
+    yield "Case", "Unit", "Peer", "Orderwire", "Peer's figure", "Ratio"
+    for name, row in run("everyday.py", cases).items():
+        case = everyday_node.CASES[name]
+        unit = "µs per round trip" if case.kind == "rtt" else "Messages per second"
+        yield case.title, unit, NAMES[case.peer], row["ours"], row["theirs"], row["ratio"]
+
+
+def host() -> Table:
+    yield "Case", "Orderwire (µs)", "Zenoh (µs)", "Ratio", "Ratio of CPU time"
+    for name, row in run("robot.py", "imu frame-100k camera-3-readers --peers zenoh").items():
+        latencies, ratios = (row["ours"]["p50_us"], row["zenoh"]["p50_us"]), row["ratios"]["zenoh"]
+        yield robot_node.CASES[name].title, *latencies, ratios["p50_us"], ratios["cpu_us"]
+
+
+def causal() -> Table:
+    result = run("peers_order.py", "--loss 2 --order bounded-jang --rivals dds zenoh --repeats 1")
+    yield "System", "Messages", "Causal violations", "Missing", "Median (ms)", "p99 (ms)"
+    for system, by_loss in (result["ours"] | result["rivals"]).items():
+        own = measured(by_loss, "2 %")
+        yield NAMES[system], *(own[key] for key in ("sent", "causal", "lost", "ms50", "ms99"))
+
+
+def total() -> Table:
+    result = run("peers_total.py", "--rivals nats --messages 15000 --drain 1.5 --repeats 1")
+    latencies = "Paced: median (ms)", "Lossy: median (ms)", "Lossy: p99 (ms)"
+    yield "System", "Saturated (messages per second)", *latencies
+    for system, loads in ({"ours": result["ours"]} | result["rivals"]).items():
+        flood, paced, lossy = (measured(loads, each) for each in ("saturated", "paced", "lossy"))
+        yield NAMES[system], flood["messages_per_s"], paced["ms50"], lossy["ms50"], lossy["ms99"]
+
+
+def broker() -> Table:
+    options = "--systems none group kafka --parts users --modes active-standby --megabits 0"
+    yield "System", "Messages per second"
+    for row in run("replicated.py", f"{options} --producers 16 --warm-up 170"):
+        ours = f"Orderwire, `--flush {'group' if row['key']['durable'] else 'none'}`"
+        yield "Apache Kafka" if row["key"]["system"] == "kafka" else ours, row["figures"]["rate"]
+
+
+PARTS: dict[str, Callable[[], Table]] = {
+    part.__name__: part
+    for part in (plant, ingest, camera, causes, network, host, causal, total, broker)
+}
+
+
+def measured(results: dict[str, Any], key: str) -> Any:
+    """Return one system's figures. Raises RuntimeError if it is missing or a run has failed."""
+    if problem := results.get("missing") or results[key].get("errors"):
+        raise RuntimeError(problem)
+    return results[key]
+
+
+def cell(value: str | float) -> str:
+    """Round a measurement to three significant digits. Small counts stay exact."""
+    if isinstance(value, str):
+        return value
+    if isinstance(value, int) and value < 10_000:
+        return f"{value:,}"
+    return f"{value:.2f}" if value < 10 else f"{float(f'{value:.3g}'):,.12g}"
+
+
+def markdown(table: Table) -> str:
+    titles, *rows = table
+    rule = tuple("---" if isinstance(each, str) else "--:" for each in rows[0])
+    return "\n".join(f"| {' | '.join(map(cell, row))} |" for row in (titles, rule, *rows))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS))
+    names, failures = parser.parse_args().parts, []
+    print(harness.machine())
+    for name in names:
+        try:
+            print(f"\n## {name}\n\n{markdown(PARTS[name]())}", flush=True)
+        except (subprocess.CalledProcessError, RuntimeError) as error:
+            failures.append(f"{name} failed: {error}")
+    sys.exit("\n".join(failures) or None)
+
+
+if __name__ == "__main__":
+    main()
