@@ -40,7 +40,7 @@ def test_names_carry_over(topic, name):
 
 
 @given(st.lists(LEVELS, min_size=1, max_size=40).map("/".join).filter(bool))
-def test_every_name_is_valid_and_comes_back_unless_it_was_shortened(topic):
+def test_every_name_is_valid_and_round_trips_unless_it_was_shortened(topic):
     name = topic_name(topic)
     Topic(name, Fifo())
     assert is_shortened(name, topic) or to_mqtt(name) == topic

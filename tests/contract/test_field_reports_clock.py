@@ -77,7 +77,7 @@ def test_5019_a_wall_clock_that_is_set_loses_and_delays_nothing(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("hours", [-1, 1])
-def test_5019_a_member_that_starts_after_the_clock_was_set_is_not_apart(
+def test_5019_a_member_that_starts_after_the_clock_was_set_has_no_offset(
     hours: int, tmp_path: Path
 ) -> None:
     """All members are on one machine, whose clock is set between the starts of two of them."""

@@ -122,7 +122,7 @@ async def three_messages(
     return heard, counted
 
 
-def test_344_a_message_that_is_sent_again_comes_in_its_place() -> None:
+def test_344_a_retransmitted_message_is_delivered_in_order() -> None:
     """Message 2 is lost once: 1, 2, 3, never 1, 3, 2, in every order that promises one."""
 
     async def test() -> None:
@@ -137,7 +137,7 @@ def test_344_a_message_that_is_sent_again_comes_in_its_place() -> None:
     run(test)
 
 
-def test_344_a_message_that_comes_too_late_is_counted_and_holds_up_nothing() -> None:
+def test_344_a_late_message_is_counted_and_blocks_nothing() -> None:
     """Message 2 comes after its lifetime: 1, 3, and one that was late or lost."""
 
     async def test() -> None:

@@ -46,7 +46,7 @@ UNDISTURBED_NS = 40 * MS
 """Of twice the p99: what a busy machine adds by itself.  One turn of the slow reader is more."""
 
 
-def test_2585_a_slow_reader_slows_nobody_down_and_loses_nothing() -> None:
+def test_2585_a_slow_reader_delays_no_other_and_loses_nothing() -> None:
     """One member sleeps 100 ms a sample, in its loop; the others' p99 stays within twice."""
     orders: dict[str, Order] = {"fifo": Fifo(), "Δ": DeltaCausal(lifetime_ms=30_000)}
 
@@ -167,7 +167,9 @@ def books_are_right(counted: ReaderCounters, pending: int) -> bool:
 
 @pytest.mark.parametrize("in_thread", [False, True], ids=["loop", "thread"])
 @pytest.mark.parametrize("overflow", POLICIES, ids=lambda each: each.value)
-def test_372_who_keeps_up_is_not_called_slow(in_thread: bool, overflow: Overflow) -> None:
+def test_372_a_reader_that_keeps_up_is_not_reported_as_slow(
+    in_thread: bool, overflow: Overflow
+) -> None:
     """A queue for one sample, and a thread that takes it while the next one comes."""
     count = 3_000
 
@@ -226,7 +228,7 @@ def decode(data: bytes) -> bytes:
     return data
 
 
-def test_217_every_drop_is_told_with_its_count() -> None:
+def test_217_every_drop_is_reported_with_its_count() -> None:
     """The counts of all events of a reason add up to its counter, wherever it was dropped."""
 
     async def test() -> None:

@@ -48,7 +48,7 @@ def run(test: Callable[[], Awaitable[None]]) -> None:
 
 
 @pytest.mark.extended
-def test_no_message_is_handed_over_after_its_own_deadline_and_the_audit_agrees(
+def test_no_message_is_delivered_after_its_own_deadline_and_the_audit_agrees(
     tmp_path: Path,
 ) -> None:
     """Over a slow network, where many short lives end on the way or by waiting for others."""
@@ -104,7 +104,7 @@ def test_no_message_is_handed_over_after_its_own_deadline_and_the_audit_agrees(
     assert accounting["written"] == 3 * 150 * 2
 
 
-def test_what_waits_in_a_queue_past_its_own_deadline_is_not_handed_over() -> None:
+def test_a_queued_sample_is_not_delivered_after_its_own_deadline() -> None:
     async def test() -> None:
         async with Participant("me", members={"me": "127.0.0.1:0"}) as me:
             reader, writer = me.reader(TOPIC), me.writer(TOPIC)
@@ -222,7 +222,7 @@ def test_a_recording_without_lifetimes_still_reads(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_the_command_refuses_lifetimes_that_cannot_be(options: tuple[str, ...], why: str) -> None:
+def test_the_command_refuses_invalid_lifetimes(options: tuple[str, ...], why: str) -> None:
     member = ("participant", "--me=a", "--member=a=127.0.0.1:0")
     result = CliRunner().invoke(main, [*member, *options])
     assert result.exit_code == 2

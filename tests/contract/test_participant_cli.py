@@ -55,7 +55,7 @@ def ended(process: "subprocess.Popen[str]", stdin: str | None = None) -> list[An
 
 
 @pytest.mark.extended
-def test_what_was_recorded_can_be_written_again(tmp_path: Path, start: Start) -> None:
+def test_a_recording_can_be_published_again(tmp_path: Path, start: Start) -> None:
     lifetime = (
         "--lifetime-ms=20000"  # a busy machine may stop a process for longer than Δ usually is
     )
@@ -105,7 +105,7 @@ def test_what_was_recorded_can_be_written_again(tmp_path: Path, start: Start) ->
 
 
 @pytest.mark.extended
-def test_lines_go_through_a_group_with_one_order(start: Start) -> None:
+def test_lines_go_through_a_total_order_group(start: Start) -> None:
     relay = start("channel", "--listen=127.0.0.1:0", "--json")
     assert relay.stdout is not None
     where = json.loads(relay.stdout.readline())["listen"]
@@ -122,7 +122,7 @@ def test_lines_go_through_a_group_with_one_order(start: Start) -> None:
     assert [(each["source"], each["data"]) for each in samples] == [("ana", "one"), ("ana", "two")]
 
 
-def test_who_does_not_get_into_its_group_ends(start: Start) -> None:
+def test_a_member_that_cannot_join_its_group_exits(start: Start) -> None:
     member = [f"--member=ana={free_members('ana')['ana']}"]
     alone = start(
         *("participant", "--me=ana", *member, "--order=selective-total", "--read=a"),
@@ -167,14 +167,14 @@ def test_every_algorithm_can_be_chosen(name: str) -> None:
     assert f"{name}|" in "".join(shown.split()).replace("]", "|")
 
 
-def test_drops_are_told_on_standard_error(capsys: pytest.CaptureFixture[str]) -> None:
+def test_drops_are_reported_on_standard_error(capsys: pytest.CaptureFixture[str]) -> None:
     tell_drop(Dropped(reason="late", count=2, total=5, domain="fifo"))
     tell_drop(Dropped(reason="expired", count=1, total=1, domain="fifo", pattern="chat/*"))
     assert capsys.readouterr().err == "late: 2 in fifo\nexpired: 1 in fifo, reading chat/*\n"
 
 
 @pytest.mark.extended
-def test_members_of_a_chosen_algorithm_talk(start: Start) -> None:
+def test_members_of_a_chosen_algorithm_exchange_messages(start: Start) -> None:
     members = [f"--member={n}={a}" for n, a in free_members("ana", "ben").items()]
     chosen = ("--order=kshemkalyani-singhal", "--lifetime-ms=20000", "--json")
     reading = start("participant", "--me=ben", *members, *chosen, "--read=**", "--count=2")
@@ -227,7 +227,7 @@ def test_a_signal_ends_it_cleanly(number: signal.Signals, start: Start) -> None:
         ("replay pyproject.toml --me a --member a=127.0.0.1:0 --domain x", "without --order"),
     ],
 )
-def test_wrong_use_is_status_2_and_says_why(
+def test_a_usage_error_exits_with_2_and_gives_the_reason(
     arguments: str, sentence: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(Path(__file__).parents[2])

@@ -216,7 +216,7 @@ def test_readers_come_and_go() -> None:
     run(test)
 
 
-def test_closed_readers_and_writers_are_let_go() -> None:
+def test_closed_readers_and_writers_are_freed() -> None:
     async def test() -> None:
         async with group("ana", on_drop=print) as (ana,):
             closed = []
@@ -241,7 +241,7 @@ def test_closed_readers_and_writers_are_let_go() -> None:
 @pytest.mark.parametrize(
     "order", [DeltaCausal(lifetime_ms=2_000), Fifo(), CONTROL], ids=lambda order: order.label
 )
-def test_a_member_leaves_and_comes_back(order: Order) -> None:
+def test_a_member_leaves_and_rejoins(order: Order) -> None:
     """What was lost with the first incarnation holds the second one up for Δ at most."""
 
     async def test() -> None:
@@ -269,7 +269,7 @@ def test_a_member_leaves_and_comes_back(order: Order) -> None:
 LONG = DeltaCausal(lifetime_ms=60_000)
 
 
-def test_a_member_that_was_restarted_keeps_quiet_and_a_first_life_does_not() -> None:
+def test_only_a_restarted_member_has_a_quiet_period() -> None:
     async def test() -> None:
         members = free_members("ana", "ben")
         topic = Topic("news", order=LONG)
@@ -301,7 +301,7 @@ def test_a_member_that_was_restarted_keeps_quiet_and_a_first_life_does_not() -> 
     run(test)
 
 
-def test_who_has_not_met_all_members_keeps_quiet_for_as_long_as_it_may_be_needed() -> None:
+def test_a_member_that_has_not_met_all_others_observes_the_quiet_period() -> None:
     short = DeltaCausal(lifetime_ms=300)
 
     async def test() -> None:
@@ -327,7 +327,7 @@ def test_who_has_not_met_all_members_keeps_quiet_for_as_long_as_it_may_be_needed
 
 
 @pytest.mark.parametrize("order", [ORDERED, Fifo(), CONTROL], ids=lambda order: order.label)
-def test_what_a_member_recorded_can_be_replayed(order: Order, tmp_path: Path) -> None:
+def test_recorded_inputs_can_be_replayed(order: Order, tmp_path: Path) -> None:
     heard: list[Sample] = []
 
     async def test() -> None:
@@ -355,7 +355,7 @@ def test_what_a_member_recorded_can_be_replayed(order: Order, tmp_path: Path) ->
     assert replayed.sends > 0
 
 
-def test_recordings_are_kept_apart(tmp_path: Path) -> None:
+def test_recordings_are_written_to_separate_files(tmp_path: Path) -> None:
     async def test() -> None:
         for _ in range(2):
             async with Participant("a/b", members={"a/b": "127.0.0.1:0"}, record=tmp_path) as me:
@@ -368,7 +368,7 @@ def test_recordings_are_kept_apart(tmp_path: Path) -> None:
     ]
 
 
-def test_what_cannot_match_is_explained() -> None:
+def test_a_mismatch_is_explained() -> None:
     async def test() -> None:
         async with group("ana", "ben") as (ana, ben):
             writer = ana.writer(Topic("chat", order=DeltaCausal.conference()))
@@ -382,7 +382,7 @@ def test_what_cannot_match_is_explained() -> None:
     run(test)
 
 
-def test_members_that_disagree_on_who_is_there_do_not_mix(
+def test_members_with_different_member_lists_do_not_match(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def test() -> None:
@@ -436,7 +436,7 @@ def test_tracing_leaves_one_complete_file_a_member(tmp_path: Path) -> None:
     assert report.verdict is Verdict.VALID
 
 
-def test_a_trace_that_is_lost_is_told(tmp_path: Path) -> None:
+def test_a_lost_trace_is_reported(tmp_path: Path) -> None:
     class Full(MemorySink):
         def write(self, batch: Any) -> None:
             raise OSError("no space left on device")

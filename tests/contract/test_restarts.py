@@ -122,7 +122,7 @@ def accounted(counters: Any) -> int:
 
 
 @pytest.mark.parametrize("order", [DeltaCausal(lifetime_ms=LIFETIME_MS), Fifo()], ids=["Δ", "fifo"])
-def test_a_killed_member_comes_back_without_harm(order: Order) -> None:
+def test_a_killed_member_rejoins_safely(order: Order) -> None:
     """Killed amid traffic and restarted at once, over a bad network."""
     members = free_members("ana", "ben", "carl")
     kind = "fifo" if isinstance(order, Fifo) else "delta"
@@ -197,7 +197,7 @@ def test_a_killed_member_comes_back_without_harm(order: Order) -> None:
     asyncio.run(asyncio.wait_for(test(), 100))
 
 
-def test_a_stopped_member_stops_nobody_and_is_told_what_it_missed() -> None:
+def test_a_stopped_member_blocks_no_other_and_learns_its_losses() -> None:
     members = free_members("ana", "ben", "carl")
     settings = {
         "me": "ben",

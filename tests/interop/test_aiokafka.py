@@ -89,7 +89,7 @@ async def until(true: Callable[[], bool], *readers: AIOKafkaConsumer) -> None:
 
 
 @pytest.mark.extended
-def test_seals_are_stepped_over(sealed: BrokerProcess) -> None:
+def test_seals_are_skipped(sealed: BrokerProcess) -> None:
     """[S004:8.3] In the middle, and behind the last record: the position comes to the end."""
 
     async def work() -> None:

@@ -201,7 +201,7 @@ def join_alone(raw: RawClient, group: str) -> tuple[str, int]:
 
 
 @pytest.mark.extended
-def test_torn_tail_is_cut_and_commits_never_point_behind_the_end(tmp_path: Path) -> None:
+def test_torn_tail_is_cut_and_commits_never_point_beyond_the_end(tmp_path: Path) -> None:
     """What a power failure leaves: half a batch, and a commit beyond what is left of the log."""
     with BrokerProcess.start(tmp_path / "data") as broker:
         address = broker.address

@@ -137,7 +137,7 @@ def test_long_frame_that_never_comes_takes_no_memory(strict: BrokerProcess) -> N
         client.close()
 
 
-def test_slow_loris_and_silence_are_cut_off(strict: BrokerProcess) -> None:
+def test_slow_loris_and_idle_connections_are_closed(strict: BrokerProcess) -> None:
     silent = RawClient(strict.address)
     slow = RawClient(strict.address)
     slow.ask(ApiKey.API_VERSIONS, 0, ApiVersionsRequest())
@@ -160,7 +160,7 @@ def test_slow_loris_and_silence_are_cut_off(strict: BrokerProcess) -> None:
     slow.close()
 
 
-def test_half_open_connection_gets_its_answers_and_is_closed(strict: BrokerProcess) -> None:
+def test_half_open_connection_gets_its_responses_and_is_closed(strict: BrokerProcess) -> None:
     with RawClient(strict.address) as raw:
         frames = [raw.frame(ApiKey.METADATA, 1, MetadataRequest(None)) for _ in range(300)]
         raw.send(b"".join(frames))

@@ -43,7 +43,7 @@ def test_file_goes_in_and_comes_out(
 
 
 @pytest.mark.default_cases
-def test_topics_are_made_described_and_deleted(broker: BrokerProcess) -> None:
+def test_topics_are_created_described_and_deleted(broker: BrokerProcess) -> None:
     made = answer(broker, "create", "cli-t", "--partitions", "2", "--config", "retention.ms=99")
     assert made == {"topic": "cli-t", "partitions": 2}
     assert {"topic": "cli-t", "partitions": 2} in answer(broker, "list")["topics"]
@@ -59,7 +59,7 @@ def test_topics_are_made_described_and_deleted(broker: BrokerProcess) -> None:
 
 
 @pytest.mark.default_cases
-def test_a_topic_has_as_many_copies_as_brokers_were_told_unless_it_says(
+def test_a_topic_gets_the_default_replication_factor_unless_it_sets_one(
     broker: BrokerProcess,
 ) -> None:
     brokers = len(broker.address.split(","))
@@ -73,7 +73,7 @@ def test_a_topic_has_as_many_copies_as_brokers_were_told_unless_it_says(
 
 
 @pytest.mark.default_cases
-def test_reading_ends_after_as_many_as_were_asked_for(
+def test_reading_ends_after_the_requested_number_of_messages(
     broker: BrokerProcess, tmp_path: Path
 ) -> None:
     source = tmp_path / "source"

@@ -91,7 +91,7 @@ def write(settings: dict[str, Any], topic: str) -> KafkaError | None:
     return said[0]
 
 
-def test_users_and_rules_of_one_broker_hold_at_all(guarded: Guarded) -> None:
+def test_users_and_acls_set_at_one_broker_apply_at_all(guarded: Guarded) -> None:
     root = AdminClient(guarded.settings("root", "toor-toor", broker=0))
     settle(root.create_topics([NewTopic("guarded", 1, 3)]))
     info = ScramCredentialInfo(ScramMechanism.SCRAM_SHA_256, 4_096)
@@ -157,7 +157,7 @@ def test_brokers_show_certificates_to_each_other(guarded: Guarded, tmp_path: Pat
             asyncio.run(ask_status(internal, credentials))
 
 
-def test_a_restarted_broker_does_not_set_users_again_who_are_known(tmp_path: Path) -> None:
+def test_a_restarted_broker_does_not_rewrite_existing_users(tmp_path: Path) -> None:
     users = tmp_path / "users"
     users.write_text("anna=secret\n")
     users.chmod(0o600)

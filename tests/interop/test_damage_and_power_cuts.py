@@ -70,7 +70,7 @@ def everything(
 
 @pytest.mark.parametrize("killed", [False, pytest.param(True, marks=pytest.mark.slow)])
 @quick_in(Mode.ACTIVE_ACTIVE)
-def test_4_a_flipped_bit_is_found_not_served_and_mended(
+def test_4_a_flipped_bit_is_found_not_served_and_repaired(
     tmp_path: Path, mode: Mode, killed: bool
 ) -> None:
     """nats-server #7549: one replica's bits differ, in every field of a batch, and in its body.

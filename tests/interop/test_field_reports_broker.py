@@ -4,13 +4,13 @@ Here: nats-server #3402, #4174, redpanda #3039 and #3038, librdkafka #4953, puls
 #23011.  Elsewhere:
 
 - nats-server #7564, kafka #8812: power failures of `properties/test_replication_*.py`;
-- redpanda #22670: `test_an_expired_producer_may_go_on` of the log and of lanes;
+- redpanda #22670: `test_an_expired_producer_may_continue` of the log and of lanes;
 - aiokafka #1155: `test_aiokafka.py`;
 - redpanda #31580, franz-go #885, kafka #12877, sarama #2076: `unit/broker/
   test_node_replicated.py`;
 - kafka #129, #5654: members that rejoin, in `properties/test_replication_*.py`;
 - kafka-python #1390, kafkajs #562, redpanda #8698, aiokafka #71, #911:
-  `test_seals_are_stepped_over` of each client, and `pipeline/test_spark_connector.py`;
+  `test_seals_are_skipped` of each client, and `pipeline/test_spark_connector.py`;
 - librdkafka #4956: each client's module, with every codec, alone and in every mode;
 - librdkafka #5158: `test_recreated_topic_is_another_one`, and at every replica in
   `test_topics_in_a_cluster.py`;
@@ -105,7 +105,7 @@ def test_every_fault_leaves_a_valid_history(tmp_path: Path, fault: str, mode: Mo
 
 @EVERY_MODE
 @pytest.mark.slow
-def test_1_and_2_and_7_originals_killed_under_load_lose_and_repeat_nothing(
+def test_1_and_2_and_7_leaders_killed_under_load_lose_and_repeat_nothing(
     tmp_path: Path, mode: Mode
 ) -> None:
     """nats-server #3402 and #4174, librdkafka #4953.
@@ -120,7 +120,7 @@ def test_1_and_2_and_7_originals_killed_under_load_lose_and_repeat_nothing(
 
 @EVERY_MODE
 @pytest.mark.slow
-def test_15_an_original_that_was_frozen_past_its_session_changes_nothing(
+def test_15_a_leader_that_was_frozen_past_its_session_changes_nothing(
     tmp_path: Path, mode: Mode
 ) -> None:
     """pulsar #23011.
@@ -151,7 +151,7 @@ def five_in_flight(address: str, sent_ms: int) -> list[PartitionProduceResponse]
 
 @pytest.mark.ci_cases("active-active")
 @EVERY_MODE
-def test_5_a_batch_that_comes_again_has_the_offset_it_had(tmp_path: Path, mode: Mode) -> None:
+def test_5_a_retried_batch_gets_its_first_offset(tmp_path: Path, mode: Mode) -> None:
     """redpanda #3039, #3038: five requests in flight, every answer lost, all of them sent again.
 
     https://github.com/redpanda-data/redpanda/issues/3039

@@ -45,7 +45,7 @@ def called(class_path: str, folder: Path, *options: str) -> list[str]:
 
 
 @pytest.mark.ci_cases
-def test_seals_are_stepped_over(class_path: str, sealed: BrokerProcess, tmp_path: Path) -> None:
+def test_seals_are_skipped(class_path: str, sealed: BrokerProcess, tmp_path: Path) -> None:
     """[S004:8.3] In the middle, and behind the last record: the position comes to the end."""
     lines = called(class_path, tmp_path, sealed.address, TOPIC)
     assert [line.encode() for line in lines] == VALUES

@@ -83,7 +83,7 @@ def subscribe(reader: KafkaConsumer, topic: str) -> None:
     poll_until(lambda: bool(reader.partitions_for_topic(topic)))
 
 
-def test_seals_are_stepped_over(sealed: BrokerProcess) -> None:
+def test_seals_are_skipped(sealed: BrokerProcess) -> None:
     """[S004:8.3] In the middle, and behind the last record: the position comes to the end."""
     assert read_to_end(sealed, TOPIC) == VALUES
 

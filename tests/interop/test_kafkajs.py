@@ -56,7 +56,7 @@ def called(modules: Path, broker: BrokerProcess, *options: str) -> Any:
     return json.loads(done.stdout)
 
 
-def test_seals_are_stepped_over(modules: Path, sealed: BrokerProcess) -> None:
+def test_seals_are_skipped(modules: Path, sealed: BrokerProcess) -> None:
     """[S004:8.3] In the middle, and behind the last record: the position comes to the end.
 
     It goes on behind the last record that it was sent, seals' records too: were these at the seals'

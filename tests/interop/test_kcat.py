@@ -58,7 +58,7 @@ def test_every_codec_is_really_used_and_read_to_the_end(
         assert len(stored) < len(lines) / 4
 
 
-def test_seals_are_stepped_over(kcat: str, sealed: BrokerProcess) -> None:
+def test_seals_are_skipped(kcat: str, sealed: BrokerProcess) -> None:
     """[S004:8.3] In the middle, and behind the last record: it hears of the end."""
     read = call(kcat, sealed, "-C", "-t", TOPIC, "-o", "beginning", "-e", "-q")
     assert read.split() == VALUES

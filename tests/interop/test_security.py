@@ -135,7 +135,9 @@ def read(settings: dict[str, Any], group: str, topic: str, wanted: int) -> list[
 
 @pytest.mark.extended
 @pytest.mark.parametrize("mechanism", MECHANISMS)
-def test_librdkafka_writes_and_reads_as_somebody(guarded: Guarded, mechanism: str) -> None:
+def test_librdkafka_writes_and_reads_as_an_authenticated_user(
+    guarded: Guarded, mechanism: str
+) -> None:
     settings = guarded.settings("ann", "anns secret", mechanism)
     value = f"by {mechanism}".encode() * 40_000  # several TLS records, and a file slice
     assert write({**settings, "message.max.bytes": 2_000_000}, TOPIC, value) is None
@@ -163,7 +165,7 @@ def test_wrong_credentials_get_the_protocols_error_and_nothing_else(
     assert "invalid user name or password" in said
 
 
-def test_who_says_nothing_hears_nothing(guarded: Guarded) -> None:
+def test_an_unauthenticated_client_gets_no_response(guarded: Guarded) -> None:
     """Metadata before a login closes the connection; without TLS there is not even that."""
     host, port = guarded.process.address.rsplit(":", 1)
     context = ssl.create_default_context(cafile=str(guarded.ca))
@@ -210,7 +212,7 @@ def test_a_user_sees_and_does_only_what_rules_allow(guarded: Guarded) -> None:
     assert failed.value.args[0].code() == KafkaError.TOPIC_AUTHORIZATION_FAILED
 
 
-def test_a_topic_that_is_not_there_is_not_made_by_who_may_not(guarded: Guarded) -> None:
+def test_an_unauthorized_user_cannot_auto_create_a_topic(guarded: Guarded) -> None:
     ann = guarded.settings("ann", "anns secret")
     refused = write(ann, "newtopic", b"no")
     assert refused is not None

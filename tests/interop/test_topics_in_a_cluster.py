@@ -51,7 +51,7 @@ def partitions(cluster: ClusterProcess, topic: str) -> dict[int, list[dict[str, 
 
 @pytest.mark.ci_cases("active-active-lanes")
 @EVERY_MODE
-def test_16_an_offset_behind_the_end_is_out_of_range_at_every_replica(
+def test_16_an_offset_beyond_the_end_is_out_of_range_at_every_replica(
     tmp_path: Path, mode: Mode
 ) -> None:
     """librdkafka #5158: a client whose offset will never be has to hear it, and begins anew.
@@ -106,7 +106,7 @@ def test_16_an_offset_behind_the_end_is_out_of_range_at_every_replica(
 
 @pytest.mark.ci_cases("active-active")
 @EVERY_MODE
-def test_deleted_records_do_not_come_back_with_another_original(tmp_path: Path, mode: Mode) -> None:
+def test_deleted_records_do_not_reappear_under_another_leader(tmp_path: Path, mode: Mode) -> None:
     with ClusterProcess.start(tmp_path, mode=mode, session_ms=2_000) as cluster:
         make_topic(cluster.bootstrap, "t")
         every = Acked(cluster.bootstrap, "t")
@@ -162,7 +162,7 @@ def commit(cluster: ClusterProcess, group: str, offset: int) -> None:
 
 
 @quick_in(Mode.ACTIVE_ACTIVE_LANES)
-def test_what_was_made_while_one_broker_lived_has_copies_when_others_come(
+def test_topics_created_on_one_broker_gain_replicas_when_others_join(
     tmp_path: Path, mode: Mode
 ) -> None:
     """A topic made by itself, and the one that keeps the groups."""
@@ -234,7 +234,7 @@ def leader_of(cluster: ClusterProcess) -> int | None:
 
 @pytest.mark.ci_cases
 @EVERY_MODE
-def test_a_broker_that_returns_takes_its_partitions_back_and_nobody_is_hurt(
+def test_a_returning_broker_regains_leadership_without_loss_or_duplicates(
     tmp_path: Path, mode: Mode
 ) -> None:
     """By itself after a second in sync, then by ElectLeaders; under load, without idempotence."""
@@ -260,7 +260,7 @@ def test_a_broker_that_returns_takes_its_partitions_back_and_nobody_is_hurt(
             assert "Traceback" not in broker.log.read_text()
 
 
-def test_elections_are_held_when_somebody_asks_for_them(tmp_path: Path) -> None:
+def test_elections_are_held_on_request(tmp_path: Path) -> None:
     option = "--preferred-after-s=0"
     with ClusterProcess.start(tmp_path, option, session_ms=2_000) as cluster:
         admin = AdminClient({"bootstrap.servers": cluster.bootstrap, **QUIET})

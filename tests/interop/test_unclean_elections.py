@@ -69,7 +69,9 @@ def ruined(cluster: ClusterProcess, folder: Path, **config: str) -> dict[int, by
 
 @pytest.mark.ci_cases("active-active-lanes")
 @EVERY_MODE
-def test_an_operator_goes_on_with_what_is_left(tmp_path: Path, mode: Mode) -> None:
+def test_an_operator_can_elect_a_leader_from_the_remaining_replicas(
+    tmp_path: Path, mode: Mode
+) -> None:
     with ClusterProcess.start(tmp_path, mode=mode, session_ms=2_000) as cluster:
         acked = ruined(cluster, tmp_path)
         admin = AdminClient({"bootstrap.servers": cluster.bootstrap, **QUIET})
@@ -107,7 +109,7 @@ def test_an_operator_goes_on_with_what_is_left(tmp_path: Path, mode: Mode) -> No
             assert "Traceback" not in broker.log.read_text()
 
 
-def test_a_topic_may_allow_it_once_and_for_all(tmp_path: Path) -> None:
+def test_a_topic_setting_enables_unclean_elections(tmp_path: Path) -> None:
     with ClusterProcess.start(tmp_path, session_ms=2_000) as cluster:
         ruined(cluster, tmp_path, **{"unclean.leader.election.enable": "true"})
         until(lambda: {one["original"] for one in told(cluster)} == {2}, "nobody was elected", 60)

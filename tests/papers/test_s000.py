@@ -100,7 +100,7 @@ def test_a_delivered_predecessor_is_delivered_first() -> None:
 
 
 @pytest.mark.paper("S000:sec.2.2")
-def test_stamps_grow_along_causality() -> None:
+def test_timestamps_grow_along_causality() -> None:
     """[S000:sec.2.2] A message that depends on another is stamped later, even in one tick."""
     _, replayed = run(
         send("a", 7, 0, {1: 7}, before_arrivals=True),
@@ -112,7 +112,7 @@ def test_stamps_grow_along_causality() -> None:
 
 
 @pytest.mark.paper("S000:fig.1")
-def test_no_waiting_for_what_is_more_than_the_lifetime_older() -> None:
+def test_no_waiting_for_a_predecessor_older_than_the_lifetime() -> None:
     """[S000:fig.1] m3 is sent when m1 is dead: it is delivered at once, m1 is discarded."""
     assert check_paths([VECTORS / "000-fig1-no-buffering.json"]).failed == []
 
@@ -211,7 +211,7 @@ def test_the_receiver_records_the_delivered_message() -> None:
 
 
 @pytest.mark.paper("S000:dec.2")
-def test_equal_clock_readings_give_different_stamps() -> None:
+def test_equal_clock_readings_give_different_timestamps() -> None:
     """[S000:dec.2] Three messages in one tick; the clock alone could not tell them apart."""
     sends = (
         send("m1", 7, 0, {1: 8}),
@@ -226,7 +226,7 @@ def test_equal_clock_readings_give_different_stamps() -> None:
 
 
 @pytest.mark.paper("S000:dec.3")
-def test_senders_forget_with_epsilon_and_receivers_judge_without() -> None:
+def test_senders_prune_with_epsilon_and_receivers_check_deadlines_without() -> None:
     """[S000:dec.3] Process 0's clock is 3 behind: it may still deliver what 1 thinks dead."""
     sends = (
         send("m1", 13, 1, {0: 19}),
@@ -242,7 +242,7 @@ def test_senders_forget_with_epsilon_and_receivers_judge_without() -> None:
 
 
 @pytest.mark.paper("S000:dec.4")
-def test_what_is_due_at_once_is_delivered_in_stamp_order() -> None:
+def test_messages_due_together_are_delivered_in_timestamp_order() -> None:
     """[S000:dec.4] A coarse timer makes both due at 105; the later message arrived first."""
     schedule, replayed = run(
         send("lost", 0, 0, {1: 1, 2: None}),

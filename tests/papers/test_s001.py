@@ -73,14 +73,14 @@ def test_a_message_waits_for_its_causal_predecessor() -> None:
 
 @pytest.mark.paper("S001:def.2")
 @pytest.mark.paper("S001:fig.2")
-def test_no_waiting_for_what_is_older_than_the_lifetime() -> None:
+def test_no_waiting_for_a_predecessor_older_than_the_lifetime() -> None:
     """[S001:fig.2] m3 is sent more than Δ after m1: it is delivered at once, m1 is discarded."""
     path = VECTORS / "001-fig2-delta-no-wait.json"
     assert check_paths([path]).failed == []
 
 
 @pytest.mark.paper("S001:def.2")
-def test_order_is_asked_of_pairs_sent_within_the_lifetime_only() -> None:
+def test_order_is_required_of_pairs_sent_within_the_lifetime_only() -> None:
     """[S001:def.2] m1 →Δ m2 →Δ m3, but m1 is more than Δ older than m3: not transitive."""
     sends = (
         send("m1", 0, 0, {2: 19}),
@@ -109,7 +109,7 @@ def test_order_is_asked_of_pairs_sent_within_the_lifetime_only() -> None:
 
 
 @pytest.mark.paper("S001:def.2")
-def test_with_agreeing_clocks_it_asks_no_less_than_s000() -> None:
+def test_with_agreeing_clocks_it_requires_no_less_than_s000() -> None:
     """[S001:def.2] Stamps are clock readings, late ones discarded: both definitions say the same.
 
     One send a tick, no latency of 0: then no stamp runs ahead of its clock.
@@ -193,7 +193,7 @@ def test_a_set_below_the_bound_is_complete_and_is_waited_for_as_usual() -> None:
 
 
 @pytest.mark.paper("S001:sec.3.2")
-def test_behind_a_full_set_a_message_waits_until_its_newest_has_expired() -> None:
+def test_with_a_full_set_a_message_waits_until_its_newest_has_expired() -> None:
     """[S001:sec.3.2] |T| = MAX_CB: what was cut is older than m3, and expires before it."""
     for slow, expected in ((15, [("m1", 15), ("m", 3 + DELTA + 1)]), (None, [("m", 24)])):
         schedule, replayed = run("yoshimoto-maxcb", *fan_in(slow=slow), max_cb=2)
@@ -202,7 +202,7 @@ def test_behind_a_full_set_a_message_waits_until_its_newest_has_expired() -> Non
 
 
 @pytest.mark.paper("S001:sec.3.2")
-def test_the_wait_behind_a_full_set_ends_by_the_own_deadline() -> None:
+def test_the_wait_for_a_full_set_ends_by_the_own_deadline() -> None:
     """[S001:sec.3.2] The newest named one is stamped before m: one tick less, and it is in time."""
     schedule, replayed = run(
         "yoshimoto-maxcb",
@@ -235,7 +235,7 @@ def test_the_oldest_rule_waits_until_the_oldest_named_one_has_expired() -> None:
 
 
 @pytest.mark.paper("S001:dec.1")
-def test_what_newer_messages_stand_for_is_not_named() -> None:
+def test_a_tag_omits_messages_that_newer_ones_cover() -> None:
     """[S001:dec.1] Of each sender its newest; after a send to a destination that message alone."""
     sends = (
         send("a", 1, 2, {0: 30, 1: 2}),
@@ -253,7 +253,7 @@ def test_what_newer_messages_stand_for_is_not_named() -> None:
 
 
 @pytest.mark.paper("S001:dec.2")
-def test_a_floor_stands_where_messages_were_cut() -> None:
+def test_a_floor_replaces_omitted_dependencies() -> None:
     """[S001:dec.2] F is the newest that was cut; m waits for what it names and until F has died."""
     _, replayed = run("bounded-jang", *fan_in(), floor_cap=2)
     (pdu,) = replayed.messages["m"].pdus.values()
@@ -287,7 +287,7 @@ def test_floors_travel_and_a_send_forgets_its_own() -> None:
 
 @pytest.mark.paper("S001:sec.3")
 @pytest.mark.parametrize("name", BOUNDED)
-def test_more_room_means_less_waiting(name: str) -> None:
+def test_a_larger_bound_means_less_waiting(name: str) -> None:
     """[S001:sec.3] The bound trades the size of tags for waiting; order is kept with any."""
     option = "floor_cap" if name == "bounded-jang" else "max_cb"
     waits = []

@@ -89,7 +89,7 @@ def test_the_server_knows_the_ids_and_their_largest_and_answers_with_successors(
 
 
 @pytest.mark.paper("S002:fig.4")
-def test_the_ranges_of_the_printed_broadcast() -> None:
+def test_the_ranges_of_the_published_broadcast() -> None:
     """[S002:fig.4, S002:fig.5] Source 3 of 16.  The text lets 13 forward to 15, which 11 serves."""
     expected = {
         (3, 4, 4), (3, 5, 6), (3, 7, 10), (3, 11, 2), (5, 6, 6), (7, 8, 8), (7, 9, 10), (9, 10, 10),
@@ -139,7 +139,7 @@ def test_acknowledgements_go_hop_by_hop() -> None:
 
 
 @pytest.mark.paper("S002:fig.6")
-def test_who_reports_what_to_the_newcomer() -> None:
+def test_each_successor_reports_its_range_to_the_newcomer() -> None:
     """[S002:fig.6] Newcomer 3: 4 reports itself, 5 two, 7 four, 11 eight; together all."""
     world = sequential([each for each in SIXTEEN if each != 3], id_space=16, both_ways_bytes_max=0)
     begin = len(world.posted)
@@ -167,7 +167,7 @@ def test_the_largest_join_ack_holds_half_of_the_maps(count: int) -> None:
 
 
 @pytest.mark.paper("S002:fig.7")
-def test_a_join_asks_the_server_once_and_tells_each_other_once() -> None:
+def test_a_join_sends_one_request_to_the_server_and_one_message_to_each_member() -> None:
     """[S002:fig.7] REQUEST_ID, ID, then a JOIN and a JOIN_ACK for each of the others."""
     world = sequential(range(8), id_space=8)
     begin_ns = world.world.now_ns
@@ -183,7 +183,7 @@ def test_a_join_asks_the_server_once_and_tells_each_other_once() -> None:
 
 @pytest.mark.paper("S002:fig.7")
 @pytest.mark.parametrize("both_ways", [0, -1])
-def test_a_whole_boot_has_a_join_and_an_answer_for_each_pair(both_ways: int) -> None:
+def test_a_whole_boot_has_a_join_and_an_acknowledgement_for_each_pair(both_ways: int) -> None:
     """[S002:fig.7] n(n-1)/2 of each: 2,016 for 64. The text's O(log maxID) counts one broadcast."""
     world = sequential(range(64), both_ways_bytes_max=both_ways)
     found = sent(world)
@@ -192,7 +192,7 @@ def test_a_whole_boot_has_a_join_and_an_answer_for_each_pair(both_ways: int) -> 
 
 
 @pytest.mark.paper("S002:fig.8")
-def test_an_update_carries_the_change_alone_and_starts_the_heartbeat_anew() -> None:
+def test_an_update_carries_only_the_change_and_restarts_the_heartbeat_timer() -> None:
     """[S002:fig.8]"""
     world = domain(id_space=8, delay=fixed_delay(), heartbeat_min_ns=S, heartbeat_max_ns=S)
     start_all(world, 2)
@@ -208,7 +208,7 @@ def test_an_update_carries_the_change_alone_and_starts_the_heartbeat_anew() -> N
 
 
 @pytest.mark.paper("S002:fig.9")
-def test_a_leaver_goes_when_its_successors_have_acknowledged() -> None:
+def test_a_leaving_member_exits_when_its_successors_have_acknowledged() -> None:
     """[S002:fig.9]"""
     world = sequential(range(8), id_space=8)
     begin_ns = world.world.now_ns
@@ -267,7 +267,7 @@ def test_hops_of_a_whole_boot() -> None:
 
 
 @pytest.mark.paper("S002:fig.17")
-def test_both_ways_the_opposite_of_the_ring_is_near() -> None:
+def test_bidirectional_broadcast_shortens_the_path_to_the_end_of_the_ring() -> None:
     """[S002:fig.17] 9 is one hop from 1 either way; 16 is four hops away, and one both ways."""
     once = {edge.to: edge.hop for edge in broadcast_tree(SIXTEEN, 1, 16)}
     both = {edge.to: edge.hop for edge in broadcast_tree(SIXTEEN, 1, 16, both_ways=True)}
@@ -284,7 +284,7 @@ def test_both_ways_the_opposite_of_the_ring_is_near() -> None:
         (256, [8, 28, 56, 70, 56, 28, 8, 1], [15, 42, 70, 70, 42, 14, 2], (4.02, 3.52), (8, 15)),
     ],
 )
-def test_both_ways_is_one_hop_shallower(
+def test_bidirectional_broadcast_is_one_hop_shallower(
     count: int, once: list[int], both: list[int], means: tuple[float, float], first: tuple[int, int]
 ) -> None:
     """[S002:fig.17] … for twice as many first hops, less one; messages are n - 1 either way."""
@@ -300,7 +300,7 @@ def test_both_ways_is_one_hop_shallower(
 
 @pytest.mark.paper("S002:fig.17")
 @pytest.mark.parametrize(("count", "pairs"), [(8, 20), (16, 56), (32, 144), (64, 352), (128, 832)])
-def test_both_ways_needs_no_more_connections(count: int, pairs: int) -> None:
+def test_bidirectional_broadcast_needs_no_more_connections(count: int, pairs: int) -> None:
     """[S002:fig.17] The text says more; used in both directions they are the same pairs."""
     connected = []
     for both_ways in (False, True):
@@ -324,7 +324,7 @@ def test_both_ways_needs_no_more_connections(count: int, pairs: int) -> None:
 
 
 @pytest.mark.paper("S002:dec.1")
-def test_the_printed_protocol_is_right_only_when_joins_do_not_overlap() -> None:
+def test_the_published_protocol_is_correct_only_when_joins_do_not_overlap() -> None:
     """[S002:dec.1] One after the other nothing is missed; at once most is, for ever.
 
     FDP/1 misses nothing.  The paper measures received over sent, and a message that nobody sends
@@ -350,7 +350,7 @@ def test_the_printed_protocol_is_right_only_when_joins_do_not_overlap() -> None:
 
 @pytest.mark.paper("S002:dec.1")
 @pytest.mark.parametrize("both_ways", [0, -1])
-def test_everybody_knows_everybody_after_a_simultaneous_start(both_ways: int) -> None:
+def test_discovery_is_complete_after_a_simultaneous_start(both_ways: int) -> None:
     """[S002:dec.1]"""
     world = domain(
         id_space=64, delay=drawn_delay(both_ways, MS // 5, 2 * MS), both_ways_bytes_max=both_ways

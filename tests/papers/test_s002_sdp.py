@@ -129,7 +129,9 @@ SENSITIVITY = [
 @pytest.mark.parametrize(
     ("expected_s", "options"), [row[1:] for row in SENSITIVITY], ids=[row[0] for row in SENSITIVITY]
 )
-def test_what_the_tens_of_seconds_hang_on(expected_s: float, options: dict[str, Any]) -> None:
+def test_discovery_time_depends_on_period_data_size_and_queue_length(
+    expected_s: float, options: dict[str, Any]
+) -> None:
     """Case 1-3: linear in P, S and 1/Q.  The fewer periods, the more the draw of one counts."""
     seeds = 3 if expected_s < 15 else 1
     longest_s = fmean(run("1-3", seed, **options).max_s for seed in range(1, seeds + 1))
@@ -223,7 +225,7 @@ def test_bloom_takes_as_long_as_what_matches(
 
 
 @pytest.mark.slow
-def test_jittered_answers_are_few_however_many_start_at_once() -> None:
+def test_jittered_responses_are_few_however_many_start_at_once() -> None:
     """300 that start at once announce themselves four times each, not 300² times."""
     sdp = changed(announcements=1)
     lan = LanSettings(host_queue_bytes=None, switch_queue_bytes=None)

@@ -65,7 +65,7 @@ def test_figure_9_in_pdus_broadcast(loss: float, broadcast: float) -> None:
 
 
 @pytest.mark.paper("S003:fig.9")
-def test_a_tenth_holds_with_the_corrected_formula_only() -> None:
+def test_the_ratio_of_a_tenth_holds_with_the_corrected_formula_only() -> None:
     to_go_back = sorted_share(10, 10, 0.003, window=10, corrected=True)
     corrected = repeated_share(10, 5, 0.003, window=10, corrected=True)
     printed = repeated_share(10, 5, 0.003, window=10, corrected=False)
@@ -75,7 +75,7 @@ def test_a_tenth_holds_with_the_corrected_formula_only() -> None:
 
 @pytest.mark.paper("S003:fig.9")
 @pytest.mark.parametrize(("loss", "ratio"), [(0.01, 1 / 2.01), (0.087, 1.0)])
-def test_a_half_compares_pdus_of_the_group_with_those_of_one_member(
+def test_the_ratio_of_a_half_compares_pdus_of_the_group_with_those_of_one_member(
     loss: float, ratio: float
 ) -> None:
     selective = repeated_share(10, 5, loss, window=10, corrected=True)
@@ -94,7 +94,7 @@ def test_a_recovery_takes_two_control_pdus_of_each_member_and_one() -> None:
 
 
 @pytest.mark.parametrize("protocol", ["tachikawa-st", "st-go-back"])
-def test_what_is_sent_again_is_what_was_lost_or_all_behind_it(protocol: str) -> None:
+def test_retransmission_covers_the_lost_pdus_or_all_later_ones(protocol: str) -> None:
     config = TotalOrderConfig(algorithm=protocol, loss=0.02, messages=300)
     lost = TotalOrderConfig(algorithm="tachikawa-st", phase="windows", loss=0.02)
     again = config.measure(2)["broadcast"]
@@ -119,7 +119,7 @@ class CountedST(TachikawaST):
 
 @pytest.mark.paper("S003:fig.8")
 @pytest.mark.parametrize(("window", "loss"), [(1, 0.05), (8, 0.05), (8, 0.1)])
-def test_what_the_channel_shows_behind_the_lines_is_what_members_sort(
+def test_pdus_after_the_failure_points_equal_those_that_members_sort(
     window: int, loss: float
 ) -> None:
     Counted.behind.clear()
@@ -131,7 +131,7 @@ def test_what_the_channel_shows_behind_the_lines_is_what_members_sort(
 
 
 @pytest.mark.paper("S003:fig.9")
-def test_each_unit_of_what_is_sent_again_is_told() -> None:
+def test_retransmissions_are_reported_in_each_unit() -> None:
     for phase in ("formulas", "windows", "run"):
         st = TotalOrderConfig(algorithm="tachikawa-st", phase=phase, loss=0.05, messages=100)
         found = st.measure(1)

@@ -47,7 +47,7 @@ def test_figure_6_ends_in_two_orders() -> None:
 
 @pytest.mark.paper("S003:fig.6")
 @pytest.mark.paper("S003:sec.4.3")
-def test_figure_6_as_printed_never_gives_back_what_was_lost() -> None:
+def test_figure_6_as_published_never_recovers_the_lost_pdus() -> None:
     group = figure_6(Step4.PRINTED)
     assert [group.log(at) for at in (1, 2, 3)] == ["x c p z", "a x b q y", "a x z q"]
     assert not any(each.queue for each in group.entities.values())
@@ -93,7 +93,7 @@ def test_a_pdu_for_others_that_is_missed_closes_its_senders_window() -> None:
 
 
 @pytest.mark.paper("S003:fig.5")
-def test_a_recovery_for_nothing_comes_again_at_every_pdu() -> None:
+def test_a_needless_recovery_repeats_at_every_pdu() -> None:
     group = PaperGroup(3)
     group.send(1, "a", 2, lost=(3,))
     for turn in range(1, 4):
@@ -103,7 +103,7 @@ def test_a_recovery_for_nothing_comes_again_at_every_pdu() -> None:
 
 
 @pytest.mark.paper("S003:sec.4.3")
-def test_what_is_sent_again_is_refused() -> None:
+def test_a_retransmission_is_refused() -> None:
     group = PaperGroup(2)
     group.send(1, "a", 2, lost=(2,))
     group.send(1, "b", 2)
@@ -116,7 +116,7 @@ def test_what_is_sent_again_is_refused() -> None:
 
 
 @pytest.mark.paper("S003:sec.4.1")
-def test_a_lost_control_pdu_is_waited_for_for_ever() -> None:
+def test_a_lost_control_pdu_blocks_recovery_indefinitely() -> None:
     group = PaperGroup(2, step4=Step4.MEANT)
     group.lose[Pak, 1] = frozenset({2})
     group.send(1, "a", 2, lost=(2,))
@@ -164,7 +164,7 @@ def test_a_rst_pak_that_comes_late_at_one_entity_changes_its_order() -> None:
 
 @pytest.mark.paper("S003:sec.4.3")
 @pytest.mark.parametrize(("form", "at_2"), [(TachikawaST, "a c b"), (OwnOrder, "b a c")])
-def test_one_member_says_in_which_order_sources_are_sorted(
+def test_one_member_decides_in_which_order_sources_are_sorted(
     form: type[TachikawaST], at_2: str
 ) -> None:
     """[S003:sec.4.3] As corrected the lowest member's ORDR counts; each its own breaks it, too."""
@@ -193,7 +193,9 @@ def test_selective_repetition_goes_back_to_a_sources_first_gap() -> None:
 
 @pytest.mark.paper("S003:sec.4.3")
 @pytest.mark.parametrize(("form", "again"), [(TachikawaST, 1), (NoHeld, 4)])
-def test_what_is_held_beyond_a_gap_is_not_sent_again(form: type[TachikawaST], again: int) -> None:
+def test_pdus_buffered_after_a_gap_are_not_retransmitted(
+    form: type[TachikawaST], again: int
+) -> None:
     """[S003:sec.4.3] As corrected only a is sent again; without HELD all are, as printed."""
     script = Script(2, ScriptConfig(), form)
     for name in ("a", *BEHIND_A_GAP):

@@ -36,7 +36,7 @@ def test_differences_follow_from_the_equations(n: int, m: int) -> None:
 
 
 @pytest.mark.paper("S004:eq.2")
-def test_printed_differences_do_not_follow() -> None:
+def test_published_differences_do_not_follow() -> None:
     """[S004:eq.2] n = 3, m = 300, r = 0.2, s = 1: −99.3 printed for −179.2, and 0.53 for 559.2."""
     example = (3, 300, 0.2, 1.0)
     assert loss_at_best(*example) == pytest.approx(-179.2)
@@ -87,7 +87,7 @@ def test_messages_through_the_busiest_broker() -> None:
         assert found == pytest.approx(wanted, abs=1e-3)
 
 
-def test_relay_costs_two_hops_for_all_but_the_originals_share() -> None:
+def test_relay_costs_two_hops_for_all_but_the_leaders_share() -> None:
     assert relay_cost(3, 300, 0.2) == pytest.approx(80.0)
 
 
@@ -100,7 +100,7 @@ def test_relay_costs_two_hops_for_all_but_the_originals_share() -> None:
         (lambda: sigma_of(3, 3.5), "gain=3.5"),
     ],
 )
-def test_nonsense_is_refused(ask: object, said: str) -> None:
+def test_invalid_arguments_are_refused(ask: object, said: str) -> None:
     assert callable(ask)
     with pytest.raises(LocalProtocolError, match=said):
         ask()

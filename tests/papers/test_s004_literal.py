@@ -22,7 +22,7 @@ from orderwire.research.sim.replication.paper_active_active import (
 @pytest.mark.default_cases
 @pytest.mark.paper("S004:5.1")
 @pytest.mark.parametrize("violation", [V1, V3], ids=["V1", "V3"])
-def test_it_breaks_without_a_fault(violation: str) -> None:
+def test_the_published_protocol_violates_invariants_without_a_fault(violation: str) -> None:
     found = search(until=frozenset({violation}))
     assert violation in found.violations
 
@@ -66,7 +66,7 @@ def test_two_initiators_set_sync_end_back() -> None:
 
 @pytest.mark.paper("S004:5.1")
 @pytest.mark.parametrize("violation", [V2, V4, V5, V7], ids=["V2", "V4", "V5", "V7"])
-def test_one_crash_breaks_the_rest(violation: str) -> None:
+def test_one_crash_violates_the_remaining_invariants(violation: str) -> None:
     found = search(crashes=1, rounds_max=1, until=frozenset({violation}))
     assert violation in found.violations
 

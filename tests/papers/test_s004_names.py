@@ -17,5 +17,5 @@ def named() -> set[str]:
 
 
 @pytest.mark.parametrize(("letter", "count"), [("r", 10), ("g", 20), ("i", 10)])
-def test_each_has_a_test(letter: str, count: int) -> None:
+def test_every_rule_gap_and_invariant_has_a_test(letter: str, count: int) -> None:
     assert {f"{letter}{number}" for number in range(1, count + 1)} <= named()

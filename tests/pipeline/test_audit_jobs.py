@@ -83,7 +83,7 @@ def test_tasks_that_read_files_find_what_one_process_finds(
 
 
 @pytest.mark.extended
-def test_a_short_trace_is_one_task_and_is_read_anew_each_time(
+def test_a_short_trace_is_one_task_and_is_read_again_each_time(
     spark: SparkSession, tmp_path: Path
 ) -> None:
     path = tmp_path / "same-name.parquet"
@@ -167,7 +167,7 @@ def test_a_lake_is_audited_by_either_engine(spark: SparkSession, tmp_path: Path)
 
 
 @pytest.mark.extended
-def test_no_event_is_no_verdict(spark: SparkSession, tmp_path: Path) -> None:
+def test_an_empty_trace_has_an_unknown_verdict(spark: SparkSession, tmp_path: Path) -> None:
     path = tmp_path / "empty.parquet"
     write_trace(path, arrow_schema().empty_table())
     with audit_files(spark, [str(path)]) as found:

@@ -171,7 +171,7 @@ def test_topics_behind_tls_and_a_login_are_read_with_a_clients_settings(
         assert "uthentication" in refused.output
 
 
-def test_metrics_of_a_file_are_for_people_too(
+def test_metrics_of_a_file_have_a_text_format(
     orderwire: Callable[..., Result], tmp_path: Path
 ) -> None:
     file = tmp_path / "trace.arrow"
@@ -220,7 +220,7 @@ def test_a_text_is_counted_in_its_topic(
     ],
     ids=lambda value: value[0] if isinstance(value, tuple) else None,
 )
-def test_wrong_use_is_told_in_a_sentence(
+def test_a_usage_error_is_reported_without_a_traceback(
     orderwire: Callable[..., Result],
     servers: str,
     tmp_path: Path,

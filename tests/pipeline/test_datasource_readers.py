@@ -92,7 +92,7 @@ def test_batch_is_cut_into_more_tasks(client: MemoryClient) -> None:
     assert rows(reader, partitions) == every(10, 4)
 
 
-def test_empty_batch_answers_sparks_stand_in_partition() -> None:
+def test_empty_batch_accepts_sparks_placeholder_partition() -> None:
     """Spark calls `read(InputPartition(None))` when there are no partitions."""
     client = MemoryClient()
     client.create("a", 2)
@@ -135,7 +135,7 @@ def test_stream_starts_at_latest_by_default(client: MemoryClient) -> None:
 
 
 @pytest.mark.parametrize("hidden", [{A0, A1}, {A1}], ids=["all", "one"])
-def test_poor_metadata_answer_changes_nothing(
+def test_an_incomplete_metadata_response_changes_nothing(
     client: MemoryClient, hidden: set[TopicPartition]
 ) -> None:
     """[SPARK-41375] One empty answer made the next batch read every partition from its start."""
@@ -156,7 +156,7 @@ def test_poor_metadata_answer_changes_nothing(
     assert len(read) == 15
 
 
-def test_partitions_that_stay_away_are_a_loss(client: MemoryClient) -> None:
+def test_partitions_that_stay_missing_are_a_loss(client: MemoryClient) -> None:
     reader = stream(client)
     start = reader.latestOffset(reader.initialOffset(), ReadAllAvailable())
     client.hidden = {A1}
@@ -169,7 +169,7 @@ def test_partitions_that_stay_away_are_a_loss(client: MemoryClient) -> None:
         assert patient.latestOffset(start, ReadAllAvailable()) == start
 
 
-def test_a_silent_leader_is_no_loss_and_no_data_is_skipped(client: MemoryClient) -> None:
+def test_an_unresponsive_leader_is_no_loss_and_no_data_is_skipped(client: MemoryClient) -> None:
     reader = stream(client)
     start = reader.latestOffset(reader.initialOffset(), ReadAllAvailable())
     client.append("a", 0, b"new")
@@ -202,7 +202,7 @@ class _Liar(MemoryClient):
 
 
 @pytest.mark.parametrize(("lies", "retries"), [(1, "3"), (3, "3"), (4, "3"), (1, "0")])
-def test_latest_below_the_start_is_asked_again_then_refused(lies: int, retries: str) -> None:
+def test_latest_below_the_start_is_retried_then_refused(lies: int, retries: str) -> None:
     """[SPARK-26267] A broker answered "latest" with "earliest"; data was processed again."""
     client = _Liar()
     client.create("a", 1)
@@ -218,7 +218,7 @@ def test_latest_below_the_start_is_asked_again_then_refused(lies: int, retries: 
             reader.latestOffset(start, ReadAllAvailable())
 
 
-def test_going_back_is_waited_out_when_loss_is_allowed(client: MemoryClient) -> None:
+def test_a_lower_end_offset_is_tolerated_when_loss_is_allowed(client: MemoryClient) -> None:
     reader = stream(client, failOnDataLoss="false")
     start = {"a": {"0": 50, "1": 2}}
     assert reader.latestOffset(start, ReadAllAvailable()) == {"a": {"0": 50, "1": 4}}

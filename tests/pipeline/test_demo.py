@@ -80,7 +80,7 @@ def assert_the_incident_opens_the_report(cell, page):
 
 @pytest.mark.ci_cases
 @pytest.mark.parametrize("content", ["plant", "text"])
-def test_demo_keeps_every_promise_and_leaves_nothing_running(tmp_path: Path, content) -> None:
+def test_demo_keeps_every_guarantee_and_leaves_nothing_running(tmp_path: Path, content) -> None:
     options, source = ["--members", "4"], default_text().decode()
     if content == "text":
         source = TEXT

@@ -134,7 +134,7 @@ def test_ids_above_two_to_the_63_come_through_as_decimals(
     assert min(ids) < 2**63
 
 
-def test_the_command_line_tells_what_spark_finds(spark: SparkSession, tmp_path: Path) -> None:
+def test_the_command_line_reports_what_spark_finds(spark: SparkSession, tmp_path: Path) -> None:
     path = tmp_path / "domain.arrow"
     broken = DomainSettings(participants=9, faults=DomainFaults(unheard=0.1))
     write_trace(path, synthetic_domain(broken))

@@ -100,7 +100,7 @@ def test_a_range_at_the_end_of_the_log_ends_at_once(
     assert len(offsets(client, place, ReadLimits(stuck_ms=3_600_000))) == 500
 
 
-def test_an_end_that_is_no_more_is_an_error_in_bounded_time(
+def test_a_truncated_end_offset_is_an_error_in_bounded_time(
     client: KafkaClient, filled: tuple[str, str]
 ) -> None:
     wanted = OffsetRange(filled[1], 0, 2_490, 2_510)
@@ -109,7 +109,7 @@ def test_an_end_that_is_no_more_is_an_error_in_bounded_time(
     assert offsets(client, wanted, TOLERANT) == list(range(2_490, 2_500))
 
 
-def test_a_stuck_read_names_the_place(client: KafkaClient, filled: tuple[str, str]) -> None:
+def test_a_stuck_read_names_the_position(client: KafkaClient, filled: tuple[str, str]) -> None:
     topic = filled[1]
     with pytest.raises(ReadStuckError, match=f"'{topic}', partition 9: stuck at position 4 of"):
         offsets(client, OffsetRange(topic, 9, 4, 6), ReadLimits(stuck_ms=300))
@@ -190,7 +190,7 @@ class Moving:
         return getattr(self._consumer, name)
 
 
-def test_watermarks_are_asked_for_again_where_another_leads_now(
+def test_watermarks_are_requested_again_after_a_leader_change(
     mock_servers: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     topic = uuid.uuid4().hex

@@ -68,7 +68,7 @@ def test_failures_are_rows_and_good_rows_are_not_run_again(
     assert len(results(tmp_path)) == 4
 
 
-def test_run_apart_says_which_signal() -> None:
+def test_run_apart_reports_the_fatal_signal() -> None:
     found: Result = run_apart(lambda spec: str(os.kill(os.getpid(), 9)), "k", "s", 5.0)
     assert (found.status, found.error) == ("crashed", "the process ended by signal 9")
 
@@ -142,9 +142,7 @@ picture = { x = "loss", x_label = "loss", panels = ["control_bytes"] }
 @pytest.mark.parametrize(
     "how", [signal.SIGKILL, pytest.param(signal.SIGINT, marks=pytest.mark.slow)]
 )
-def test_a_sweep_that_was_stopped_goes_on_and_leaves_nobody_behind(
-    tmp_path: Path, how: signal.Signals
-) -> None:
+def test_a_stopped_sweep_resumes_and_leaves_no_process(tmp_path: Path, how: signal.Signals) -> None:
     file = tmp_path / "long.toml"
     file.write_text(LONG)
     line = [sys.executable, "-m", "orderwire", "lab", "run", str(file)]

@@ -103,7 +103,7 @@ def check(live: LiveAudit, traced: TracedRuns) -> None:
 
 
 @pytest.mark.extended
-def test_a_restarted_audit_goes_on_and_keeps_little(
+def test_a_restarted_audit_resumes_and_keeps_little_state(
     spark: SparkSession, traced: TracedRuns, tmp_path: Path
 ) -> None:
     # The control group promises C1 too, so its vanished copies would decide; leave them out.
@@ -219,7 +219,7 @@ def test_a_killed_member_does_not_keep_the_audit_from_ending(
 
 
 @pytest.mark.extended
-def test_a_run_without_an_end_is_told_and_the_query_is_stopped(
+def test_a_run_without_an_end_is_reported_and_the_query_is_stopped(
     spark: SparkSession, traced: TracedRuns, tmp_path: Path
 ) -> None:
     live = LiveAudit(tmp_path / "audit", runs_expected=2)

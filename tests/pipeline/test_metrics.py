@@ -169,7 +169,7 @@ def test_sketches_of_windows_merge_to_the_run(spark: SparkSession, trace: pa.Tab
 
 
 @pytest.mark.spark
-def test_waiting_tells_needed_from_needless(measured: dict[str, RunMetrics]) -> None:
+def test_waiting_distinguishes_needed_from_needless(measured: dict[str, RunMetrics]) -> None:
     waiting = measured["r1"].waiting
     assert waiting is not None
     assert waiting.deliveries > 1_000
@@ -201,7 +201,7 @@ def test_result_is_a_table_and_a_document(measured: dict[str, RunMetrics], tmp_p
 
 
 @pytest.mark.spark
-def test_every_place_of_a_trace_gives_the_same_events(
+def test_every_location_of_a_trace_gives_the_same_events(
     spark: SparkSession, trace: pa.Table, tmp_path: Path
 ) -> None:
     small = trace.slice(0, 500)

@@ -51,7 +51,7 @@ def drawn(count: int) -> dict[Key, list[Event]]:
 
 
 @pytest.mark.parametrize("suffix", [".parquet", ".arrow"])
-def test_spark_says_what_the_judge_says(spark: SparkSession, tmp_path: Path, suffix: str) -> None:
+def test_spark_agrees_with_the_checker(spark: SparkSession, tmp_path: Path, suffix: str) -> None:
     told = drawn(3)
     write_history(tmp_path / f"h{suffix}", told)
     expected = {
@@ -139,7 +139,7 @@ def test_brokers_in_a_topic_join_their_clients_files(
     assert report.partitions[1].missing == ["rows of all/1 (1 rows)"]
 
 
-def test_the_command_tells_histories_and_traces_apart(tmp_path: Path) -> None:
+def test_the_command_distinguishes_histories_from_traces(tmp_path: Path) -> None:
     path = tmp_path / f"{uuid.uuid4().hex}.parquet"
     write_history(path, drawn(2))
     found = tmp_path / "violations.parquet"

@@ -62,7 +62,7 @@ def test_cluster_session_is_not_bound_to_loopback(tmp_path: Path) -> None:
 
 
 @pytest.mark.spark
-def test_a_jvm_that_runs_out_of_memory_says_so() -> None:
+def test_a_jvm_that_runs_out_of_memory_is_reported() -> None:
     program = """
 from orderwire.pipeline import spark_session
 with spark_session() as spark:

@@ -111,7 +111,7 @@ def test_both_read_the_same_rows(spark: SparkSession, cluster: ClusterProcess) -
 @pytest.mark.parametrize(
     ("first", "end", "count"), [(0, 1_020, 20), (0, 300, 10), (100, 600, 10), (520, 1_020, 0)]
 )
-def test_both_step_over_seals(
+def test_both_skip_seals(
     spark: SparkSession, sealed: BrokerProcess, first: int, end: int, count: int
 ) -> None:
     """[S004:8.3] Ranges that begin or end within one, or hold nothing else, end too."""
@@ -129,7 +129,7 @@ def test_both_step_over_seals(
 
 @pytest.mark.ci_cases("active-active-idempotent", "active-active-plain")
 @pytest.mark.parametrize("idempotent", [True, False], ids=["idempotent", "plain"])
-def test_what_the_connector_writes_is_there_once(
+def test_records_from_the_connector_are_stored_once(
     spark: SparkSession, cluster: ClusterProcess, idempotent: bool
 ) -> None:
     topic = f"written-{idempotent}"
@@ -208,7 +208,7 @@ def stream_through_a_kill(
 
 
 @pytest.mark.parametrize("cluster", [Mode.ACTIVE_ACTIVE], indirect=True, ids=["active-active"])
-def test_a_stream_goes_on_when_the_original_is_killed(
+def test_a_stream_continues_when_the_leader_is_killed(
     spark: SparkSession, cluster: ClusterProcess, tmp_path: Path
 ) -> None:
     stream_through_a_kill(spark, cluster, "kafka", tmp_path)
@@ -216,7 +216,7 @@ def test_a_stream_goes_on_when_the_original_is_killed(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", FORMATS)
-def test_streams_go_on_in_every_mode(
+def test_streams_continue_in_every_mode(
     spark: SparkSession, cluster: ClusterProcess, tmp_path: Path, kind: str
 ) -> None:
     stream_through_a_kill(spark, cluster, kind, tmp_path)

@@ -145,7 +145,7 @@ def test_a_kill_and_a_restart_leave_a_valid_trace(spark: SparkSession, traces: P
 
 
 @pytest.mark.ci_cases
-def test_the_streaming_audit_says_the_same(traces: Path) -> None:
+def test_the_streaming_audit_agrees_with_the_batch_audit(traces: Path) -> None:
     table = read_trace(traces)
     expected, _ = audit(TableSource(table))
     for run in expected.runs:

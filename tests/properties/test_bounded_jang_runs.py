@@ -110,7 +110,7 @@ def run_bounded(seed: int, mode: str, bound: str) -> None:
 @pytest.mark.ci_cases("exact clocks-cap 0", "everything-*", "*-cap and budget")
 @pytest.mark.parametrize("bound", BOUNDS)
 @pytest.mark.parametrize("mode", MODES)
-def test_every_promise_is_kept_within_every_bound(mode: str, bound: str) -> None:
+def test_every_guarantee_holds_within_every_bound(mode: str, bound: str) -> None:
     for seed in range(CI_RUNS):
         run_bounded(seed, mode, bound)
 
@@ -147,7 +147,7 @@ def run_ample(seed: int, mode: str, **bounds: Any) -> None:
 
 
 @pytest.mark.parametrize("mode", [*MODES, "for ever"])
-def test_with_room_it_does_what_jang_does(mode: str) -> None:
+def test_with_ample_bounds_it_behaves_like_jang_delta(mode: str) -> None:
     for seed in range(2 * CI_RUNS):
         run_ample(seed, mode)
         if mode != "for ever":
@@ -156,7 +156,7 @@ def test_with_room_it_does_what_jang_does(mode: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", [*MODES, "for ever"])
-def test_nightly_with_room(mode: str) -> None:
+def test_nightly_with_ample_bounds(mode: str) -> None:
     for seed in range(2 * CI_RUNS, NIGHTLY_RUNS):
         run_ample(seed, mode)
 
@@ -169,7 +169,7 @@ def test_nightly_with_room(mode: str) -> None:
     cap=st.none() | st.integers(0, 3),
     target=st.none() | st.integers(0, 1_000),
 )
-def test_the_bound_holds_for_drawn_chance(
+def test_the_bound_holds_for_generated_schedules(
     chance: Random, tag_bytes_max: int, cap: int | None, target: int | None
 ) -> None:
     """The same with a chance that shrinks."""
@@ -214,7 +214,7 @@ def test_the_bound_holds_under_a_flood_of_small_sets(tag_bytes_max: int) -> None
 
 
 @pytest.mark.extended
-def test_each_place_more_shortens_the_wait_many_times() -> None:
+def test_each_additional_entry_shortens_the_wait_severalfold() -> None:
     """[S001:sec.3] with floors, in the small."""
     schedules = [draw_schedule(Random(seed)) for seed in range(120)]
     waits = [needless_share(schedules, floor_cap=cap) for cap in range(4)]
@@ -365,7 +365,7 @@ def twin_of(known: Callable[..., BoundedUndelivered]) -> Algorithm:
         (_NeverResetsFloors, False),
     ],
 )
-def test_every_twin_gets_its_verdict(
+def test_every_mutant_gets_its_verdict(
     known: Callable[..., BoundedUndelivered], breaks: bool
 ) -> None:
     found: set[str] = set()
@@ -491,7 +491,7 @@ class _MergesNotices(BoundedJang):
 @pytest.mark.parametrize(
     ("twin", "breaks"), [(_BelievesAtOnce, "causal-order"), (_MergesNotices, NEEDLESS)]
 )
-def test_every_twin_of_notices_is_rejected(twin: type[BoundedJang], breaks: str) -> None:
+def test_every_mutant_of_notices_is_rejected(twin: type[BoundedJang], breaks: str) -> None:
     algorithm = Algorithm(name="twin", summary="", create=twin, codec=BoundedJangCodec)
     for seed in range(200):
         schedule = draw_schedule(Random(f"notice/{seed}"))
@@ -502,7 +502,7 @@ def test_every_twin_of_notices_is_rejected(twin: type[BoundedJang], breaks: str)
     raise AssertionError(f"{twin.__name__} passed 200 runs")
 
 
-def test_a_notice_of_a_copy_that_still_comes_loses_it() -> None:
+def test_a_message_that_arrives_after_its_loss_notice_is_discarded() -> None:
     """So only copies that will never come have notices."""
     send = ScheduledSend(id="m", at=0, sender=0, to=(1,), arrive={1: 9})
     schedule = Schedule(processes=2, lifetime=20, sends=(send,))
@@ -515,7 +515,7 @@ def test_a_notice_of_a_copy_that_still_comes_loses_it() -> None:
     assert isinstance(effect.indication, Discarded)
 
 
-def test_a_broadcast_group_carries_the_causal_barrier_and_switches_without_a_switch() -> None:
+def test_a_broadcast_group_carries_the_causal_barrier_and_adapts_to_a_multicast() -> None:
     """In a broadcast group nothing but direct predecessors; a multicast to one, and back."""
     group = OrderingSettings(members=4, lifetime_ns=1_000, tick_ns=1)
     cores = [BoundedJang(ProcessId(process), group) for process in range(4)]

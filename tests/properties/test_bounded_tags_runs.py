@@ -79,7 +79,7 @@ def run(case: str, seed: int | Random, how: dict[str, Any]) -> tuple[Schedule, R
 @pytest.mark.ci_cases("*-exact clocks", "*-everything")
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("case", CASES)
-def test_every_promise_is_kept(case: str, mode: str) -> None:
+def test_every_guarantee_holds(case: str, mode: str) -> None:
     for seed in range(CI_RUNS):
         run(case, seed, MODES[mode])
 
@@ -103,7 +103,7 @@ def test_nightly_sweep(case: str) -> None:
 
 @settings(max_examples=40)
 @given(chance=st.randoms(use_true_random=False), case=st.sampled_from(sorted(CASES)))
-def test_promises_hold_for_drawn_chance(chance: Random, case: str) -> None:
+def test_guarantees_hold_for_generated_schedules(chance: Random, case: str) -> None:
     """The same with a chance that shrinks."""
     how: dict[str, Any] = {
         "processes_max": 4,
@@ -154,7 +154,7 @@ def test_needless_waiting_is_of_the_published_size(case: str) -> None:
     assert 0.5 < needless_ticks(case) / PUBLISHED[case] < 2
 
 
-def test_needless_waiting_falls_with_what_tags_say() -> None:
+def test_needless_waiting_falls_as_tags_carry_more() -> None:
     order = ("fixed", "paper 1", "paper 2", "paper 3", "oldest 2", EXACT)
     ticks = [needless_ticks(case) for case in order]
     assert all(more > 1.2 * less for more, less in pairwise(ticks)), ticks
@@ -304,7 +304,7 @@ def test_rounding_up_is_only_slow() -> None:
         assert set(broken(schedule, replay(schedule, twin))) <= {NO_NEEDLESS_WAITING}, seed
 
 
-def test_dropping_by_stamp_breaks_even_the_definition_that_it_reads_off() -> None:
+def test_dropping_by_timestamp_violates_even_s001s_definition() -> None:
     """[S001:def.2] m3 does not name m1, comes early, and then stands for it in the watermark."""
     schedule = LET_THROUGH_BY_STAMP
     twin = next(twin for twin in BOUNDED_TWINS if twin.name == "maxcb-drop-by-stamp").algorithm
@@ -345,7 +345,7 @@ VECTOR_ONLY = {"maxcb-cover-nofloor"}
     [twin for twin in BOUNDED_TWINS if twin.breaks and twin.name not in VECTOR_ONLY],
     ids=lambda twin: twin.name,
 )
-def test_every_twin_is_rejected(twin: Twin) -> None:
+def test_every_mutant_is_rejected(twin: Twin) -> None:
     first = FIRST_SEED.get(twin.name, 0)
     for seed in range(first, first + 40):
         schedule = draw_schedule(Random(seed), **twin.drawn)

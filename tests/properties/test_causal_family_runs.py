@@ -111,7 +111,7 @@ def run(name: str, seed: int, mode: str) -> None:
 @pytest.mark.ci_cases("bounded-jang-*", "*-for ever", "*-everything")
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("name", FAMILY)
-def test_every_promise_is_kept(name: str, mode: str) -> None:
+def test_every_guarantee_holds(name: str, mode: str) -> None:
     for seed in range(CI_RUNS):
         run(name, seed, mode)
 
@@ -120,7 +120,7 @@ def test_every_promise_is_kept(name: str, mode: str) -> None:
 @pytest.mark.timeout(3_600)
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("name", FAMILY)
-def test_every_promise_is_kept_nightly(name: str, mode: str) -> None:
+def test_every_guarantee_holds_nightly(name: str, mode: str) -> None:
     for seed in range(CI_RUNS, NIGHTLY_RUNS):
         run(name, seed, mode)
         drawn.cache_clear()
@@ -129,7 +129,7 @@ def test_every_promise_is_kept_nightly(name: str, mode: str) -> None:
 @pytest.mark.parametrize("name", FAMILY)
 @settings(max_examples=10)
 @given(chance=st.randoms(use_true_random=False))
-def test_promises_hold_for_drawn_chance(name: str, chance: Random) -> None:
+def test_guarantees_hold_for_generated_schedules(name: str, chance: Random) -> None:
     """The same with a chance that shrinks."""
     schedule = draw_schedule(
         chance, processes_max=4, messages_max=8, skew_max=5, granularities=(1, 3), duplicates=True
@@ -141,7 +141,7 @@ def test_promises_hold_for_drawn_chance(name: str, chance: Random) -> None:
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_the_printed_log_and_the_one_by_sender_send_the_same(mode: str) -> None:
+def test_the_published_log_and_the_one_by_sender_send_the_same(mode: str) -> None:
     for seed in range(CI_RUNS):
         schedule, _ = drawn(seed, mode, TRAFFICS)
         by_sender, flat = (
@@ -156,7 +156,7 @@ def test_the_printed_log_and_the_one_by_sender_send_the_same(mode: str) -> None:
 
 
 @pytest.mark.extended
-def test_without_known_deliveries_prakash_is_as_right_and_larger() -> None:
+def test_without_known_deliveries_prakash_is_still_correct_but_larger() -> None:
     """K changes no delivery.  It saves what is published: 17 to 37 % without it."""
     ours = ALGORITHMS["prakash-raynal-singhal"]
     twin = changed(ours, create=KnowsNoDeliveries)

@@ -74,7 +74,7 @@ def run(case: str, seed: int) -> None:
 
 @pytest.mark.default_cases
 @pytest.mark.parametrize("case", ALGORITHM_OPTIONS)
-def test_promises_hold_when_clocks_drift(case: str) -> None:
+def test_guarantees_hold_when_clocks_drift(case: str) -> None:
     for seed in range(CI_RUNS):
         run(case, seed)
 
@@ -82,6 +82,6 @@ def test_promises_hold_when_clocks_drift(case: str) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(3_600)
 @pytest.mark.parametrize("case", ALGORITHM_OPTIONS)
-def test_promises_hold_when_clocks_drift_nightly(case: str) -> None:
+def test_guarantees_hold_when_clocks_drift_nightly(case: str) -> None:
     for seed in range(CI_RUNS, NIGHTLY_RUNS):
         run(case, seed)

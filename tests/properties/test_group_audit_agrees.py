@@ -93,7 +93,7 @@ def _detail(row: dict[str, object]) -> dict[str, Any]:
 
 @given(chance=st.randoms(use_true_random=False), messages=st.integers(0, 30))
 @settings(max_examples=60)
-def test_a_group_that_keeps_its_promises_is_valid(chance: Random, messages: int) -> None:
+def test_a_group_that_keeps_its_guarantees_is_valid(chance: Random, messages: int) -> None:
     events = DrawnGroup(chance).run(messages)
     assert assert_agreement(events) == []
     report, rows = audited(events)
@@ -174,7 +174,7 @@ def cyclic() -> list[Event]:
     return [event for process in range(3) for event in group.events[process]]
 
 
-def test_pairwise_order_without_one_order_is_told_apart() -> None:
+def test_pairwise_order_is_distinguished_from_total_order() -> None:
     (row,) = assert_agreement(cyclic())
     assert (row["check"], row["kind"]) == ("T2", "cycle")
     assert _detail(row)["cycle"] == [[0, 0, 0], [1, 0, 1], [2, 0, 2]]

@@ -40,7 +40,7 @@ class Watched(ReplicationRun):
 
 @pytest.mark.default_cases
 @MODES
-def test_where_nothing_fails_every_request_is_answered_before_an_original_goes(mode: Mode) -> None:
+def test_without_faults_a_leader_answers_every_request_before_it_resigns(mode: Mode) -> None:
     resigned = 0
     for seed in range(12):
         drawn = drawn_run(seed, mode, replicas=(2, 3))

@@ -75,7 +75,7 @@ def run_both(seed: int | Random, mode: str, *, send_empty_entries: bool) -> None
 
 @pytest.mark.parametrize("send_empty_entries", [False, True])
 @pytest.mark.parametrize("mode", MODES)
-def test_fast_and_literal_form_agree_and_keep_every_promise(
+def test_fast_and_literal_form_agree_and_keep_every_guarantee(
     mode: str, send_empty_entries: bool
 ) -> None:
     for seed in range(CI_RUNS):
@@ -91,7 +91,7 @@ def test_nightly_sweep(mode: str) -> None:
 
 @settings(max_examples=60)
 @given(chance=st.randoms(use_true_random=False), empties=st.booleans())
-def test_promises_hold_for_drawn_chance(chance: Random, empties: bool) -> None:
+def test_guarantees_hold_for_generated_schedules(chance: Random, empties: bool) -> None:
     """The same with a chance that shrinks."""
     schedule = draw_schedule(
         chance, processes_max=4, messages_max=8, skew_max=5, granularities=(1, 3), duplicates=True
@@ -112,7 +112,7 @@ FIRST_SEED = {
 
 
 @pytest.mark.parametrize("twin", TWINS, ids=lambda twin: twin.name)
-def test_every_twin_gets_its_verdict(twin: Twin) -> None:
+def test_every_mutant_gets_its_verdict(twin: Twin) -> None:
     """A broken twin is rejected by the check it must break; a merely wasteful one by none."""
     first = FIRST_SEED.get(twin.name, 0)
     for seed in range(first, first + 40):
@@ -133,7 +133,7 @@ def written_bytes(twin: Algorithm, drawn: dict[str, Any]) -> int:
 
 
 @pytest.mark.parametrize("twin", [t for t in TWINS if not t.breaks], ids=lambda twin: twin.name)
-def test_every_wasteful_twin_is_found_by_its_size(twin: Twin) -> None:
+def test_every_wasteful_mutant_is_found_by_its_size(twin: Twin) -> None:
     """Nothing it does is late or out of order, only longer; or, without empties, shorter."""
     ours, its = written_bytes(LITERAL, twin.drawn), written_bytes(twin.algorithm, twin.drawn)
     if twin.name == "jang-covers-nothing":
@@ -157,7 +157,7 @@ def test_every_wasteful_twin_is_found_by_its_size(twin: Twin) -> None:
         assert its > 1.005 * ours
 
 
-def test_dropping_by_stamp_breaks_even_s001s_definition_with_a_watermark() -> None:
+def test_dropping_by_timestamp_breaks_even_s001s_definition_with_a_watermark() -> None:
     """m3 comes early and stands for m1 in the watermark: m2 no longer waits for m1."""
     schedule = LET_THROUGH_BY_STAMP
     watermark = replay(schedule, Twin("watermark", DropsByStamp, ORDER, {}).algorithm)
@@ -169,7 +169,7 @@ def test_dropping_by_stamp_breaks_even_s001s_definition_with_a_watermark() -> No
     assert broken(schedule, replay(schedule, FAST)) == {}
 
 
-def test_dropping_by_stamp_keeps_s001s_definition_without_a_watermark() -> None:
+def test_dropping_by_timestamp_keeps_s001s_definition_without_a_watermark() -> None:
     twin = Twin("exact", DropsByStampExactly, ORDER, {}).algorithm
     for seed in range(4 * CI_RUNS):
         schedule = draw_schedule(Random(seed), processes_max=5, messages_max=16, skew_max=15)
@@ -189,7 +189,7 @@ def histories() -> list[tuple[str, History]]:
 
 
 @pytest.mark.extended
-def test_vector_clocks_say_the_same_as_exact_pasts() -> None:
+def test_vector_clocks_agree_with_exact_pasts() -> None:
     """Order and needless waiting: both forms agree, on good and on broken runs."""
     violating = waiting = 0
     for name, history in histories():

@@ -93,7 +93,7 @@ class Faulty:
 @pytest.mark.default_cases
 @pytest.mark.parametrize("model", ["fluid", "segments"])
 @pytest.mark.parametrize("seed", range(25))
-def test_streams_are_in_order_and_lose_only_with_a_broken(model: str, seed: int) -> None:
+def test_streams_keep_order_and_lose_data_only_with_a_reported_break(model: str, seed: int) -> None:
     faulty = Faulty(model, seed)
     faulty.run()
     for numbers in faulty.got.values():

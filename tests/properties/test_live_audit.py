@@ -75,7 +75,7 @@ def without_examples(report: RunReport) -> RunReport:
     own=st.booleans(),
 )
 @settings(max_examples=100)
-def test_portions_say_what_the_whole_says(
+def test_the_streaming_audit_agrees_with_the_batch_audit(
     seed: int, messages: int, faults: list[str], restart: bool, own: bool
 ) -> None:
     chance = Random(seed)
@@ -96,7 +96,7 @@ def test_portions_say_what_the_whole_says(
 
 @given(seed=st.integers(0, 2**32), messages=st.integers(1, 40), restart=st.booleans())
 @settings(max_examples=60)
-def test_lives_that_count_anew_are_judged_like_the_whole(
+def test_incarnations_that_restart_numbering_get_the_batch_verdict(
     seed: int, messages: int, restart: bool
 ) -> None:
     chance = Random(seed)
@@ -118,7 +118,7 @@ def test_lives_that_count_anew_are_judged_like_the_whole(
 
 @given(seed=st.integers(0, 2**32), torn=st.booleans(), restart=st.booleans())
 @settings(max_examples=80)
-def test_discovery_in_portions_is_what_it_is_in_the_whole(
+def test_streaming_and_batch_audits_agree_on_discovery(
     seed: int, torn: bool, restart: bool
 ) -> None:
     chance = Random(seed)
@@ -142,7 +142,7 @@ def test_discovery_in_portions_is_what_it_is_in_the_whole(
         assert live.report().verdict is not Verdict.VALID
 
 
-def test_the_view_at_the_horizon_is_told_before_the_end() -> None:
+def test_the_view_at_the_horizon_is_reported_before_the_end() -> None:
     events, lines = trio()
     told = [e for e in events if e.kind is not EventKind.END]
     ghost = next(e for e in told if e.process == 1 and e.kind is EventKind.EXPIRE)
@@ -170,7 +170,7 @@ def test_the_view_at_the_horizon_is_told_before_the_end() -> None:
 
 @given(seed=st.integers(0, 2**32), kept=st.floats(0.1, 0.9))
 @settings(max_examples=20)
-def test_what_has_not_ended_is_never_valid(seed: int, kept: float) -> None:
+def test_an_unfinished_run_is_never_valid(seed: int, kept: float) -> None:
     chance = Random(seed)
     run = RandomRun(chance)
     events = run.run(20)
@@ -241,7 +241,7 @@ def events_end(events: list[Event]) -> int:
     restart=st.booleans(),
 )
 @settings(max_examples=30)
-def test_a_killed_member_holds_nobody_up_and_is_judged_like_the_whole(
+def test_a_killed_member_blocks_nothing_and_gets_the_batch_verdict(
     seed: int, messages: int, faults: list[str], restart: bool
 ) -> None:
     chance = Random(seed)
@@ -262,7 +262,7 @@ def test_a_killed_member_holds_nobody_up_and_is_judged_like_the_whole(
 
 @given(seed=st.integers(0, 2**32), messages=st.integers(5, 60), late=st.floats(0.0, 1.0))
 @settings(max_examples=30)
-def test_who_speaks_again_is_audited_and_nothing_is_made_up(
+def test_a_member_that_resumes_is_audited_without_false_violations(
     seed: int, messages: int, late: float
 ) -> None:
     chance = Random(seed)
@@ -319,7 +319,7 @@ def test_memory_is_bounded_when_a_member_was_killed() -> None:
     assert live.report().verdict is Verdict.UNKNOWN
 
 
-def test_what_is_handed_over_before_it_is_sent_is_told_when_its_send_comes() -> None:
+def test_a_delivery_before_its_send_is_reported_when_the_send_arrives() -> None:
     window = 8
     group = DrawnGroup(Random(0))
     group.founders, group.members = 2, 0b11

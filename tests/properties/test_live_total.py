@@ -117,7 +117,7 @@ def assert_agreement(events: list[Event], live: LiveRun, found: Rows, report: Ru
     restart=st.booleans(),
 )
 @settings(max_examples=60)
-def test_a_total_order_is_judged_as_in_the_whole(
+def test_streaming_and_batch_audits_agree_on_total_order(
     seed: int, messages: int, faults: list[str], lag: int, changes: float, restart: bool
 ) -> None:
     chance = Random(seed)
@@ -141,7 +141,7 @@ CAUGHT = {
 
 
 @pytest.mark.parametrize("fault", CAUGHT)
-def test_each_fault_is_told_before_the_end(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_fault_is_reported_before_the_end(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(live_module, "WINDOW_NS", WINDOW)
     early: set[str] = set()
     for seed in range(12):
@@ -232,7 +232,7 @@ def test_memory_is_bounded_by_the_window(fault: str, monkeypatch: pytest.MonkeyP
 
 @given(seed=st.integers(0, 2**32), until=st.floats(0.0, 1.0))
 @settings(max_examples=20)
-def test_who_speaks_too_late_is_not_accused(seed: int, until: float) -> None:
+def test_late_events_cause_no_false_violation(seed: int, until: float) -> None:
     chance = Random(seed)
     events = DrawnGroup(chance).run(60)
     events.sort(key=lambda event: (event.time_ns, event.process, event.position))
@@ -259,7 +259,7 @@ def test_who_speaks_too_late_is_not_accused(seed: int, until: float) -> None:
     assert not (live.state.late and report.verdict is Verdict.VALID)
 
 
-def test_who_ended_owes_nothing_when_others_went_on_without_it() -> None:
+def test_a_departed_member_need_not_deliver_later_messages() -> None:
     group = DrawnGroup(Random(0))
     group.founders, group.members = 3, 0b111
     for process in range(3):
@@ -293,7 +293,7 @@ def test_who_ended_owes_nothing_when_others_went_on_without_it() -> None:
     assert_agreement(events, live, found, report)
 
 
-def test_what_is_wrong_long_after_is_found() -> None:
+def test_violations_across_distant_windows_are_found() -> None:
     """A place of the channel far ahead, a message that a member lacks when it goes on, and at the
     end.
     """
@@ -355,7 +355,7 @@ def pair(late_ns: int, ahead_ns: int = 0) -> list[Event]:
         (0, WINDOW + 1, Verdict.UNKNOWN),
     ],
 )
-def test_what_a_window_does_not_hold_is_never_valid_and_breaks_nothing(
+def test_exceeding_the_window_gives_neither_valid_nor_a_violation(
     late_ns: int, ahead_ns: int, verdict: Verdict
 ) -> None:
     events = pair(late_ns, ahead_ns)

@@ -31,7 +31,7 @@ def judged(events: list[Event]) -> RunReport:
     faults=st.lists(st.sampled_from([each for each in FAULTS if each not in NO_NAMES]), max_size=1),
 )
 @settings(max_examples=80)
-def test_lives_that_count_anew_are_judged_as_if_they_went_on(
+def test_restarted_and_continued_numbering_get_the_same_verdict(
     seed: int, messages: int, faults: list[str]
 ) -> None:
     chance = Random(seed)

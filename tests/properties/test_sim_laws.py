@@ -34,7 +34,7 @@ def test_recorded_vector_clocks_are_the_causal_past(seed: int, algorithm: str) -
 
 @settings(max_examples=25)
 @given(seed=SEED, algorithm=ALGORITHM)
-def test_trace_is_dense_and_tells_what_was_indicated(seed: int, algorithm: str) -> None:
+def test_trace_is_dense_and_records_every_indication(seed: int, algorithm: str) -> None:
     run = simulate(replace(SCENARIOS["swarm"], algorithm=algorithm), seed)
     positions: dict[int, int] = {}
     clocks: dict[int, int] = {}

@@ -26,7 +26,7 @@ def audited(scenario: str, seed: int, algorithm: str) -> Report:
 
 @pytest.mark.parametrize("seed", [1, 2])
 @pytest.mark.parametrize("scenario", SCENARIOS)
-def test_a_causal_run_keeps_every_promise(scenario: str, seed: int) -> None:
+def test_a_causal_run_keeps_every_guarantee(scenario: str, seed: int) -> None:
     report = audited(scenario, seed, "jang-delta")
     assert {check.id: check.violations for check in report.checks if check.promised} == {
         "W1": 0,
@@ -41,7 +41,7 @@ def test_a_causal_run_keeps_every_promise(scenario: str, seed: int) -> None:
 
 
 @pytest.mark.parametrize("scenario", ["lossy", "skewed"])
-def test_a_fifo_run_keeps_its_promise_and_is_not_causal(scenario: str) -> None:
+def test_a_fifo_run_keeps_its_guarantee_and_is_not_causal(scenario: str) -> None:
     report = audited(scenario, 1, "fifo")
     verdicts = {check.id: check.verdict for check in report.checks}
     assert report.verdict is verdicts["O2"] is Verdict.VALID

@@ -34,7 +34,7 @@ def test_every_copy_of_a_good_run_is_accounted_for(algorithm: str) -> None:
 
 
 @pytest.mark.extended
-def test_audit_and_judge_count_the_same_violations() -> None:
+def test_audit_and_checker_count_the_same_violations() -> None:
     """Deliveries that break causal order, of an algorithm that promises none and of a twin."""
     twin = next(twin for twin in TWINS if twin.name == "jang-printed-literal+stamp-rule")
     exact = changed(twin.algorithm, name="jang-delta", expectation="exact")

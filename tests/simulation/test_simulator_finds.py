@@ -48,7 +48,7 @@ def first_rejection(algorithm: Algorithm, known_as: str = "jang-delta") -> dict[
 @pytest.mark.parametrize(
     "twin", [t for t in TWINS if t.name in FOUND_BY_SWARM], ids=lambda t: t.name
 )
-def test_broken_twins_are_rejected(twin: Twin) -> None:
+def test_mutants_are_rejected(twin: Twin) -> None:
     assert twin.breaks in first_rejection(changed(twin.algorithm, **EXACT))
 
 

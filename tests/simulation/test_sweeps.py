@@ -120,7 +120,7 @@ def sweep(scenario: Scenario, seeds: range) -> Counter[str]:
     "swarm-baldoni-broadcast",
 )
 @pytest.mark.parametrize(("name", "algorithm"), SWEEPS)
-def test_promises_hold_under_drawn_faults(name: str, algorithm: str) -> None:
+def test_guarantees_hold_under_random_faults(name: str, algorithm: str) -> None:
     seeds = SMALL_SEEDS if algorithm in USED else SMALLER_SEEDS
     probes = sweep(scenario_of(name, algorithm), seeds)
     if name == "swarm":
@@ -130,7 +130,7 @@ def test_promises_hold_under_drawn_faults(name: str, algorithm: str) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(3_600)
 @pytest.mark.parametrize(("name", "algorithm"), SWEEPS)
-def test_promises_hold_over_ten_thousand_seeds(name: str, algorithm: str) -> None:
+def test_guarantees_hold_over_ten_thousand_seeds(name: str, algorithm: str) -> None:
     probes = sweep(scenario_of(name, algorithm), LARGE_SEEDS)
     if name == "swarm":
         assert PROBES[algorithm] - set(probes) == set(), "silent probes"

@@ -42,7 +42,7 @@ def group() -> tuple[SerialChannel, list[Talker]]:
     return channel, talkers
 
 
-def test_a_turn_does_not_overtake_what_its_sender_has_built_before() -> None:
+def test_a_deferred_pdu_does_not_overtake_earlier_pdus_of_its_sender() -> None:
     channel, talkers = group()
     told = [Broadcast("a"), Indicate(Turn()), Broadcast("b"), Indicate(Turn()), Broadcast("c")]
     channel.submit(ProcessId(0), told)
@@ -64,7 +64,7 @@ class Counter(Talker):
         return [Broadcast(f"heard {len(self.heard)}")] if self.heard else []
 
 
-def test_a_place_stands_between_what_came_before_and_after_it_and_is_filled_when_due() -> None:
+def test_a_reserved_slot_keeps_its_position_and_is_filled_when_due() -> None:
     channel = SerialChannel(
         ChannelSettings(slot_ns=1_000),
         1,

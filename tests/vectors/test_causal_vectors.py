@@ -55,7 +55,7 @@ def violations_of(path: Path) -> list[tuple[str, dict[str, list[list[str]]]]]:
     [(path, *found) for path in FILES for found in violations_of(path)],
     ids=lambda value: value.stem if isinstance(value, Path) else str(value)[:30],
 )
-def test_broken_variants_break_what_the_scenario_says(
+def test_mutants_cause_the_violations_that_the_scenario_lists(
     path: Path, variant: str, shown: dict[str, list[list[str]]]
 ) -> None:
     scenario = read_scenario(load(path))
@@ -156,7 +156,7 @@ def test_a_wrong_expectation_fails(tmp_path: Path, change: dict[str, Any], why: 
         ),
     ],
 )
-def test_what_is_no_scenario_fails_with_a_reason(tmp_path: Path, text: str, why: str) -> None:
+def test_an_invalid_scenario_fails_with_a_reason(tmp_path: Path, text: str, why: str) -> None:
     path = tmp_path / "odd.json"
     path.write_text(text)
     report = check_paths([path])
@@ -165,7 +165,7 @@ def test_what_is_no_scenario_fails_with_a_reason(tmp_path: Path, text: str, why:
     assert why in failure.why
 
 
-def test_what_the_catalog_cannot_check_is_listed(tmp_path: Path) -> None:
+def test_expectations_that_the_catalog_cannot_check_are_listed(tmp_path: Path) -> None:
     script = '{"kind": "script", "n": 2, "steps": [], "expect": {}}'
     (tmp_path / "script.json").write_text(script)
     nothing: dict[str, Any] = {"stamps": {}, "causal_past": {}, "jang_tags": {}}
@@ -203,7 +203,7 @@ HUGE = 1 << 61
         ("fig1", ("sends", 0, "arrive", "P3"), HUGE, "message 'm1': [2305843009213693952]"),
     ],
 )
-def test_what_nothing_would_heed_fails_with_a_reason(
+def test_a_field_that_would_be_ignored_fails_with_a_reason(
     tmp_path: Path, name: str, where: tuple[str | int, ...], value: Any, why: str
 ) -> None:
     raw = next(load(path) for path in FILES if name in path.stem)
@@ -218,7 +218,7 @@ def test_what_nothing_would_heed_fails_with_a_reason(
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
-def test_remarks_change_nothing(tmp_path: Path, path: Path) -> None:
+def test_comments_change_nothing(tmp_path: Path, path: Path) -> None:
     raw = load(path)
     remarked = raw | {
         "sends": [send | REMARK for send in raw["sends"]],
@@ -278,7 +278,7 @@ def without_expectation(tmp_path: Path, name: str, **change: Any) -> Path:
     return path
 
 
-def test_without_an_expectation_stamps_pasts_and_tags_are_still_checked(tmp_path: Path) -> None:
+def test_without_an_expectation_timestamps_pasts_and_tags_are_still_checked(tmp_path: Path) -> None:
     good = check_paths([without_expectation(tmp_path, "good.json")])
     assert good.failed == []
     assert good.passed > 10

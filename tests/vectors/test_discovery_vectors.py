@@ -31,7 +31,7 @@ def test_discovery_does_what_the_scenario_expects(path: Path) -> None:
     assert report.checks == report.passed > 0
 
 
-def test_the_printed_protocol_fails_when_joins_overlap() -> None:
+def test_the_published_protocol_fails_when_joins_overlap() -> None:
     raw = load("12-concurrent-joins")
     raw["params"]["mode"] = "paper"
     (why,) = check_discovery(raw)
@@ -158,7 +158,7 @@ MALFORMED: list[tuple[str, str, Any, str]] = [
 @pytest.mark.parametrize(
     ("which", "where", "value", "why"), MALFORMED, ids=lambda each: str(each)[:40]
 )
-def test_what_is_malformed_is_refused_with_a_reason(
+def test_a_malformed_scenario_is_refused_with_a_reason(
     which: str, where: str, value: Any, why: str
 ) -> None:
     raw = load(which) if which in (JOIN, UPDATES) else of_kind(which)
@@ -167,7 +167,7 @@ def test_what_is_malformed_is_refused_with_a_reason(
     assert why in str(refused.value)
 
 
-def test_who_has_left_cannot_leave_or_change() -> None:
+def test_a_departed_member_cannot_leave_or_change() -> None:
     """Also while it says goodbye."""
     raw = load("06-fig9-leave")
     for at, event, why in (
@@ -197,7 +197,9 @@ def test_a_malformed_file_does_not_stop_the_others(tmp_path: Path) -> None:
     assert report.verdicts[str(tmp_path / "b.json")] == "passed"
 
 
-def test_a_fault_of_ours_is_a_failed_check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_internal_error_is_a_failed_check(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def broken(raw: Any) -> list[str | None]:
         raise AssertionError("held twice")
 
@@ -208,7 +210,7 @@ def test_a_fault_of_ours_is_a_failed_check(tmp_path: Path, monkeypatch: pytest.M
     assert report.files == 21
 
 
-def test_a_scenario_that_expects_nothing_is_told(tmp_path: Path) -> None:
+def test_a_scenario_that_expects_nothing_is_reported(tmp_path: Path) -> None:
     path = tmp_path / "nothing.json"
     path.write_text(json.dumps(changed(of_kind("tree"), "expect", {})))
     report = check_paths([path])
@@ -218,7 +220,7 @@ def test_a_scenario_that_expects_nothing_is_told(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
-def test_remarks_may_stand_anywhere(path: Path) -> None:
+def test_comments_may_appear_anywhere(path: Path) -> None:
     """Texts for people are no expectations."""
 
     def remarked(value: Any) -> Any:
@@ -251,7 +253,7 @@ def test_a_first_header_older_than_any_record_is_kept_as_expired() -> None:
     assert check_discovery(raw)[0] is not None
 
 
-def test_the_release_of_somebody_who_holds_nothing_is_ignored() -> None:
+def test_a_release_without_a_lease_is_ignored() -> None:
     """A stranger, one that has released its id before, and one whose id is another's by now."""
     steps: list[tuple[float, str, str, str | None]] = [
         (0.0, "release", "Z", None),
@@ -295,7 +297,7 @@ def test_all_but_the_surplus_participant_are_exact() -> None:
     assert {*check_discovery(two)} == {None}
 
 
-def test_who_waits_for_an_id_unrefused_is_told_once() -> None:
+def test_a_participant_still_waiting_for_an_id_is_reported_once() -> None:
     raw = surplus()
     raw["params"]["M"] = 8
     raw["events"].insert(4, {"at": 1.8, "do": "server_down"})
@@ -331,7 +333,7 @@ THREE: dict[str, list[Any]] = {
         {"splits": [[50, 14], [53, 11], [56, 8]], "L1": [18.8, 53.2, 83.9]},
     ],
 )
-def test_populations_are_told_in_several_shapes(
+def test_populations_are_accepted_in_several_shapes(
     given: dict[str, Any], expect: dict[str, Any]
 ) -> None:
     raw = {"kind": "population", "given": given, "expect": expect}

@@ -54,7 +54,7 @@ def test_another_expectation_is_not_met(name: str) -> None:
     assert any(check_selective_total(raw))
 
 
-def test_a_formula_that_is_off_is_told() -> None:
+def test_a_wrong_formula_result_is_reported() -> None:
     raw = load("formulas-n10")
     raw["expect"][0]["corrected"]["U_over_L"] *= 1.001
     assert any(check_selective_total(raw))

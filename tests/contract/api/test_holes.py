@@ -99,7 +99,7 @@ async def test_samples_whose_route_is_missing(kind):
 
 @pytest.mark.parametrize("kind", DIRECT[1:])
 @in_a_loop
-async def test_a_hole_between_messages_that_arrive_together_is_marked_at_its_place(kind):
+async def test_a_hole_between_messages_that_arrive_together_is_marked_at_its_position(kind):
     async with group(kind) as (order, ana, ben):
         reader, writer, domain = await matched(order, ana, ben)
         with dropping_after_the_core(domain):

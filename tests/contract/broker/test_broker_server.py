@@ -77,7 +77,7 @@ def test_pipelined_produce_is_answered_in_order(tmp_path: Path, flush: Flush) ->
 @pytest.mark.default_cases
 @pytest.mark.parametrize("flush", list(Flush))
 @pytest.mark.parametrize("pipelined_max", [1, 7, 1_000])
-def test_requests_that_differ_in_nothing_are_each_answered(
+def test_identical_requests_each_get_a_response(
     tmp_path: Path, flush: Flush, pipelined_max: int
 ) -> None:
     """They may be stored and answered together: nobody can tell."""
@@ -202,7 +202,7 @@ def test_close_under_load_ends(tmp_path: Path) -> None:
     run(work)
 
 
-def test_failed_disk_stops_the_broker_before_it_promises_more(
+def test_failed_disk_stops_the_broker_before_it_acknowledges_more(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def work() -> None:
@@ -226,7 +226,7 @@ def test_failed_disk_stops_the_broker_before_it_promises_more(
     run(work)
 
 
-def test_close_answers_what_is_on_its_way_to_the_disk(tmp_path: Path) -> None:
+def test_close_acknowledges_writes_that_are_being_synced(tmp_path: Path) -> None:
     async def work() -> None:
         server = await BrokerServer.start(tmp_path)
         address = "{}:{}".format(*server.address)
@@ -262,7 +262,7 @@ def test_data_directory_has_one_owner(tmp_path: Path) -> None:
     run(work)
 
 
-def test_address_in_use_gives_the_directory_free(tmp_path: Path) -> None:
+def test_address_in_use_releases_the_data_directory(tmp_path: Path) -> None:
     async def work() -> None:
         taken = socket.create_server(("127.0.0.1", 0))
         with pytest.raises(OSError, match="address already in use"):
@@ -274,7 +274,7 @@ def test_address_in_use_gives_the_directory_free(tmp_path: Path) -> None:
     run(work)
 
 
-def test_clients_are_told_the_address_that_they_reached_or_the_advertised_one(
+def test_clients_receive_the_address_that_they_reached_or_the_advertised_one(
     tmp_path: Path,
 ) -> None:
     async def work() -> None:
@@ -369,7 +369,7 @@ def test_interrupt_ends_the_process_properly(tmp_path: Path) -> None:
         (["--topic-config", "cleanup.policy=shred"], "cleanup.policy"),
     ],
 )
-def test_wrong_use_exits_with_2(tmp_path: Path, options: list[str], why: str) -> None:
+def test_a_usage_error_exits_with_2(tmp_path: Path, options: list[str], why: str) -> None:
     order = [sys.executable, "-c", "from orderwire.cli.main import main; main()", "broker"]
     done = subprocess.run(
         [*order, "--data", str(tmp_path), *options], capture_output=True, timeout=60, check=False
@@ -378,7 +378,7 @@ def test_wrong_use_exits_with_2(tmp_path: Path, options: list[str], why: str) ->
     assert why in done.stderr.decode()
 
 
-def test_public_address_needs_a_word(tmp_path: Path) -> None:
+def test_public_address_requires_insecure(tmp_path: Path) -> None:
     with BrokerProcess.start(tmp_path / "data", "--insecure", listen="0.0.0.0:0") as broker:
         port = broker.address.rpartition(":")[2]
         with RawClient(f"127.0.0.1:{port}") as raw:

@@ -11,7 +11,7 @@ from orderwire.chaos.wires import Wires
 pytestmark = pytest.mark.extended
 
 
-def test_what_is_taken_while_they_close_is_closed() -> None:
+def test_a_connection_accepted_during_close_is_closed() -> None:
     """One connection in many runs was left open: it was taken, and had no task yet."""
     calls: list[socket.socket] = []
     with socket.create_server(("127.0.0.1", 0)) as behind:

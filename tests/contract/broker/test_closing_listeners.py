@@ -55,7 +55,7 @@ def all_end(calls: list[socket.socket]) -> None:
     "loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"]
 )
 @pytest.mark.parametrize("start", [broker, member, links])
-def test_what_is_accepted_while_they_close_is_closed(
+def test_a_connection_accepted_during_close_is_closed(
     tmp_path: Path,
     start: Callable[[Path], Awaitable[Listening]],
     loop: Callable[[], asyncio.AbstractEventLoop],

@@ -47,7 +47,9 @@ def asked(*order: str) -> str:
 
 @pytest.mark.ci_cases("active-active")
 @pytest.mark.parametrize("mode", MODES, ids=lambda mode: mode.value)
-def test_acked_messages_survive_the_original_and_it_comes_back(tmp_path: Path, mode: Mode) -> None:
+def test_acked_messages_survive_a_leader_crash_and_the_leader_rejoins(
+    tmp_path: Path, mode: Mode
+) -> None:
     hour_ms = 3_600_000  # a failover that waited for the dead broker's session would time out
     with (
         managed_zookeeper(settings=ZookeeperServerSettings(session_ms_max=hour_ms)) as server,
@@ -149,7 +151,7 @@ def upped(*options: str) -> "Iterator[subprocess.Popen[str]]":
 
 
 @pytest.mark.extended
-def test_a_start_that_fails_says_why(tmp_path: Path) -> None:
+def test_a_failed_start_reports_its_cause(tmp_path: Path) -> None:
     """A busy port is a failure, a wrong option a wrong use; what an earlier start wrote is old."""
     data = f"--data={tmp_path}"
     with socket.create_server(("127.0.0.1", 0)) as busy:
@@ -165,7 +167,7 @@ def test_a_start_that_fails_says_why(tmp_path: Path) -> None:
 
 
 @pytest.mark.extended
-def test_who_waits_for_a_zookeeper_is_told_and_may_stop(tmp_path: Path) -> None:
+def test_waiting_for_zookeeper_is_reported_and_can_be_interrupted(tmp_path: Path) -> None:
     with upped(f"--data={tmp_path}", "--zookeeper=127.0.0.1:1") as process:
         assert process.stderr is not None
         assert "waiting for the brokers to start" in process.stderr.readline()
@@ -177,7 +179,7 @@ def test_who_waits_for_a_zookeeper_is_told_and_may_stop(tmp_path: Path) -> None:
 
 
 @pytest.mark.extended
-def test_status_says_when_there_is_nothing_to_show(tmp_path: Path) -> None:
+def test_status_reports_when_there_is_nothing_to_show(tmp_path: Path) -> None:
     def refused(*options: str) -> str:
         order = [sys.executable, "-c", MAIN, "cluster", "status", *options]
         done = subprocess.run(order, capture_output=True, text=True, timeout=60, check=False)
@@ -301,7 +303,7 @@ def committed(bootstrap: str) -> dict[int, int]:
 
 
 @pytest.mark.extended
-def test_a_group_goes_on_when_its_coordinator_is_killed(tmp_path: Path) -> None:
+def test_a_group_continues_when_its_coordinator_is_killed(tmp_path: Path) -> None:
     """No committed offset is lost or goes back."""
     with ClusterProcess.start(tmp_path, session_ms=8_000) as cluster:
         make_topic(cluster.bootstrap, "t", 2)

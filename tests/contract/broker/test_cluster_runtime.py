@@ -78,7 +78,9 @@ async def all_connected(servers: list[BrokerServer]) -> None:
 
 
 @pytest.mark.parametrize("tls", [False, True])
-def test_what_one_broker_takes_every_broker_serves(tmp_path: Path, tls: bool) -> None:
+def test_every_broker_serves_the_records_that_the_leader_accepted(
+    tmp_path: Path, tls: bool
+) -> None:
     async def work() -> None:
         credentials = None
         if tls:
@@ -136,7 +138,7 @@ def test_what_one_broker_takes_every_broker_serves(tmp_path: Path, tls: bool) ->
     run(work)
 
 
-def test_a_topic_goes_everywhere_and_goes_from_everywhere(tmp_path: Path) -> None:
+def test_a_topic_is_created_and_deleted_on_every_broker(tmp_path: Path) -> None:
     async def work() -> None:
         async with crude_cluster(tmp_path) as servers:
             await all_connected(servers)
@@ -165,7 +167,7 @@ def test_a_topic_goes_everywhere_and_goes_from_everywhere(tmp_path: Path) -> Non
     run(work)
 
 
-def test_asking_for_a_topic_makes_it(tmp_path: Path) -> None:
+def test_a_metadata_request_creates_a_missing_topic(tmp_path: Path) -> None:
     async def work() -> None:
         async with crude_cluster(tmp_path) as servers:
             await all_connected(servers)
@@ -183,7 +185,7 @@ def test_asking_for_a_topic_makes_it(tmp_path: Path) -> None:
     run(work)
 
 
-def test_a_group_has_one_coordinator_and_its_offsets_are_everywhere(tmp_path: Path) -> None:
+def test_a_group_has_one_coordinator_and_its_offsets_are_replicated(tmp_path: Path) -> None:
     async def work() -> None:
         async with crude_cluster(tmp_path) as servers:
             await all_connected(servers)

@@ -152,7 +152,7 @@ def test_a_stopped_broker_stays_outdated_until_it_returns_upgraded(place: str) -
 
 
 @pytest.mark.extended
-def test_one_of_two_that_contend_is_original_and_rules_the_in_sync_set(place: str) -> None:
+def test_one_of_two_candidates_becomes_leader_and_controls_the_isr(place: str) -> None:
     async def work() -> None:
         (one, told), (two, told_2) = joined(place, 1), joined(place, 2)
         async with one, two:
@@ -225,7 +225,7 @@ def test_one_of_two_that_contend_is_original_and_rules_the_in_sync_set(place: st
 
 
 @pytest.mark.extended
-def test_lazy_marks_are_written_once_with_what_came_last(place: str) -> None:
+def test_deferred_sync_offsets_are_written_once_with_the_latest_value(place: str) -> None:
     async def work() -> None:
         one, told = joined(place, 1, times=ClusterTimes(lazy_ns=100 * NS_PER_MS))
         async with one:
@@ -249,7 +249,7 @@ def test_lazy_marks_are_written_once_with_what_came_last(place: str) -> None:
 
 
 @pytest.mark.extended
-def test_the_marks_of_many_partitions_go_together_and_only_of_whose_epoch_lasts(place: str) -> None:
+def test_sync_offsets_are_written_in_batches_and_only_for_current_epochs(place: str) -> None:
     async def work() -> None:
         one, told = joined(place, 1, times=ClusterTimes(lazy_ns=100_000 * NS_PER_MS))
         async with one:
@@ -339,7 +339,9 @@ def test_a_round_by_znodes_as_the_paper_does(place: str) -> None:
 
 
 @pytest.mark.extended
-def test_a_session_that_ends_makes_way_and_its_broker_returns_as_plain_member(place: str) -> None:
+def test_an_expired_session_allows_an_election_and_its_broker_returns_as_a_follower(
+    place: str,
+) -> None:
     async def work() -> None:
         (one, told), (two, told_2) = joined(place, 1), joined(place, 2)
         async with one, two:
@@ -368,7 +370,7 @@ def test_a_session_that_ends_makes_way_and_its_broker_returns_as_plain_member(pl
 
 
 @pytest.mark.extended
-def test_by_our_own_clock_a_silent_zookeeper_leaves_us_in_doubt_and_nothing_is_given_up() -> None:
+def test_an_unresponsive_zookeeper_puts_the_session_in_doubt_without_a_resignation() -> None:
     """The server is stopped: nothing breaks, nothing answers; then it goes on."""
 
     async def work() -> None:
@@ -403,7 +405,7 @@ def test_by_our_own_clock_a_silent_zookeeper_leaves_us_in_doubt_and_nothing_is_g
 
 
 @pytest.mark.extended
-def test_what_we_are_survives_a_restart_of_the_server_within_the_session() -> None:
+def test_leadership_survives_a_restart_of_the_server_within_the_session() -> None:
     async def work() -> None:
         async with managed_zookeeper(settings=QUICK) as server:
             one, told = joined(server.address, 1, session_ms=20_000)
@@ -465,7 +467,7 @@ def test_hundreds_of_partitions_are_read_and_elected_together(place: str) -> Non
 
 
 @pytest.mark.extended
-def test_a_broker_whose_id_lives_is_refused_and_one_after_a_crash_waits(place: str) -> None:
+def test_a_live_broker_id_is_refused_and_a_broker_waits_after_a_crash(place: str) -> None:
     async def work() -> None:
         one, _ = joined(place, 1, session_ms=2_000)
         await one.open()
@@ -516,7 +518,7 @@ def test_a_broker_that_was_killed_is_back_at_once_by_its_last_session_key(place:
 
 
 @pytest.mark.extended
-def test_malformed_znodes_are_counted_and_told_and_stop_nobody(place: str) -> None:
+def test_malformed_znodes_are_counted_reported_and_skipped(place: str) -> None:
     async def work() -> None:
         one, told = joined(place, 1)
         async with one, ZookeeperClient(place) as client:
@@ -549,7 +551,7 @@ def test_malformed_znodes_are_counted_and_told_and_stop_nobody(place: str) -> No
 
 
 @pytest.mark.extended
-def test_producer_ids_are_handed_out_once_and_small_things_are_kept(place: str) -> None:
+def test_producer_ids_are_allocated_once_and_small_values_are_stored(place: str) -> None:
     async def work() -> None:
         (one, _), (two, _) = joined(place, 1), joined(place, 2)
         async with one, two:

@@ -214,7 +214,7 @@ SETTINGS = ZookeeperServerSettings(tick_ms=100, session_ms_min=300)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
-def test_one_original_whatever_happens_to_sessions(seed: int) -> None:
+def test_one_leader_whatever_happens_to_sessions(seed: int) -> None:
     faults: list[object] = []
 
     async def work() -> None:
@@ -240,7 +240,7 @@ def test_one_original_whatever_happens_to_sessions(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_who_trusts_a_silent_session_for_too_long_is_found() -> None:
+def test_trusting_an_unconfirmed_session_for_too_long_is_detected() -> None:
     faults: list[dict[str, object]] = []
 
     async def work() -> None:

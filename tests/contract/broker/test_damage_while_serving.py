@@ -137,7 +137,9 @@ def test_a_damaged_lane_is_not_ordered(tmp_path: Path, monkeypatch: pytest.Monke
     run(work)
 
 
-def test_a_broker_that_is_alone_says_so(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_standalone_broker_reports_corruption(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     async def work() -> None:
         server = await BrokerServer.start(tmp_path)
         try:
@@ -182,7 +184,7 @@ def test_a_standalone_broker_reports_a_missing_partition_directory(tmp_path, cap
 
 
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
-def test_a_scrub_finds_a_flipped_bit_that_nobody_asks_for(tmp_path: Path, mode: Mode) -> None:
+def test_a_scrub_finds_a_flipped_bit_that_no_client_fetches(tmp_path: Path, mode: Mode) -> None:
     async def work() -> None:
         configs = {"orderwire.mode": mode.value, "segment.bytes": "1024"}
         async with crude_cluster(

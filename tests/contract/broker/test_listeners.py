@@ -86,7 +86,9 @@ def test_a_handshake_that_does_not_come_counts_as_a_connection(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("tls", [False, True])
-def test_strangers_between_brokers_are_few_and_leave_nothing(tmp_path: Path, tls: bool) -> None:
+def test_unauthenticated_replication_connections_are_limited_and_freed(
+    tmp_path: Path, tls: bool
+) -> None:
     credentials = Authority(tmp_path, "cluster").credentials("broker") if tls else None
 
     async def work() -> None:

@@ -211,7 +211,7 @@ def test_shortened_and_missing_segments_come_from_the_one_replica_that_has_them(
 @pytest.mark.default_cases
 @EACH_MODE
 @pytest.mark.parametrize("count", [1, 3])
-def test_what_no_replica_has_is_reported_and_its_offsets_are_not_reused(
+def test_records_that_no_replica_has_are_reported_and_their_offsets_not_reused(
     tmp_path: Path, mode: Mode, count: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def work() -> None:

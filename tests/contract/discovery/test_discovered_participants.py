@@ -108,7 +108,7 @@ async def test_members_connect_only_when_one_reads_what_the_other_writes() -> No
 
 
 @in_a_loop
-async def test_a_leaver_is_off_all_destination_sets_at_once() -> None:
+async def test_a_departed_member_is_removed_from_all_destination_sets_at_once() -> None:
     async with server() as at, member("ana", at) as ana:
         writer = ana.writer(CHAT)
         async with member("ben", at) as ben:
@@ -176,7 +176,7 @@ async def test_members_find_each_other_through_an_ensemble_with_tls_and_a_user()
 
 
 @in_a_loop
-async def test_a_member_whose_id_is_taken_falls_silent_and_says_so() -> None:
+async def test_a_member_whose_id_is_taken_stops_sending_and_reports_it() -> None:
     """A server that lost its table and does not wait gives an id again; the larger incarnation
     keeps it.  What the other said under that number would be taken for the new holder's."""
     transport = await DiscoveryTransport.open("127.0.0.1:0", domain=DOMAIN)
@@ -226,7 +226,7 @@ async def test_a_member_whose_id_is_taken_falls_silent_and_says_so() -> None:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 @in_a_loop
-async def test_members_that_listen_everywhere_are_called_where_they_say() -> None:
+async def test_members_on_a_wildcard_address_are_reached_at_their_advertised_address() -> None:
     """As behind several interfaces: each at an address of its own, discovery and data."""
     transport = await DiscoveryTransport.open(
         "0.0.0.0:0", domain=DOMAIN, advertise="127.0.0.9", insecure=True
@@ -255,7 +255,7 @@ async def test_members_that_listen_everywhere_are_called_where_they_say() -> Non
 
 
 @in_a_loop
-async def test_addresses_that_nobody_can_call_are_refused() -> None:
+async def test_unreachable_advertised_addresses_are_refused() -> None:
     async with server() as at:
         for options, why in (
             ({"listen": "0.0.0.0:0", "advertise": "127.0.0.2"}, "reachable from other machines"),
@@ -277,7 +277,7 @@ async def test_a_full_domain_refuses_the_surplus_member() -> None:
 
 
 @in_a_loop
-async def test_what_contradicts_itself_is_refused() -> None:
+async def test_contradictory_options_are_refused() -> None:
     with pytest.raises(LocalProtocolError, match="needs either members="):
         Participant("ana", members={"ana": "127.0.0.1:1"}, domain=DOMAIN)
     with pytest.raises(LocalProtocolError, match="needs exactly one of bootstrap="):
@@ -285,7 +285,7 @@ async def test_what_contradicts_itself_is_refused() -> None:
 
 
 @in_a_loop
-async def test_nobody_at_the_bootstrap_address_is_told() -> None:
+async def test_an_unreachable_bootstrap_address_is_reported() -> None:
     told = r"through 127\.0\.0\.1:1 within 0\.3 s: 127\.0\.0\.1:1: .*Connection refused"
     with pytest.raises(TimeoutError, match=told):
         async with Participant("ana", domain=DOMAIN, bootstrap="127.0.0.1:1", join_s=0.3):
@@ -293,7 +293,7 @@ async def test_nobody_at_the_bootstrap_address_is_told() -> None:
 
 
 @in_a_loop
-async def test_an_ensemble_that_is_none_leaves_no_listener_behind() -> None:
+async def test_an_invalid_ensemble_leaves_no_listener_behind() -> None:
     async with server() as at:  # any free port
         pass
     with pytest.raises(LocalProtocolError, match="no address"):
@@ -315,7 +315,7 @@ def shell(*order: str) -> "subprocess.Popen[str]":
 
 @pytest.mark.extended
 @in_a_loop
-async def test_a_killed_member_is_not_written_to_and_a_new_one_in_its_place_is() -> None:
+async def test_a_killed_member_is_not_written_to_and_its_replacement_is() -> None:
     async with server() as at, member("ana", at) as ana:
         writer = ana.writer(CHAT)
         options = ("--me", "ben", "--bootstrap", at, "--discovery-domain", DOMAIN)
@@ -346,7 +346,7 @@ async def test_a_killed_member_is_not_written_to_and_a_new_one_in_its_place_is()
 
 @pytest.mark.extended
 @in_a_loop
-async def test_the_shell_shows_who_is_there() -> None:
+async def test_the_command_lists_participants_and_topics() -> None:
     async with server() as at, member("ana", at) as ana:
         ana.writer(CHAT)
         options = ("--me", "eye", "--bootstrap", at, "--discovery-domain", DOMAIN)

@@ -150,7 +150,7 @@ def test_sixteen_processes_that_start_at_once_and_one_that_is_killed_and_restart
 
 
 @pytest.mark.extended
-def test_bootstrap_keeps_its_epoch_and_learns_who_is_there(start: Start, tmp_path: Path) -> None:
+def test_bootstrap_keeps_its_epoch_and_learns_the_members(start: Start, tmp_path: Path) -> None:
     state = str(tmp_path / "state.json")
     options = ("--listen", next(iter(free_members("server").values())), "--state", state)
     short = ("--lease", "1.5")
@@ -169,7 +169,7 @@ def test_bootstrap_keeps_its_epoch_and_learns_who_is_there(start: Start, tmp_pat
 
 
 @pytest.mark.extended
-def test_bootstrap_used_wrongly(start: Start, tmp_path: Path) -> None:
+def test_bootstrap_usage_errors(start: Start, tmp_path: Path) -> None:
     bad = tmp_path / "bad.json"
     bad.write_text("{}")
     for options, why in (
@@ -391,7 +391,7 @@ def hello(member: Member, **changes: Any) -> bytes:
     return frame(FrameKind.HELLO, Hello(**values | changes).encode())
 
 
-def test_strangers_of_all_kinds_do_not_disturb_and_are_counted() -> None:
+def test_invalid_peers_are_counted_and_do_not_disrupt_discovery() -> None:
     async def work() -> None:
         chance = Random(7)
         async with domain() as made:
@@ -438,7 +438,7 @@ def test_strangers_of_all_kinds_do_not_disturb_and_are_counted() -> None:
     run(work)
 
 
-def test_many_at_once_hear_of_each_other_before_they_have_ids() -> None:
+def test_simultaneous_joiners_may_receive_messages_before_they_have_ids() -> None:
     """ros2/rmw_zenoh #318, #408: dozens at once gave errors about unknown entities.
 
     https://github.com/ros2/rmw_zenoh/issues/318
@@ -477,7 +477,7 @@ def test_a_domain_of_another_name_is_not_met() -> None:
     run(work)
 
 
-def test_all_may_leave_at_once_and_none_waits_for_who_has_gone() -> None:
+def test_all_may_leave_at_once_and_none_waits_for_a_departed_member() -> None:
     async def work() -> None:
         settings = DiscoverySettings(leave_ns=60 * NS_PER_S, ack_ns=60 * NS_PER_S)
         async with domain() as made:

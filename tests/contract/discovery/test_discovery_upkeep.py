@@ -69,7 +69,7 @@ def test_at_most_three_messages_a_second_and_participant_leases_included() -> No
     asyncio.run(work())
 
 
-def test_what_strangers_do_is_told_by_the_shell() -> None:
+def test_the_command_reports_invalid_peers() -> None:
     """Of another domain, malformed, oversized, slow, silent: each has its count at the end."""
 
     async def work() -> None:

@@ -131,7 +131,9 @@ def test_a_hundred_and_twenty_eight_at_once_leave_the_server_time_for_a_latecome
         server.close()
 
 
-def test_one_too_many_is_told_the_limit_at_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_surplus_participant_learns_the_id_limit_at_once(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     """eProsima/Fast-DDS #6359: only the first 100 ever appeared, and nobody said so.
 
     https://github.com/eProsima/Fast-DDS/issues/6359
@@ -175,7 +177,7 @@ async def settled(stack: AsyncExitStack, count: int, at: str, endpoints: int) ->
     return members
 
 
-def test_one_endpoint_more_costs_its_record_for_each_and_then_nothing() -> None:
+def test_a_new_endpoint_costs_one_record_per_peer_and_no_later_traffic() -> None:
     """eclipse-cyclonedds/cyclonedds #2306: 50 to 100 MB/s a process at each change of a system.
 
     https://github.com/eclipse-cyclonedds/cyclonedds/issues/2306
@@ -321,7 +323,7 @@ def test_idle_cost_of_a_participant_for_a_minute(count: int) -> None:
     check_idle(count, 60.0)
 
 
-def test_ids_that_collide_without_a_server_are_settled_before_anybody_has_one(
+def test_id_collisions_without_a_server_are_resolved_before_an_id_is_used(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """All draw the same ids in turn, so that whoever starts at once beside others loses some."""

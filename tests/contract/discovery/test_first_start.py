@@ -51,7 +51,7 @@ def test_doctors_probe_is_not_a_failed_handshake(tmp_path, caplog):
 
 
 @pytest.mark.parametrize("first", [False, True])
-def test_a_server_without_a_state_file_is_not_said_to_have_restarted(
+def test_a_server_without_a_state_file_is_not_reported_as_restarted(
     tmp_path, caplog, monkeypatch, first
 ):
     monkeypatch.setattr(bootstrap_state, "is_loopback", lambda _: False)

@@ -157,7 +157,7 @@ class Cycle:
 
 @pytest.mark.extended
 @in_a_loop
-async def test_gateways_in_a_cycle_fall_silent() -> None:
+async def test_gateways_in_a_cycle_become_quiescent() -> None:
     """eProsima/DDS-Router #548: a cycle of three routers fed itself with discovery, endlessly.
 
     https://github.com/eProsima/DDS-Router/issues/548
@@ -284,7 +284,7 @@ async def line(process: "subprocess.Popen[str]", holds: Callable[[Any], bool]) -
 
 
 @pytest.mark.extended
-def test_gateways_are_killed_and_others_go_on(start: Start) -> None:
+def test_gateways_are_killed_and_others_take_over(start: Start) -> None:
     async def work() -> None:
         async with AsyncExitStack() as stack:
             east, west, bone = [
@@ -355,7 +355,7 @@ def test_gateways_are_killed_and_others_go_on(start: Start) -> None:
 # -- what contradicts itself --------------------------------------------------------------------
 
 
-def test_backbones_that_are_none_are_refused() -> None:
+def test_invalid_backbones_are_refused() -> None:
     with pytest.raises(LocalProtocolError, match="needs exactly one of bootstrap="):
         Backbone(domain="bone")
     with pytest.raises(LocalProtocolError, match="needs exactly one of bootstrap="):

@@ -60,7 +60,7 @@ async def test_samples_flow_and_only_what_matches_is_known() -> None:
 
 
 @in_a_loop
-async def test_who_leaves_and_comes_again_is_matched_again() -> None:
+async def test_a_member_that_leaves_and_rejoins_is_matched_again() -> None:
     async with domain("test") as at, member("ana", at) as ana:
         writer = ana.writer(CHAT)
         for _ in range(3):
@@ -73,7 +73,7 @@ async def test_who_leaves_and_comes_again_is_matched_again() -> None:
 
 
 @pytest.mark.parametrize("first_is", [True, False])
-def test_in_a_mixed_domain_the_oldest_is_right(
+def test_in_a_mixed_domain_the_oldest_member_determines_the_mode(
     first_is: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     @in_a_loop
@@ -106,6 +106,6 @@ def test_in_a_mixed_domain_the_oldest_is_right(
         mixed()
 
 
-def test_such_a_domain_has_no_gateways() -> None:
+def test_an_interest_only_domain_has_no_gateways() -> None:
     with pytest.raises(LocalProtocolError, match="cannot combine interest_only=True with gateway="):
         member("ana", "127.0.0.1:1", gateway=Backbone(domain="bone", bootstrap="127.0.0.1:2"))

@@ -156,7 +156,7 @@ def test_eight_that_start_at_once_know_each_other_with_all_repair_off(ensemble: 
 
 
 @pytest.mark.extended
-def test_the_domain_goes_on_when_zookeeper_is_killed_and_newcomers_wait(tmp_path: Path) -> None:
+def test_the_domain_continues_when_zookeeper_is_killed_and_newcomers_wait(tmp_path: Path) -> None:
     async def work() -> None:
         async with managed_zookeeper(tmp_path / "data", QUICK) as server:
             ana = await Through.through(server.address, "ana")
@@ -223,7 +223,7 @@ async def expire(member: Through) -> None:
 
 
 @pytest.mark.parametrize("id_space", [ID_SPACE_MAX, 16], ids=["never used twice", "drawn"])
-def test_whoever_loses_the_session_keeps_the_id_and_enters_again(
+def test_a_member_that_loses_its_session_keeps_its_id_and_registers_again(
     ensemble: str, id_space: int
 ) -> None:
     async def work() -> None:
@@ -248,7 +248,7 @@ def test_whoever_loses_the_session_keeps_the_id_and_enters_again(
     run(work)
 
 
-def test_an_id_that_another_drew_meanwhile_is_given_up(ensemble: str) -> None:
+def test_an_id_that_another_member_took_meanwhile_is_released(ensemble: str) -> None:
     """[FDP/1 R11.1] The larger incarnation keeps it; the other enters with a new one."""
 
     async def work() -> None:
@@ -279,7 +279,7 @@ def test_an_id_that_another_drew_meanwhile_is_given_up(ensemble: str) -> None:
     run(work)
 
 
-def test_a_small_domain_is_full_until_somebody_leaves(ensemble: str) -> None:
+def test_a_small_domain_is_full_until_a_member_leaves(ensemble: str) -> None:
     async def work() -> None:
         options: dict[str, Any] = {"domain": "small/../ü", "id_space": 4}
         members = [await Through.through(ensemble, f"m{number}", **options) for number in range(4)]
@@ -342,7 +342,7 @@ def test_hostile_znodes_are_dropped_and_counted(ensemble: str) -> None:
     run(work)
 
 
-def test_whoever_entered_unnoticed_is_met_at_the_next_look(ensemble: str) -> None:
+def test_a_member_that_joined_unnoticed_is_found_at_the_next_poll(ensemble: str) -> None:
     """[FDP/1 R16] As after a partition: one that joined meanwhile knew nobody."""
 
     async def work() -> None:
@@ -368,7 +368,9 @@ def test_whoever_entered_unnoticed_is_met_at_the_next_look(ensemble: str) -> Non
 
 @pytest.mark.parametrize("id_space", [ID_SPACE_MAX, 16], ids=["never used twice", "drawn"])
 @pytest.mark.parametrize("trouble", ["answer lost", "session ends"])
-def test_what_may_have_happened_is_found_out(ensemble: str, id_space: int, trouble: str) -> None:
+def test_an_interrupted_registration_ends_with_one_entry_and_one_id(
+    ensemble: str, id_space: int, trouble: str
+) -> None:
     """However far an attempt came, the participant ends with one entry and one id."""
 
     async def work() -> None:
@@ -413,7 +415,7 @@ def test_what_may_have_happened_is_found_out(ensemble: str, id_space: int, troub
 
 @pytest.mark.default_cases
 @pytest.mark.parametrize("is_silent", [False, True], ids=["refuses", "says nothing"])
-def test_without_a_server_it_says_so_and_closing_is_quick(is_silent: bool) -> None:
+def test_a_missing_server_is_reported_and_closing_is_quick(is_silent: bool) -> None:
     async def work() -> None:
         with socket.create_server(("127.0.0.1", 0)) as silent:
             port = silent.getsockname()[1] if is_silent else 9

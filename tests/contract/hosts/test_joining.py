@@ -105,7 +105,7 @@ def test_a_host_with_a_mistake_exits_and_the_others_continue(run):
     run(scenario)
 
 
-def test_a_host_without_tls_is_told_to_use_it(run, caplog):
+def test_a_host_without_tls_is_advised_to_use_it(run, caplog):
     async def scenario(hosts):
         await hosts.found()
         await hosts.start(2, "new", credentials=None)

@@ -274,7 +274,7 @@ def test_a_held_large_message_survives_the_next_one():
 
 
 @on_loop
-async def test_large_messages_keep_their_place_and_arrive_as_bytes():
+async def test_large_messages_keep_their_order_and_arrive_as_bytes():
     large = random.Random(1).randbytes(1_200_000)
     messages = [(b"a", None), (b"b", None), (large, None), (large[::-1], b"k"), (b"c", None)]
     async with pair() as (_, writer, reader):
@@ -301,7 +301,7 @@ def test_a_stored_recording_with_a_burst_replays():
 
 @pytest.mark.parametrize("order", [Fifo(), CAUSAL], ids=lambda order: order.label)
 @on_loop
-async def test_messages_that_fill_a_datagram_keep_their_place_among_bursts(order):
+async def test_messages_that_fill_a_datagram_keep_their_order_among_bursts(order):
     rng, topic = random.Random(2), Topic("t", order=order)
     messages = [rng.randbytes(rng.choice((8, 1_024))) for _ in range(300)]
     async with group(

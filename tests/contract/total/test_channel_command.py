@@ -34,7 +34,7 @@ def _told(process: "subprocess.Popen[str]") -> dict[str, object]:
 
 @pytest.mark.default_cases
 @pytest.mark.parametrize("loss", ["0", "0.02"])
-def test_three_processes_deliver_in_one_order(loss: str) -> None:
+def test_three_processes_deliver_in_total_order(loss: str) -> None:
     count = 200
     channel = subprocess.Popen([*CHANNEL, "--loss", loss], stdout=subprocess.PIPE, text=True)
     members: list[subprocess.Popen[str]] = []
@@ -90,7 +90,7 @@ def _standing(zookeeper: str, count: int) -> list[str]:
 
 
 @pytest.mark.extended
-def test_a_dead_relay_stands_in_the_row_for_the_length_of_its_session() -> None:
+def test_a_dead_relay_stays_registered_until_its_session_expires() -> None:
     relays: list[Process] = []
     with managed_zookeeper(settings=QUICK) as server:
         try:
@@ -109,7 +109,7 @@ def test_a_dead_relay_stands_in_the_row_for_the_length_of_its_session() -> None:
                 relay.end()
 
 
-def test_it_ends_with_its_input_where_that_is_wanted() -> None:
+def test_the_relay_can_exit_at_the_end_of_its_input() -> None:
     channel = subprocess.Popen(
         [*CHANNEL, "--end-with-input"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     )
@@ -149,7 +149,7 @@ def test_it_ends_with_its_input_where_that_is_wanted() -> None:
         (["--listen=127.0.0.1:0", "--zookeeper=127.0.0.1:1", "--group="], "invalid group name"),
     ],
 )
-def test_what_cannot_be_is_a_usage_error(options: list[str], sentence: str) -> None:
+def test_invalid_options_are_a_usage_error(options: list[str], sentence: str) -> None:
     done = CliRunner().invoke(command, options)
     assert done.exit_code == 2, done.output
     assert sentence in " ".join(done.output.split())
@@ -164,7 +164,7 @@ def test_an_address_in_use_is_named() -> None:
     assert f"{where}: Address already in use" in done.output
 
 
-def test_it_does_not_listen_beyond_this_machine_without_a_word() -> None:
+def test_a_public_address_requires_insecure() -> None:
     done = subprocess.run(
         [sys.executable, "-m", "orderwire", "channel", "--listen", "0.0.0.0:0"],
         capture_output=True,

@@ -152,7 +152,7 @@ def test_a_relay_dies_and_the_next_takes_over(zookeeper: str, tmp_path: Path) ->
         books.judge()
 
 
-def test_a_participant_that_hangs_is_told_that_it_is_out(zookeeper: str, tmp_path: Path) -> None:
+def test_a_hung_participant_learns_that_it_was_excluded(zookeeper: str, tmp_path: Path) -> None:
     with _books(zookeeper, tmp_path) as books:
         ana, ben, carl = books.start_all()
         for source in READS:

@@ -53,7 +53,7 @@ async def take(reader: Reader, count: int) -> list[tuple[str, str, bytes]]:
 
 
 @in_a_loop
-async def test_readers_of_several_topics_have_what_they_share_in_one_order() -> None:
+async def test_readers_get_their_common_topics_in_the_same_order() -> None:
     """Every topic has its own readers, each message goes to them alone, and losses change nothing.
 
     Ana reads a and b, Ben b and c, Carl all: what any two share they have in one order.
@@ -90,7 +90,7 @@ async def test_readers_of_several_topics_have_what_they_share_in_one_order() -> 
 
 
 @in_a_loop
-async def test_several_data_share_a_message_and_its_place() -> None:
+async def test_several_samples_share_one_message_and_have_an_index_in_it() -> None:
     async with fixed("ana", "ben") as (order, ana, ben):
         writer, reader = ana.writer(Topic("t", order)), ben.reader("t", order=order)
         await writer.wait_matched(1, 60)
@@ -118,7 +118,7 @@ async def test_a_reader_that_appears_gets_what_is_written_from_then_on() -> None
 
 
 @in_a_loop
-async def test_members_are_told_at_their_place_and_matching_counts_seats() -> None:
+async def test_membership_changes_are_ordered_and_only_view_members_match() -> None:
     async with fixed("ana", "ben") as (order, ana, ben):
         reader = ana.reader("t", order=order)
         events = reader.events()
@@ -140,7 +140,7 @@ async def test_members_are_told_at_their_place_and_matching_counts_seats() -> No
 
 @pytest.mark.extended
 @in_a_loop
-async def test_a_full_reader_holds_the_writers_up_and_misses_nothing() -> None:
+async def test_a_full_reader_blocks_the_writers_and_misses_nothing() -> None:
     async with fixed("ana", "ben") as (order, ana, ben):
         writer, reader = (
             ana.writer(Topic("t", order)),
@@ -179,7 +179,7 @@ async def test_another_order_does_not_match_and_is_named() -> None:
 
 
 @in_a_loop
-async def test_what_cannot_be_is_refused() -> None:
+async def test_invalid_configurations_are_refused() -> None:
     async with fixed("ana", "ben", enter_ms=200) as (order, ana, _):
         writer = ana.writer(Topic("t", order))
         for wrong, sentence in (
@@ -202,14 +202,14 @@ async def test_what_cannot_be_is_refused() -> None:
 
 
 @in_a_loop
-async def test_who_finds_the_others_needs_zookeeper_for_the_views() -> None:
+async def test_discovered_members_need_zookeeper_for_membership_views() -> None:
     async with domain("d") as at, Participant("ana", domain="d", bootstrap=at) as ana:
         with pytest.raises(LocalProtocolError, match="requires a static member list"):
             ana.writer(Topic("t", SelectiveTotal(relay="127.0.0.1:7500")))
 
 
 @in_a_loop
-async def test_datagrams_stay_on_this_machine_unless_told_otherwise() -> None:
+async def test_datagrams_stay_on_this_machine_by_default() -> None:
     members = free_members("ana")
     async with Participant("ana", members=members) as ana:
         reader = ana.reader("t", order=SelectiveTotal(relay="192.0.2.1:7500"))
@@ -219,7 +219,7 @@ async def test_datagrams_stay_on_this_machine_unless_told_otherwise() -> None:
 
 @pytest.mark.extended
 @in_a_loop
-async def test_who_was_excluded_enters_again_with_new_writers_and_readers() -> None:
+async def test_an_excluded_member_rejoins_with_new_writers_and_readers() -> None:
     order = SelectiveTotal(group="g", least=3)
     topic = Topic("t", order)
     async with (

@@ -30,7 +30,7 @@ def _check(told: Told) -> None:
 @pytest.mark.default_cases
 @pytest.mark.parametrize("delivery", list(Delivery))
 @pytest.mark.parametrize("multicast", [False, True])
-def test_three_members_deliver_in_one_order(delivery: Delivery, multicast: bool) -> None:
+def test_three_members_deliver_in_total_order(delivery: Delivery, multicast: bool) -> None:
     @in_a_loop
     async def run() -> None:
         relay = RelaySettings(multicast=("239.77.1.1", _free_port()) if multicast else None)
@@ -44,7 +44,7 @@ def test_three_members_deliver_in_one_order(delivery: Delivery, multicast: bool)
 
 @pytest.mark.extended
 @pytest.mark.parametrize("repeats", [False, True])
-def test_what_is_lost_is_repaired_and_the_order_kept(repeats: bool) -> None:
+def test_losses_are_repaired_in_order(repeats: bool) -> None:
     @in_a_loop
     async def run() -> None:
         relay = RelaySettings(loss=0.02, seed=5, repeats=repeats)
@@ -76,7 +76,7 @@ async def test_more_than_sixteen_leave_headers_out_and_repair_what_is_lost() -> 
 
 
 @in_a_loop
-async def test_a_member_that_is_deaf_for_a_while_gets_what_it_missed() -> None:
+async def test_a_member_catches_up_after_a_receive_outage() -> None:
     deaf = TotalGroupSettings(outages=(Deaf(from_s=0.1, until_s=0.25),))
     async with fixed_group(3, settings={2: deaf}) as (_, groups):
         told = Told(3)
@@ -95,7 +95,7 @@ async def test_a_receive_buffer_that_overruns_is_only_loss() -> None:
 
 
 @in_a_loop
-async def test_datagrams_that_no_member_sends_change_nothing() -> None:
+async def test_invalid_datagrams_change_nothing() -> None:
     async with fixed_group(2) as (channel, groups):
         told = Told(2)
         running = asyncio.create_task(run_to_rest(groups, told, 50, seed=6))
@@ -139,7 +139,7 @@ async def test_a_group_waits_until_all_are_there() -> None:
 
 
 @in_a_loop
-async def test_who_is_left_by_its_relay_is_told() -> None:
+async def test_a_member_that_loses_its_relay_is_notified() -> None:
     channel = await ChannelRelay.open(("127.0.0.1", 0))
     where = join_address(*channel.address)
     group = await TotalGroup.join(where, me=0, members=1)
@@ -173,13 +173,13 @@ async def test_who_is_left_by_its_relay_is_told() -> None:
         ({"outages": ((0, 1),)}, "a tuple of Deaf"),
     ],
 )
-def test_settings_that_cannot_be_are_refused(settings: dict[str, Any], sentence: str) -> None:
+def test_invalid_settings_are_refused(settings: dict[str, Any], sentence: str) -> None:
     with pytest.raises(LocalProtocolError, match=sentence):
         TotalGroupSettings(**settings)
 
 
 @in_a_loop
-async def test_who_cannot_join_is_told_why() -> None:
+async def test_a_failed_join_reports_its_cause() -> None:
     for wrong, sentence in (
         ({"me": 2, "members": 2}, "me=2 must be from 0 to 1"),
         ({"me": "0", "members": 2}, "me='0'"),
@@ -201,7 +201,7 @@ async def test_who_cannot_join_is_told_why() -> None:
 
 
 @in_a_loop
-async def test_who_does_not_read_makes_writers_wait_and_loses_nothing() -> None:
+async def test_a_member_that_does_not_read_blocks_writers_and_loses_nothing() -> None:
     settings = TotalGroupSettings(buffers=16, queue_messages_max=32, pack_bytes=64, window=8)
     async with fixed_group(2, settings=settings) as (_, groups):
         one, other = groups
@@ -223,7 +223,7 @@ async def test_who_does_not_read_makes_writers_wait_and_loses_nothing() -> None:
 
 
 @in_a_loop
-async def test_writing_to_who_is_no_member_is_refused() -> None:
+async def test_writing_to_a_non_member_is_refused() -> None:
     async with fixed_group(2) as (_, groups):
         with pytest.raises(LocalProtocolError, match="unknown destinations"):
             await groups[0].write(b"x", [2])
@@ -241,7 +241,7 @@ async def test_writing_to_who_is_no_member_is_refused() -> None:
 
 
 @in_a_loop
-async def test_what_is_no_bytes_is_refused_and_stops_nothing() -> None:
+async def test_an_invalid_payload_is_refused_and_stops_nothing() -> None:
     async with fixed_group(1) as (_, groups):
         wrong: Any
         for wrong in ("text", None, 5):
@@ -258,7 +258,7 @@ async def test_what_is_no_bytes_is_refused_and_stops_nothing() -> None:
 
 
 @in_a_loop
-async def test_beyond_this_machine_needs_a_word() -> None:
+async def test_a_remote_relay_requires_insecure() -> None:
     with pytest.raises(LocalProtocolError, match="insecure"):
         await TotalGroup.join("192.0.2.1:7500", me=0, members=2)
 

@@ -83,7 +83,7 @@ async def test_one_swap_in_such_a_trace_is_found() -> None:
 
 
 @in_a_loop
-async def test_who_leaves_before_all_has_come_leaves_a_trace_without_an_end() -> None:
+async def test_a_member_that_leaves_early_has_a_trace_without_an_end_event() -> None:
     channel = await ChannelRelay.open(("127.0.0.1", 0))
     sink = MemorySink()
     groups = await _joined(channel, 2, TotalGroupSettings(), Trace(run=RUN, sink=sink))

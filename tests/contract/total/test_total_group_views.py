@@ -18,7 +18,7 @@ def zookeeper() -> Iterator[str]:
         yield server.address
 
 
-def test_a_member_dies_under_load_and_the_others_go_on(zookeeper: str, tmp_path: Path) -> None:
+def test_a_member_dies_under_load_and_the_others_continue(zookeeper: str, tmp_path: Path) -> None:
     with view_cluster(zookeeper, "member", tmp_path) as cluster:
         cluster.add_relay("--loss", "0.01")
         one, other, victim = (cluster.add_member(3) for _ in range(3))

@@ -142,7 +142,7 @@ async def test_a_renewed_relay_serves_only_members_that_name_its_new_incarnation
 
 @pytest.mark.parametrize("incarnation", [2, 4])
 @in_a_loop
-async def test_a_fixed_group_is_told_that_its_relay_restarted(incarnation):
+async def test_a_fixed_group_is_notified_that_its_relay_restarted(incarnation):
     async with ports(1) as (relay, port):
         relay.renew(incarnation)
         await until(lambda: port.replaced)
@@ -150,7 +150,7 @@ async def test_a_fixed_group_is_told_that_its_relay_restarted(incarnation):
 
 
 @in_a_loop
-async def test_a_relay_that_falls_silent_is_logged_once(caplog):
+async def test_an_unresponsive_relay_is_logged_once(caplog):
     async with ports(1, wanted=3, silence_ns=ms(100), hello_ns=ms(20)) as (relay, port):
         relay.renew(4)
         await until(lambda: "has not responded for" in caplog.text)

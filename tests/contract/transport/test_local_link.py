@@ -290,7 +290,7 @@ async def test_zero_copy_arrays_and_decoders(link):
 
 
 @in_a_loop
-async def test_a_reader_that_keeps_views_blocks_nobody():
+async def test_a_reader_that_keeps_views_blocks_no_writer():
     count = 2 * shared_memory.SLOTS_MAX
     async with group(ana={}, ben={}, cem={}) as (ana, ben, cem):
         hoarding, other = (each.reader(TOPIC, zero_copy=True) for each in (ben, cem))

@@ -146,7 +146,7 @@ def test_rows_from_before_the_time_column_have_the_records_time(site):
     assert found["charts"][0][0]["times_ms"] == [START, START + 7]
 
 
-def test_tables_that_cannot_be_drawn_say_why(site):
+def test_tables_that_cannot_be_charted_give_the_reason(site):
     write_deltalake(site.lake / "timeless", pa.table({"n": [1]}))
     assert "has no column of type timestamp" in site.get("columns", "timeless")["error"]
     write_deltalake(site.lake / "broken", pa.table({"_time": times([START]), "n": [1]}))

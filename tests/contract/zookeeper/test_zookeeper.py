@@ -112,7 +112,7 @@ def test_temporary_data_go_with_a_process_that_is_killed() -> None:
 
 
 @pytest.mark.extended
-def test_command_tells_when_the_server_ends_by_itself() -> None:
+def test_command_reports_an_unexpected_server_exit() -> None:
     command = Command("--port", "0")
     os.kill(command.told["pid"], signal.SIGKILL)
     _, errors = command.popen.communicate(timeout=30)
@@ -122,7 +122,7 @@ def test_command_tells_when_the_server_ends_by_itself() -> None:
 
 
 @pytest.mark.extended
-def test_client_over_one_life_of_a_server(tmp_path: Path) -> None:
+def test_client_operations_against_one_server_process(tmp_path: Path) -> None:
     settings = ZookeeperServerSettings(tick_ms=100, session_ms_min=200)
     told: list[Session] = []
     times = ClientSettings(session_ns=8_000 * NS_PER_MS, reply_ns=4_000 * NS_PER_MS)
@@ -167,7 +167,7 @@ def test_client_over_one_life_of_a_server(tmp_path: Path) -> None:
 
 # kazoo leaves the socket of a handshake that failed to the collector.
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-def test_only_who_has_a_certificate_reaches_an_ensemble_with_tls(tmp_path: Path) -> None:
+def test_an_ensemble_with_tls_requires_a_client_certificate(tmp_path: Path) -> None:
     """And the others hear why: no TLS, a CA that is not the server's, no certificate of its CA."""
     authority, stranger = Authority(tmp_path, "ours"), Authority(tmp_path, "other")
     server_cert, server_key = authority.issue("server")
@@ -200,7 +200,7 @@ def test_only_who_has_a_certificate_reaches_an_ensemble_with_tls(tmp_path: Path)
 
 
 @pytest.mark.extended
-def test_what_a_user_makes_is_that_users_alone() -> None:
+def test_znodes_are_private_to_the_user_that_created_them() -> None:
     async def work() -> None:
         async with managed_zookeeper() as server:
             ana, ben = [ZookeeperAccess(digest=f"{name}:secret") for name in ("ana", "ben")]
@@ -216,7 +216,7 @@ def test_what_a_user_makes_is_that_users_alone() -> None:
 
 
 @pytest.mark.extended
-def test_an_ensemble_that_takes_no_more_connections_of_us_is_told() -> None:
+def test_the_connection_limit_of_an_ensemble_is_reported() -> None:
     """ZooKeeper's own limit is 60 of one address; it closes what comes above it without a word."""
 
     async def work() -> None:
@@ -235,7 +235,7 @@ def test_an_ensemble_that_takes_no_more_connections_of_us_is_told() -> None:
 
 
 @pytest.mark.extended
-def test_access_that_contradicts_itself_is_refused(tmp_path: Path) -> None:
+def test_contradictory_access_options_are_refused(tmp_path: Path) -> None:
     cert, key = Authority(tmp_path, "ca").issue("c")
     for given, why in (
         ({"cert": cert}, "needs its key"),

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.extended
 
 
 @pytest.mark.network
-def test_a_session_is_given_up_only_when_the_server_refuses_it(tmp_path):
+def test_a_session_is_abandoned_only_when_the_server_refuses_it(tmp_path):
     settings = ClientSettings(give_up_ns=1, retry_max_ns=200 * NS_PER_MS, outlasts_outage=True)
 
     async def work():

@@ -171,7 +171,7 @@ def alike(answer: Any, owners: dict[int, int]) -> Any:
 
 @settings(max_examples=40, suppress_health_check=list(HealthCheck))
 @given(steps)
-def test_model_answers_as_a_server(real: Real, drawn: list[Step]) -> None:
+def test_model_responds_like_a_real_server(real: Real, drawn: list[Step]) -> None:
     root = f"/run-{next(_ROOTS)}"
     real.begin(root)
     tree = ZookeeperTree()

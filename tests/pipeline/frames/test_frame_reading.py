@@ -38,7 +38,9 @@ def test_a_single_value_does_not_fit_a_schema_of_fields(servers, topic, load):
     assert rows["_error"].is_valid().to_pylist() == [True, True, False, False]
 
 
-def test_a_schema_without_room_for_misfits_gives_nulls_and_a_warning(servers, topic, load, caplog):
+def test_a_schema_without_columns_for_misfits_gives_nulls_and_a_warning(
+    servers, topic, load, caplog
+):
     produce(servers, topic, b'{"celsius": 20}', b"Online", b"{")
     assert load(topic, None, CELSIUS).read().to_pydict() == {"celsius": [20, None, None]}
     assert f"2 records do not fit the schema, and are rows of nulls; the first is {topic}/0" in (

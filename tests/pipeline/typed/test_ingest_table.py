@@ -357,7 +357,7 @@ def test_a_changed_topic_and_a_gap_need_consent(orders):
     orders.check()
 
 
-def test_maintenance_runs_beside_a_following_ingest(orders, monkeypatch):
+def test_maintenance_runs_concurrently_with_a_following_ingest(orders, monkeypatch):
     lake, stop, commit = orders.lake, Event(), Lake._commit
     orders.step()
 

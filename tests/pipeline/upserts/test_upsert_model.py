@@ -26,5 +26,5 @@ def test_causes_hold_beyond_the_open_records(servers, tmp_path, monkeypatch, see
 
 @pytest.mark.ci_cases
 @pytest.mark.parametrize("seed", range(200))
-def test_the_table_equals_a_replay_beside_sparks_optimize(servers, delta_sql, tmp_path, seed):
+def test_the_table_equals_a_replay_despite_sparks_optimize(servers, delta_sql, tmp_path, seed):
     Model(inline_spark(), servers, tmp_path, seed, sql=delta_sql).run()

@@ -77,7 +77,7 @@ def check(seeds: range) -> Counter[str]:
 @pytest.mark.default_cases
 @pytest.mark.parametrize("start", range(0, 12, 3))
 @pytest.mark.paper("S004:4.8")
-def test_every_promise_holds_through_faults(start: int) -> None:
+def test_every_guarantee_holds_through_faults(start: int) -> None:
     seen = check(range(start, start + 3))
     assert seen["Elected"] > 2
     assert seen["acknowledged"] > 20
@@ -85,7 +85,7 @@ def test_every_promise_holds_through_faults(start: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("start", range(1_000, 1_400, 100))
-def test_every_promise_holds_through_many_faults(start: int) -> None:
+def test_every_guarantee_holds_through_many_faults(start: int) -> None:
     seen = check(range(start, start + 100))
     for event in ("Elected", "Deposed", "Truncated", "MemberRemoved", "MemberJoined"):
         assert seen[event] > 0, (event, seen)

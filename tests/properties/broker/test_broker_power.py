@@ -126,7 +126,7 @@ class Machine:
     ),
 )
 @settings(max_examples=100)
-def test_answers_outlive_the_power(chance: Random, steps: list[str]) -> None:
+def test_acknowledged_writes_survive_power_failures(chance: Random, steps: list[str]) -> None:
     note(" ".join(steps))
     machine = Machine(chance)
     machine.begin()
@@ -142,7 +142,7 @@ class Hasty(Machine):
         self.told.update(self.waiting)
 
 
-def test_answering_before_the_disk_has_it_is_found_out() -> None:
+def test_acknowledging_before_the_sync_is_detected() -> None:
     def survives(seed: int) -> bool:
         machine = Hasty(Random(seed))
         machine.begin()

@@ -95,7 +95,7 @@ def act(log: PartitionLog, model: Model, chance: Random) -> None:
 
 
 @pytest.mark.parametrize("seed", range(150))
-def test_a_log_that_is_cut_survives_the_power(seed: int) -> None:
+def test_a_truncated_log_survives_a_power_failure(seed: int) -> None:
     chance = Random(f"cut/{seed}")
     storage = FaultyStorage()
     model = Model(chance)
@@ -114,7 +114,7 @@ def test_a_log_that_is_cut_survives_the_power(seed: int) -> None:
 
 @pytest.mark.parametrize("anew", [False, True])
 @pytest.mark.parametrize("power", [False, True])
-def test_every_step_of_a_cut_may_be_the_last(anew: bool, power: bool) -> None:
+def test_a_truncation_may_be_interrupted_at_any_step(anew: bool, power: bool) -> None:
     for step in range(100):
         for seed in range(4):
             chance = Random(seed)

@@ -116,7 +116,7 @@ def test_a_flip_of_any_bit_of_a_header_is_detected(known_history: bool) -> None:
         assert set(missed) <= {12, 13, 14, 15}
 
 
-def test_damage_in_what_was_durable_is_told_and_not_cut() -> None:
+def test_corruption_of_durable_records_is_reported_and_not_truncated() -> None:
     storage = MemoryStorage()
     log = open_log(storage, segment_bytes=500)
     for _ in range(20):
@@ -136,7 +136,7 @@ def test_damage_in_what_was_durable_is_told_and_not_cut() -> None:
 
 @pytest.mark.parametrize("segment_bytes", [1 << 30, 3_000])
 @pytest.mark.parametrize("recovery_bytes", [1, 5_000])
-def test_recovery_scans_only_what_is_behind_the_checkpoint(
+def test_recovery_scans_only_the_records_after_the_checkpoint(
     segment_bytes: int, recovery_bytes: int
 ) -> None:
     sizes = {"segment_bytes": segment_bytes, "recovery_bytes": recovery_bytes}
@@ -163,7 +163,7 @@ def test_recovery_scans_only_what_is_behind_the_checkpoint(
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_tails_behind_a_checkpoint_are_cut_exactly(seed: int) -> None:
+def test_tails_after_a_checkpoint_are_truncated_exactly(seed: int) -> None:
     chance = Random(f"behind/{seed}")
     storage = MemoryStorage()
     log = open_log(storage, index_interval_bytes=300, recovery_bytes=1)
@@ -310,7 +310,7 @@ def test_recovery_on_disk_cuts_and_syncs(tmp_path: Path) -> None:
     assert file.stat().st_size == size // 50 * 49
 
 
-def test_a_log_without_its_first_segments_begins_anew_where_it_began() -> None:
+def test_a_log_without_its_first_segments_restarts_at_its_former_start_offset() -> None:
     """A power failure kept the name of a later segment only: that is no log that began there."""
     chance = Random("first")
     storage = MemoryStorage()

@@ -39,19 +39,19 @@ def lived(mode: Mode, seeds: range) -> Counter[str]:
 @pytest.mark.paper("S004:I8")
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
 @pytest.mark.parametrize("first", range(0, 9, 3))
-def test_promises_are_kept_when_faults_meet_work(mode: Mode, first: int) -> None:
+def test_guarantees_hold_under_targeted_faults(mode: Mode, first: int) -> None:
     seen = lived(mode, range(first, first + 3))
     assert seen["met"] >= 0.7 * seen["faults"], seen  # of three lives; of many it is more
     assert seen["lives"] == 3
 
 
 @pytest.mark.parametrize("seed", [41, 264])
-def test_lanes_copy_over_slow_links_what_was_asked_for_twice_once(seed: int) -> None:
+def test_lanes_copy_a_range_once_if_a_slow_link_repeats_the_request(seed: int) -> None:
     mode = Mode.ACTIVE_ACTIVE_LANES
     judged(CORES[mode], aimed_run(seed, mode), seed)
 
 
-def test_an_orphan_that_has_its_new_place_is_not_taken_for_deleted() -> None:
+def test_a_republished_orphan_is_not_mistaken_for_a_deleted_one() -> None:
     """The log's start passes its old one before the new one is committed."""
     judged(CORES[Mode.ACTIVE_ACTIVE], aimed_run(110, Mode.ACTIVE_ACTIVE), 110)
 
@@ -59,7 +59,7 @@ def test_an_orphan_that_has_its_new_place_is_not_taken_for_deleted() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
 @pytest.mark.parametrize("first", range(0, 300, 50))
-def test_promises_are_kept_when_faults_meet_work_in_many_lives(mode: Mode, first: int) -> None:
+def test_guarantees_hold_under_targeted_faults_in_many_runs(mode: Mode, first: int) -> None:
     seen = lived(mode, range(first, first + 50))
     assert seen["met"] >= 0.8 * seen["faults"], seen
     assert seen["lives"] == 50
@@ -98,7 +98,7 @@ def damaged(mode: Mode, seeds: range) -> Counter[str]:
 
 @pytest.mark.paper("S004:9.10")
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
-def test_flipped_bits_are_found_not_served_and_mended(mode: Mode) -> None:
+def test_flipped_bits_are_found_not_served_and_repaired(mode: Mode) -> None:
     seen = damaged(mode, range(3))
     assert seen["flips"] >= 6
     assert seen["given up"]
@@ -112,7 +112,7 @@ def test_many_flipped_bits(mode: Mode, first: int) -> None:
     assert damaged(mode, range(first, first + 50))["given up"] > 50
 
 
-def test_faults_at_drawn_times_meet_little() -> None:
+def test_faults_at_random_times_rarely_hit_work_in_progress() -> None:
     """What the aim is there for."""
     faults = met = 0
     for seed in range(10):
@@ -123,7 +123,7 @@ def test_faults_at_drawn_times_meet_little() -> None:
     assert met < 0.4 * faults
 
 
-def test_the_same_seed_aims_alike() -> None:
+def test_the_same_seed_targets_the_same_faults() -> None:
     mode = Mode.ACTIVE_ACTIVE
     first, second = (judged(CORES[mode], aimed_run(3, mode), 3) for _ in range(2))
     assert first.history == second.history

@@ -52,7 +52,7 @@ def life(mode: Mode, flush: Flush, *, acks: int, faults: Faults, replicas: int =
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
 @pytest.mark.parametrize("acks", [1, -1])
 @pytest.mark.parametrize("flush", [Flush.GROUP, Flush.MESSAGE], ids=["group", "message"])
-def test_what_is_promised_survives_power_failures(mode: Mode, acks: int, flush: Flush) -> None:
+def test_flush_guarantees_survive_power_failures(mode: Mode, acks: int, flush: Flush) -> None:
     for seed in range(2):
         judged(CORES[mode], life(mode, flush, acks=acks, faults=Faults(power_failures=4)), seed)
 
@@ -65,7 +65,9 @@ def test_without_flush_processes_may_end_but_not_machines(mode: Mode, acks: int)
         judged(CORES[mode], life(mode, Flush.NONE, acks=acks, faults=faults), seed)
 
 
-def test_by_message_every_request_has_to_be_synced(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_with_flush_by_message_every_request_has_to_be_synced(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """In lanes others have what acks=1 acknowledges, so that few power failures take it."""
     monkeypatch.setattr(Member, "put_on_disk", lambda self: None)
     settings = life(Mode.ACTIVE_ACTIVE, Flush.MESSAGE, acks=1, faults=Faults(power_failures=4))

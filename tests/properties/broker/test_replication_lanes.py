@@ -41,7 +41,7 @@ def under_load(*, acks: int = -1, idempotent: bool = True, replicas: int = 3) ->
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_drawn_lives(seed: int) -> None:
+def test_random_runs(seed: int) -> None:
     judged(lane_replica, drawn_run(seed, LANES), seed)
 
 
@@ -56,13 +56,13 @@ def test_faults_under_load(seed: int, acks: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(1000, 1500, 50))
-def test_many_drawn_lives(first: int) -> None:
+def test_many_random_runs(first: int) -> None:
     for seed in range(first, first + 50):
         judged(lane_replica, drawn_run(seed, LANES), seed)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(100, 130))
-def test_faults_under_load_again(seed: int) -> None:
+def test_faults_under_load_with_more_seeds(seed: int) -> None:
     judged(lane_replica, under_load(replicas=2 + seed % 3), seed)
     judged(lane_replica, under_load(acks=1, idempotent=False, replicas=2 + seed % 3), seed)

@@ -49,7 +49,9 @@ def blackouts(seed: int, mode: Mode) -> RunSettings:
 
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
 @pytest.mark.parametrize("first", range(0, 10, 5))
-def test_a_power_failure_of_all_is_told_and_gone_on_from(mode: Mode, first: int) -> None:
+def test_a_total_power_failure_is_reported_and_the_partition_continues(
+    mode: Mode, first: int
+) -> None:
     told = 0
     for seed in range(first, first + 5):
         outcome = judged(CORES[mode], blackouts(seed, mode), seed)
@@ -58,7 +60,7 @@ def test_a_power_failure_of_all_is_told_and_gone_on_from(mode: Mode, first: int)
 
 
 @pytest.mark.parametrize("seed", [44, 48, 127, 152])
-def test_lanes_whose_files_lost_different_parts_go_on(seed: int) -> None:
+def test_lanes_whose_files_lost_different_parts_continue(seed: int) -> None:
     """44: half of a copied log is nobody's to be lost; 127: one that is not told yet still serves.
 
     48, 152: what a start finds noted of S counts from the first view on.
@@ -70,7 +72,7 @@ def test_lanes_whose_files_lost_different_parts_go_on(seed: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
 @pytest.mark.parametrize("first", range(100, 1100, 100))
-def test_many_power_failures_of_all(mode: Mode, first: int) -> None:
+def test_many_total_power_failures(mode: Mode, first: int) -> None:
     for seed in range(first, first + 100):
         judged(CORES[mode], blackouts(seed, mode), seed)
 
@@ -79,7 +81,7 @@ def batch(first: int, epoch: int = 0) -> Batch:
     return Batch(first, first, epoch, first, (), seal=True)
 
 
-def test_only_what_is_told_lets_s_go_back() -> None:
+def test_only_a_reported_loss_lowers_sync_start() -> None:
     committed = Committed(0, 1, 0, 3, (batch(0), batch(1), batch(2)))
     again = Committed(0, 1, 2, 3, (batch(2, epoch=1),))
     lost = Lost(1, 0, 2, 3, (batch(0), batch(1)))
@@ -91,7 +93,7 @@ def test_only_what_is_told_lets_s_go_back() -> None:
     assert {each.invariant for each in judge(said)} == {"I6"}
 
 
-def test_what_a_replica_in_sync_has_is_not_lost() -> None:
+def test_records_of_an_in_sync_replica_are_not_lost() -> None:
     committed = Committed(0, 1, 0, 2, (batch(0), batch(1)))
     assert {each.invariant for each in judge([committed, Lost(1, 0, 1, 2, (batch(1),))])} == {"I6"}
 
@@ -100,7 +102,7 @@ def broken(*events: Event) -> set[str]:
     return {each.invariant for each in judge(events)}
 
 
-def test_only_who_has_not_heard_of_a_loss_serves_what_is_lost() -> None:
+def test_only_a_replica_unaware_of_a_loss_may_serve_lost_records() -> None:
     kept = Batch(0, 0, 0, 0, ("a",))
     gone = Batch(1, 1, 0, 1, ("b",))
     before: list[Event] = [

@@ -51,7 +51,7 @@ def test_the_promise_alone_keeps_late_batches_out() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sorted({*MUTANTS, *TWINS, *LANES}))
-def test_with_all_rules_the_same_draws_break_nothing(name: str) -> None:
+def test_with_all_rules_the_same_seeds_break_nothing(name: str) -> None:
     for seed in range(12):
         lives = [
             (Mode.ACTIVE_ACTIVE, mutant_run(seed, MUTANTS[name])) if name in MUTANTS else None,

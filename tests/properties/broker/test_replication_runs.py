@@ -19,7 +19,7 @@ NAMES = [mode.value for mode in MODES]
 @pytest.mark.paper("S004:I8")
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
 @pytest.mark.parametrize("block", range(4))
-def test_promises_are_kept(mode: Mode, block: int) -> None:
+def test_guarantees_hold(mode: Mode, block: int) -> None:
     for seed in range(block * 12, block * 12 + 12):
         judged(CORES[mode], drawn_run(seed, mode), seed)
 
@@ -27,6 +27,6 @@ def test_promises_are_kept(mode: Mode, block: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
 @pytest.mark.parametrize("block", range(100))
-def test_promises_are_kept_in_ten_thousand_runs(mode: Mode, block: int) -> None:
+def test_guarantees_hold_in_ten_thousand_runs(mode: Mode, block: int) -> None:
     for seed in range(1_000 + block * 100, 1_100 + block * 100):
         judged(CORES[mode], drawn_run(seed, mode), seed)

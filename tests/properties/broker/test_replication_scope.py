@@ -101,7 +101,7 @@ def test_a_producer_s_batches_stay_in_order(mode: Mode) -> None:
 
 
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
-def test_the_in_sync_set_is_below_the_minimum(mode: Mode) -> None:
+def test_the_isr_is_below_the_minimum(mode: Mode) -> None:
     few = 0
     for seed in range(3):
         settings = busy(seed, mode, least=3, crashes=3, partings=2)

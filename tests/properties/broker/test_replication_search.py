@@ -32,7 +32,7 @@ def untimed(batches: tuple[Batch, ...]) -> list[Batch]:
 
 @pytest.mark.paper("S004:5.2")
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
-def test_without_a_fault_every_state_is_good(mode: Mode) -> None:
+def test_without_a_fault_every_state_is_valid(mode: Mode) -> None:
     found = searched(mode, writers(mode), slow_disks=True)
     assert found.violations == {}
     assert found.complete
@@ -45,7 +45,7 @@ def test_without_a_fault_every_state_is_good(mode: Mode) -> None:
 @pytest.mark.paper("S004:5.2")
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
 @pytest.mark.parametrize("fault", ["crashes", "expiries"])
-def test_with_a_fault_every_state_is_good(mode: Mode, fault: str) -> None:
+def test_with_a_fault_every_state_is_valid(mode: Mode, fault: str) -> None:
     """One crash, or one expiry of the living original's session, anywhere."""
     found = searched(mode, sending(mode), **{fault: 1})
     assert found.violations == {}
@@ -76,7 +76,7 @@ def after(mode: Mode, told: str) -> Any:
     return walk
 
 
-def test_an_original_takes_no_log_once_it_has_taken_over() -> None:
+def test_a_leader_adopts_no_log_once_it_has_taken_over() -> None:
     """It had asked a member for its log, which left the in-sync set; the answer came later."""
     told = (
         "send 0 0, send 1 0, crash 0 0, session_end 0 1, read 1 0, zk 1 0, read 1 0, wake 1 0,"
@@ -91,7 +91,7 @@ def test_an_original_takes_no_log_once_it_has_taken_over() -> None:
     assert walk.world.agreed_end() == walk.world.brokers[1].replica.high_watermark
 
 
-def test_who_joins_hears_what_was_committed_meanwhile() -> None:
+def test_a_joining_replica_learns_of_commits_made_meanwhile() -> None:
     """It had the log before the commit, and nothing more is produced."""
     told = (
         "send 0 0, deliver 0 1, deliver 0 1, deliver 1 0, crash 1 0, send 1 0, send 1 0,"
@@ -105,7 +105,7 @@ def test_who_joins_hears_what_was_committed_meanwhile() -> None:
 
 
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
-def test_replicas_that_remember_do_what_replicas_do(mode: Mode) -> None:
+def test_memoized_replicas_behave_like_real_ones(mode: Mode) -> None:
     scope = Scope(producers=writers(mode), crashes=2, expiries=2, breaks=2, hastened=4)
     search = Search(CORES[mode], SEARCH_SETTINGS, scope)
     search.begin()

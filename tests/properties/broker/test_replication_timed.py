@@ -51,7 +51,7 @@ def drawn(seed: int, mode: Mode) -> TimedPlan:
 @pytest.mark.default_cases
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize("mode", Mode)
-def test_promises_are_kept_in_time(mode: Mode, seed: int) -> None:
+def test_guarantees_hold_in_timed_runs(mode: Mode, seed: int) -> None:
     """[S004:4.5] I1 to I10, judged as it goes and at the end."""
     plan = drawn(seed, mode)
     judges = [Judge() for _ in range(plan.partitions)]

@@ -39,7 +39,7 @@ def ruins(seed: int, mode: Mode) -> RunSettings:
 
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
 @pytest.mark.parametrize("first", range(0, 10, 5))
-def test_who_is_put_in_place_tells_the_loss_and_goes_on(mode: Mode, first: int) -> None:
+def test_an_uncleanly_elected_leader_reports_the_loss_and_continues(mode: Mode, first: int) -> None:
     told = 0
     for seed in range(first, first + 5):
         outcome = judged(CORES[mode], ruins(seed, mode), seed)
@@ -56,7 +56,7 @@ def test_many_unclean_elections(mode: Mode, first: int) -> None:
 
 
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
-def test_a_loss_that_is_not_told_is_found(mode: Mode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unreported_loss_is_detected(mode: Mode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Leadership, "record_loss", lambda *_: (True, []))
     found: set[str] = set()
     for seed in range(10):
@@ -65,7 +65,7 @@ def test_a_loss_that_is_not_told_is_found(mode: Mode, monkeypatch: pytest.Monkey
     assert "I2" in found
 
 
-def test_only_who_knows_what_was_committed_contradicts_a_loss() -> None:
+def test_only_an_unclean_election_may_lose_records_of_an_in_sync_replica() -> None:
     first, second = (Batch(at, at, 0, at, (), seal=True) for at in range(2))
     committed = Committed(0, 1, 0, 2, (first, second))
     again = Committed(1, 1, 1, 2, (msgspec.structs.replace(second, epoch=1),))

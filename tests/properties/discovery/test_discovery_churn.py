@@ -89,7 +89,7 @@ def test_sixty_runs_of_each_other_kind_end_exact(kind: str) -> None:
 
 
 @pytest.mark.slow
-def test_the_printed_protocol_never_ends_exact() -> None:
+def test_the_published_protocol_never_converges() -> None:
     """It misses participants, keeps dead ones and has stale MAPs, for ever."""
     literal = msgspec.structs.replace(SERVER, mechanisms=LITERAL)
     results = runs(literal, range(8))
@@ -111,7 +111,7 @@ def test_the_printed_protocol_never_ends_exact() -> None:
     ],
     ids=lambda each: "+".join(each) if isinstance(each, tuple) else None,
 )
-def test_without_a_mechanism_runs_end_wrong(
+def test_without_a_mechanism_runs_do_not_converge(
     missing: tuple[str, ...], seeds: range, failing: int
 ) -> None:
     assert len(violations(runs(without(*missing), seeds))) >= failing
@@ -121,6 +121,6 @@ def test_without_a_mechanism_runs_end_wrong(
 @pytest.mark.parametrize(
     "missing", ["ae", "pull", "probe", "members", "early", "arq", "reroute", "ages", "server_sync"]
 )
-def test_what_the_others_repair_makes_runs_slower_at_most(missing: str) -> None:
+def test_disabling_a_redundant_mechanism_only_slows_convergence(missing: str) -> None:
     """Each of these has a case of its own where it matters (`test_discovery_mechanisms`)."""
     assert violations(runs(without(missing), range(4))) == {}

@@ -96,7 +96,7 @@ def test_a_full_id_space_refuses_one_more_and_serves_the_others() -> None:
     assert world.faults_of_views() == []
 
 
-def test_the_surplus_comes_in_when_another_leaves() -> None:
+def test_the_surplus_participant_joins_when_another_leaves() -> None:
     world = settled(4, id_space=4)
     world.start("surplus", b"surplus")
     world.run(world.world.now_ns + S)
@@ -159,7 +159,7 @@ def test_idle_traffic_does_not_grow_with_the_number() -> None:
 
 
 @pytest.mark.slow
-def test_ids_come_back() -> None:
+def test_ids_are_reused() -> None:
     """eclipse-cyclonedds/cyclonedds #1475, ros2/rclpy #1212: no free participant index.
 
     A thousand processes in turn, in an id space of 16; every tenth crashes instead of leaving.
@@ -245,7 +245,7 @@ def test_a_pair_meets_as_fast_in_every_order(names: tuple[str, str], apart_ns: i
     assert found <= 4 * MS
 
 
-def test_messages_for_who_has_no_id_yet_and_of_strangers_do_no_harm() -> None:
+def test_early_messages_and_those_of_unknown_peers_are_harmless() -> None:
     """ros2/rmw_zenoh #318, #408: errors about unknown entities when dozens start at once.
 
     https://github.com/ros2/rmw_zenoh/issues/318
@@ -272,7 +272,7 @@ def test_messages_for_who_has_no_id_yet_and_of_strangers_do_no_harm() -> None:
 
 
 @pytest.mark.slow
-def test_the_dead_stay_dead() -> None:
+def test_dead_members_are_not_revived() -> None:
     """andydunstall/piko #314: peers resurrected dead nodes for ever.
 
     A chain of newcomers, each told of the dead one by the last, ends with the fail time.
@@ -300,7 +300,7 @@ def test_the_dead_stay_dead() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("forgetful", [False, True])
-def test_all_restart_while_old_records_go_around(forgetful: bool) -> None:
+def test_all_restart_while_old_records_circulate(forgetful: bool) -> None:
     """hashicorp/memberlist #311: incarnations began at 1 again and the living were held dead.
 
     https://github.com/hashicorp/memberlist/issues/311
@@ -368,7 +368,7 @@ def test_the_first_join_is_the_only_one() -> None:
     assert not [each for each in world.posted if isinstance(each.message, Join)]
 
 
-def test_who_loses_an_id_while_it_joins_takes_another_and_goes_on(
+def test_a_joiner_that_loses_its_id_takes_another_and_continues(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """All draw the same ids in turn, and two seeds hear of different ones first."""

@@ -102,7 +102,7 @@ def test_merging_is_associative(rows: list[Row], cut: int) -> None:
     told=st.lists(headers(), max_size=12),
     data=st.data(),
 )
-def test_headers_that_tell_of_life_alone_are_taken_as_all_others(
+def test_liveness_only_headers_merge_like_all_others(
     rows: list[Row], told: list[Row], data: st.DataObject
 ) -> None:
     one, other = (Roster(DiscoverySettings(), "me") for _ in range(2))
@@ -278,7 +278,7 @@ def test_a_server_survives_any_messages(told: list[tuple[str, Message]], step_ms
 @pytest.mark.extended
 @settings(max_examples=60)
 @given(st.lists(of_kind(Join, SPACE), max_size=8))
-def test_what_one_hostile_join_starts_ends(joins: list[Message]) -> None:
+def test_the_broadcast_of_a_hostile_join_terminates(joins: list[Message]) -> None:
     """Each is relayed at most once a target: a forged broadcast does not go around for ever."""
     nodes = {}
     ids = range(SPACE)

@@ -146,7 +146,7 @@ def test_sending_again_repairs_the_loss_of_any_message_of_a_boot() -> None:
     assert len(list(incomplete_boots(*BARE, "arq"))) > 10
 
 
-def test_pulling_fetches_the_change_that_a_heartbeat_tells_of() -> None:
+def test_pulling_fetches_the_change_that_a_heartbeat_announces() -> None:
     """[R12] Every copy of an UPDATE is lost: the next heartbeat shows its version.
 
     It is asked for where the heartbeat came from, and a second later of its owner.
@@ -181,7 +181,7 @@ def test_anti_entropy_repairs_what_no_broadcast_repeats() -> None:
     assert exact_after("ae") is None
 
 
-def test_failure_detection_ends_the_silent() -> None:
+def test_failure_detection_expires_unresponsive_members() -> None:
     """[D6] Within 1.25 times the fail time; without it, never."""
 
     def exact_after(*missing: str) -> int | None:
@@ -195,7 +195,7 @@ def test_failure_detection_ends_the_silent() -> None:
     assert exact_after("detect") is None
 
 
-def test_heartbeats_keep_the_living_listed() -> None:
+def test_heartbeats_keep_live_members_listed() -> None:
     world = settled(6, off("heartbeats"))
     world.run(world.world.now_ns + 10 * S)
     assert world.faults_of_views() != []
@@ -219,7 +219,7 @@ def test_a_long_partition_heals_by_probes_or_by_the_servers_list(
 
 
 @pytest.mark.parametrize("missing", [(), ("server_sync",)])
-def test_the_servers_list_finds_a_newcomer_that_was_told_of_nobody(
+def test_the_servers_list_finds_a_newcomer_that_got_no_contacts(
     missing: tuple[str, ...],
 ) -> None:
     """[R16] A server that lost its table and does not wait gives an empty list: the ring splits."""
@@ -255,7 +255,7 @@ def test_versions_keep_an_old_update_from_replacing_a_newer_map() -> None:
     assert last_map("versions") == b"first"
 
 
-def test_a_process_that_restarted_says_that_it_is_another() -> None:
+def test_a_restarted_process_reports_its_new_identity() -> None:
     """[D8] Its address had another id: it relays nothing for it, and is asked no more for it."""
     world = settled(8, ALL)
     old = by_id(world)

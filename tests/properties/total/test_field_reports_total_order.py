@@ -143,7 +143,7 @@ def test_every_pdu_twice_delivers_nothing_twice(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_the_hole_of_a_leaver_blocks_nobody(name: str) -> None:
+def test_a_gap_from_a_departed_member_blocks_no_other(name: str) -> None:
     """JGroups pull request 74: messages of a leaver blocked the delivery queue."""
     _, log = judged(
         name,
@@ -160,7 +160,7 @@ def test_the_hole_of_a_leaver_blocks_nobody(name: str) -> None:
 
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("generator", ["mixed-crash", "deaf-crash"])
-def test_a_view_stands_at_the_same_place_at_all(name: str, generator: str) -> None:
+def test_a_view_has_the_same_position_at_every_member(name: str, generator: str) -> None:
     """JGroups JGRP-1495: a message and a view came in different orders."""
     for seed in range(6):
         what = GENERATORS[generator](seed)
@@ -203,7 +203,7 @@ def test_only_the_view_service_changes_the_view(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_delivery_that_sends_stops_nobody(name: str) -> None:
+def test_sending_during_a_delivery_does_not_deadlock(name: str) -> None:
     """JGroups JGRP-1498: the sequencer locked up."""
     entry = ALGORITHMS[name]
     delivered: list[tuple[ProcessId, int, int]] = []
@@ -305,7 +305,7 @@ def test_a_departed_destination_does_not_stop_the_others(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_who_takes_over_goes_on_where_the_streams_are(name: str) -> None:
+def test_a_new_sequencer_continues_at_the_positions_of_the_streams(name: str) -> None:
     """CorfuDB 1363: the sequencer's successor began at 0 while the streams were ahead."""
     _, log = judged(
         name,

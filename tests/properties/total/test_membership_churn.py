@@ -63,7 +63,7 @@ def churned(seed: int, scenario: Scenario = CHURN) -> Run:
 @pytest.mark.extended
 @pytest.mark.ci_cases("0", "50")
 @pytest.mark.parametrize("first", range(0, CI_RUNS, STEP))
-def test_order_is_kept_and_no_life_is_handed_what_was_anothers(first: int) -> None:
+def test_order_holds_and_no_incarnation_gets_the_messages_of_another(first: int) -> None:
     probes: Counter[str] = Counter()
     delivered = stale = 0
     for seed in range(first, first + STEP):
@@ -86,7 +86,7 @@ def test_nightly_churn() -> None:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("bound", [{"floor_cap": 1}, {"tag_bytes_max": 16}])
-def test_bounds_change_nothing_of_it(bound: dict[str, int]) -> None:
+def test_bounded_tags_keep_order_under_churn(bound: dict[str, int]) -> None:
     bounded = replace(CHURN, settings=replace(CHURN.settings, **bound))
     for seed in range(60):
         churned(seed, bounded)
@@ -109,7 +109,7 @@ def _without_quarantine(seed: int) -> Scenario:
     return replace(scenario, faults=replace(scenario.faults, quarantine=False))
 
 
-def test_datagrams_that_name_no_life_are_handed_to_the_wrong_one() -> None:
+def test_datagrams_without_an_incarnation_reach_the_wrong_one() -> None:
     for seed in range(40):
         scenario = drawn(CHURN, seed)
         network = replace(scenario.network, incarnations=False)

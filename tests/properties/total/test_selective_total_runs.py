@@ -41,7 +41,7 @@ REST_NS = ms(2_000)
 
 @pytest.mark.paper("S003:sec.2")
 @pytest.mark.parametrize("name", GENERATORS)
-def test_no_promise_is_broken(name: str) -> None:
+def test_guarantees_hold(name: str) -> None:
     recoveries = repeated = 0
     for seed in range(40):
         outcome = run(GENERATORS[name](seed), seed)
@@ -55,7 +55,7 @@ def test_no_promise_is_broken(name: str) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("name", GENERATORS)
-def test_no_promise_is_broken_in_many_runs(name: str) -> None:
+def test_guarantees_hold_in_many_runs(name: str) -> None:
     for seed in range(10_000, 12_000):
         assert run(GENERATORS[name](seed), seed).violations == (), f"{name}, seed {seed}"
 
@@ -69,13 +69,13 @@ def test_nulls_do_not_keep_one_another_alive(seed: int) -> None:
 
 @pytest.mark.parametrize("name", HEAVY)
 @pytest.mark.parametrize("algorithm", ["tachikawa-st", "st-csn"])
-def test_lasting_heavy_loss_lets_the_group_come_to_rest(algorithm: str, name: str) -> None:
+def test_lasting_heavy_loss_lets_the_group_become_quiescent(algorithm: str, name: str) -> None:
     for seed in range(12):
         outcome = run(HEAVY[name](seed), seed, ALGORITHMS[algorithm].create)
         assert outcome.violations == (), f"{name}, seed {seed}"
 
 
-def test_what_is_overheard_of_a_gap_is_not_had() -> None:
+def test_a_retransmission_before_its_gap_is_seen_does_not_count_as_received() -> None:
     """A crash met RTX that had come before any gap was seen: they counted, and had no place."""
     entry = ALGORITHMS["source-sp"]
     outcome = run(HEAVY["heavy-crash"](30_014), 30_014, entry.create, promises=entry.promises)
@@ -85,7 +85,7 @@ def test_what_is_overheard_of_a_gap_is_not_had() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("name", HEAVY)
-def test_lasting_heavy_loss_lets_the_group_come_to_rest_in_many_runs(name: str) -> None:
+def test_lasting_heavy_loss_lets_the_group_become_quiescent_in_many_runs(name: str) -> None:
     for seed in range(10_000, 10_500):
         assert run(HEAVY[name](seed), seed).violations == (), f"{name}, seed {seed}"
 
@@ -93,7 +93,7 @@ def test_lasting_heavy_loss_lets_the_group_come_to_rest_in_many_runs(name: str) 
 @pytest.mark.extended
 @pytest.mark.paper("S003:sec.3.1")
 @pytest.mark.parametrize("name", LARGE)
-def test_large_groups_keep_their_promises_with_headers_left_out(name: str) -> None:
+def test_large_groups_keep_their_guarantees_with_headers_left_out(name: str) -> None:
     WiredST.headers_lost = WiredST.followed = 0
     for seed in range(4):
         WiredST.wire.clear()
@@ -105,7 +105,7 @@ def test_large_groups_keep_their_promises_with_headers_left_out(name: str) -> No
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("name", LARGE)
-def test_large_groups_keep_their_promises_in_many_runs(name: str) -> None:
+def test_large_groups_keep_their_guarantees_in_many_runs(name: str) -> None:
     for seed in range(10_000, 10_300):
         WiredST.wire.clear()
         assert run(LARGE[name](seed), seed, WiredST).violations == (), f"{name}, seed {seed}"
@@ -165,7 +165,7 @@ AUDITED: dict[str, set[str]] = {
 
 @pytest.mark.extended
 @pytest.mark.parametrize("algorithm", AUDITED)
-def test_the_audit_of_its_trace_says_the_same(algorithm: str) -> None:
+def test_the_audit_of_its_trace_agrees(algorithm: str) -> None:
     entry = ALGORITHMS[algorithm]
     sink = MemorySink()
     for name in ("mixed", "deaf-crash", "lossy-start-crash"):
@@ -208,7 +208,7 @@ def test_a_view_of_ids_in_use_is_refused() -> None:
         core.submit(again, Instant(0))
 
 
-def test_a_member_that_claims_more_than_its_window_makes_no_places() -> None:
+def test_a_member_that_claims_more_than_its_window_is_refused() -> None:
     core = TachikawaST(ProcessId(0), TotalSettings(members=2, window=4))
     known = Known(has=(Has(0), Has(0)), pseq=(1 << 40, 0), tseq=1 << 40, ack=(0, 0))
     with pytest.raises(RemoteProtocolError, match="window size 4"):
@@ -230,7 +230,7 @@ def test_a_record_that_claims_more_than_a_window_is_not_adopted() -> None:
 @pytest.mark.parametrize(
     ("make", "first"), [(TachikawaST, ["q"]), (mutants.Hasty, ["q", "p"])], ids=["ST", "hasty"]
 )
-def test_who_completes_an_epoch_alone_hands_out_nothing_that_it_has_sorted(
+def test_a_member_that_completes_an_epoch_alone_delivers_nothing_that_it_sorted(
     make: type[TachikawaST], first: list[str]
 ) -> None:
     """E1 misses its own p, alone completes the recovery, sends p again, and crashes."""
@@ -252,7 +252,7 @@ def test_who_completes_an_epoch_alone_hands_out_nothing_that_it_has_sorted(
 @pytest.mark.paper("S003:dec.1")
 @pytest.mark.parametrize("delivery", Delivery)
 @pytest.mark.parametrize("views", [(2,), (2, 3)], ids=["once", "twice"])
-def test_what_all_have_is_handed_over_though_its_source_departs(
+def test_a_message_that_all_have_is_delivered_though_its_source_departs(
     delivery: Delivery, views: tuple[int, ...]
 ) -> None:
     """E1 waits for x of view 0 when E3 crashes, whose m of view 1 E4 has been handed."""
@@ -275,7 +275,7 @@ def test_what_all_have_is_handed_over_though_its_source_departs(
     assert script.delivered == [["x", "m"], [], [], ["m"]]
 
 
-def test_who_waits_outside_for_room_asks_for_it() -> None:
+def test_a_blocked_sender_requests_window_space() -> None:
     core = TachikawaST(ProcessId(0), TotalSettings(members=2))
     core.receive(ProcessId(1), Data((0, 0), 0, Destinations(0), (0, 0), (0, 0), 0), Instant(0))
     assert not core.may_send()

@@ -29,14 +29,14 @@ def deaf_at_first(messages: tuple[tuple[int, ProcessId, Destinations], ...]) -> 
 
 
 @pytest.mark.paper("S003:sec.4.1")
-def test_a_number_that_nobody_has_heard_is_nobodys_and_its_message_is_put_again() -> None:
+def test_a_number_that_no_member_received_is_skipped_and_its_message_resent() -> None:
     outcome = deaf_at_first(((0, ProcessId(0), ALL),))
     assert outcome.violations == ()
     assert (outcome.delivered, outcome.again, outcome.recoveries) == (3, 1, 0)
 
 
 @pytest.mark.paper("S003:sec.4.1")
-def test_what_nobody_has_heard_stands_before_the_next_message_of_its_source() -> None:
+def test_a_message_that_no_member_received_precedes_the_next_of_its_source() -> None:
     outcome = deaf_at_first(
         (
             (0, ProcessId(0), ALL),
@@ -53,7 +53,7 @@ def test_what_nobody_has_heard_stands_before_the_next_message_of_its_source() ->
 @pytest.mark.extended
 @pytest.mark.paper("S003:sec.4.1")
 @pytest.mark.parametrize("seed", [3, 4, 5, 6])
-def test_new_gaps_do_not_put_off_what_is_asked_for_again(seed: int) -> None:
+def test_new_gaps_do_not_postpone_retransmission_requests(seed: int) -> None:
     """Each new gap set the timer anew: an answer that failed kept all waiting for 800 slots."""
     load = Load(messages=300, gap_slots=4, loss=0.03, seed=seed)
     told, silent = (measure(algorithm(name), load) for name in ("st-csn", "tachikawa-st"))
@@ -63,7 +63,7 @@ def test_new_gaps_do_not_put_off_what_is_asked_for_again(seed: int) -> None:
 @pytest.mark.extended
 @pytest.mark.paper("S003:sec.4.1")
 @pytest.mark.parametrize("seed", [2, 7, 9])
-def test_what_is_asked_and_answered_does_not_go_stale_where_the_channel_is_full(seed: int) -> None:
+def test_requests_and_repairs_do_not_go_stale_on_a_full_channel(seed: int) -> None:
     """Asks and answers waited for the channel, came late, and were sent again: 317 slots."""
     load = Load(messages=300, gap_slots=4, loss=0.1, seed=seed)
     told, silent = (measure(algorithm(name), load) for name in ("st-csn", "tachikawa-st"))
@@ -72,7 +72,7 @@ def test_what_is_asked_and_answered_does_not_go_stale_where_the_channel_is_full(
 
 @pytest.mark.paper("S003:sec.4.1")
 @pytest.mark.parametrize("make", [StCsn, CountsPutAgain])
-def test_what_is_put_again_tells_nothing_of_what_was_before_it(make: type[StCsn]) -> None:
+def test_a_resent_message_is_no_evidence_about_earlier_ones(make: type[StCsn]) -> None:
     """E0 puts `a` again, behind `b`, with the numbers of before `b`; E1 misses `b`, told or not.
 
     Then E2's `c` and E1's own `d` come.  Taken as word of E0, `a` says that no gap holds anything
@@ -105,7 +105,7 @@ def test_what_is_put_again_tells_nothing_of_what_was_before_it(make: type[StCsn]
 
 @pytest.mark.paper("S003:sec.4.1")
 @pytest.mark.parametrize("limit", [1, 16])
-def test_who_falls_behind_by_more_than_is_kept_holds_the_others_until_it_is_told(
+def test_a_member_that_lags_beyond_the_history_blocks_others_until_it_catches_up(
     limit: int,
 ) -> None:
     """The others forgot what it had missed, and told it no more until the view changed."""
@@ -126,7 +126,7 @@ def test_who_falls_behind_by_more_than_is_kept_holds_the_others_until_it_is_told
 
 
 @pytest.mark.paper("S003:sec.4.1")
-def test_numbers_spare_the_stop_and_what_it_takes() -> None:
+def test_channel_numbers_avoid_recoveries_and_their_cost() -> None:
     load = Load(messages=200, gap_slots=4, loss=0.01)
     told, silent = (measure(algorithm(name), load) for name in ("st-csn", "tachikawa-st"))
     assert told.recoveries == 0 < silent.recoveries

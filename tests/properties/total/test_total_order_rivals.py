@@ -11,7 +11,7 @@ from orderwire.research.sim.total.run import GENERATORS, run
 @pytest.mark.ci_cases
 @pytest.mark.parametrize("generator", GENERATORS)
 @pytest.mark.parametrize("name", ALGORITHMS)
-def test_what_it_promises_holds(name: str, generator: str) -> None:
+def test_declared_guarantees_hold(name: str, generator: str) -> None:
     entry = ALGORITHMS[name]
     for seed in range(12):
         plan = GENERATORS[generator](seed)
@@ -23,7 +23,7 @@ def test_what_it_promises_holds(name: str, generator: str) -> None:
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("generator", GENERATORS)
 @pytest.mark.parametrize("name", ALGORITHMS)
-def test_what_it_promises_holds_in_many_runs(name: str, generator: str) -> None:
+def test_declared_guarantees_hold_in_many_runs(name: str, generator: str) -> None:
     entry = ALGORITHMS[name]
     for seed in range(20_000, 20_500):
         plan = GENERATORS[generator](seed)
@@ -41,7 +41,7 @@ NOT_PROMISED = {
 
 @pytest.mark.default_cases
 @pytest.mark.parametrize("name", NOT_PROMISED)
-def test_what_it_does_not_promise_does_not_hold(name: str) -> None:
+def test_undeclared_guarantees_do_not_hold(name: str) -> None:
     promise, everything = NOT_PROMISED[name]
     for seed in range(40):
         outcome = run(GENERATORS["mixed"](seed), seed, algorithm(name).create, promises=everything)

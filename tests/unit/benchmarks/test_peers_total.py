@@ -36,7 +36,7 @@ def say(node: subprocess.Popen[str], text: str) -> None:
     node.stdin.flush()
 
 
-def test_a_flood_gives_all_members_everything_in_one_order(tmp_path: Path) -> None:
+def test_a_flood_gives_all_members_everything_in_total_order(tmp_path: Path) -> None:
     nodes = [start(me, tmp_path) for me in range(MEMBERS)]
     try:
         for said, heard in ((None, "ready"), (str(time.monotonic_ns()), "done")):

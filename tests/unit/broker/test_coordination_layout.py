@@ -29,14 +29,14 @@ def test_a_topic_reads_as_it_was_written() -> None:
 
 
 @pytest.mark.parametrize("replicas", [((1, 1), (0,)), ((), (0,)), ((-1,), (0,))])
-def test_a_partition_has_different_brokers_one_at_least(
+def test_a_partition_needs_at_least_one_replica_and_distinct_brokers(
     replicas: tuple[tuple[int, ...], ...],
 ) -> None:
     with pytest.raises(Malformed):
         decode_topic("t", encode_topic(msgspec.structs.replace(TOPIC, replicas=replicas)))
 
 
-def test_the_first_replica_is_the_preferred_original() -> None:
+def test_the_first_replica_is_the_preferred_leader() -> None:
     isr = tuple(BrokerId(each) for each in (0, 2))
     now = Seen(4, 1, OriginalData(BrokerId(0), "x", 4), 9, isr, 7)
     assert now.view((2, 0)) == PartitionView(4, BrokerId(0), isr, 7, isr, BrokerId(2))
@@ -44,7 +44,7 @@ def test_the_first_replica_is_the_preferred_original() -> None:
     assert b'{"epoch":-1,"isr":[0,2]}' in data, "in-sync sets ascend"
 
 
-def test_another_in_place_of_who_was_in_sync_stays_marked_until_the_loss_is_told() -> None:
+def test_an_unclean_isr_stays_marked_until_the_loss_is_reported() -> None:
     paths = PartitionPaths("t", 0)
     one, two, three = (BrokerId(each) for each in range(3))
     now = Seen(4, 5, None, 0, (one, two), 7)

@@ -69,7 +69,7 @@ def values(answer: Any) -> list[bytes | None]:
     return [record.value for record in read_records(bytes(answer.records))]
 
 
-def test_what_is_written_is_read() -> None:
+def test_produced_records_are_fetched() -> None:
     node = Node(FAST)
     node.create("t")
     assert node.produce("t", batch(b"a", b"b")).base_offset == 0
@@ -181,7 +181,7 @@ def test_failed_sync_is_raised_to_the_runtime() -> None:
         commit.run()
 
 
-def test_idempotent_retries_of_five_requests_are_told_the_first_offsets() -> None:
+def test_idempotent_retries_of_five_requests_get_the_first_offsets() -> None:
     """The answers to five requests in flight are lost; all are sent again."""
     node = Node(FAST)
     node.create("t")
@@ -196,7 +196,7 @@ def test_idempotent_retries_of_five_requests_are_told_the_first_offsets() -> Non
     assert len(values(node.fetch("t"))) == 5
 
 
-def test_producer_that_idled_past_its_expiry_goes_on() -> None:
+def test_producer_that_idled_past_its_expiry_continues() -> None:
     """Its next sequence is accepted, not called out of order."""
     node = Node(FAST)
     node.create("t")
@@ -205,7 +205,7 @@ def test_producer_that_idled_past_its_expiry_goes_on() -> None:
     assert node.produce("t", batch(b"b", producer=(7, 0, 1))).error_code == 0
 
 
-def test_retry_of_what_waits_for_the_disk_is_held_back_too() -> None:
+def test_retry_of_an_unsynced_batch_also_waits_for_the_sync() -> None:
     node = Node(SAFE)
     node.create("t")
     sent = batch(b"a", producer=(7, 0, 0))
@@ -216,7 +216,7 @@ def test_retry_of_what_waits_for_the_disk_is_held_back_too() -> None:
         assert done.durable
 
 
-def test_producer_ids_are_never_handed_out_twice() -> None:
+def test_producer_ids_are_never_allocated_twice() -> None:
     node = Node(FAST)
     seen = {node.broker.producer_ids.take() for _ in range(1_500)}
     again = Node(FAST, node.files, node.logs)
@@ -404,7 +404,7 @@ def test_metadata_names_all_none_or_some(version: int) -> None:
     )
 
 
-def test_metadata_makes_missing_topics_only_when_both_sides_want_it() -> None:
+def test_metadata_creates_missing_topics_only_when_both_sides_want_it() -> None:
     node = Node(BrokerSettings(flush=Flush.NONE))
     wanted = [MetadataRequestTopic(name="new")]
     no = node.ask(ApiKey.METADATA, 12, MetadataRequest(wanted, allow_auto_topic_creation=False))
@@ -464,7 +464,7 @@ def test_errors_that_are_retried_at_once_are_held_back() -> None:
         ),
     ],
 )
-def test_topics_that_may_and_may_not_be_made(topic: CreatableTopic, error: ErrorCode) -> None:
+def test_topics_that_may_and_may_not_be_created(topic: CreatableTopic, error: ErrorCode) -> None:
     node = Node(FAST)
     node.create("there")
     node.create("with.dots")
@@ -557,7 +557,7 @@ def test_partly_failed_produce_is_late_and_durable() -> None:
     assert done.delay_ns == RETRY_DELAY_NS
 
 
-def test_damage_found_while_reading_is_told_not_served() -> None:
+def test_corruption_found_while_reading_is_reported_and_not_served() -> None:
     node = Node(FAST)
     topic_id = node.create("t")
     node.produce("t", batch(b"a"))
@@ -569,7 +569,7 @@ def test_damage_found_while_reading_is_told_not_served() -> None:
     assert node.fetch("t").error_code == ErrorCode.KAFKA_STORAGE_ERROR
 
 
-def test_topic_that_cannot_be_written_down_is_not_made() -> None:
+def test_topic_that_cannot_be_persisted_is_not_created() -> None:
     disk = FaultyDisk()
     node = Node(FAST, FaultyStorage(disk))
     disk.sync_fails = True

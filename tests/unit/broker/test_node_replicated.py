@@ -171,7 +171,7 @@ class Later:
         self.jobs.clear()
 
 
-def test_a_replica_is_opened_aside_once_there_is_a_view_and_hears_then_what_came() -> None:
+def test_a_replica_opens_in_a_worker_after_its_first_view_and_gets_queued_messages() -> None:
     aside = Later()
     world = World(aside=aside, is_read=False)
     replicas = world.broker.replicas
@@ -199,7 +199,7 @@ def test_a_replica_is_opened_aside_once_there_is_a_view_and_hears_then_what_came
     assert world.replica.heard[0] == ("view", 3)
 
 
-def test_files_that_are_being_opened_stay_until_they_are() -> None:
+def test_files_are_not_removed_while_they_are_being_opened() -> None:
     aside = Later()
     world = World(aside=aside, partitions=2)
     world.broker.topic_gone(ID, world.now)
@@ -211,7 +211,7 @@ def test_files_that_are_being_opened_stay_until_they_are() -> None:
 
 
 @pytest.mark.paper("S004:4.6")
-def test_an_original_in_doubt_takes_nothing_and_gives_nothing_up() -> None:
+def test_a_leader_with_a_session_in_doubt_refuses_writes_but_does_not_resign() -> None:
     world = World()
     assert world.broker.replicas is not None
     world.broker.replicas.session_in_doubt(True)
@@ -232,7 +232,7 @@ def sequenced(topic: str, sequence: int) -> ProduceRequest:
 
 
 @pytest.mark.parametrize("version", [9, 13])
-def test_a_batch_that_found_no_replica_comes_before_those_behind_it(version: int) -> None:
+def test_a_batch_that_found_no_replica_is_not_overtaken_by_later_ones(version: int) -> None:
     """What a producer has in flight may find the replica open in the middle."""
     aside = Later()
     world = World(aside=aside)
@@ -252,7 +252,7 @@ def test_a_batch_that_found_no_replica_comes_before_those_behind_it(version: int
 
 
 @pytest.mark.parametrize("version", [9, 13])
-def test_a_batch_that_found_no_topic_comes_before_those_behind_it(version: int) -> None:
+def test_a_batch_that_found_no_topic_is_not_overtaken_by_later_ones(version: int) -> None:
     world = World(topic="other")
     other = world.broker.topics.get("other")
     assert other is not None
@@ -269,7 +269,7 @@ def test_a_batch_that_found_no_topic_comes_before_those_behind_it(version: int) 
         assert world.send(ApiKey.PRODUCE, version, sequenced("t", sequence))[1] is Outcome.PENDING
 
 
-def test_a_member_in_doubt_takes_what_members_take() -> None:
+def test_a_follower_with_a_session_in_doubt_still_accepts_lane_writes() -> None:
     world = World("active-active-lanes", original=1)
     assert world.broker.replicas is not None
     world.replica.takes_produce = True
@@ -288,7 +288,7 @@ def test_a_produce_is_answered_when_its_replica_answers() -> None:
 
 
 @pytest.mark.parametrize("version", [7, 9, 13])
-def test_requests_in_a_row_are_one_to_their_replica_and_each_is_answered(version: int) -> None:
+def test_consecutive_requests_are_one_append_and_each_gets_a_response(version: int) -> None:
     world = World()
     data = frames(3, version)
     run = run_of(world, data)
@@ -300,7 +300,7 @@ def test_requests_in_a_row_are_one_to_their_replica_and_each_is_answered(version
     assert not world.replica.forgotten
 
 
-def test_requests_in_a_row_may_be_answered_at_once() -> None:
+def test_consecutive_requests_may_be_answered_at_once() -> None:
     world = World()
     world.replica.at_once = Appended(0, 2)
     run = run_of(world, frames(2))
@@ -309,7 +309,7 @@ def test_requests_in_a_row_may_be_answered_at_once() -> None:
     assert run_of(world, frames(1)) is None, "one alone goes the usual way"
 
 
-def test_requests_in_a_row_are_refused_together_but_for_their_content() -> None:
+def test_consecutive_requests_fail_together_unless_their_content_is_invalid() -> None:
     world = World()
     world.replica.at_once = Refused(ErrorCode.NOT_ENOUGH_REPLICAS, "two are gone")
     run = run_of(world, frames(2))
@@ -324,7 +324,7 @@ def test_requests_in_a_row_are_refused_together_but_for_their_content() -> None:
     assert run_of(world, frames(2)) is None, "each is told by itself"
 
 
-def test_requests_in_a_row_are_answered_in_time_and_forgotten() -> None:
+def test_consecutive_requests_time_out_and_are_forgotten() -> None:
     world = World()
     run_of(world, frames(2))
     world.wait(ms(999))
@@ -388,7 +388,7 @@ def test_a_request_is_answered_within_the_time_its_client_allows(places: int) ->
     world.tell(Answer(world.replica.asked[0][0], Appended(0, 0)))
 
 
-def test_a_connection_that_ends_forgets_what_it_asked_for() -> None:
+def test_closing_a_connection_cancels_its_requests() -> None:
     world = World()
     token, _ = world.send(ApiKey.PRODUCE, 9, produce())
     world.broker.parked.forget(token)
@@ -405,7 +405,7 @@ def test_refusals_that_clients_retry_at_once_are_delayed() -> None:
     assert done.delay_ns > 0
 
 
-def test_a_fetch_waits_at_the_high_watermark_and_wishes_for_a_round() -> None:
+def test_a_fetch_waits_at_the_high_watermark_and_requests_a_round() -> None:
     world = World("active-standby")
     world.replica.fill(3)
     world.tell(Advance(2))
@@ -417,7 +417,7 @@ def test_a_fetch_waits_at_the_high_watermark_and_wishes_for_a_round() -> None:
     assert fetched(world.late[token]).records
 
 
-def test_a_follower_parks_what_it_has_not_yet_and_never_calls_it_out_of_range() -> None:
+def test_a_follower_parks_a_fetch_beyond_its_end_instead_of_out_of_range() -> None:
     """[S004:10.9, 10.10]"""
     world = World("active-standby", original=1)
     world.replica.fill(2)
@@ -439,7 +439,7 @@ def test_a_follower_parks_what_it_has_not_yet_and_never_calls_it_out_of_range() 
 
 @pytest.mark.parametrize("wait_ms", [0, 500])
 @pytest.mark.parametrize("mode", ["active-standby", "active-active", "active-active-lanes"])
-def test_a_follower_asks_the_original_whether_an_offset_is_behind_the_end(
+def test_a_follower_checks_with_the_leader_whether_an_offset_is_beyond_the_end(
     mode: str, wait_ms: int
 ) -> None:
     """[S004:4.7], [S004:10.16]: else a client waits for what never comes."""
@@ -459,7 +459,7 @@ def test_a_follower_asks_the_original_whether_an_offset_is_behind_the_end(
     assert fetched(world.late[token]).error_code == ErrorCode.OFFSET_NOT_AVAILABLE
 
 
-def test_only_an_original_that_is_sure_tells_where_the_log_ends() -> None:
+def test_only_a_confirmed_leader_reports_the_log_end_offset() -> None:
     world = World()
     world.replica.fill(3)
     told: list[int | Refused] = []
@@ -483,7 +483,7 @@ def test_only_an_original_that_is_sure_tells_where_the_log_ends() -> None:
     assert asked() is ErrorCode.NOT_LEADER_OR_FOLLOWER
 
 
-def test_the_original_knows_where_the_log_ends() -> None:
+def test_the_leader_knows_where_the_log_ends() -> None:
     world = World("active-standby")
     world.replica.fill(2)
     world.tell(Advance(1))
@@ -492,7 +492,7 @@ def test_the_original_knows_where_the_log_ends() -> None:
     assert fetched(far).error_code == ErrorCode.OFFSET_OUT_OF_RANGE
 
 
-def test_only_the_original_sends_consumers_elsewhere_and_only_once() -> None:
+def test_only_the_leader_redirects_consumers_and_only_once() -> None:
     """[S004:10.11]"""
     world = World()
     world.replica.fill(1)
@@ -515,7 +515,7 @@ def test_only_the_original_sends_consumers_elsewhere_and_only_once() -> None:
     assert fetched(world.send(ApiKey.FETCH, 12, fetch(0))[1]).preferred_read_replica == -1
 
 
-def test_only_brokers_that_live_are_named() -> None:
+def test_only_live_brokers_are_advertised() -> None:
     world = World()
     world.cluster.alive = [BrokerId(0), BrokerId(2)]
     world.replica.fill(1)
@@ -554,7 +554,7 @@ def test_epochs_of_clients_are_compared() -> None:
     )
 
 
-def test_only_who_knows_what_is_committed_tells_the_end() -> None:
+def test_only_a_replica_with_a_current_high_watermark_reports_the_end_offset() -> None:
     world = World("active-standby", original=1)
     ask = ListOffsetsRequest(-1, 0, [ListOffsetsTopic("t", [ListOffsetsPartition(0, -1, -1)])])
 
@@ -574,7 +574,7 @@ def test_only_who_knows_what_is_committed_tells_the_end() -> None:
 
 
 @pytest.mark.parametrize("mode", ["active-standby", "active-active"])
-def test_an_epoch_ends_where_the_log_does_though_s_is_not_there_yet(mode: str) -> None:
+def test_an_epoch_ends_at_the_log_end_even_above_the_high_watermark(mode: str) -> None:
     """A consumer may have read further than an original knows to be committed."""
     world = World(mode)
     world.replica.fill(4)
@@ -598,7 +598,7 @@ def test_an_epoch_ends_where_the_log_does_though_s_is_not_there_yet(mode: str) -
 
 
 @pytest.mark.parametrize("mode", ["active-standby", "active-active", "active-active-lanes"])
-def test_nobody_is_sent_to_a_broker_that_was_killed_whose_session_lives(mode: str) -> None:
+def test_no_client_is_sent_to_a_killed_broker_whose_session_is_still_open(mode: str) -> None:
     world = World(mode, original=1)
 
     def told(*ended: int) -> tuple[int, int]:
@@ -618,7 +618,7 @@ def test_nobody_is_sent_to_a_broker_that_was_killed_whose_session_lives(mode: st
     assert told(0, 1, 2) == nobody
 
 
-def test_a_missing_topic_is_made_once() -> None:
+def test_a_missing_topic_is_created_once() -> None:
     world = World()
     ask = MetadataRequest([MetadataRequestTopic(name="u")], True)
     for _ in range(3):
@@ -682,7 +682,7 @@ class Groups(World):
         return int(group.topics[0].partitions[0].committed_offset) if group.topics else -1
 
 
-def test_groups_are_taken_up_again_after_too_few_replicas_were_in_sync() -> None:
+def test_groups_are_reloaded_after_too_few_replicas_were_in_sync() -> None:
     world = Groups()
     token = world.commit(10)
     world.keep()
@@ -703,7 +703,7 @@ def test_groups_are_taken_up_again_after_too_few_replicas_were_in_sync() -> None
     assert world.committed(world.ask()[1]) == 30
 
 
-def test_a_sync_is_answered_though_its_group_cannot_be_kept() -> None:
+def test_sync_group_gets_a_response_if_the_group_cannot_be_persisted() -> None:
     world = Groups()
     ask = JoinGroupRequest(
         group_id="g",
@@ -729,7 +729,7 @@ def test_a_sync_is_answered_though_its_group_cannot_be_kept() -> None:
     assert not world.late
 
 
-def test_an_offset_is_told_when_no_other_coordinator_can_lack_it() -> None:
+def test_an_offset_is_returned_only_once_it_is_replicated() -> None:
     world = Groups()
     world.commit(10)
     token, done = world.ask()
@@ -739,7 +739,7 @@ def test_an_offset_is_told_when_no_other_coordinator_can_lack_it() -> None:
     assert world.committed(world.late[token]) == 10
 
 
-def test_who_may_have_been_overtaken_coordinates_nothing() -> None:
+def test_a_possibly_deposed_coordinator_refuses_requests() -> None:
     world = Groups()
     world.commit(10)
     world.keep()
@@ -749,7 +749,7 @@ def test_who_may_have_been_overtaken_coordinates_nothing() -> None:
     assert world.committed(world.ask()[1]) == 10
 
 
-def test_clients_do_not_touch_what_keeps_the_groups() -> None:
+def test_clients_cannot_modify_the_offsets_topic() -> None:
     world = Groups()
     grow = CreatePartitionsRequest([CreatePartitionsTopic(GROUPS_TOPIC, 9, None)], 1_000)
     answer = decode(ApiKey.CREATE_PARTITIONS, 2, world.send(ApiKey.CREATE_PARTITIONS, 2, grow)[1])
@@ -818,7 +818,7 @@ def test_changed_topic_settings_reach_running_replicas() -> None:
         ("orderwire.coordination", "zookeeper"),
     ],
 )
-def test_what_replicas_agreed_on_for_ever_is_not_changed(name: str, value: str | None) -> None:
+def test_immutable_replication_settings_cannot_be_altered(name: str, value: str | None) -> None:
     world = World()
     _, done = alter(world, name, value)
     answer = decode(ApiKey.INCREMENTAL_ALTER_CONFIGS, 1, done)
@@ -836,7 +836,7 @@ def forgotten(done: Any) -> tuple[int, int]:
     return place.error_code, place.low_watermark
 
 
-def test_records_are_deleted_durably_at_the_original_and_at_the_others() -> None:
+def test_records_are_deleted_durably_at_the_leader_and_its_followers() -> None:
     world = World()
     world.replica.fill(4)
     world.tell(Advance(3))
@@ -859,7 +859,7 @@ def test_records_are_deleted_durably_at_the_original_and_at_the_others() -> None
     assert forgotten(forget_until(world, -1)[1]) == (0, 3), "nobody else lives"
 
 
-def test_records_are_deleted_when_the_last_member_has_heard_of_it() -> None:
+def test_delete_records_completes_when_the_last_member_confirms_it() -> None:
     world = World()
     world.replica.fill(4)
     world.tell(Advance(3))
@@ -889,7 +889,7 @@ _GONE = Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "out of reach")
 
 
 @pytest.mark.parametrize("mode", ["active-standby", "active-active"])
-def test_only_the_original_deletes_records(mode: str) -> None:
+def test_only_the_leader_deletes_records(mode: str) -> None:
     world = World(mode, original=1)
     world.replica.fill(4)
     world.tell(Advance(3))
@@ -898,7 +898,7 @@ def test_only_the_original_deletes_records(mode: str) -> None:
     assert not world.cluster.asks
 
 
-def test_with_lanes_the_original_is_asked_to_delete_records() -> None:
+def test_with_lanes_delete_records_is_forwarded_to_the_leader() -> None:
     world = World("active-active-lanes", original=1)
     world.replica.takes_produce = True
     world.replica.fill(4)
@@ -920,7 +920,7 @@ def test_with_lanes_the_original_is_asked_to_delete_records() -> None:
     assert forgotten(forget_until(world, 3)[1]) == (ErrorCode.NOT_LEADER_OR_FOLLOWER, -1)
 
 
-def test_what_retention_deletes_is_told_at_once() -> None:
+def test_retention_propagates_the_new_start_offset_at_once() -> None:
     world = World()
     world.replica.log.config = LogConfig(segment_bytes=1, retention_bytes=1)
     world.replica.fill(4)
@@ -931,7 +931,7 @@ def test_what_retention_deletes_is_told_at_once() -> None:
 
 
 @pytest.mark.parametrize("first", [0, 1])
-def test_groups_of_several_shards_are_deleted_when_all_of_them_keep_it(first: int) -> None:
+def test_groups_of_several_shards_are_deleted_when_all_of_them_persist_it(first: int) -> None:
     world = Groups(partitions=2)
     names = ["a", "d"]
     assert [group_partition(name, 2) for name in names] == [1, 0]
@@ -951,7 +951,7 @@ def test_groups_of_several_shards_are_deleted_when_all_of_them_keep_it(first: in
     assert errors == [ErrorCode.GROUP_ID_NOT_FOUND] * 2
 
 
-def test_groups_are_not_called_deleted_when_one_shard_does_not_keep_it() -> None:
+def test_group_deletion_fails_if_one_shard_does_not_persist_it() -> None:
     world = Groups(partitions=2)
     for name, index in (("a", 1), ("d", 0)):
         world.commit(5, name)
@@ -964,7 +964,7 @@ def test_groups_are_not_called_deleted_when_one_shard_does_not_keep_it() -> None
     world.keep(0)
 
 
-def test_offsets_of_several_shards_are_told_when_all_of_them_keep_them() -> None:
+def test_offsets_of_several_shards_are_returned_once_all_are_replicated() -> None:
     world = Groups(partitions=2)
     world.commit(5, "a")
     world.commit(6, "d")
@@ -1097,7 +1097,7 @@ def test_a_successor_whose_log_begins_earlier_knows_the_same(
     assert rounds == expected
 
 
-def test_a_group_that_is_deleted_with_a_snapshot_does_not_come_back(
+def test_a_group_that_is_deleted_with_a_snapshot_does_not_reappear(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(internal_topics, "SNAPSHOT_FROM_BYTES", 1_000)
@@ -1117,7 +1117,7 @@ def test_a_group_that_is_deleted_with_a_snapshot_does_not_come_back(
     assert after.known("gone", "stays") == [-1, 8]
 
 
-def test_topics_that_are_being_made_count() -> None:
+def test_topics_being_created_count_towards_the_partition_limit() -> None:
     world = World()
     limits = TopicSettings()
     each = limits.partitions_max
@@ -1133,7 +1133,7 @@ def test_topics_that_are_being_made_count() -> None:
     assert len(world.cluster.made) == 1
 
 
-def test_nobody_waits_for_a_topic_that_was_deleted() -> None:
+def test_no_request_waits_for_a_topic_that_was_deleted() -> None:
     world = World()
     assert world.broker.replicas is not None
     world.cluster.of = PartitionView(-1, None, ALL, 0, ALL)
@@ -1147,7 +1147,7 @@ def test_nobody_waits_for_a_topic_that_was_deleted() -> None:
     assert not ready
 
 
-def test_a_broker_that_was_just_killed_is_not_called_controller() -> None:
+def test_a_broker_that_was_just_killed_is_not_advertised_as_controller() -> None:
     world = World()
     replicas = world.broker.replicas
     assert replicas is not None
@@ -1183,7 +1183,7 @@ def held(done: Any) -> list[tuple[int, int]]:
 
 @pytest.mark.parametrize("original", [0, 1])
 @pytest.mark.parametrize("everything", [False, True])
-def test_an_election_is_answered_when_the_preferred_replica_is_original(
+def test_an_election_is_answered_when_the_preferred_replica_is_leader(
     original: int, everything: bool
 ) -> None:
     world = World(original=original)
@@ -1250,7 +1250,7 @@ def logs(world: World, broker: int, epoch: int | Refused, end: int | Refused) ->
     world.take()
 
 
-def test_the_latest_log_takes_the_place_of_who_was_in_sync() -> None:
+def test_an_unclean_election_chooses_the_latest_log() -> None:
     world = bereft(0, 2)
     world.replica.fill(5)  # of epoch 3, copied since its disk was lost
     world.cluster.alive = [BrokerId(0), BrokerId(1)]
@@ -1325,7 +1325,7 @@ def test_an_unclean_election_prefers_the_higher_watermark_of_equal_logs() -> Non
     assert holder.cluster.replaced == [Replace(BrokerId(1), 5, 3)]
 
 
-def test_nobody_takes_the_place_of_who_may_have_everything() -> None:
+def test_no_unclean_election_replaces_a_replica_that_may_be_complete() -> None:
     world = World(original=1)
     assert held(elect(world, 0, 5, kind=1)[1]) == [
         (0, ErrorCode.ELECTION_NOT_NEEDED),
@@ -1355,7 +1355,7 @@ def test_nobody_takes_the_place_of_who_may_have_everything() -> None:
 
 
 @pytest.mark.parametrize("epoch", [-1, 3])
-def test_brokers_tell_which_log_they_have_and_whether_they_know_that_it_is_all(epoch: int) -> None:
+def test_brokers_report_their_log_end_and_whether_the_log_is_complete(epoch: int) -> None:
     world = World(original=1)
     assert world.broker.replicas is not None
     questions = world.broker.replicas.questions
@@ -1373,7 +1373,7 @@ def test_brokers_tell_which_log_they_have_and_whether_they_know_that_it_is_all(e
 
 
 @pytest.mark.parametrize("allowed", ["true", "false"])
-def test_a_topic_may_allow_it_without_anybody_asking(allowed: str) -> None:
+def test_a_topic_setting_enables_automatic_unclean_elections(allowed: str) -> None:
     world = bereft(2)
     world.cluster.alive = [BrokerId(0)]
     configs = {"orderwire.mode": "active-active", "unclean.leader.election.enable": allowed}
@@ -1395,7 +1395,7 @@ def test_a_topic_may_allow_it_without_anybody_asking(allowed: str) -> None:
     assert not world.cluster.replaced
 
 
-def test_consumers_read_no_further_than_a_loss_when_it_is_told() -> None:
+def test_a_reported_loss_lowers_the_high_watermark_for_consumers() -> None:
     world = World(original=1)
     partition = world.partition
     partition.high_watermark = 9

@@ -165,7 +165,7 @@ def test_other_partitions_versions_and_clients_end_a_run() -> None:
     assert check(frames).together == [3, 2, 1, 2, 1]
 
 
-def test_idempotent_producers_are_judged_one_by_one() -> None:
+def test_idempotent_producers_are_checked_one_by_one() -> None:
     twin = Twin(runs=True)
 
     def sent(producer: int, epoch: int, sequence: int) -> bytes:
@@ -198,7 +198,7 @@ def test_a_segment_is_closed_between_two_requests_of_a_run() -> None:
     assert len([name for name in together.stored() if name.endswith(".log")]) > 2
 
 
-def test_a_full_disk_is_told_to_every_client_that_it_meets() -> None:
+def test_a_full_disk_is_reported_to_every_affected_client() -> None:
     together, alone = twins()
     frames = [together.frame(7, number, batch(b"x" * 100)) for number in range(10)]
     for twin in (together, alone):

@@ -34,7 +34,7 @@ def test_another_broker_is_another_session() -> None:
     assert producer._session(1) == "p3.0.1.0"
 
 
-def test_a_client_says_what_it_sends_again() -> None:
+def test_a_client_marks_its_retried_messages() -> None:
     producer = producer_with(0, 0)
     producer._told(
         "MSGSET [thrd:127.0.0.1:1/1]: 127.0.0.1:1/1: chaos [0]: MessageSet with 1 message(s) (MsgId"

@@ -72,32 +72,32 @@ COPIED = [("p0-0", 0), ("p0-1", 0), ("p0-0", 1), ("p0-1", 1), ("p0-2", 1)]
 
 
 @pytest.mark.parametrize("acknowledged", [0, 2])
-def test_a_client_that_gives_up_makes_copies_that_no_broker_can_know(
+def test_duplicates_after_a_client_abandons_a_send_are_excused(
     tmp_path: Path, acknowledged: int
 ) -> None:
     sent = [heard("p0-0", acknowledged), heard("p0-1", acknowledged + 1), heard("p0-2", 4)]
     assert broken(tmp_path, COPIED, [*sent, GIVEN_UP]) == {}
 
 
-def test_a_client_that_has_told_no_failure_made_no_copies(tmp_path: Path) -> None:
+def test_duplicates_without_a_client_failure_are_violations(tmp_path: Path) -> None:
     sent = [heard("p0-0", 2), heard("p0-1", 3), heard("p0-2", 4)]
     assert broken(tmp_path, COPIED, sent) == {"I1": 2, "I5": 2}
 
 
-def test_a_copy_under_the_same_epoch_is_the_brokers(tmp_path: Path) -> None:
+def test_a_duplicate_in_the_same_producer_epoch_is_a_violation(tmp_path: Path) -> None:
     batches = [("p0-0", 0), ("p0-1", 0), ("p0-0", 0)]
     sent = [heard("p0-0", 2), heard("p0-1", 1)]
     assert broken(tmp_path, batches, [*sent, GIVEN_UP]) == {"I1": 1, "I5": 1}
 
 
-def test_copies_out_of_their_order_are_the_brokers(tmp_path: Path) -> None:
+def test_duplicates_out_of_order_are_violations(tmp_path: Path) -> None:
     batches = [("p0-0", 0), ("p0-1", 0), ("p0-1", 1), ("p0-0", 1)]
     sent = [heard("p0-0", 0), heard("p0-1", 1)]
     assert broken(tmp_path, batches, [*sent, GIVEN_UP]) == {"I9": 1}
 
 
 @pytest.mark.parametrize(("again", "told"), [(True, {}), (False, {"I1": 1, "I5": 1})])
-def test_what_a_client_says_it_sent_again_may_stand_there_twice(
+def test_a_message_marked_as_retried_may_appear_twice(
     tmp_path: Path, again: bool, told: dict[str, int]
 ) -> None:
     batches = [("p2-0", 0), ("p2-1", 0), ("p2-0", 0)]
@@ -106,7 +106,7 @@ def test_what_a_client_says_it_sent_again_may_stand_there_twice(
     assert broken(tmp_path, batches, sent) == told
 
 
-def test_a_cluster_with_orphans_on_their_way_is_not_level() -> None:
+def test_a_cluster_with_orphans_in_flight_is_not_quiescent() -> None:
     place = {
         "topic": "chaos",
         "partition": 0,
@@ -125,7 +125,7 @@ def test_a_cluster_with_orphans_on_their_way_is_not_level() -> None:
     assert not is_healthy(status | {3: place}), "a removed replica is still open"
 
 
-def test_a_producer_with_one_life_only_needs_no_number_of_it(tmp_path: Path) -> None:
+def test_a_producer_with_one_incarnation_needs_no_incarnation_number(tmp_path: Path) -> None:
     sent = [
         Sent(name, 0, "text", -1, 1.0, answered_s=2.0, offset=at)
         for at, name in enumerate(["p0-0", "p0-1"])
@@ -133,7 +133,7 @@ def test_a_producer_with_one_life_only_needs_no_number_of_it(tmp_path: Path) -> 
     assert broken(tmp_path, [("p0-0", 0), ("p0-1", 0)], sent) == {}
 
 
-def test_what_brokers_wrote_says_what_their_files_say(tmp_path: Path) -> None:
+def test_the_history_that_brokers_wrote_agrees_with_their_files(tmp_path: Path) -> None:
     sent = [
         *(heard(name, at) for at, name in enumerate(["p0-0", "p0-1"])),
         heard("p0-2", 4),
@@ -172,7 +172,7 @@ def test_what_brokers_wrote_says_what_their_files_say(tmp_path: Path) -> None:
     assert any(isinstance(event, Missing) for event in found) or by_invariant(judge(found))
 
 
-def test_what_a_text_says_between_brackets_names_no_message(tmp_path: Path) -> None:
+def test_bracketed_text_in_a_payload_is_not_a_message_name(tmp_path: Path) -> None:
     value = b"In <module>, <expr> is read from <stdin>."
     batch = build_batch([Record(value, key=b"<text-1-0>")], base_offset=0, leader_epoch=0)
     (tmp_path / f"{0:020}.log").write_bytes(batch)

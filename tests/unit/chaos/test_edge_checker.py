@@ -280,7 +280,7 @@ def test_no_broker_is_killed_during_a_measurement():
     assert not draw(1, 1, ["kill-broker"]).fits_beside(draw(1, 2, MEASURING_FAULTS))
 
 
-def test_every_fault_has_its_turn():
+def test_every_fault_is_scheduled():
     plans = [draw(1, number, FAULTS) for number in range(len(FAULTS))]
     assert {fault.kind for plan in plans for fault in plan.faults} == set(FAULTS)
     assert plans[0] == draw(1, 0, FAULTS)

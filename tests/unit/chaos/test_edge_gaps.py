@@ -272,7 +272,7 @@ def test_a_repeated_message_must_lie_in_a_gap():
     assert not broken(repeating, [Gap("p", "p/odom", 5, 6, "duplicate", 1)])
 
 
-def test_what_a_short_queue_drops_must_lie_in_a_gap():
+def test_messages_that_a_short_queue_drops_must_lie_in_a_gap():
     stall = event("fault", 19, fault="stall-bridge"), event("suspended", 23, began=19)
     stalled = site({20, 21}, *stall, name="plant")
     assert broken(stalled, []) == {"missed"}

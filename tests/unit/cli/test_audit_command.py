@@ -56,7 +56,7 @@ def test_broken_order_exits_1_with_evidence(tmp_path: Path) -> None:
     assert sum(row["check"] == "O1" for row in rows) == order["violations"]
 
 
-def test_a_folder_and_a_table_for_people(tmp_path: Path) -> None:
+def test_a_folder_is_audited_and_printed_as_a_table(tmp_path: Path) -> None:
     trace(tmp_path / "a.parquet", delayed=0.05, algorithm="unordered")
     told = CliRunner().invoke(command, [str(tmp_path)])
     assert told.exit_code == 0
@@ -67,7 +67,7 @@ def test_a_folder_and_a_table_for_people(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["no/such/folder", "topic@nowhere", "README.md"])
-def test_what_is_no_source_exits_2_and_says_why(name: str, tmp_path: Path) -> None:
+def test_an_invalid_source_exits_2_and_is_named(name: str, tmp_path: Path) -> None:
     if name == "README.md":
         path = tmp_path / name
         path.write_text("no trace, a text")
@@ -97,7 +97,7 @@ def test_the_local_engine_imports_no_spark(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr.decode()
 
 
-def test_discovery_is_told_over_time_by_hops_and_by_message(tmp_path: Path) -> None:
+def test_discovery_is_reported_over_time_by_hops_and_by_message(tmp_path: Path) -> None:
     path = tmp_path / "domain.parquet"
     write_trace(path, synthetic_domain(DomainSettings(participants=8, run_id="d")))
     told = CliRunner().invoke(command, [str(path)])

@@ -33,7 +33,7 @@ def test_it_waits_where_ids_may_be_held(
     assert must_recover(before, address=address, listen=listen, first=first) is expected
 
 
-def test_a_server_that_is_killed_leaves_word_that_ids_may_be_held(tmp_path: Path) -> None:
+def test_a_killed_server_leaves_a_record_that_ids_may_be_held(tmp_path: Path) -> None:
     path = tmp_path / "state"
     keeper = Keeper(path, lasting=True)
     assert keeper.before is None
@@ -44,7 +44,9 @@ def test_a_server_that_is_killed_leaves_word_that_ids_may_be_held(tmp_path: Path
 
 
 @pytest.mark.parametrize("held", [False, True])
-def test_where_no_server_comes_again_nothing_is_left_behind(tmp_path: Path, held: bool) -> None:
+def test_a_temporary_server_removes_its_state_unless_ids_are_held(
+    tmp_path: Path, held: bool
+) -> None:
     keeper = Keeper(tmp_path / "state", lasting=False)
     keeper.begin(5)
     keeper.end(5, held=held)

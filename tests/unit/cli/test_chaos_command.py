@@ -8,7 +8,9 @@ from click.testing import CliRunner
 from orderwire.cli.main import main
 
 
-def test_a_disk_that_nothing_slows_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_disk_without_strace_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     done = CliRunner().invoke(main, ["chaos", "--fault=slow-disk", f"--data={tmp_path / 'c'}"])
     assert done.exit_code == 1

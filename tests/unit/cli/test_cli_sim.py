@@ -16,7 +16,7 @@ def sim(*arguments: str) -> Result:
     return CliRunner().invoke(command, arguments)
 
 
-def test_run_says_what_was_drawn_and_what_was_found() -> None:
+def test_run_prints_its_random_parameters_and_its_verdicts() -> None:
     result = sim("run", "swarm", "--seed", "17")
     assert result.exit_code == 0
     assert "loss_ratio=" in result.output
@@ -31,7 +31,7 @@ def test_json_is_one_object_alone_on_stdout() -> None:
     assert found["replay"].startswith("replay: orderwire sim replay s000-small --seed 3 ")
 
 
-def test_the_control_group_shows_what_it_does_not_promise() -> None:
+def test_the_control_group_shows_what_it_does_not_guarantee() -> None:
     found = json.loads(sim("run", "lossy", "--algorithm", "unordered", "--json").stdout)
     assert found["control"]["causal-order"] > 0
     assert found["verdict"] == "VALID"
@@ -84,7 +84,7 @@ def test_scenario_files_run_too(tmp_path: Path) -> None:
     assert f"sim replay {path} --seed 2" in found["replay"]
 
 
-def test_a_broken_promise_is_status_1_and_ends_with_its_replay(tmp_path: Path) -> None:
+def test_a_violation_is_status_1_and_ends_with_its_replay(tmp_path: Path) -> None:
     """Clocks apart by 80 % of a lifetime, and an ε that says they agree."""
     path = tmp_path / "very careless.toml"
     path.write_text(
@@ -117,13 +117,13 @@ def test_a_broken_promise_is_status_1_and_ends_with_its_replay(tmp_path: Path) -
         (("replay", "churn", "--seed", "1", "--record", "x"), "without crashes"),
     ],
 )
-def test_wrong_use_is_status_2(arguments: tuple[str, ...], complaint: str) -> None:
+def test_a_usage_error_is_status_2(arguments: tuple[str, ...], complaint: str) -> None:
     result = sim(*arguments)
     assert result.exit_code == 2
     assert complaint in result.output
 
 
-def test_broken_inputs_are_wrong_use(tmp_path: Path) -> None:
+def test_malformed_inputs_are_a_usage_error(tmp_path: Path) -> None:
     path = tmp_path / "broken.jsonl"
     path.write_bytes(b"nothing\n")
     result = sim("replay", "--inputs", str(path))

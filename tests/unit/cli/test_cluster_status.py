@@ -23,7 +23,7 @@ def said(broker: int, high: int, **more: Any) -> dict[str, Any]:
     return {"broker": broker, "partitions": [place]}
 
 
-def test_a_partition_is_shown_as_its_original_says() -> None:
+def test_a_partition_is_shown_as_its_leader_reports_it() -> None:
     head, row = lines([said(0, 90), said(1, 100, sync_end=120, rounds=7, sealed=3), said(2, 40)])
     assert " ".join(row.split()) == "t 0 active-active 4 1 0,1 99 120 0:10 1:0 2:60 7 3 6 0,1,2"
     for word in (
@@ -39,6 +39,6 @@ def test_a_partition_is_shown_as_its_original_says() -> None:
         assert word in head
 
 
-def test_a_partition_without_an_original_is_shown_by_who_knows_most() -> None:
+def test_a_leaderless_partition_is_shown_from_the_most_current_replica() -> None:
     _, row = lines([said(0, 90, original=None, epoch=3), said(2, 40, original=None)])
     assert row.split()[3:6] == ["4", "-", "0,1"]

@@ -13,7 +13,7 @@ PATIENCE = 50
 
 
 @pytest.mark.parametrize("loss_ratio", [0.0, 0.3, 1.0])
-def test_everything_is_said_once(loss_ratio: float) -> None:
+def test_every_utterance_is_sent_once(loss_ratio: float) -> None:
     chance = Random(7)
     rooms = write_script(TEXT, 4)
     members = [Conversation(rooms, me, patience_ns=PATIENCE) for me in range(4)]

@@ -56,7 +56,7 @@ def audit(invariant: str | None = None) -> HistoryReport:
     return audit_table(table_of({("demo", "text", 0): events}))
 
 
-def test_what_the_killed_broker_carried_before_counts() -> None:
+def test_traffic_of_a_broker_before_its_kill_is_counted() -> None:
     text, trace = found().places
     assert (text.original, text.epoch, text.isr) == (2, 3, [0, 1, 2])
     assert (text.taken_bytes, text.sent_bytes) == ([1_300, 700, 5], [123, 0, 11])
@@ -64,7 +64,7 @@ def test_what_the_killed_broker_carried_before_counts() -> None:
 
 
 @pytest.mark.parametrize("invariant", [None, "I2"])
-def test_the_page_says_what_the_json_says(tmp_path: Path, invariant: str | None) -> None:
+def test_the_page_agrees_with_the_json(tmp_path: Path, invariant: str | None) -> None:
     told = replicas_told(found(), audit(invariant))
     path = write_report(
         tmp_path / "page.html",

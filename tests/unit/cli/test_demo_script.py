@@ -25,7 +25,7 @@ def test_rooms_joined_are_the_text(text: bytes, members: int) -> None:
     assert all(len(set(room.members)) == len(room.members) for room in rooms)
 
 
-def test_a_large_text_is_told_in_bounded_pieces() -> None:
+def test_a_large_text_is_split_into_bounded_pieces() -> None:
     parts = utterances_of(b"x" * 3_000_000 + b"\r\n" + b"line\n" * 500_000)
     assert len(parts) <= 1.1 * UTTERANCES_MAX
     assert max(map(len, parts)) <= UTTERANCE_BYTES_MAX
@@ -38,7 +38,7 @@ def test_default_text_has_one_handover_per_message() -> None:
     assert read_text(None) == text
 
 
-def test_every_member_speaks_and_is_heard() -> None:
+def test_every_member_sends_and_has_receivers() -> None:
     rooms = write_script(default_text(), 6)
     speakers = {room.speaker(k) for room in rooms for k in range(len(room.utterances))}
     assert speakers == set(range(6))

@@ -57,6 +57,6 @@ def test_each_backbone_has_its_own() -> None:
         (("--me=a", "--member=a=127.0.0.1:0", "--interest-only"), "require discovery"),
     ],
 )
-def test_what_they_cannot_mean_is_said(options: tuple[str, ...], sentence: str) -> None:
+def test_invalid_options_are_explained(options: tuple[str, ...], sentence: str) -> None:
     _, said = parsed(*options)
     assert sentence in said

@@ -87,7 +87,7 @@ def test_ids_come_in_bit_reversed_order() -> None:
     assert sorted(granted(odd, guid).id for guid in "abcde") == [0, 1, 2, 3, 4]
 
 
-def test_full_is_said_with_the_time_until_a_lease_ends() -> None:
+def test_a_full_response_has_the_time_until_a_lease_ends() -> None:
     core = server(2)
     granted(core, "a")
     granted(core, "b", ms(1_000))
@@ -128,7 +128,7 @@ def test_a_new_process_at_an_address_frees_the_old_ones_id() -> None:
     assert renew(core, first, ms(1), addr="here") == RenewNo(first.id, first.inc)
 
 
-def test_who_lost_an_id_gets_another_incarnation() -> None:
+def test_a_participant_that_lost_an_id_gets_another_incarnation() -> None:
     core = server(4)
     first = granted(core, "a")
     again = granted(core, "a", lost_inc=first.inc)
@@ -138,7 +138,7 @@ def test_who_lost_an_id_gets_another_incarnation() -> None:
     assert ahead.inc > first.inc
 
 
-def test_a_wish_is_granted_when_it_is_free() -> None:
+def test_a_preferred_id_is_granted_when_it_is_free() -> None:
     core = server(4)
     assert granted(core, "a", wish=3).id == 3
     assert granted(core, "b", wish=3).id != 3
@@ -177,7 +177,7 @@ def test_without_the_wait_two_may_hold_an_id_and_the_newer_keeps_it() -> None:
     assert isinstance(renew(core, second, ms(1)), RenewOk)
 
 
-def test_an_older_holder_gives_way_to_a_newer_incarnation() -> None:
+def test_an_older_holder_yields_to_a_newer_incarnation() -> None:
     core, later = server(4, epoch=5), server(4, epoch=9)
     mine = granted(core, "a")
     newer = granted(later, "b")
@@ -199,7 +199,7 @@ def test_a_guid_that_has_another_id_does_not_renew_its_old_one() -> None:
 
 
 @pytest.mark.parametrize("inc", [(EPOCH_MAX + 1) << EPOCH_SHIFT, (1 << 63) - 1])
-def test_an_incarnation_that_leaves_no_room_above_it_is_refused(inc: int) -> None:
+def test_an_incarnation_too_large_for_a_successor_is_refused(inc: int) -> None:
     """Whatever is issued after it must be larger and still fit."""
     core = server()
     with pytest.raises(RemoteProtocolError):
@@ -210,7 +210,7 @@ def test_an_incarnation_that_leaves_no_room_above_it_is_refused(inc: int) -> Non
 
 
 @pytest.mark.parametrize("id_space", [8, 5, 1])
-def test_an_id_is_given_again_when_all_others_have_been(id_space: int) -> None:
+def test_an_id_is_reused_only_after_all_others(id_space: int) -> None:
     """Decision 0018: an ordering must not take a newcomer for one that has just left."""
     core = server(id_space)
     given = []
@@ -222,7 +222,7 @@ def test_an_id_is_given_again_when_all_others_have_been(id_space: int) -> None:
         assert sorted(given[start : start + id_space]) == list(range(id_space))
 
 
-def test_an_id_is_given_again_when_all_others_are_held() -> None:
+def test_an_id_is_reused_when_all_others_are_held() -> None:
     core = server(8)
     replies = [granted(core, guid) for guid in "abcdefgh"]
     for at in range(100):
@@ -232,7 +232,7 @@ def test_an_id_is_given_again_when_all_others_are_held() -> None:
         replies[3] = again
 
 
-def test_wishes_do_not_change_what_is_free() -> None:
+def test_preferred_ids_do_not_change_the_free_ids() -> None:
     core = server(8)
     for at in range(1_000):
         reply = granted(core, "a", at, wish=5)
@@ -240,7 +240,7 @@ def test_wishes_do_not_change_what_is_free() -> None:
     assert sorted(granted(core, guid, ms(1)).id for guid in "abcdefgh") == list(range(8))
 
 
-def test_a_request_that_comes_again_begins_the_lease_anew_where_it_came_from() -> None:
+def test_a_repeated_request_renews_the_lease_at_its_new_address() -> None:
     """[R1] The answer was lost, and the participant is somewhere else meanwhile."""
     core = server(1)
     first = granted(core, "a")
@@ -251,7 +251,7 @@ def test_a_request_that_comes_again_begins_the_lease_anew_where_it_came_from() -
     assert isinstance(renew(core, first, ms(17_000), addr="elsewhere"), RenewOk)
 
 
-def test_whatever_is_shown_is_risen_above() -> None:
+def test_new_incarnations_exceed_every_incarnation_seen() -> None:
     """[R1] By a lost id, a lease or a release; of one's own epoch what was not issued here."""
     later = 9 << EPOCH_SHIFT | 7
     for show in (
@@ -272,7 +272,7 @@ def test_whatever_is_shown_is_risen_above() -> None:
     assert granted(core, "c").inc > beyond
 
 
-def test_a_lease_that_is_renewed_by_a_newer_incarnation_is_that_ones() -> None:
+def test_a_lease_passes_to_the_newer_incarnation_that_renews_it() -> None:
     """[R1] … and no longer that of the older one of the same guid."""
     core = server(8, epoch=5)
     mine = granted(core, "a")
@@ -283,7 +283,7 @@ def test_a_lease_that_is_renewed_by_a_newer_incarnation_is_that_ones() -> None:
     assert renew(core, mine, ms(2)) == RenewNo(mine.id, mine.inc)
 
 
-def test_one_address_is_one_holder_however_it_comes_there() -> None:
+def test_an_address_always_has_only_one_holder() -> None:
     """The newer one: by a request from elsewhere, or by renewing at a server without its table."""
     core = server(8)
     granted(core, "a", addr="here")
@@ -326,7 +326,7 @@ def test_a_list_that_waits_behind_many_others_is_not_sent_again() -> None:
     assert granted(core, "g1999", ms(8_000), addr="a1999").id == 1_999
 
 
-def test_a_small_domain_is_answered_as_often_as_it_asks() -> None:
+def test_a_small_domain_gets_a_response_to_every_request() -> None:
     core = server(1 << 8)
     for second in range(3):
         for at in range(200):
@@ -349,7 +349,7 @@ def test_ids_of_sixty_four_bits_fit_the_message() -> None:
     assert granted(core, "b").id == 1 << 63
 
 
-def test_what_is_not_for_a_server_is_refused() -> None:
+def test_messages_that_are_not_for_a_server_are_refused() -> None:
     core = server()
     row = Row(1, 1, 1, 1, 0, "a")
     for message in (Heartbeat(0, 1, row, 1, 1, 0, UP), Pull(0, 1, ()), RenewNo(0, 1)):
@@ -365,6 +365,6 @@ def test_what_is_not_for_a_server_is_refused() -> None:
 @pytest.mark.parametrize(
     "wrong", [{"id_space": 0}, {"id_space": (1 << 64) + 1}, {"lease_ns": 0}, {"recovery_ns": -1}]
 )
-def test_settings_that_make_no_sense_are_refused(wrong: dict[str, int]) -> None:
+def test_invalid_settings_are_refused(wrong: dict[str, int]) -> None:
     with pytest.raises(ValueError, match="must"):
         BootstrapSettings(**wrong)

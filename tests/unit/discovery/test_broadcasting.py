@@ -64,9 +64,7 @@ def leave(seq: int = 1) -> Leave:
     ("limit", "size", "ways"),
     [(0, 10, {UP}), (-1, 100_000, {UP, DOWN}), (1_024, 10, {UP, DOWN}), (1_024, 5_000, {UP})],
 )
-def test_small_broadcasts_go_both_ways_and_large_ones_around(
-    limit: int, size: int, ways: set[int]
-) -> None:
+def test_only_small_broadcasts_are_bidirectional(limit: int, size: int, ways: set[int]) -> None:
     """[FDP/1 3]"""
     driven = Driven(5, 9, 12, 1, both_ways_bytes_max=limit)
     assert {copy.direction for copy in driven.join(size)} == ways
@@ -127,7 +125,7 @@ def test_a_joiner_waits_for_no_target_beyond_its_first_deadline() -> None:
     assert driven.roster.suspected(5)
 
 
-def test_a_reset_gives_the_range_to_the_next_and_is_waited_for() -> None:
+def test_a_reset_reroutes_the_range_to_the_next_member_which_is_awaited() -> None:
     """[R14]"""
     driven = Driven(5, 9, 12)
     widest = max(driven.join(), key=lambda copy: len(copy.members))
@@ -147,7 +145,7 @@ def test_recent_updates_are_rerouted_and_old_ones_not() -> None:
         assert len(copies(driven.core.fail(widest.to, Instant(late)))) == expected
 
 
-def test_what_is_sent_again_or_rerouted_is_as_old_as_it_has_become() -> None:
+def test_retransmitted_and_rerouted_messages_have_their_current_age() -> None:
     """[D11] A source that has died meanwhile is not made younger by it."""
     driven = Driven(5, 9, 12)
     widest = max(driven.join(), key=lambda copy: len(copy.members))
@@ -162,21 +160,21 @@ def test_what_is_sent_again_or_rerouted_is_as_old_as_it_has_become() -> None:
     assert rerouted.row.age_ms == 1  # rounded up
 
 
-def test_the_end_of_a_range_has_no_next() -> None:
+def test_the_last_member_of_a_range_has_no_fallback() -> None:
     driven = Driven(5, 9)
     for copy in driven.join():
         if copy.to == copy.hi or not copy.members:
             assert copies(driven.core.fail(copy.to, T0)) == []
 
 
-def test_what_came_too_far_is_not_relayed() -> None:
+def test_a_message_at_the_hop_limit_is_not_relayed() -> None:
     driven = Driven(5, 9)
     for hop, relayed in ((HOPS_MAX - 1, 1), (HOPS_MAX, 0)):
         message = Heartbeat(ME, 12, Row(12, 1, 1, 1, 0, "a12"), hop, hop, 5, UP)
         assert len(copies(driven.core.relay(message, T0))) == relayed
 
 
-def test_what_is_remembered_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_history_of_seen_broadcasts_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """[R10] The oldest is forgotten first: a late copy of it is relayed once more."""
     monkeypatch.setattr(broadcasting, "DUPLICATES_MAX", 10)
     monkeypatch.setattr(broadcasting, "RECENT_MAX", 10)
@@ -195,7 +193,7 @@ def relayed(seq: int, size: int) -> Join:
     return Join(ME, 9, OTHER, seq, 1, 8, UP, False, MapRecord(1, bytes(size)), (), ())
 
 
-def test_what_is_relayed_to_the_silent_is_bounded_in_bytes() -> None:
+def test_messages_relayed_to_unresponsive_members_are_bounded_in_bytes() -> None:
     """A copy beyond that is sent once; anti-entropy repairs what was lost of it."""
     driven = Driven(5, 12, pending_bytes_max=1_000_000)
     for seq in range(100):
@@ -211,7 +209,7 @@ def test_what_is_relayed_to_the_silent_is_bounded_in_bytes() -> None:
     assert len(driven.core.pending) == 1
 
 
-def test_goodbyes_that_are_relayed_to_the_silent_are_bounded_in_number(
+def test_goodbyes_relayed_to_unresponsive_members_are_bounded_in_number(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(broadcasting, "PENDING_MAX", 10)

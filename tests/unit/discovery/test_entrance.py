@@ -64,7 +64,7 @@ def leased() -> ServerEntrance:
     return ServerEntrance("g", "me", "server", SETTINGS, wish=5)
 
 
-def test_requests_come_again_and_slower_until_there_is_an_answer() -> None:
+def test_requests_are_retried_with_backoff_until_a_response_arrives() -> None:
     entrance = leased()
     assert sent(entrance.ask(0, T0)) == [("server", RequestId("g", "me", 0, 5))]
     gaps, last = [], 0
@@ -78,7 +78,7 @@ def test_requests_come_again_and_slower_until_there_is_an_answer() -> None:
     assert gaps == [1, 2, 4, 8, REQUEST_BACKOFF_MAX, REQUEST_BACKOFF_MAX]
 
 
-def test_a_server_that_refuses_is_asked_again_soon() -> None:
+def test_a_server_that_refuses_is_retried_soon() -> None:
     """It may be starting, too."""
     entrance = leased()
     entrance.ask(0, T0)
@@ -100,7 +100,7 @@ def test_a_server_that_refuses_is_asked_again_soon() -> None:
     assert entrance.next_deadline() == renewal
 
 
-def test_an_answer_for_this_guid_is_taken_once() -> None:
+def test_a_response_for_this_guid_is_accepted_once() -> None:
     entrance = leased()
     reply = IdReply("g", 5, 9, 16, (OTHER,))
     assert entrance.receive("server", reply, T0, nobody()) == []
@@ -120,7 +120,7 @@ def test_an_id_space_of_sixty_four_bits_is_written_as_zero() -> None:
 
 
 @pytest.mark.parametrize(("retry_ms", "wait_ms"), [(1, 100), (700, 700), (10**9, 9_000)])
-def test_a_full_domain_is_told_and_tried_again_within_bounds(retry_ms: int, wait_ms: int) -> None:
+def test_a_full_domain_is_reported_and_retried_within_bounds(retry_ms: int, wait_ms: int) -> None:
     entrance = leased()
     entrance.ask(0, T0)
     said = entrance.receive("server", Full("g", retry_ms, True), T0, nobody())
@@ -146,7 +146,7 @@ def test_the_lease_is_renewed_each_third_and_released() -> None:
     assert entrance.next_deadline() is None
 
 
-def test_only_the_server_is_believed_and_only_what_makes_sense() -> None:
+def test_only_valid_responses_from_the_server_are_accepted() -> None:
     entrance = leased()
     entrance.ask(0, T0)
     with pytest.raises(RemoteProtocolError, match="not the server"):
@@ -173,7 +173,7 @@ def seeded(address: str = "me", *seeds: str, id_space: int = ID_SPACE_MAX) -> Se
     )
 
 
-def test_ids_are_drawn_from_the_guid_and_the_attempt() -> None:
+def test_ids_are_derived_from_the_guid_and_the_attempt() -> None:
     digest = sha256(b"g/2").digest()
     assert drawn_id("g", 2, ID_SPACE_MAX) == int.from_bytes(digest[:8], "big")
     assert drawn_id("g", 2, 128) == drawn_id("g", 2, ID_SPACE_MAX) % 128
@@ -230,7 +230,7 @@ def test_a_taken_id_makes_it_try_the_next_at_once() -> None:
     assert entrance.receive("s2", Taken(hello.id, hello.inc), T0, nobody()) == []
 
 
-def test_when_no_attempt_finds_an_id_it_says_so_and_waits() -> None:
+def test_finding_no_free_id_is_reported_and_retried_later() -> None:
     entrance = seeded(id_space=2)
     entrance.ask(0, T0)
     refused = None
@@ -250,7 +250,7 @@ def test_a_lost_id_is_replaced_by_the_next_attempt_and_a_larger_incarnation() ->
     assert second.inc > first.inc
 
 
-def test_who_has_an_id_welcomes_newcomers_and_takes_note_of_them() -> None:
+def test_a_seed_with_an_id_welcomes_newcomers_and_records_them() -> None:
     """A seed serialises newcomers as a server does: each is told of those before."""
     entrance, roster = seeded("s1"), member()
     said = entrance.receive("n1", Hello(20, 60, "n1"), T0, roster)
@@ -269,11 +269,11 @@ def test_an_id_that_another_has_is_taken(identity: int) -> None:
     assert sent(said) == [("n1", Taken(identity, 60))]
 
 
-def test_a_seed_without_an_id_says_nothing_yet() -> None:
+def test_a_seed_without_an_id_does_not_respond_yet() -> None:
     assert seeded("s1").receive("n1", Hello(20, 60, "n1"), T0, nobody()) == []
 
 
-def test_seeds_refuse_what_makes_no_sense() -> None:
+def test_seeds_refuse_invalid_input() -> None:
     with pytest.raises(RemoteProtocolError, match="id 9 in an id space of 8"):
         seeded("s1", id_space=8).receive("n", Hello(9, 1, "n"), T0, member(3))
     with pytest.raises(RemoteProtocolError, match="needs a bootstrap server"):

@@ -170,7 +170,7 @@ def test_an_id_is_wanted_at_the_start_and_the_join_names_all_members() -> None:
     assert all(join.map.full == b"mine" and join.row.inc == INC for join in copies.values())
 
 
-def test_what_comes_before_the_id_is_kept_and_answered_after() -> None:
+def test_messages_before_the_id_are_buffered_and_answered_later() -> None:
     driven = Driven()
     assert driven.node.receive("a5", join_of(5), T0) == []
     effects = driven.grant(5)
@@ -178,7 +178,7 @@ def test_what_comes_before_the_id_is_kept_and_answered_after() -> None:
     assert [each.id for each in told(effects) if isinstance(each, Learnt)] == [5]
 
 
-def test_at_most_so_many_early_messages_are_kept() -> None:
+def test_early_messages_are_bounded_in_number() -> None:
     driven = Driven()
     for seq in range(EARLY_MESSAGES_MAX + 100):
         driven.node.receive("a5", join_of(5, seq=seq), T0)
@@ -194,7 +194,7 @@ def test_early_messages_are_bounded_in_bytes_too(monkeypatch: pytest.MonkeyPatch
     assert len(posts(driven.grant(5), JoinAck)) == 10
 
 
-def test_a_hostile_early_message_keeps_nobody_from_joining() -> None:
+def test_a_hostile_early_message_does_not_prevent_joining() -> None:
     """It is dropped; what came before and after it is answered."""
     driven = Driven()
     for message in (join_of(5), join_of(SPACE), join_of(8, direction=0), join_of(9)):
@@ -205,13 +205,13 @@ def test_a_hostile_early_message_keeps_nobody_from_joining() -> None:
     assert driven.node.live().keys() == {5, 9}
 
 
-def test_members_outside_the_id_space_are_nobody() -> None:
+def test_members_outside_the_id_space_are_ignored() -> None:
     driven = Driven()
     driven.grant(5, SPACE, SPACE + 1)
     assert driven.node.roster.ring == [5]
 
 
-def test_contacts_without_a_map_are_asked_when_all_have_answered() -> None:
+def test_missing_maps_are_pulled_once_all_contacts_have_responded() -> None:
     """[R9] … 50 ms later, and again every second while they are thought to be there.
 
     A join that takes less waits as long again: what joined beside it takes as long. [S002:dec.8]
@@ -323,7 +323,7 @@ def test_a_message_for_another_id_is_answered_and_changes_nothing() -> None:
         SyncReply(7, 5, (), ()),
     ],
 )
-def test_answers_to_a_past_life_are_no_exception(answer: Any) -> None:
+def test_responses_to_an_earlier_incarnation_also_get_not_me(answer: Any) -> None:
     """[R5] Whoever sent them learns who listens here; NOT_ME itself is not answered."""
     driven = Driven.joined(5)
     assert driven.node.receive("a5", answer, T0) == [Post("a5", NotMe(7, ME))]
@@ -331,7 +331,7 @@ def test_answers_to_a_past_life_are_no_exception(answer: Any) -> None:
     assert driven.node.live().keys() == {5}
 
 
-def test_not_me_makes_the_id_suspect_only_where_it_was_asked() -> None:
+def test_not_me_makes_an_id_suspect_only_from_its_own_address() -> None:
     """[R14] Whoever listens elsewhere cannot say that of others; nothing is sent again for ever."""
     driven = Driven.joined(5, 9)
     driven.node.receive("a9", NotMe(5, 9), T0)
@@ -376,7 +376,7 @@ def test_an_update_carries_base_version_and_delta() -> None:
     assert (update.base, update.row.ver, update.delta) == (1, 2, b"new")
 
 
-def test_late_changes_are_told_once_at_the_next_heartbeat() -> None:
+def test_deferred_changes_are_sent_once_at_the_next_heartbeat() -> None:
     """[R12, S002:sec.3]"""
     driven = Driven.joined(5)
     assert driven.node.submit(Change(map=b"one", collect=True), T0) == []
@@ -479,7 +479,7 @@ def test_a_map_is_kept_whole_when_its_changes_are_longer_than_it() -> None:
     assert len(encode(maps)) < MESSAGE_BYTES_MAX
 
 
-def test_a_change_that_cannot_be_told_makes_the_map_wanted() -> None:
+def test_a_change_that_cannot_be_sent_makes_peers_pull_the_map() -> None:
     """[R12] Nobody's input fails because of it; the others see the version and ask."""
 
     class Whole(WholeMaps):
@@ -495,7 +495,7 @@ def test_a_change_that_cannot_be_told_makes_the_map_wanted() -> None:
     assert maps.maps[0].map == MapRecord(2, b"new")
 
 
-def test_what_is_too_long_for_a_message_is_refused_at_the_door() -> None:
+def test_a_map_too_long_for_a_message_is_refused_on_entry() -> None:
     """One's own by the caller's fault, another's by the peer's; nothing else fails later."""
     long = bytes(MAP_BYTES_MAX + 1)
     node = FdpNode("me", OutsideEntrance(), DiscoverySettings(), Random(0))
@@ -539,7 +539,7 @@ def test_lists_of_participants_fit_a_message() -> None:
     assert len(encode(reply)) < MESSAGE_BYTES_MAX
 
 
-def test_a_map_without_room_is_asked_for_when_there_is_some() -> None:
+def test_a_map_dropped_for_lack_of_space_is_requested_once_there_is_space() -> None:
     """It is counted and not asked for again and again; who has it is there all the same."""
     driven = Driven.joined(5, 9, know=False, maps_bytes_max=6)
     (learnt,) = told(driven.node.receive("a5", Maps(ME, 5, (carried(5), carried(9))), T0))
@@ -571,7 +571,7 @@ def test_sync_is_answered_with_what_is_newer_and_what_is_lacking() -> None:
     assert [reply.want for _, reply in again] == [()]
 
 
-def test_nothing_is_asked_for_while_the_join_is_not_answered() -> None:
+def test_nothing_is_requested_until_the_join_is_acknowledged() -> None:
     """[R15]"""
     driven = Driven()
     joins = [join for _, join in posts(driven.grant(5), Join)]
@@ -582,7 +582,7 @@ def test_nothing_is_asked_for_while_the_join_is_not_answered() -> None:
     assert [have.id for _, pull in posts(driven.wake_at(ms(1)), Pull) for have in pull.have] == [9]
 
 
-def test_anti_entropy_is_fast_on_news_and_slows_down() -> None:
+def test_anti_entropy_is_fast_after_an_update_and_slows_down() -> None:
     """[R15] A tenth of 0.5–1 s after joining, doubling while nothing new is learnt."""
     driven = Driven.joined(5, 9, heartbeat_min_ns=ms(60_000), heartbeat_max_ns=ms(60_000),
                            fail_ns=ms(60_000))  # fmt: skip
@@ -610,7 +610,7 @@ def test_half_of_the_syncs_go_to_the_ring_successor() -> None:
     assert set(partners[1::2]) == {5, 9, 12}
 
 
-def test_what_is_lacking_there_is_sent() -> None:
+def test_maps_that_a_peer_lacks_are_sent() -> None:
     """[R15] SYNC_REP{want} → MAPS."""
     driven = Driven.joined(5, 9)
     reply = SyncReply(ME, 5, (), (Have(9, 49, 0), Have(ME, INC, 0)))
@@ -648,7 +648,7 @@ def test_a_seed_that_answers_is_tried_one_time_in_five() -> None:
     assert {"s1", "s2", "a5", "a9"} == set(later)
 
 
-def test_seeds_that_do_not_answer_are_given_up() -> None:
+def test_unresponsive_seeds_are_tried_less_often() -> None:
     """Others are tried, too; a seed that comes up later is found all the same."""
     driven = seeded(5, 9)
     found = partners(driven, ms(400_000))
@@ -668,7 +668,7 @@ def test_a_welcome_is_an_answer_of_a_seed() -> None:
     assert set(found) & {"a5", "a9"}
 
 
-def test_who_knows_nobody_tries_the_seeds_for_ever() -> None:
+def test_a_member_without_peers_retries_the_seeds_indefinitely() -> None:
     driven = seeded()
     found = partners(driven, ms(60_000))
     assert len(found) > 50
@@ -739,7 +739,7 @@ def test_an_expired_member_that_the_server_lists_is_met_again() -> None:
 # -- leaving ----------------------------------------------------------------------------------
 
 
-def test_a_leaver_goes_when_its_goodbye_is_acknowledged() -> None:
+def test_a_leaving_member_exits_when_its_goodbye_is_acknowledged() -> None:
     """[R17]"""
     driven = Driven.joined(5)
     ((_, leave),) = posts(driven.node.submit(End(), T0), Leave)
@@ -750,7 +750,7 @@ def test_a_leaver_goes_when_its_goodbye_is_acknowledged() -> None:
     assert driven.node.receive("a5", join_of(8), T0) == []
 
 
-def test_a_leaver_waits_for_what_it_relays_and_at_most_two_seconds() -> None:
+def test_a_leaving_member_waits_for_what_it_relays_and_at_most_two_seconds() -> None:
     """[R17]"""
     driven = Driven.joined(5, 9)
     driven.node.receive("a2", join_of(2, hi=1), T0)
@@ -762,14 +762,14 @@ def test_a_leaver_waits_for_what_it_relays_and_at_most_two_seconds() -> None:
     assert Gone() in told(driven.wake_at(ms(2_000)))
 
 
-def test_a_leaver_alone_or_without_an_id_goes_at_once() -> None:
+def test_a_member_without_peers_or_an_id_leaves_at_once() -> None:
     alone = Driven()
     alone.grant()
     assert Gone() in told(alone.node.submit(End(), T0))
     assert told(Driven().node.submit(End(), T0)) == [Gone()]
 
 
-def test_a_leaver_says_nothing_else_than_that_it_has_left() -> None:
+def test_a_leaving_member_always_reports_its_status_as_left() -> None:
     """[R11.4, R17] Whatever it answers, nobody is to take it for one that stays."""
     driven = Driven.joined(5)
     driven.node.submit(End(), T0)
@@ -796,7 +796,7 @@ def test_the_lease_is_released_with_the_goodbye() -> None:
 # -- the caller's and the peers' faults --------------------------------------------------------
 
 
-def test_the_callers_faults_are_refused() -> None:
+def test_invalid_commands_are_refused() -> None:
     node = FdpNode("me", OutsideEntrance(), DiscoverySettings(), Random(0))
     for command in (Change(map=b""), End()):
         with pytest.raises(LocalProtocolError):
@@ -830,7 +830,7 @@ def test_the_callers_faults_are_refused() -> None:
         RenewOk(ME, INC, ()),
     ],
 )
-def test_what_no_correct_peer_sends_is_refused(message: Any) -> None:
+def test_invalid_peer_messages_are_refused(message: Any) -> None:
     driven = Driven.joined(5)
     with pytest.raises(RemoteProtocolError):
         driven.node.receive("a5", message, T0)

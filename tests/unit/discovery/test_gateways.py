@@ -98,7 +98,7 @@ def test_equally_new_entries_are_united() -> None:
     assert merged([restarted, newer]) == (restarted,)
 
 
-def test_an_entry_is_as_old_as_was_said() -> None:
+def test_an_entry_has_its_reported_age() -> None:
     """Its gateway fell silent; the answer was 4 s old evidence then."""
     holdings = Holdings(expire_ns=ms(15_000), fail_ns=ms(6_000))
     interests = Interests([endpoint(1, WRITER, "a")])
@@ -130,7 +130,7 @@ def test_an_entry_is_as_old_as_was_said() -> None:
     assert holdings.report(interests, ms(100_000)) == ((), None)
 
 
-def test_one_that_stands_knows_better_than_one_that_is_gone() -> None:
+def test_a_connected_gateway_overrides_a_departed_one() -> None:
     holdings = Holdings(expire_ns=ms(15_000), fail_ns=ms(6_000))
     interests = Interests([endpoint(1, WRITER, "a")])
     data = encode_map(Map.of(ParticipantData("x"), [endpoint(1, READER, "a")]))
@@ -204,7 +204,7 @@ def test_every_domain_learns_what_it_may_match(
 
 @pytest.mark.default_cases
 @pytest.mark.parametrize("backbones", [STAR, CYCLE], ids=["star", "cycle"])
-def test_gateways_in_a_cycle_fall_silent(backbones: dict[str, tuple[str, ...]]) -> None:
+def test_gateways_in_a_cycle_become_quiescent(backbones: dict[str, tuple[str, ...]]) -> None:
     """eProsima/DDS-Router #548: a cycle of three routers fed itself with discovery, endlessly.
 
     https://github.com/eProsima/DDS-Router/issues/548
@@ -235,7 +235,7 @@ class Echo(Gateway):
         return super()._own_bytes()
 
 
-def test_without_versions_of_ones_own_a_cycle_never_falls_silent() -> None:
+def test_without_own_versions_a_cycle_never_becomes_quiescent() -> None:
     world = populated(CYCLE, 1, size=2, gateway=Echo)
     world.run(ms(6_000))
     since = posted(world, ms(5_000))
@@ -270,7 +270,7 @@ def test_without_a_split_horizon_endpoints_multiply() -> None:
     pytest.fail("nothing was told twice")
 
 
-def test_the_dead_the_leaving_and_the_new_are_told_across() -> None:
+def test_crashes_departures_and_joins_propagate_across_domains() -> None:
     world = populated(STAR, 2)
     world.run(ms(20_000))
     world.die("b3")
@@ -282,7 +282,7 @@ def test_the_dead_the_leaving_and_the_new_are_told_across() -> None:
     assert world.wrong() == []
 
 
-def test_the_last_that_matched_is_forgotten() -> None:
+def test_a_participant_that_no_longer_matches_is_forgotten() -> None:
     world = DomainsWorld(STAR, 1)
     world.begin("a0", [endpoint(1, READER, "a")])
     world.begin("b0", [endpoint(1, WRITER, "a"), endpoint(2, WRITER, "b")])
@@ -293,7 +293,7 @@ def test_the_last_that_matched_is_forgotten() -> None:
     assert world.foreign_at("a0") == {}
 
 
-def test_an_interest_that_comes_back_is_served_again() -> None:
+def test_a_renewed_interest_is_served_again() -> None:
     world = DomainsWorld(STAR, 1)
     world.begin("a0", [endpoint(1, READER, "a"), endpoint(2, READER, "b")])
     world.begin("b0", [endpoint(1, WRITER, "a"), endpoint(2, WRITER, "b")])
@@ -303,7 +303,7 @@ def test_an_interest_that_comes_back_is_served_again() -> None:
         assert world.wrong() == []
 
 
-def test_one_gateway_dies_and_nobody_notices() -> None:
+def test_the_failure_of_one_gateway_loses_no_entry() -> None:
     world = populated(STAR, 3)
     world.run(ms(20_000))
     gone = world.gateways()["b"][0]
@@ -343,7 +343,7 @@ def test_a_domain_that_is_cut_off_is_forgotten_in_time() -> None:
     assert world.wrong() == []
 
 
-def test_loss_is_got_over() -> None:
+def test_gateways_converge_despite_loss() -> None:
     world = populated(STAR, 6, loss_ratio=0.05)
     world.run(ms(40_000))
     world.tell("c3", [endpoint(1, WRITER, "a"), endpoint(2, READER, "b")])
@@ -352,7 +352,7 @@ def test_loss_is_got_over() -> None:
     assert world.wrong() == []
 
 
-def test_asks_of_strangers_are_not_answered() -> None:
+def test_requests_of_unknown_peers_are_ignored() -> None:
     world = populated(STAR, 7)
     world.run(ms(20_000))
     address = world.gateways()["a"][0]
@@ -368,7 +368,7 @@ def test_asks_of_strangers_are_not_answered() -> None:
     assert core.receive("x", details, now, "bone") == []
 
 
-def test_noise_for_details_is_the_gateways_fault_that_sent_it() -> None:
+def test_malformed_details_are_a_remote_protocol_error() -> None:
     world = DomainsWorld(STAR, 1)
     world.begin("a0", [endpoint(1, READER, "a")])
     world.begin("b0", [endpoint(1, WRITER, "a")])

@@ -107,7 +107,7 @@ def test_a_summary_holds_a_hash_for_each_topic_and_kind() -> None:
         ),
     ],
 )
-def test_what_is_no_summary_is_refused(record: MapRecord) -> None:
+def test_a_malformed_summary_is_refused(record: MapRecord) -> None:
     with pytest.raises(RemoteProtocolError):
         unpack_hashes(decode_summary(record).hashes)
     if record.deltas or record.full in (b"", b"\xc1"):
@@ -151,7 +151,7 @@ def matching(mine: list[EndpointData], theirs: list[EndpointData]) -> list[Endpo
 
 
 @given(chance=st.randoms(use_true_random=False), count=st.integers(0, 6))
-def test_what_is_asked_for_is_what_matches(chance: Random, count: int) -> None:
+def test_exactly_the_matching_endpoints_are_requested(chance: Random, count: int) -> None:
     mine, theirs = drawn_endpoints(chance, count), drawn_endpoints(chance, 5)
     interests = Interests(mine, meant)
     wanted = interests.wanted(summary_of(1, theirs))
@@ -161,7 +161,7 @@ def test_what_is_asked_for_is_what_matches(chance: Random, count: int) -> None:
     assert bool(wanted) or not expected
 
 
-def test_topics_that_share_a_hash_are_told_apart() -> None:
+def test_topics_that_share_a_hash_are_distinguished() -> None:
     """`plumless` and `buckeroo` have the same CRC-32."""
     assert topic_hash(READER, "plumless") == topic_hash(READER, "buckeroo")
     interests = Interests([endpoint(1, WRITER, "plumless")])
@@ -187,7 +187,7 @@ def told(asking: Asking, ver: int, inc: int = 2) -> Source:
     return asking.learn(Learnt(5, inc, ver, "there", record, 0))
 
 
-def test_asking_again_and_ever_slower() -> None:
+def test_requests_are_retried_with_backoff() -> None:
     asking = Asking(ms(1_000))
     wanted = Wanted(frozenset({7}), ("a/*",))
     five = told(asking, 3)
@@ -217,7 +217,7 @@ def test_asking_again_and_ever_slower() -> None:
     assert asking.sources == {}
 
 
-def test_another_life_is_asked_anew() -> None:
+def test_a_new_incarnation_gets_a_new_request() -> None:
     asking = Asking(ms(1_000))
     wanted = Wanted(frozenset({7}))
     ask_of(asking.want(told(asking, 3), 1, wanted, Instant(0)))
@@ -227,7 +227,7 @@ def test_another_life_is_asked_anew() -> None:
     assert ask_of(asking.want(reborn, 1, wanted, ms(1))).inc == 3
 
 
-def test_an_old_answer_is_kept_but_not_the_end() -> None:
+def test_an_outdated_response_is_kept_and_the_request_retried() -> None:
     asking = Asking(ms(1_000))
     wanted = Wanted(frozenset({7}))
     five = told(asking, 3)
@@ -309,7 +309,7 @@ class Domain:
 
 @given(chance=st.randoms(use_true_random=False), count=st.integers(2, 7))
 @settings(max_examples=25)
-def test_everyone_gets_the_details_of_exactly_what_matches(chance: Random, count: int) -> None:
+def test_each_member_gets_the_details_of_exactly_what_matches(chance: Random, count: int) -> None:
     domain = Domain(chance.getrandbits(32))
     for number in range(count):
         domain.start(f"p{number}", drawn_endpoints(chance, chance.randrange(6)))
@@ -329,7 +329,7 @@ def test_everyone_gets_the_details_of_exactly_what_matches(chance: Random, count
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_loss_crashes_and_leaving_are_got_over(seed: int) -> None:
+def test_details_converge_despite_loss_crashes_and_departures(seed: int) -> None:
     chance = stream(seed, "test")
     domain = Domain(seed, loss_ratio=0.1)
     for number in range(6):
@@ -345,7 +345,7 @@ def test_loss_crashes_and_leaving_are_got_over(seed: int) -> None:
     domain.check()
 
 
-def test_the_endpoints_of_those_who_match_nothing_stay_at_home() -> None:
+def test_endpoints_that_match_nothing_are_not_sent() -> None:
     domain = Domain(1)
     domain.start("ana", [endpoint(1, WRITER, "a"), endpoint(2, WRITER, "secret")])
     domain.start("ben", [endpoint(1, READER, "a")])
@@ -362,7 +362,7 @@ def test_the_endpoints_of_those_who_match_nothing_stay_at_home() -> None:
     assert b"secret" not in sent
 
 
-def test_what_no_longer_matches_is_told_as_nothing() -> None:
+def test_a_peer_that_no_longer_matches_is_reported_without_endpoints() -> None:
     domain = Domain(1)
     domain.start("ana", [endpoint(1, WRITER, "a")])
     domain.start("ben", [endpoint(1, READER, "a")])
@@ -374,7 +374,7 @@ def test_what_no_longer_matches_is_told_as_nothing() -> None:
     domain.check()
 
 
-def test_a_participant_that_sends_noise_for_a_summary_harms_nobody() -> None:
+def test_a_malformed_summary_affects_no_other_participant() -> None:
     domain = Domain(1)
     domain.start("ana", [endpoint(1, WRITER, "a")])
     domain.start("ben", [endpoint(1, READER, "a")])

@@ -98,7 +98,7 @@ def _moved(endpoint: EndpointData) -> EndpointData:
         (ParticipantData("g" * 256), [], "guid 'ggg"),
     ],
 )
-def test_what_no_peer_would_take_is_refused_at_once(
+def test_a_map_that_peers_would_reject_is_refused_at_once(
     participant: ParticipantData, endpoints: list[EndpointData], sentence: str
 ) -> None:
     with pytest.raises(LocalProtocolError, match=sentence):

@@ -63,7 +63,7 @@ def deflated(plain: bytes) -> bytes:
 
 @settings(max_examples=40)
 @given(MAPS)
-def test_a_map_comes_back(whole: Map) -> None:
+def test_a_map_round_trips(whole: Map) -> None:
     data = encode_map(whole)
     assert decode_map(data) == whole
     assert decode_participant(data) == whole.participant
@@ -71,7 +71,7 @@ def test_a_map_comes_back(whole: Map) -> None:
 
 @settings(max_examples=40)
 @given(old=MAPS, new=MAPS)
-def test_a_change_comes_back(old: Map, new: Map) -> None:
+def test_a_change_round_trips(old: Map, new: Map) -> None:
     delta = difference(old, new)
     assert decode_delta(encode_delta(delta)) == delta
 
@@ -93,7 +93,7 @@ def test_a_record_is_its_newest_map(maps: list[Map], topic: str) -> None:
 
 @settings(max_examples=40)
 @given(old=MAPS, new=MAPS)
-def test_the_core_gets_changes_of_bytes(old: Map, new: Map) -> None:
+def test_the_core_gets_encoded_deltas(old: Map, new: Map) -> None:
     delta = CompactMaps().difference(encode_map(old), encode_map(new))
     assert decode(MapRecord(2, encode_map(old), (delta,))) == new
 
@@ -135,7 +135,7 @@ def test_bytes_that_were_tampered_with_do_no_harm(
 
 
 @given(data=st.binary(max_size=60))
-def test_noise_is_refused_or_is_a_map(data: bytes) -> None:
+def test_random_bytes_are_refused_or_decode_to_a_map(data: bytes) -> None:
     for head in (b"", b"\x10", b"\x11"):
         try:
             result = decode_map(head + data)
@@ -164,7 +164,7 @@ def table(**more: object) -> list[object]:
 PARTICIPANT = ["guid", "name", [], []]
 
 
-def test_the_hand_made_map_is_one() -> None:
+def test_the_handwritten_map_decodes() -> None:
     whole = decode_map(packed([1, PARTICIPANT, table(), [], 0]))
     assert whole.endpoints == (EndpointData(0, EndpointKind.WRITER, "a/b", "T"),)
 
@@ -221,19 +221,19 @@ def test_other_bodies_are_refused(body: list[object]) -> None:
         decode_map(packed(body))
 
 
-def test_a_change_that_changes_what_it_does_not_tell_is_refused() -> None:
+def test_a_delta_without_data_for_a_changed_endpoint_is_refused() -> None:
     with pytest.raises(RemoteProtocolError, match="has no endpoint data"):
         decode_delta(packed([2, None, [], table(), [2], [], [], 0]))
 
 
-def test_a_bomb_is_refused_before_it_goes_off() -> None:
+def test_a_decompression_bomb_is_refused() -> None:
     bomb = deflated(bytes(DECODED_BYTES_MAX + 1))
     assert len(bomb) < 10_000
     with pytest.raises(RemoteProtocolError, match="when decompressed"):
         decode_map(bomb)
 
 
-def test_forms_and_tails_that_nobody_writes_are_refused() -> None:
+def test_unknown_formats_and_trailing_data_are_refused() -> None:
     good = encode_map(robot(100))
     assert good[0] == 0x11
     for data in (b"", b"\x20" + good[1:], good + b"\x00", good[:-1], b"\x10" + good[1:]):
@@ -250,7 +250,7 @@ def test_a_map_that_would_be_refused_is_not_sent() -> None:
 
 
 @pytest.mark.parametrize("separator", ["/", "_", ".", ":", "-"])
-def test_names_are_cut_where_they_are_alike(separator: str) -> None:
+def test_common_parts_of_names_are_encoded_once(separator: str) -> None:
     names = [
         separator.join((f"robot{robot}", f"device{device}", "state"))
         for robot in range(8)
@@ -263,7 +263,7 @@ def test_names_are_cut_where_they_are_alike(separator: str) -> None:
     assert decode_map(encode_map(whole)) == whole
 
 
-def test_a_name_of_nothing_but_slashes_comes_back() -> None:
+def test_a_name_of_nothing_but_slashes_round_trips() -> None:
     names = ["/" * 255, "_" * 255, "/a", ""]
     whole = Map.of(
         ANA, [EndpointData(key, EndpointKind.READER, name) for key, name in enumerate(names)]
@@ -294,7 +294,7 @@ def test_a_map_is_kept_whole_when_its_changes_are_many_or_longer_than_it() -> No
     assert own.folded(grown) == MapRecord(2, encode_map(robot(300)))
 
 
-def test_what_is_no_map_stays_none_and_does_not_grow() -> None:
+def test_a_malformed_map_stays_invalid_and_does_not_grow() -> None:
     record = CompactMaps().shortened(MapRecord(7, b"noise", (b"more",) * 17))
     assert record.size_bytes == 0
     with pytest.raises(RemoteProtocolError):

@@ -55,7 +55,7 @@ ROW = Row(5, 1 << 40, 3, 4, 5, "127.0.0.1:7400", Status.LIVE, True)
 
 
 @given(data=st.data(), kind=st.sampled_from(KINDS))
-def test_every_message_comes_back_as_it_went(data: st.DataObject, kind: type[Message]) -> None:
+def test_every_message_round_trips(data: st.DataObject, kind: type[Message]) -> None:
     message = data.draw(of_kind(kind, 64))
     encoded = encode(message)
     assert decode(encoded) == message
@@ -69,7 +69,7 @@ def test_every_message_comes_back_as_it_went(data: st.DataObject, kind: type[Mes
     cut=st.integers(0, 40),
     flips=st.lists(st.tuples(st.integers(0, 200), st.integers(1, 255)), max_size=4),
 )
-def test_spoilt_bytes_are_refused_and_nothing_else_is_raised(
+def test_corrupt_bytes_are_refused_and_nothing_else_is_raised(
     data: st.DataObject, kind: type[Message], cut: int, flips: list[tuple[int, int]]
 ) -> None:
     spoilt = bytearray(encode(data.draw(of_kind(kind, 64))))
@@ -84,7 +84,7 @@ def test_spoilt_bytes_are_refused_and_nothing_else_is_raised(
 
 
 @given(st.binary(max_size=64))
-def test_bytes_of_chance_raise_nothing_else(data: bytes) -> None:
+def test_random_bytes_raise_only_remote_protocol_errors(data: bytes) -> None:
     try:
         decode(data)
     except RemoteProtocolError:
@@ -108,7 +108,7 @@ def test_values_that_would_outgrow_their_fields_are_refused(message: Message) ->
 
 
 @pytest.mark.parametrize("raw", [[99, 1], [], {}, 5, None, [26, 1], [26, 1, "x"]])
-def test_what_is_no_message_is_refused(raw: Any) -> None:
+def test_a_malformed_message_is_refused(raw: Any) -> None:
     with pytest.raises(RemoteProtocolError):
         decode(msgspec.msgpack.encode(raw))
 
@@ -141,7 +141,7 @@ def test_a_header_of_anti_entropy_is_small() -> None:
     assert len(encode(SyncReply(1, 2, REAL_ROWS, ()))) <= 64 * 24
 
 
-def test_short_and_lengthening_lists_are_not_deflated() -> None:
+def test_short_and_extremely_compressible_lists_are_not_deflated() -> None:
     assert encode(Sync(1, 2, REAL_ROWS[:8]))[:1] != DEFLATED
     assert encode(Sync(1, 2, REAL_ROWS))[:1] == DEFLATED
     same = Sync(1, 2, (ROW,) * 10_000)  # More than 64 times as long: no peer would take it.
@@ -149,7 +149,7 @@ def test_short_and_lengthening_lists_are_not_deflated() -> None:
     assert decode(encode(same)) == same
 
 
-def test_what_is_much_longer_when_inflated_is_refused() -> None:
+def test_an_excessive_compression_ratio_is_refused() -> None:
     """Whoever sends kilobytes costs no megabytes."""
     packer = zlib.compressobj(9, zlib.DEFLATED, -15)
     bomb = DEFLATED + packer.compress(bytes(15 << 20)) + packer.flush()
@@ -161,7 +161,7 @@ def test_what_is_much_longer_when_inflated_is_refused() -> None:
             decode(spoilt)
 
 
-def test_every_header_in_a_message_that_was_kept_is_older() -> None:
+def test_every_header_of_a_buffered_message_ages() -> None:
     """[D11]"""
     row = Row(1, 2, 3, 4, 5, "a")
     record = MapRecord(3, b"m")

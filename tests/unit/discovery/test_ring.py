@@ -103,7 +103,7 @@ def test_the_smallest_rings_are_served(size: int, both_ways: bool) -> None:
         assert sorted(edge.to for edge in edges) == members[1:]
 
 
-def test_nobody_else_is_no_target() -> None:
+def test_a_ring_without_other_members_has_no_targets() -> None:
     for policy in RangePolicy:
         assert own_targets([], 5, 16, both_ways=True, policy=policy) == []
     assert successor_rows([5], 5, 16) == [5, 5, 5, 5]

@@ -60,7 +60,7 @@ def test_an_entry_expires_after_the_fail_time_and_not_at_it() -> None:
 
 
 @pytest.mark.parametrize(("age_ms", "expected"), [(6_000, Status.LIVE), (6_001, Status.EXPIRED)])
-def test_evidence_that_is_too_old_makes_nobody_live(age_ms: int, expected: Status) -> None:
+def test_evidence_that_is_too_old_makes_no_member_live(age_ms: int, expected: Status) -> None:
     """[R11.2, R11.4] … whether it is unknown or expired."""
     table = roster()
     table.merge(row(age_ms=age_ms), Instant(ms(20_000)))
@@ -107,7 +107,7 @@ def test_one_address_is_one_participant() -> None:
 
 
 @pytest.mark.parametrize("newer", [{"status": Status.LEFT}, {"age_ms": 6_001}])
-def test_a_newer_life_ends_the_older_one_at_its_address_even_when_it_is_over(
+def test_even_an_ended_incarnation_replaces_an_older_one_at_its_address(
     newer: dict[str, Any],
 ) -> None:
     """[R11.2] … and what is over holds no address: the next one may have it."""
@@ -125,7 +125,7 @@ def test_a_newer_life_ends_the_older_one_at_its_address_even_when_it_is_over(
     assert table.ring == [6]
 
 
-def test_what_is_over_and_older_ends_nobody() -> None:
+def test_an_older_ended_incarnation_replaces_no_member() -> None:
     """[R11.2]"""
     table = roster()
     known(table, 5, inc=12, addr="same")
@@ -134,7 +134,7 @@ def test_what_is_over_and_older_ends_nobody() -> None:
     assert table.holder("same") == 5
 
 
-def test_maps_are_bounded_together_and_whoever_was_turned_away_is_let_in_later() -> None:
+def test_maps_share_a_size_limit_and_a_refused_one_is_admitted_later() -> None:
     table = Roster(DiscoverySettings(maps_bytes_max=10), "me")
     table.adopt(0, 100, 64)
     for identity in (5, 6, 7):
@@ -159,7 +159,7 @@ def test_maps_are_bounded_together_and_whoever_was_turned_away_is_let_in_later()
     assert table.maps_bytes == 0
 
 
-def test_one_who_claims_ones_own_address_is_a_past_life() -> None:
+def test_an_entry_with_our_own_address_is_an_earlier_incarnation() -> None:
     table = roster()
     table.merge(row(5, addr="me"), Instant(0))
     assert status(table, 5) is Status.EXPIRED
@@ -181,7 +181,7 @@ def test_a_contact_becomes_an_entry_and_an_older_one_changes_nothing() -> None:
     assert table.address_of(5) == "b5"
 
 
-def test_a_contact_that_says_nothing_is_forgotten() -> None:
+def test_an_unresponsive_contact_is_forgotten() -> None:
     table = roster()
     table.learn_contact(Contact(5, "a5", 10), Instant(0))
     table.expire(Instant(FAIL))
@@ -190,7 +190,7 @@ def test_a_contact_that_says_nothing_is_forgotten() -> None:
     assert (table.ring, table.contacts, table.holder("a5")) == ([], {}, None)
 
 
-def test_suspicion_ends_with_new_evidence_or_a_direct_word() -> None:
+def test_suspicion_ends_with_new_evidence_or_a_direct_message() -> None:
     """[R14]"""
     table = roster()
     known(table)
@@ -238,7 +238,7 @@ def test_small_id_spaces_keep_every_record_and_large_ones_forget() -> None:
     assert status(forgotten) is None
 
 
-def test_what_is_forgotten_leaves_nothing_behind() -> None:
+def test_forgotten_entries_leave_no_state() -> None:
     table = roster(id_space=SPARSE)
     for at in range(1_000):
         now = at * ms(100)
@@ -253,7 +253,7 @@ def test_what_is_forgotten_leaves_nothing_behind() -> None:
     assert table._by_addr == {}
 
 
-def test_an_age_is_told_rounded_up_and_never_more_than_fits() -> None:
+def test_an_age_is_reported_rounded_up_and_never_more_than_fits() -> None:
     table = roster()
     known(table)
     assert table.row_of(table.entries[5], Instant(1)).age_ms == 1
@@ -261,7 +261,7 @@ def test_an_age_is_told_rounded_up_and_never_more_than_fits() -> None:
     assert table.row_of(table.entries[6], Instant(ms(5_000))).age_ms <= 1 << 62
 
 
-def test_a_new_id_ends_what_had_it_or_the_address() -> None:
+def test_a_new_id_expires_the_entry_that_had_it_or_the_address() -> None:
     table = roster()
     known(table, 5)
     known(table, 6)

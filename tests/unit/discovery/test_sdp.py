@@ -189,7 +189,7 @@ def test_every_datum_is_acknowledged_and_learned_once() -> None:
     assert modern.receive(YOU, endpoint_data(5), Instant(3)) == [Indicate(Learned(YOU, 5))]
 
 
-def test_a_peer_that_lacks_data_is_asked_each_period_and_gets_what_it_names() -> None:
+def test_a_peer_that_lacks_data_gets_heartbeats_and_the_data_that_it_nacks() -> None:
     core = met(endpoints=4)
     for number in (0, 3):
         core.receive(YOU, endpoint_ack(number), Instant(3))
@@ -201,7 +201,7 @@ def test_a_peer_that_lacks_data_is_asked_each_period_and_gets_what_it_names() ->
     assert all(Send(YOU, Heartbeat(4)) not in what for _, what in wake_until(core, 8 * S))
 
 
-def test_a_peer_that_has_not_answered_is_asked_again() -> None:
+def test_an_unresponsive_peer_gets_another_heartbeat() -> None:
     core = started()
     core.receive(YOU, Announcement(), Instant(1))
     asked = [at for at, what in wake_until(core, 3 * S) if Send(YOU, Heartbeat(0)) in what]
@@ -248,7 +248,7 @@ def test_answers_and_repairs_wait_for_their_delays() -> None:
 
 
 @pytest.mark.parametrize("settings", [PAPER, MODERN, *VENDORS.values()])
-def test_all_settings_end_with_everybody_knowing_everything(settings: SdpSettings) -> None:
+def test_discovery_completes_with_all_settings(settings: SdpSettings) -> None:
     cores = [
         OmgSdp(ProcessId(i), endpoints=e, settings=settings, chance=Random(i))
         for i, e in enumerate((0, 5, 300, 17))
@@ -313,7 +313,7 @@ def test_several_endpoints_share_a_datagram() -> None:
     assert core.data == 79
 
 
-def test_a_participant_that_has_left_is_silent() -> None:
+def test_a_participant_that_has_left_sends_nothing() -> None:
     core = met()
     assert core.submit(Leave(), Instant(5)) == [Broadcast(Goodbye())]
     assert core.next_deadline() is None
@@ -321,7 +321,7 @@ def test_a_participant_that_has_left_is_silent() -> None:
     assert participant().receive(YOU, Announcement(), Instant(6)) == []
 
 
-def test_what_the_caller_may_not_do() -> None:
+def test_invalid_commands_are_refused() -> None:
     core = started()
     with pytest.raises(LocalProtocolError, match="participant 0 is already running"):
         core.submit(Start(), Instant(1))
@@ -331,7 +331,7 @@ def test_what_the_caller_may_not_do() -> None:
         participant().submit(Leave(), Instant(1))
 
 
-def test_what_a_peer_may_not_send() -> None:
+def test_invalid_peer_messages_are_refused() -> None:
     core = met()
     with pytest.raises(RemoteProtocolError, match="number 65536, expected less than 65536"):
         core.receive(YOU, Endpoint(ENDPOINTS_MAX), Instant(3))
@@ -363,7 +363,7 @@ def test_answering_at_once_announces_n_squared_times_and_jitter_does_not(n: int)
     assert announcements("jittered", replies=3) == 4 * n
 
 
-def test_a_newcomer_learns_of_those_who_announced_themselves_before_it() -> None:
+def test_a_newcomer_learns_of_earlier_participants() -> None:
     """Of three answers all but one may be lost."""
     core = started(announcements=1, reply="jittered")
     core.receive(YOU, Announcement(), Instant(10 * S))

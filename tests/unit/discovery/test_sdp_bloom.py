@@ -58,7 +58,7 @@ def test_a_filter_has_all_its_keys_and_few_others(size: int) -> None:
     assert size < 79 or wrong > 20
 
 
-def test_a_participant_asks_for_what_it_wants_and_gets_no_more() -> None:
+def test_a_participant_gets_only_the_endpoints_that_it_requests() -> None:
     core = started([10, 11, 12], [20, 21])
     met = core.receive(YOU, announcement([20, 30, 31]), Instant(1))
     assert met == [Indicate(Joined(YOU)), Send(YOU, Request((20,)))]
@@ -66,7 +66,7 @@ def test_a_participant_asks_for_what_it_wants_and_gets_no_more() -> None:
     assert core.receive(YOU, endpoint_data(0), Instant(3))[0] == Indicate(Learned(YOU, 0))
 
 
-def test_nothing_wanted_is_nothing_asked() -> None:
+def test_no_request_is_sent_without_a_match() -> None:
     core = started([10], [20])
     assert core.receive(YOU, announcement([30]), Instant(1)) == [Indicate(Joined(YOU))]
     assert core.receive(YOU, Announcement(), Instant(1)) == []
@@ -88,7 +88,7 @@ def test_a_filter_that_was_wrong_is_answered_all_the_same() -> None:
     assert core.receive(YOU, Request((99,)), Instant(2)) == [Send(YOU, Heartbeat(0))]
 
 
-def test_what_was_asked_for_is_repaired_as_sdp_does() -> None:
+def test_requested_data_is_repaired_as_in_sdp() -> None:
     core = started([10, 11, 12], [])
     core.receive(YOU, announcement([]), Instant(1))
     core.receive(YOU, Request((10, 11, 12)), Instant(2))

@@ -99,7 +99,7 @@ def test_a_change_reaches_all_and_a_lost_one_is_fetched_on_the_next_heartbeat() 
     assert ("b", Learnt(0, 1, 3, "a", node.own.told, 1)) in mesh.told
 
 
-def test_who_leaves_goes_when_all_have_acknowledged() -> None:
+def test_a_leaving_member_exits_when_all_have_acknowledged() -> None:
     mesh = Mesh()
     for name in "abc":
         mesh.begin(name)
@@ -110,7 +110,7 @@ def test_who_leaves_goes_when_all_have_acknowledged() -> None:
     assert mesh.nodes["a"].receive("b", mesh.nodes["b"]._maps(0), NOW) == []
 
 
-def test_silence_ends_an_entry_after_the_fail_time() -> None:
+def test_an_unresponsive_member_expires_after_the_failure_timeout() -> None:
     mesh = Mesh()
     for name in "ab":
         mesh.begin(name)
@@ -125,7 +125,7 @@ def test_silence_ends_an_entry_after_the_fail_time() -> None:
     assert now > node.settings.fail_ns
 
 
-def test_what_came_early_is_as_old_as_it_has_become() -> None:
+def test_an_early_message_ages_while_it_is_buffered() -> None:
     """[D11]"""
     mesh = Mesh()
     mesh.begin("a")
@@ -152,7 +152,7 @@ def test_a_newer_incarnation_takes_the_id() -> None:
     assert mesh.views() == {"a": {"b": b"b"}, "b": {"a": b"a"}}
 
 
-def test_what_makes_no_sense_is_refused() -> None:
+def test_invalid_input_is_refused() -> None:
     mesh = Mesh()
     mesh.begin("a")
     node = mesh.nodes["a"]

@@ -39,7 +39,7 @@ def test_a_cancelled_one_is_not_due() -> None:
     assert timers.next() is None
 
 
-def test_one_may_be_set_or_cancelled_while_they_are_taken() -> None:
+def test_a_timer_may_be_set_or_cancelled_while_due_timers_are_popped() -> None:
     timers = Timers()
     for name, due in (("a", 1), ("b", 2), ("c", 3)):
         timers.set(name, Instant(due))

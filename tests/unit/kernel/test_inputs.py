@@ -48,6 +48,6 @@ def test_every_ordering_command_survives() -> None:
         ),
     ],
 )
-def test_a_file_that_is_none_is_refused(lines: list[bytes], complaint: str) -> None:
+def test_a_malformed_file_is_refused(lines: list[bytes], complaint: str) -> None:
     with pytest.raises(ValueError, match=complaint):
         list(read_inputs(lines)[1])

@@ -129,7 +129,7 @@ def test_no_file_raises_another_error(
     assert not isinstance(raised.value, UnicodeDecodeError)  # which is a ValueError, too
 
 
-def test_a_sealed_file_that_is_nested_is_none() -> None:
+def test_a_deeply_nested_sealed_file_is_rejected() -> None:
     class Kept(msgspec.Struct, array_like=True):
         number: int
 

@@ -84,7 +84,7 @@ def test_every_protocol_measures_what_figures_show(algorithm: str) -> None:
 
 
 @pytest.mark.slow
-def test_what_sdp_hangs_on_can_be_set() -> None:
+def test_sdp_parameters_can_be_set() -> None:
     def run(**parameters: object) -> dict[str, float]:
         given = {"algorithm": "sdp-paper", "participants": 8, **parameters}
         return msgspec.convert(given, DiscoveryConfig).measure(1)
@@ -104,7 +104,7 @@ def test_what_sdp_hangs_on_can_be_set() -> None:
     )
 
 
-def test_rows_of_both_families_are_told_apart() -> None:
+def test_rows_of_both_families_are_distinguished() -> None:
     ordering = Row(config=Config(algorithm="unordered"), seed=1)
     discovery = Row(config=DiscoveryConfig(algorithm="fdp"), seed=1)
     for row in (ordering, discovery):
@@ -114,7 +114,7 @@ def test_rows_of_both_families_are_told_apart() -> None:
     assert code_version("ordering") != code_version("discovery")
 
 
-def test_dearer_runs_cost_more() -> None:
+def test_larger_runs_have_higher_cost_estimates() -> None:
     def cost(**parameters: object) -> float:
         return msgspec.convert({"algorithm": "fdp", **parameters}, DiscoveryConfig).cost
 
@@ -123,14 +123,14 @@ def test_dearer_runs_cost_more() -> None:
     assert cost(upkeep=True) > cost(upkeep=True, gossip=True) > cost()
 
 
-def test_upkeep_and_updates_take_the_place_of_the_boot() -> None:
+def test_upkeep_and_updates_are_measured_instead_of_the_boot() -> None:
     config = DiscoveryConfig(algorithm="fdp", participants=4, updates=1, window_s=0.1)
     found = run_row(Row(config=config, seed=1))
     assert found["update_messages"] == 3
     assert found["idle_messages_per_s"] == 0
 
 
-def test_a_figure_of_cases_is_planned_judged_and_drawn(tmp_path: Path) -> None:
+def test_a_figure_of_cases_is_planned_checked_and_plotted(tmp_path: Path) -> None:
     experiment = tiny()
     planned = plan(experiment, tmp_path, quick=False, seeds=1)
     assert len({each.key for each in planned}) == 4
@@ -156,7 +156,7 @@ def test_a_figure_of_cases_is_planned_judged_and_drawn(tmp_path: Path) -> None:
     assert "messages" not in below.get_text()
 
 
-def test_nothing_missing_is_drawn_as_none_of_one() -> None:
+def test_zero_missing_pairs_are_plotted_on_an_axis_up_to_one() -> None:
     experiment = tiny('"max_s"', '"pairs_missing"')
     samples = [
         Sample(

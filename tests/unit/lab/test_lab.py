@@ -63,7 +63,7 @@ def test_bad_experiments_are_refused(old: str, new: str, says: str) -> None:
         read_experiment(TINY.replace(old, new).encode(), "tiny")
 
 
-def test_interval_is_students() -> None:
+def test_the_confidence_interval_uses_students_t() -> None:
     found = mean_of([1.0, 2.0, 3.0])
     assert found.mean == 2.0
     assert found.half == pytest.approx(4.3027 * 1.0 / 3**0.5, rel=1e-4)
@@ -84,7 +84,7 @@ def samples(left: float) -> list[Sample]:
     ]
 
 
-def test_claims_are_judged_from_the_results() -> None:
+def test_claims_are_checked_from_the_results() -> None:
     experiment = read_experiment(TINY.encode(), "tiny")
     assert judge_claims(experiment, samples(3.0))[0].holds is True
     assert judge_claims(experiment, samples(1.0))[0].holds is False
@@ -184,7 +184,7 @@ def test_a_send_and_a_copy_received_take_what_is_charged_for_them() -> None:
     assert sums.delivery_ns == 6 * (send_ns + delay_ns + receive_ns)
 
 
-def test_a_charge_that_nobody_measured_is_refused() -> None:
+def test_an_uncalibrated_cpu_cost_is_refused() -> None:
     config = Config(algorithm="jang-delta", members=3, messages=10, cpu_factor=2)
     assert config.uncalibrated
     assert not config.rehearsal().uncalibrated
@@ -192,7 +192,7 @@ def test_a_charge_that_nobody_measured_is_refused() -> None:
         run_row(Row(config=config, seed=1))
 
 
-def test_more_grids_take_the_first_of_what_they_leave_out() -> None:
+def test_extra_grids_default_to_the_first_value_of_omitted_parameters() -> None:
     text = TINY.replace(
         "grid = { members = [3, 4] }",
         "grid = { members = [4, 3], loss = [0.0] }\nalso = [{ loss = [0.1] }]",
@@ -216,7 +216,7 @@ def test_a_parameter_follows_the_grid() -> None:
     assert [config.floor_cap for _, _, config in points if config.floor_cap] == [3, 4]
 
 
-def test_list_tells_names_from_titles() -> None:
+def test_list_separates_names_from_titles() -> None:
     told = CliRunner().invoke(command, ["list"]).output
     assert [line.split()[0] for line in told.splitlines()] == list(experiments())
 

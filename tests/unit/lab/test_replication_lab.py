@@ -55,7 +55,7 @@ def test_bad_experiments_are_refused(old: str, new: str, says: str) -> None:
         tiny(old, new)
 
 
-def test_the_text_is_the_papers() -> None:
+def test_the_text_has_the_size_that_the_paper_gives() -> None:
     assert TEXT_MESSAGES == 1_524
     assert ReplicationConfig(algorithm="active-active", scale=0.1).plan().messages == 152
 
@@ -99,7 +99,7 @@ def test_measures_are_of_the_busiest_broker() -> None:
 @pytest.mark.paper("S004:eq.1")
 @pytest.mark.paper("S004:eq.2")
 @pytest.mark.parametrize("replicas", [2, 3])
-def test_equations_beside_what_replicas_do(replicas: int) -> None:
+def test_equations_are_compared_with_measurements(replicas: int) -> None:
     """[S004:eq.1] [S004:eq.2] (1) is what a standby does; (2) leaves out half the messages, a
     replica's own share of storing, and the relay."""
     n, m = replicas, 12 * replicas
@@ -171,11 +171,11 @@ def test_claims_are_the_papers_numbers() -> None:
         assert float(ends[users].paper) == pytest.approx(mean, abs=0.01)
 
 
-def test_what_sigma_a_gain_means() -> None:
+def test_sigma_is_derived_from_a_gain() -> None:
     assert sigma_of(2, 4 / 3) == pytest.approx(0.5)
 
 
-def test_dearer_runs_cost_more() -> None:
+def test_larger_runs_have_higher_cost_estimates() -> None:
     def cost(**parameters: object) -> float:
         given = {"algorithm": "active-standby", **parameters}
         return msgspec.convert(given, ReplicationConfig).cost

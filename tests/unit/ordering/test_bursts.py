@@ -64,7 +64,7 @@ def test_any_mix_of_fields_is_read_as_it_was_written(seed, view):
 
 @pytest.mark.parametrize("room", [120, 1_200, 60_000])
 @pytest.mark.parametrize("size", [0, 3, 70])
-def test_a_burst_fills_its_room_and_no_more(room, size):
+def test_a_burst_fills_but_does_not_exceed_its_size_limit(room, size):
     builder = BurstBuilder(1_000)
     builder.start(0, START, room)
     while builder.fits(1, size + 1):

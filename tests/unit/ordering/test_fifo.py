@@ -92,7 +92,7 @@ def test_a_copy_at_the_deadline_itself_is_in_time(late_by: int, expected: list[s
     assert outcome(core.receive(SENDER, second, now) + core.wake(now)) == expected
 
 
-def test_what_the_link_reports_lost_is_skipped() -> None:
+def test_messages_that_the_link_reports_lost_are_skipped() -> None:
     pdus = messages(6)
     core = receiver()
     assert core.receive(SENDER, pdus[2], Instant(ms(3))) == []
@@ -103,7 +103,7 @@ def test_what_the_link_reports_lost_is_skipped() -> None:
     assert outcome(core.receive(SENDER, pdus[5], Instant(ms(6)))) == ["5 duplicate"]
 
 
-def test_a_loss_may_be_reported_before_its_turn_and_does_not_hide_what_came() -> None:
+def test_an_early_loss_report_does_not_hide_received_messages() -> None:
     pdus = messages(4)
     core = receiver()
     core.receive(SENDER, pdus[2], Instant(ms(3)))
@@ -158,7 +158,7 @@ def test_a_delayed_message_of_an_earlier_incarnation_is_discarded() -> None:
     assert outcome(core.receive(SENDER, later[1], Instant(ms(503)))) == ["2"]
 
 
-def test_wrong_use_and_wrong_peers_are_told_apart() -> None:
+def test_local_and_remote_protocol_errors_are_distinguished() -> None:
     core = receiver()
     with pytest.raises(LocalProtocolError, match="at least one destination"):
         core.submit(Multicast(b"", destinations([])), Instant(0))
@@ -174,7 +174,7 @@ def test_wrong_use_and_wrong_peers_are_told_apart() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_nothing_waits_for_ever(seed: int) -> None:
+def test_nothing_waits_indefinitely(seed: int) -> None:
     """Shuffled, lossy, duplicated, some losses reported: order kept and nothing left waiting."""
     chance = Random(seed)
     lifetime = chance.choice((None, LIFETIME))

@@ -186,7 +186,7 @@ def test_damaged_pdus_are_refused_or_legal(case: str) -> None:
 
 
 @cases
-def test_what_is_read_does_a_receiver_no_harm(case: str) -> None:
+def test_any_decodable_pdu_is_harmless_to_a_receiver(case: str) -> None:
     """Receive it, let its waiting end, and send on what it has taught."""
     name, settings = CASES[case]
     entry = ALGORITHMS[name]

@@ -82,7 +82,7 @@ def test_a_multicast_becomes_sends_then_sent_then_local_delivery(entry: Algorith
         (ms(100) + us(1), DiscardReason.LATE),
     ],
 )
-def test_lateness_is_judged_to_the_nanosecond(
+def test_lateness_is_checked_to_the_nanosecond(
     entry: Algorithm, arrived: int, reason: DiscardReason | None
 ) -> None:
     sender, receiver = pair(entry)
@@ -98,7 +98,7 @@ def test_lateness_is_judged_to_the_nanosecond(
 
 
 @ENTRIES
-def test_a_copy_from_the_future_is_refused_and_drags_no_stamp_along(entry: Algorithm) -> None:
+def test_a_message_from_the_future_is_refused_and_advances_no_timestamp(entry: Algorithm) -> None:
     sender, receiver = pair(entry)
     guard = SETTINGS.epsilon_ns + SETTINGS.future_guard_ns
     pdu = first_pdu(sender.submit(Multicast(b"m", destinations([1])), Instant(guard + us(1))))
@@ -111,7 +111,7 @@ def test_a_copy_from_the_future_is_refused_and_drags_no_stamp_along(entry: Algor
 
 
 @ENTRIES
-def test_a_clock_that_steps_back_stands_still(entry: Algorithm) -> None:
+def test_time_does_not_decrease_when_the_clock_steps_back(entry: Algorithm) -> None:
     sender, receiver = pair(entry)
     pdu = first_pdu(sender.submit(Multicast(b"m", destinations([1])), Instant(ms(50))))
     receiver.wake(Instant(ms(60)))
@@ -131,7 +131,7 @@ def test_a_duplicate_is_counted(entry: Algorithm) -> None:
 
 
 @ENTRIES
-def test_wrong_commands_are_the_callers_fault(entry: Algorithm) -> None:
+def test_invalid_commands_are_local_protocol_errors(entry: Algorithm) -> None:
     core = entry.create(ProcessId(0), SETTINGS)
     for mask, why in ((0, "at least one destination"), (8, "outside 0 … 2")):
         with pytest.raises(LocalProtocolError, match=why):
@@ -159,7 +159,7 @@ def test_a_lifetime_of_its_own_is_given_or_refused(entry: Algorithm) -> None:
 @pytest.mark.parametrize(
     "name", ["unordered", "fifo", "jang-delta", "yoshimoto-maxcb", "rodrigues-deadline"]
 )
-def test_wrong_sources_are_the_peers_fault(name: str) -> None:
+def test_invalid_sources_are_remote_protocol_errors(name: str) -> None:
     sender, receiver = pair(ALGORITHMS[name])
     pdu = first_pdu(sender.submit(Multicast(b"m", destinations([1])), Instant(0)))
     for source in (1, 3, -1):
@@ -208,7 +208,7 @@ def test_unordered_delivers_a_message_however_many_have_overtaken_it(
         assert isinstance(told, Delivered)
 
 
-def test_the_catalog_names_what_there_is() -> None:
+def test_the_catalog_lists_its_algorithms() -> None:
     assert algorithm("fifo").name == "fifo"
     with pytest.raises(LocalProtocolError, match=r"'total'; expected one of unordered, fifo"):
         algorithm("total")
@@ -269,7 +269,7 @@ def test_a_late_wake_delivers_what_waited_in_time() -> None:
     assert discarded.reason is DiscardReason.LATE
 
 
-def test_a_copy_that_comes_with_the_late_timer_is_delivered_behind_what_was_due() -> None:
+def test_a_message_that_arrives_with_a_late_timer_follows_those_already_due() -> None:
     """Due at once: the answer that waited, then the newer message that has just arrived."""
     _, answer = chain()
     answering = JangDelta(ProcessId(1), SETTINGS)

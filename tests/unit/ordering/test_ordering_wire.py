@@ -55,7 +55,7 @@ def test_a_set_takes_its_shortest_form(members: list[int], size: int) -> None:
 
 
 @given(st.sets(st.integers(0, 80), max_size=81))
-def test_every_set_comes_back(members: set[int]) -> None:
+def test_every_set_round_trips(members: set[int]) -> None:
     encoded = encode_set(destinations(members))
     assert decode_set(encoded, 0, 81) == (destinations(members), len(encoded))
 
@@ -86,7 +86,7 @@ def test_malformed_sets_are_refused(data: bytes) -> None:
     st.integers(0, 2**60),
     st.sets(st.integers(0, 19), min_size=1).map(destinations),
 )
-def test_every_head_comes_back(stamp: int, number: int, mask: Destinations) -> None:
+def test_every_header_round_trips(stamp: int, number: int, mask: Destinations) -> None:
     head = encode_head(stamp, number, mask)
     assert decode_head(head + b"rest", 20) == (stamp, number, mask, len(head))
     for size in range(len(head)):
@@ -94,7 +94,7 @@ def test_every_head_comes_back(stamp: int, number: int, mask: Destinations) -> N
             decode_head(head[:size], 20)
 
 
-def test_heads_without_destinations_or_with_huge_stamps_are_refused() -> None:
+def test_headers_without_destinations_or_with_huge_timestamps_are_refused() -> None:
     with pytest.raises(RemoteProtocolError, match="without destinations"):
         decode_head(bytes(8) + b"\0\0", 4)
     with pytest.raises(RemoteProtocolError, match="not below"):
@@ -146,7 +146,7 @@ def jang_pdus(draw: st.DrawFn) -> tuple[OrderingSettings, JangDeltaPdu]:
 
 @pytest.mark.extended
 @given(jang_pdus())
-def test_every_pdu_of_jang_comes_back(drawn: tuple[OrderingSettings, JangDeltaPdu]) -> None:
+def test_every_pdu_of_jang_round_trips(drawn: tuple[OrderingSettings, JangDeltaPdu]) -> None:
     settings, pdu = drawn
     codec = JangDeltaCodec(ME, settings)
     data = codec.encode(pdu)
@@ -157,7 +157,7 @@ def test_every_pdu_of_jang_comes_back(drawn: tuple[OrderingSettings, JangDeltaPd
 
 
 @given(st.binary(max_size=80), st.sampled_from((1, 3, 8, 16, 40)))
-def test_noise_is_parsed_or_refused_never_a_crash(data: bytes, members: int) -> None:
+def test_random_bytes_are_parsed_or_refused(data: bytes, members: int) -> None:
     settings = OrderingSettings(members=members, lifetime_ns=250_000, tick_ns=1)
     for entry in ALGORITHMS.values():
         codec = entry.codec(ME, settings)
@@ -227,7 +227,7 @@ def test_flipped_bits_are_parsed_or_refused(
         (bytes((0, 1 << 1 | 1, 1, 0, 0, 0)), "0 ticks older"),
     ],
 )
-def test_what_no_correct_process_sends_is_refused_with_a_reason(control: bytes, why: str) -> None:
+def test_an_invalid_pdu_is_refused_with_a_reason(control: bytes, why: str) -> None:
     settings = OrderingSettings(members=4, lifetime_ns=250_000)
     codec = JangDeltaCodec(ME, settings)
     with pytest.raises(RemoteProtocolError, match=why):
@@ -274,7 +274,7 @@ def test_ages_too_old_to_pack_are_sent_in_the_compact_form() -> None:
     assert layout.encode_waits((1 << 24) + 5, [(1, 5)])[1] == 0
 
 
-def test_printed_layout_counts_four_bytes_an_integer() -> None:
+def test_published_layout_counts_four_bytes_an_integer() -> None:
     """8 + Σ (12 + 4·|S|) + 8·|DC|."""
     entries: dict[int, Entries] = {1: ((9, 0b110), (8, 0)), 2: ((7, 1),)}
     settings = OrderingSettings(members=4)
@@ -285,7 +285,7 @@ def test_printed_layout_counts_four_bytes_an_integer() -> None:
 
 
 @pytest.mark.parametrize("size", [0, FRONT_BYTES, FRONT_BYTES + 1, 60_000])
-def test_large_payloads_come_back_from_a_receive_buffer(size: int) -> None:
+def test_large_payloads_are_decoded_from_a_receive_buffer(size: int) -> None:
     payload = bytes(range(256)) * (size // 256) + bytes(size % 256)
     head = encode_head(7, 3, destinations([1]))
     settings = OrderingSettings(members=2)

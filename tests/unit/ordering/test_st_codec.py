@@ -62,13 +62,13 @@ def plain(pdu: Pdu) -> Pdu:
 
 
 @pytest.mark.parametrize("pdu", PDUS, ids=lambda pdu: type(pdu).__name__)
-def test_what_goes_in_comes_out(pdu: Pdu) -> None:
+def test_pdus_round_trip(pdu: Pdu) -> None:
     data = TachikawaSTCodec().encode(pdu)
     assert plain(TachikawaSTCodec().decode(ME, data)) == pdu
 
 
 @pytest.mark.parametrize("pdu", PDUS, ids=lambda pdu: type(pdu).__name__)
-def test_what_is_cut_off_or_garbage_is_refused(pdu: Pdu) -> None:
+def test_truncated_and_random_bytes_are_refused(pdu: Pdu) -> None:
     data = TachikawaSTCodec().encode(pdu)
     payload = len(pdu.payload) if isinstance(pdu, Data | Rtx) else 0
     for end in range(len(data) - payload):
@@ -101,7 +101,7 @@ def run_of(count: int, members: int, epoch: Epoch = (0, 0), first: int = 0) -> l
 
 
 @pytest.mark.parametrize("members", [3, PLAIN_MEMBERS_MAX, MANY, 100])
-def test_headers_of_large_groups_say_what_has_changed(members: int) -> None:
+def test_headers_of_large_groups_carry_only_changes(members: int) -> None:
     sender, receiver = TachikawaSTCodec(), TachikawaSTCodec()
     sent = run_of(3 * FULL_EVERY, members)
     sizes = []
@@ -114,7 +114,7 @@ def test_headers_of_large_groups_say_what_has_changed(members: int) -> None:
     assert (max(short) < min(full)) == (members > PLAIN_MEMBERS_MAX)
 
 
-def test_who_has_missed_one_cannot_read_the_next_until_a_full_one_comes() -> None:
+def test_after_a_missed_header_decoding_fails_until_a_full_one_arrives() -> None:
     sender, receiver = TachikawaSTCodec(), TachikawaSTCodec()
     packed = [sender.encode(data) for data in run_of(2 * FULL_EVERY, MANY)]
     for data in (*packed[:2], *packed[FULL_EVERY:]):
@@ -138,7 +138,7 @@ def test_a_group_that_grows_past_sixteen_begins_to_leave_vectors_out() -> None:
     assert sizes[4] > max(sizes[5:])
 
 
-def test_an_epoch_begins_in_full_and_so_does_an_ids_new_owner() -> None:
+def test_a_new_epoch_or_owner_of_an_id_starts_with_a_full_header() -> None:
     receiver = TachikawaSTCodec()
     first = TachikawaSTCodec()
     for data in run_of(3, MANY):

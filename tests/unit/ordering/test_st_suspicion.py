@@ -47,7 +47,7 @@ def run_until(core: TachikawaST, until: int) -> tuple[list[Pdu], list[ProcessId]
     return pdus, silent
 
 
-def test_who_only_suspects_asks_that_source_and_spends_no_number() -> None:
+def test_a_suspicion_sends_a_nak_to_that_source_and_uses_no_sequence_number() -> None:
     core = TachikawaST(ZERO, SETTINGS)
     core.receive(ONE, null(0, (0, 0, 5)), Instant(0))
     assert core.suspected == 1 << TWO
@@ -63,7 +63,7 @@ def test_who_only_suspects_asks_that_source_and_spends_no_number() -> None:
     assert own.tseq == 0
 
 
-def test_who_is_asked_repeats_its_last_null_as_it_was() -> None:
+def test_a_queried_member_repeats_its_last_null_unchanged() -> None:
     core = TachikawaST(ZERO, SETTINGS)
     [told] = put(core.null(Instant(0), poll=True))
     core.receive(ONE, null(0, (0, 0, 0)), Instant(1))  # more than `told` tells
@@ -83,7 +83,7 @@ def test_who_is_asked_repeats_its_last_null_as_it_was() -> None:
     assert core.next_deadline() is None
 
 
-def test_who_is_asked_and_has_sent_a_message_last_says_where_it_is_once() -> None:
+def test_a_queried_member_whose_last_pdu_was_a_message_sends_one_null() -> None:
     core = TachikawaST(ZERO, SETTINGS)
     [message] = put(core.submit(Multicast(b"m", Destinations(0b10)), Instant(0)))
     core.receive(ZERO, message, Instant(1))
@@ -95,7 +95,7 @@ def test_who_is_asked_and_has_sent_a_message_last_says_where_it_is_once() -> Non
     assert put(core.receive(TWO, question, Instant(ms(51)))) == pdus
 
 
-def test_who_is_not_asked_any_more_owes_nothing() -> None:
+def test_a_member_that_is_no_longer_polled_is_not_reported_as_unresponsive() -> None:
     """A message made the member ask all three; what settles it leaves one suspicion."""
     core = TachikawaST(ZERO, msgspec.structs.replace(SETTINGS, members=4))
     [message] = put(core.submit(Multicast(b"m", Destinations(0b10)), Instant(0)))

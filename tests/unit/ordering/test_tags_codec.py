@@ -105,7 +105,7 @@ forms = pytest.mark.parametrize(
     payload=st.binary(max_size=20),
     where=st.floats(0, 1, exclude_max=True),
 )
-def test_every_pdu_comes_back_and_flipped_bits_are_parsed_or_refused(
+def test_every_pdu_round_trips_and_flipped_bits_are_parsed_or_refused(
     codec_type: Any,
     pdu_type: Any,
     build: Any,
@@ -171,15 +171,13 @@ def stamps_of(pdu: Any) -> list[int]:
         (MatrixCodec, bytes((1, 1, 1, 1 << 5, 0)), "outside 0 … 3"),
     ],
 )
-def test_what_no_correct_process_sends_is_refused_with_a_reason(
-    codec_type: Any, control: bytes, why: str
-) -> None:
+def test_an_invalid_pdu_is_refused_with_a_reason(codec_type: Any, control: bytes, why: str) -> None:
     codec = codec_type(ME, OrderingSettings(members=4, lifetime_ns=250_000))
     with pytest.raises(RemoteProtocolError, match=why):
         codec.decode(encode_head(100, 0, destinations([0])) + control)
 
 
-def test_a_stamp_at_many_destinations_is_written_once() -> None:
+def test_a_timestamp_at_many_destinations_is_written_once() -> None:
     barriers = {process: ((1, 90), (2, 80 + process % 2)) for process in range(20)}
     entries = turned_round(barriers)
     assert entries == {
@@ -234,7 +232,7 @@ def answered(name: str) -> tuple[Any, Any, Any]:
         ("baldoni-broadcast", ((0, 10),), ((0, 10),), 4 + 8),
     ],
 )
-def test_what_an_answer_carries_and_its_printed_size(
+def test_the_tag_of_a_reply_and_its_published_size(
     name: str, to_0: Any, to_2: Any, printed: int
 ) -> None:
     _, copy_0, copy_2 = answered(name)
@@ -244,7 +242,7 @@ def test_what_an_answer_carries_and_its_printed_size(
 
 
 @pytest.mark.parametrize("name", RIVALS)
-def test_what_has_expired_is_not_sent(name: str) -> None:
+def test_expired_dependencies_are_not_sent(name: str) -> None:
     """At stamp + Δ it still is, one tick later not; the next message says nothing any more."""
     for now, is_there in ((120, True), (121, False)):
         answering, _, _ = answered(name)
@@ -254,7 +252,7 @@ def test_what_has_expired_is_not_sent(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", RIVALS)
-def test_a_message_to_oneself_is_nobodys_dependency(name: str) -> None:
+def test_a_message_to_oneself_creates_no_dependency(name: str) -> None:
     core = ALGORITHMS[name].create(ProcessId(0), SETTINGS)
     core.submit(Multicast(b"", destinations([0])), Instant(1))
     pdu = sends(core.submit(Multicast(b"", destinations([1])), Instant(2)))[1]

@@ -46,11 +46,11 @@ def test_the_first_view_waits_for_the_least_and_for_a_relay() -> None:
     assert (view.number, _ids(view), view.relay) == (1, [0, 1, 2], ONE)
 
 
-def test_nothing_follows_while_all_live() -> None:
+def test_the_view_stays_while_all_members_are_alive() -> None:
     assert next_view(_first(), _alive(*ABC), [ONE, TWO], ME) is None
 
 
-def test_a_majority_goes_on_and_a_minority_does_not() -> None:
+def test_a_majority_continues_and_a_minority_does_not() -> None:
     assert _ids(next_view(_first(), _alive(*ABC[:2]), [ONE], ME)) == [0, 1]
     assert next_view(_first(), _alive(*ABC[:1]), [ONE], ME) is None
 
@@ -62,14 +62,14 @@ def test_the_next_relay_takes_over_and_the_members_stay() -> None:
     assert next_view(_first(), _alive(*ABC), [], ME) is None
 
 
-def test_a_relay_that_is_there_again_is_another() -> None:
+def test_a_restarted_relay_causes_a_new_view() -> None:
     again = msgspec.structs.replace(ONE, incarnation=30)
     view = next_view(_first(), _alive(*ABC), [again], ME)
     assert view is not None
     assert view.relay == again
 
 
-def test_views_that_nobody_installed_bind_the_next_ones() -> None:
+def test_uninstalled_views_constrain_the_next_ones() -> None:
     five = tuple((k, k) for k in range(5))
     three = next_view(_first(*five), _alive(*five[:3]), [ONE], ME)
     assert three is not None
@@ -80,7 +80,7 @@ def test_views_that_nobody_installed_bind_the_next_ones() -> None:
 
 
 @pytest.mark.parametrize("installed", [1, 2])
-def test_an_id_is_given_again_when_all_have_installed_a_view_without_it(installed: int) -> None:
+def test_an_id_is_reused_when_all_have_installed_a_view_without_it(installed: int) -> None:
     two = next_view(_first(), _alive(*ABC[:2], (2, 9)), [ONE], ME)
     assert two is not None
     assert (_ids(two), two.retired) == ([0, 1], {2: 2})
@@ -94,13 +94,13 @@ def test_an_id_is_given_again_when_all_have_installed_a_view_without_it(installe
         assert three.retired == {}
 
 
-def test_where_nobody_is_left_another_group_begins() -> None:
+def test_a_new_group_starts_when_no_member_is_left() -> None:
     view = next_view(_first(), _alive((0, 7), (1, 8)), [TWO], ME, least=2)
     assert view is not None
     assert (view.number, _ids(view), view.former, view.retired) == (2, [0, 1], (), {})
 
 
-def test_what_is_stored_comes_back() -> None:
+def test_a_stored_view_round_trips() -> None:
     view = next_view(_first(), _alive(*ABC[:2]), [ONE], ME)
     assert msgspec.json.decode(msgspec.json.encode(view), type=StoredView) == view
 

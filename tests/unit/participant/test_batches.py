@@ -18,7 +18,7 @@ def packed(data: Sequence[bytes], prefix: bytes = b"") -> bytes:
 
 
 @given(data=DATA, prefix=st.binary(max_size=3))
-def test_what_is_packed_comes_out_again(data: list[bytes], prefix: bytes) -> None:
+def test_batches_round_trip(data: list[bytes], prefix: bytes) -> None:
     assert list(unpack(packed(data, prefix), len(prefix))) == data
 
 
@@ -32,7 +32,9 @@ def test_the_limits_of_both_forms(data: list[bytes]) -> None:
 
 
 @given(data=DATA, junk=st.binary(max_size=4), keep=st.integers(0, 3_000))
-def test_what_is_cut_short_or_goes_on_is_refused(data: list[bytes], junk: bytes, keep: int) -> None:
+def test_truncated_or_extended_batches_are_refused(
+    data: list[bytes], junk: bytes, keep: int
+) -> None:
     whole = packed(data)
     broken = whole[:keep] if keep < len(whole) else whole + junk
     if broken != whole:

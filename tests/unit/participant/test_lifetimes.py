@@ -29,7 +29,7 @@ def test_any_lifetime_up_to_the_orders(asked: float, own: int | None) -> None:
         (True, "must be a number of milliseconds"),
     ],
 )
-def test_what_is_out_of_bounds_is_refused_with_what_is_not(asked: float, why: str) -> None:
+def test_a_lifetime_out_of_bounds_is_refused_with_the_valid_range(asked: float, why: str) -> None:
     with pytest.raises(LocalProtocolError, match=why):
         OWN.own_lifetime_ns(asked)
 
@@ -53,7 +53,7 @@ def test_where_it_had_no_effect_it_is_refused(order: Order, asked: float) -> Non
 
 
 @given(ticks=st.one_of(st.integers(1, 300), st.integers(1, 10**6), st.integers(1, 10**11)))
-def test_handing_over_gets_a_share_and_never_more_than_was_asked(ticks: int) -> None:
+def test_the_delivery_margin_is_a_share_of_the_requested_lifetime(ticks: int) -> None:
     asked = us(ticks)
     delivered = delivered_within_ns(asked)
     handed = handed_over_within_ns(delivered)
@@ -62,6 +62,6 @@ def test_handing_over_gets_a_share_and_never_more_than_was_asked(ticks: int) -> 
     assert min(ms(20), asked // 5) - us(2) <= handed - delivered <= ms(20)
 
 
-def test_whole_fractions_keep_all_of_it() -> None:
+def test_round_lifetimes_convert_without_loss() -> None:
     for asked in (us(5), us(250), ms(1), ms(99), ms(100), ms(250), ms(86_400_000)):
         assert handed_over_within_ns(delivered_within_ns(asked)) == asked

@@ -128,7 +128,7 @@ def _with_seats() -> tuple[Network, Outlet]:
     return network, outlet
 
 
-def test_only_members_with_seats_count() -> None:
+def test_only_members_of_the_view_match() -> None:
     network, outlet = _with_seats()
     ana, ben = network.members
     reader = Wanting("*", SEATS)
@@ -145,7 +145,7 @@ def test_only_members_with_seats_count() -> None:
     assert other.destinations == 0b10, "other domains have no seats"
 
 
-def test_who_has_a_seat_is_a_destination_while_its_stream_is_broken() -> None:
+def test_a_view_member_is_a_destination_while_its_stream_is_broken() -> None:
     network, outlet = _with_seats()
     network.disconnect(0, 1)
     assert outlet.destinations == 0b10
@@ -153,7 +153,7 @@ def test_who_has_a_seat_is_a_destination_while_its_stream_is_broken() -> None:
     assert outlet.destinations == 0
 
 
-def test_after_a_broken_stream_all_wants_of_topics_with_seats_are_told() -> None:
+def test_all_total_order_subscriptions_are_resent_after_a_broken_stream() -> None:
     """Its reader was closed meanwhile, or it is a new life that has none.  Decision 0037."""
     for new_life in (False, True):
         network, outlet = _with_seats()
@@ -244,7 +244,9 @@ _steps = st.lists(
 @pytest.mark.extended
 @settings(max_examples=300)
 @given(_steps)
-def test_after_any_changes_the_destinations_are_who_reads(steps: list[tuple[str, Any]]) -> None:
+def test_after_any_changes_the_destinations_are_the_members_with_readers(
+    steps: list[tuple[str, Any]],
+) -> None:
     """Whatever was lost when the link broke, the next state repairs."""
     network = Network(2)
     ana, ben = network.members
@@ -279,7 +281,7 @@ def test_after_any_changes_the_destinations_are_who_reads(steps: list[tuple[str,
         assert outlet.destinations == (0b10 if count else 0)
 
 
-def test_members_that_count_differently_are_refused() -> None:
+def test_members_with_different_member_lists_are_refused() -> None:
     ana = Network(2).members[0]
     with pytest.raises(RemoteProtocolError, match="ben has a different member list"):
         ana.control(ProcessId(1), encode(State(PROTOCOL_VERSION, "ana\nben\ncarl", ())))
@@ -312,7 +314,7 @@ def test_a_peers_mistakes_are_refused(data: bytes) -> None:
 
 
 @given(st.binary(max_size=60))
-def test_noise_never_does_more_than_be_refused(data: bytes) -> None:
+def test_random_bytes_raise_only_remote_protocol_errors(data: bytes) -> None:
     ana = Network(2).members[0]
     with contextlib.suppress(RemoteProtocolError):
         ana.control(ProcessId(1), data)
@@ -378,7 +380,7 @@ def test_bad_trace_settings_are_refused(given_settings: Any, sentence: str) -> N
         Trace(**given_settings)
 
 
-def test_a_trace_opens_its_place(tmp_path: Any) -> None:
+def test_a_trace_opens_its_sink(tmp_path: Any) -> None:
     mine = MemorySink()
     assert Trace(run="r", sink=mine).open("ana") is mine
     for path, file in ((tmp_path / "t.parquet", "t.parquet"), (tmp_path / "d", "d/ana.arrow")):

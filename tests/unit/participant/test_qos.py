@@ -77,7 +77,7 @@ def test_every_algorithm_can_be_chosen(name: str) -> None:
     assert order.quiet_ns == same.quiet_ns
 
 
-def test_what_bounds_a_tag_is_agreed_on() -> None:
+def test_tag_bounds_are_part_of_the_order_key() -> None:
     orders = [maxcb(), maxcb(max_cb=3), DeltaCausal(lifetime_ms=250, tag_bytes_max=64)]
     assert [order.settings(2).max_cb for order in orders[:2]] == [4, 3]
     assert orders[2].settings(2).tag_bytes_max == 64
@@ -185,7 +185,7 @@ def test_a_codec_must_be_a_function() -> None:
         ({"me": "127.0.0.1:0", "you": "127.0.0.1:7400"}, "port 0, so other members cannot connect"),
     ],
 )
-def test_members_that_cannot_meet_are_refused(members: Any, sentence: str) -> None:
+def test_invalid_member_lists_are_refused(members: Any, sentence: str) -> None:
     with pytest.raises(LocalProtocolError, match=sentence):
         Participant("me", members=members)
 
@@ -229,7 +229,7 @@ def test_matching_equals_the_definition(pattern: list[str], name: list[str]) -> 
     assert Pattern("/".join(pattern)).matches("/".join(name)) == (expected is not None)
 
 
-def test_a_group_with_one_order_is_where_members_meet_however_they_get_there() -> None:
+def test_a_total_order_matches_by_group_and_delivery_and_not_by_address() -> None:
     """[S003:sec.2] Who is to have one order names the same group and delivery."""
     order = SelectiveTotal(relay="127.0.0.1:7500")
     assert order.key == SelectiveTotal(zookeeper="127.0.0.1:2181", least=3).key

@@ -50,7 +50,7 @@ def alone(test: Callable[[Participant, ManualClock], Awaitable[None]]) -> None:
     asyncio.run(run())
 
 
-def test_a_sample_says_where_it_comes_from() -> None:
+def test_a_sample_identifies_its_source() -> None:
     async def test(me: Participant, time: ManualClock) -> None:
         reader, writer = me.reader(ROOM), me.writer(ROOM)
         time.ns += 7 * MS
@@ -78,7 +78,7 @@ def test_a_sample_says_where_it_comes_from() -> None:
     alone(test)
 
 
-def test_what_outlives_its_lifetime_in_the_queue_is_never_handed_over() -> None:
+def test_a_sample_that_expires_in_the_queue_is_never_returned() -> None:
     async def test(me: Participant, time: ManualClock) -> None:
         reader, writer = me.reader(ROOM), me.writer(ROOM)
         time.ns = 2_000 * MS
@@ -98,7 +98,7 @@ def test_what_outlives_its_lifetime_in_the_queue_is_never_handed_over() -> None:
     alone(test)
 
 
-def test_what_nobody_reads_expires_by_its_own_lifetime_and_holds_up_no_drain() -> None:
+def test_unread_samples_expire_by_their_own_lifetime_and_do_not_block_drain() -> None:
     async def test(me: Participant, time: ManualClock) -> None:
         topic = Topic("t", order=Published(algorithm="rodrigues-deadline", lifetime_ms=250))
         reader, writer = me.reader(topic), me.writer(topic)
@@ -122,7 +122,9 @@ def test_what_nobody_reads_expires_by_its_own_lifetime_and_holds_up_no_drain() -
 
 
 @pytest.mark.parametrize(("limit", "in_one_turn"), [(100, 1), (11, 6)])
-def test_a_reader_whose_queue_fills_up_gets_a_longer_turn(limit: int, in_one_turn: int) -> None:
+def test_a_reader_whose_queue_fills_up_handles_more_per_loop_iteration(
+    limit: int, in_one_turn: int
+) -> None:
     async def test(me: Participant, time: ManualClock) -> None:
         seen: list[bytes] = []
 
@@ -172,7 +174,7 @@ def test_data_written_at_once_outlive_their_lifetime_one_by_one() -> None:
     alone(test)
 
 
-def test_writing_at_once_refuses_what_writing_does() -> None:
+def test_write_many_refuses_the_same_input_as_write() -> None:
     async def test(me: Participant, time: ManualClock) -> None:
         writer = me.writer(ROOM)
         assert writer.write_many([]) == []
@@ -291,7 +293,7 @@ def test_a_callback_gets_all_in_order_and_may_write() -> None:
     alone(test)
 
 
-def test_a_raising_callback_is_told_and_counted_and_stops_nothing(
+def test_a_raising_callback_is_reported_and_counted_and_stops_nothing(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def test(me: Participant, time: ManualClock) -> None:
@@ -406,7 +408,7 @@ def test_typed_topics_encode_and_decode(caplog: pytest.LogCaptureFixture) -> Non
         ({"pattern": "chat/", "order": Fifo()}, "has an empty level"),
     ],
 )
-def test_a_reader_that_makes_no_sense_is_refused(settings: dict[str, Any], sentence: str) -> None:
+def test_invalid_reader_options_are_refused(settings: dict[str, Any], sentence: str) -> None:
     async def test(me: Participant, time: ManualClock) -> None:
         with pytest.raises(LocalProtocolError, match=sentence):
             me.reader(**settings)

@@ -65,7 +65,7 @@ def test_a_replayed_batch_is_ignored(tmp_path: Path, replayed: int) -> None:
     assert numbers(lake) == list(range(10))
 
 
-def test_applications_count_for_themselves(tmp_path: Path) -> None:
+def test_each_application_has_its_own_batch_counter(tmp_path: Path) -> None:
     lake = Lake(tmp_path)
     lake.append_table("dests", rows(0, 2), "one", 7)
     lake.append_table("dests", rows(2, 2), "two", 0)
@@ -83,7 +83,7 @@ def test_an_empty_batch_is_recorded_without_a_file(tmp_path: Path) -> None:
     assert lake.append_table("dests", rows(0, 4), "job", 3).skipped
 
 
-def test_files_without_a_commit_are_nobodys_rows_and_are_cleaned(tmp_path: Path) -> None:
+def test_files_without_a_commit_add_no_rows_and_are_cleaned(tmp_path: Path) -> None:
     lake = Lake(tmp_path)
     lake.append_table("dests", rows(0, 5), "job", 0)
     orphan = lake.path("dests") / "data" / "job" / "1"

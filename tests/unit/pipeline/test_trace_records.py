@@ -68,7 +68,7 @@ def test_unknown_version_is_refused_by_name_and_place() -> None:
         list(decode_trace_records([records(sink.getvalue().to_pybytes())]))
 
 
-def test_what_is_no_trace_is_refused_by_place() -> None:
+def test_an_invalid_record_is_refused_with_its_position() -> None:
     with pytest.raises(TraceError, match="record trace/4@8 is not an Arrow IPC stream"):
         list(decode_trace_records([records(record(EVENTS), b"hello, this is text")]))
 

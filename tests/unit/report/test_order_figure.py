@@ -35,7 +35,7 @@ def test_lines_of_two_messages_cross_where_two_logs_disagree(
             assert (there[x] < there[y]) == agree
 
 
-def test_who_agrees_stands_in_the_same_columns() -> None:
+def test_members_that_agree_share_columns() -> None:
     assert columns_of([["b", "c"], ["a", "b", "c", "d"], [], ["a", "d"]]) == [
         [1, 2],
         [0, 1, 2, 3],
@@ -77,5 +77,5 @@ def test_figure_shows_two_that_disagree() -> None:
     assert _slanted(order_figure(_logs(swapped=True))) == 2
 
 
-def test_figure_of_nothing_is_drawn() -> None:
+def test_an_empty_figure_is_drawn() -> None:
     assert len(order_figure({"ana": [], "ben": []}, 1.0, "killed").axes) == 2

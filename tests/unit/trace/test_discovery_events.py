@@ -88,6 +88,6 @@ def test_numbers_of_64_bits_keep_them() -> None:
             signed(number)
 
 
-def test_a_run_without_discovery_tells_its_settings_as_before() -> None:
+def test_a_run_without_discovery_omits_it_from_its_settings() -> None:
     told = msgspec.json.encode(RunSettings(algorithm="fifo", members=2)).decode()
     assert "discovery" not in told

@@ -93,7 +93,7 @@ def test_events_survive_the_packed_columns(events: list[Event], batch_events: in
 
 
 @pytest.mark.parametrize("suffix", [".arrow", ".parquet"])
-def test_a_process_timeline_is_dense_and_comes_back(tmp_path: Path, suffix: str) -> None:
+def test_a_process_timeline_is_dense_and_round_trips(tmp_path: Path, suffix: str) -> None:
     path = tmp_path / f"trace{suffix}"
     with open_sink(path) as sink:
         tracer = Tracer("r", 1, sink, SETTINGS, 10, batch_events=4)
@@ -190,7 +190,7 @@ def test_a_killed_writer_leaves_its_whole_batches(tmp_path: Path) -> None:
     sink.close()
 
 
-def test_what_is_no_trace_is_refused_by_name(tmp_path: Path) -> None:
+def test_an_invalid_trace_is_refused_by_name(tmp_path: Path) -> None:
     with pytest.raises(TraceError, match=r"no trace in .*: it has no file that ends in \.arrow"):
         read_trace(tmp_path)
     with pytest.raises(FileNotFoundError):
@@ -317,7 +317,7 @@ def test_an_own_lifetime_is_written_at_the_send() -> None:
     assert {event.lifetime_ns for event in others} == {None}
 
 
-def test_what_a_totally_ordered_group_records_comes_back() -> None:
+def test_total_order_events_round_trip() -> None:
     sink = MemorySink()
     tracer = Tracer("run", 1, sink, SETTINGS, 0, batch_events=4)
     tracer.install(1, 0, 0b111)

@@ -49,7 +49,7 @@ def test_a_background_sink_keeps_order_and_closes_the_other() -> None:
         sink.write(inner.batches[0])
 
 
-def test_a_full_background_sink_holds_the_caller_up_and_loses_nothing() -> None:
+def test_a_full_background_sink_blocks_the_caller_and_loses_nothing() -> None:
     class Slow(MemorySink):
         def __init__(self) -> None:
             super().__init__()
@@ -70,7 +70,7 @@ def test_a_full_background_sink_holds_the_caller_up_and_loses_nothing() -> None:
     assert inner.table().num_rows == 97
 
 
-def test_what_a_background_sink_loses_is_told() -> None:
+def test_losses_of_a_background_sink_are_reported() -> None:
     class Broken(MemorySink):
         def write(self, batch: pa.RecordBatch) -> None:
             raise OSError("no space left on device")
@@ -164,7 +164,7 @@ def record_large(sink: TopicSink) -> None:
 
 @pytest.mark.network
 @pytest.mark.timeout(60)
-def test_records_that_reach_no_broker_are_told() -> None:
+def test_records_that_reach_no_broker_are_reported() -> None:
     sink = TopicSink("127.0.0.1:1", "trace", timeout_s=0.3, producer_settings={"log_level": 0})
     record_run(sink, 25)
     with pytest.raises(TraceError, match=r"3 trace records did not reach topic 'trace'"):

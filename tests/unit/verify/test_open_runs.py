@@ -66,12 +66,12 @@ def test_ids_that_never_appear_are_not_awaited() -> None:
     [timeline(3, sent(3, [200, 9])), timeline(3, delivered(9), sent(3, [200]))],
     ids=["sent to", "heard of"],
 )
-def test_who_appears_without_a_trace_leaves_the_verdict_open(appears: list[Event]) -> None:
+def test_a_member_without_a_trace_makes_the_verdict_unknown(appears: list[Event]) -> None:
     report = judged([*appears, *timeline(200, delivered(3))])
     assert (report.verdict, report.incomplete) == (Verdict.UNKNOWN, [9])
 
 
-def test_a_killed_member_is_no_gap_when_somebody_says_that_it_is_gone() -> None:
+def test_a_killed_member_is_no_gap_when_it_is_reported_gone() -> None:
     events = [*timeline(3, sent(3, [200]), sent(3, [200], 1)), *timeline(200, delivered(3))[:-1]]
     report = judged(events)
     assert (report.verdict, report.incomplete) == (Verdict.UNKNOWN, [200])
@@ -116,7 +116,7 @@ def test_a_participant_without_a_trace_is_neither_invented_nor_a_ghost() -> None
     assert (report.verdict, report.incomplete) == (Verdict.UNKNOWN, [77])
 
 
-def test_another_incarnation_of_a_traced_id_may_be_a_stranger_s_too() -> None:
+def test_another_incarnation_of_a_traced_id_may_be_untraced() -> None:
     events, lines = pair()
     lines[0].learn(4, peer_id=11, incarnation=9, version=1, age_ns=0)
     lines[0].expire(5, peer_id=11, incarnation=9, reason="left", age_ns=0)
@@ -163,13 +163,13 @@ def test_a_killed_and_restarted_participant_is_valid(told: bool) -> None:
 
 
 @pytest.mark.parametrize("told", [True, False])
-def test_the_dead_may_be_forgotten_long_before_they_come_back(told: bool) -> None:
+def test_dead_members_may_expire_long_before_they_restart(told: bool) -> None:
     events = killed_and_restarted(told=told, away_s=30, expire_s=7)
     report, kinds = found(events)
     assert (report.verdict, kinds) == (Verdict.VALID, {})
 
 
-def test_a_death_that_nobody_tells_is_no_fault_of_those_who_forget_it_or_not() -> None:
+def test_an_unreported_crash_is_no_violation_whether_or_not_peers_expire_it() -> None:
     for forgets in (True, False):
         events, lines = pair()
         if forgets:
@@ -180,7 +180,7 @@ def test_a_death_that_nobody_tells_is_no_fault_of_those_who_forget_it_or_not() -
         assert (report.verdict, report.incomplete) == (Verdict.UNKNOWN, [11])
 
 
-def test_a_ghost_of_an_earlier_life_is_found() -> None:
+def test_a_ghost_of_an_earlier_incarnation_is_found() -> None:
     events = killed_and_restarted(told=False)
     left = [e for e in events if not (e.kind is EventKind.LEARN and e.incarnation == 12)]
     counted: Counter[int] = Counter()

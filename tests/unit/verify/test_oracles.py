@@ -161,7 +161,7 @@ def test_a_run_with_nothing_to_check_is_unknown() -> None:
     assert (check.verdict, check.note) == (Verdict.UNKNOWN, "nothing to check")
 
 
-def test_a_message_that_nobody_sent_is_a_violation_once_the_sender_has_ended() -> None:
+def test_a_message_that_was_never_sent_is_a_violation_once_the_sender_has_ended() -> None:
     writer = Writer()
     writer.deliver(1, 0, 7, 5)
     (violation,) = check_causal_order(writer.history()).violations
@@ -218,7 +218,7 @@ def test_a_duplicate_of_a_delivered_message_may_be_discarded_at_any_time() -> No
     assert check_liveness(writer.history()).verdict is Verdict.VALID
 
 
-def test_what_arrived_must_have_an_end() -> None:
+def test_a_received_message_must_be_delivered_or_discarded() -> None:
     writer = one_copy()
     writer.receive(1, 0, 0, 50)
     (violation,) = check_liveness(writer.history()).violations
@@ -235,7 +235,7 @@ def test_without_lifetime_nothing_is_late() -> None:
     assert violation.why == "discarded as late although messages have no lifetime"
 
 
-def test_delivered_twice_or_to_a_stranger_is_a_violation() -> None:
+def test_delivered_twice_or_to_a_non_destination_is_a_violation() -> None:
     writer = Writer()
     writer.send(0, 0, 0, 1)
     writer.deliver(1, 0, 0, 5)
@@ -258,7 +258,7 @@ def waiting(lifetime: int | None, at: int) -> Writer:
 
 
 @pytest.mark.parametrize(("at", "needless"), [(101, 0), (103, 2), (60, 0)])
-def test_waiting_longer_than_causality_asks_for_is_needless(at: int, needless: int) -> None:
+def test_waiting_longer_than_causality_requires_is_needless(at: int, needless: int) -> None:
     history = waiting(100, at).history()
     assert needless_waits(history)[2, 0] == needless
     check = check_no_needless_waiting(history)
@@ -268,7 +268,7 @@ def test_waiting_longer_than_causality_asks_for_is_needless(at: int, needless: i
     assert needless_waits(waiting(None, at).history())[2, 0] == 0
 
 
-def test_traces_that_make_no_sense_are_refused() -> None:
+def test_inconsistent_traces_are_refused() -> None:
     writer = one_copy()
     with pytest.raises(ValueError, match="no start event"):
         rebuild(writer.events)
@@ -317,9 +317,7 @@ def c2_of(trace: Writer) -> list[tuple[str, int]]:
 @pytest.mark.parametrize(
     ("arrived", "kind"), [(29, "rejected"), (30, "rejected"), (31, None), (200, None)]
 )
-def test_expired_is_what_came_strictly_after_its_own_deadline(
-    arrived: int, kind: str | None
-) -> None:
+def test_a_message_expires_strictly_after_its_own_deadline(arrived: int, kind: str | None) -> None:
     trace = own_lifetimes()
     trace.discard(2, 0, 0, arrived, "expired")
     check = check_liveness(trace.history())
@@ -335,7 +333,7 @@ def test_nothing_is_delivered_after_its_own_deadline(arrived: int, kind: str | N
     assert c2_of(trace) == ([(kind, 0)] if kind else [])
 
 
-def test_what_arrived_by_the_runs_lifetime_alone_is_not_late() -> None:
+def test_a_message_within_the_runs_lifetime_is_not_late() -> None:
     """Late is past the run's lifetime; past its own is expired."""
     trace = own_lifetimes()
     trace.discard(2, 0, 0, 50, "late")
@@ -345,7 +343,7 @@ def test_what_arrived_by_the_runs_lifetime_alone_is_not_late() -> None:
 
 
 @pytest.mark.parametrize("forced", [True, False])
-def test_overtaken_is_what_a_delivered_message_has_in_its_past(forced: bool) -> None:
+def test_a_message_is_overtaken_if_a_delivered_one_has_it_in_its_past(forced: bool) -> None:
     trace = own_lifetimes()
     if forced:
         trace.deliver(2, 1, 0, 51, arrived=30)  # its own deadline
@@ -361,7 +359,7 @@ def test_overtaken_is_what_a_delivered_message_has_in_its_past(forced: bool) -> 
 
 
 @pytest.mark.parametrize("lifetime", [0, -5, 101])
-def test_a_lifetime_out_of_bounds_is_told_with_its_value(lifetime: int) -> None:
+def test_a_lifetime_out_of_bounds_is_reported_with_its_value(lifetime: int) -> None:
     trace = Writer()
     trace.send(0, 0, 10, 1, lifetime=lifetime)
     (violation,) = check_liveness(trace.history()).violations
@@ -369,7 +367,7 @@ def test_a_lifetime_out_of_bounds_is_told_with_its_value(lifetime: int) -> None:
     assert c2_of(trace) == [("out-of-bounds", 0)]
 
 
-def test_what_arrived_by_its_own_deadline_must_be_delivered() -> None:
+def test_a_message_that_arrived_by_its_own_deadline_must_be_delivered() -> None:
     trace = own_lifetimes()
     trace.receive(2, 0, 0, 30)
     trace.receive(2, 0, 1, 113)  # after the run's lifetime: lost, as far as C2 is concerned

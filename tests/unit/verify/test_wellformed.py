@@ -97,7 +97,7 @@ def test_two_events_of_one_name_that_differ_are_a_conflict() -> None:
     assert ("conflict", 0, 2) in found(events)
 
 
-def test_a_repeated_event_is_none() -> None:
+def test_a_repeated_event_is_no_violation() -> None:
     events = sound()
     assert found([*events, events[5]]) == []
 
@@ -123,7 +123,7 @@ def test_a_run_with_nothing_to_check_is_unknown() -> None:
     assert verdicts["C1"] is verdicts["O2"] is report.verdict is Verdict.UNKNOWN
 
 
-def test_timelines_go_on_from_their_heads() -> None:
+def test_timelines_continue_from_their_saved_positions() -> None:
     columns = columns_of(table_from_events(sound()[2:4]))
     heads = {0: Head(position=2, number=1, time_ns=10)}
     assert timelines("r", columns, 2, heads).num_rows == 0

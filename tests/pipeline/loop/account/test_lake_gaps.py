@@ -76,7 +76,7 @@ def delete(plant, offsets):
 
 
 @kinds(*KINDS)
-def test_holes_at_the_head_in_the_middle_and_at_the_tail(plant, monkeypatch):
+def test_holes_at_the_start_in_the_middle_and_at_the_end(plant, monkeypatch):
     monkeypatch.setattr(shares, "ONE_TASK_ROWS_MAX", 2)
     robot = Recorder(plant)
     robot.write(3, 4, 4, 8, 9)

@@ -47,7 +47,7 @@ class Nobody:
 
 
 @pytest.mark.parametrize("event", [*OFTEN, *SELDOM], ids=lambda event: type(event).__name__)
-def test_what_grows_with_the_load_is_for_debugging(
+def test_frequent_events_are_logged_at_debug_level(
     event: Event, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG)

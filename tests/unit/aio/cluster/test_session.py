@@ -8,7 +8,7 @@ from orderwire.aio.cluster.session import SessionKeyFile
 KEY = (2**63 - 1, bytes(range(16)))
 
 
-def test_a_key_is_kept_for_its_ensemble_and_owner_alone(tmp_path: Path) -> None:
+def test_a_key_is_stored_per_ensemble_and_readable_only_by_its_owner(tmp_path: Path) -> None:
     kept = SessionKeyFile(tmp_path, "zk:2181/a")
     assert kept.read() is None
     kept.keep((7, b"old"))
@@ -22,7 +22,7 @@ def test_a_key_is_kept_for_its_ensemble_and_owner_alone(tmp_path: Path) -> None:
     kept.forget()
 
 
-def test_what_does_not_read_or_cannot_be_written_only_costs_time(tmp_path: Path) -> None:
+def test_an_unreadable_or_unwritable_key_file_only_costs_time(tmp_path: Path) -> None:
     kept = SessionKeyFile(tmp_path, "zk:2181")
     kept.keep(KEY)
     (file,) = tmp_path.iterdir()

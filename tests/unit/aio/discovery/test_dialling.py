@@ -56,7 +56,7 @@ class Calls:
         await hang(address, established)
 
 
-def test_further_attempts_start_beside_the_first() -> None:
+def test_further_attempts_start_in_parallel_with_the_first() -> None:
     async def work() -> None:
         calls, link = Calls(), Link("a")
         made = dialler(calls)
@@ -69,7 +69,7 @@ def test_further_attempts_start_beside_the_first() -> None:
     in_virtual_time(work)
 
 
-def test_who_accepts_and_is_slow_is_not_called_again_and_gets_more_time() -> None:
+def test_a_slow_peer_that_accepted_is_not_redialled_and_gets_more_time() -> None:
     async def work() -> None:
         calls, link = Calls(), Link("a")
 
@@ -87,7 +87,7 @@ def test_who_accepts_and_is_slow_is_not_called_again_and_gets_more_time() -> Non
     in_virtual_time(work)
 
 
-def test_black_holes_are_called_side_by_side() -> None:
+def test_black_holes_are_dialled_in_parallel() -> None:
     async def work() -> None:
         links = [Link(f"{number}") for number in range(5)]
         made = dialler(hang)
@@ -100,7 +100,7 @@ def test_black_holes_are_called_side_by_side() -> None:
     in_virtual_time(work)
 
 
-def test_a_refusal_is_told_and_no_further_attempt_is_made_once_the_session_ends() -> None:
+def test_a_refusal_is_reported_and_no_further_attempt_is_made_once_the_session_ends() -> None:
     async def work() -> None:
         calls = 0
 
@@ -121,7 +121,7 @@ def test_a_refusal_is_told_and_no_further_attempt_is_made_once_the_session_ends(
     in_virtual_time(work)
 
 
-def test_no_more_than_so_many_at_a_time_and_first_attempts_first() -> None:
+def test_concurrent_attempts_are_limited_and_first_attempts_have_priority() -> None:
     async def work() -> None:
         calls = Calls()
         made = dialler(calls, half_open_max=2)
@@ -139,7 +139,7 @@ def test_no_more_than_so_many_at_a_time_and_first_attempts_first() -> None:
     in_virtual_time(work)
 
 
-def test_who_ended_while_it_waited_is_not_called() -> None:
+def test_a_session_that_ended_in_the_queue_is_not_dialled() -> None:
     async def work() -> None:
         calls = Calls()
         made = dialler(calls, half_open_max=1)
@@ -155,7 +155,7 @@ def test_who_ended_while_it_waited_is_not_called() -> None:
     in_virtual_time(work)
 
 
-def test_who_is_being_called_by_the_other_waits_a_little() -> None:
+def test_an_incoming_connection_delays_dialling_its_peer() -> None:
     async def work() -> None:
         calls, link = Calls(), Link("a")
         link.has_candidates = True
@@ -171,7 +171,7 @@ def test_who_is_being_called_by_the_other_waits_a_little() -> None:
     in_virtual_time(work)
 
 
-def test_who_ends_while_it_waits_for_room_waits_no_longer() -> None:
+def test_a_session_that_ends_leaves_the_queue() -> None:
     """Or a domain whose addresses come and go would leave them all behind."""
 
     async def work() -> None:
@@ -189,7 +189,7 @@ def test_who_ends_while_it_waits_for_room_waits_no_longer() -> None:
     in_virtual_time(work)
 
 
-def test_where_too_many_wait_a_further_one_gives_up_at_once() -> None:
+def test_an_attempt_fails_at_once_if_the_queue_is_full() -> None:
     async def work() -> None:
         made = dialler(hang, half_open_max=1, waiting_max=2)
         links = [Link(name) for name in "abcd"]

@@ -59,7 +59,7 @@ def test_a_hello_that_is_not_for_us_gets_at_most_a_reason(changes: dict[str, Any
     in_virtual_time(work)
 
 
-def test_who_says_that_it_is_us_is_refused() -> None:
+def test_a_peer_that_claims_our_address_is_refused() -> None:
     async def work() -> None:
         place = await Place.open()
         peer = await RawPeer.call(place)
@@ -73,7 +73,7 @@ def test_who_says_that_it_is_us_is_refused() -> None:
     in_virtual_time(work)
 
 
-def test_a_silent_connection_is_closed_in_time() -> None:
+def test_a_connection_without_a_hello_times_out() -> None:
     async def work() -> None:
         place = await Place.open(hello_ns=2 * NS_PER_S)
         peer = await RawPeer.call(place)
@@ -87,7 +87,7 @@ def test_a_silent_connection_is_closed_in_time() -> None:
     in_virtual_time(work)
 
 
-def test_who_says_hello_and_never_chooses_is_closed_in_time() -> None:
+def test_a_connection_that_is_never_chosen_after_hello_times_out() -> None:
     async def work() -> None:
         place = await Place.open(hello_ns=2 * NS_PER_S)
         peer = await RawPeer.call(place)
@@ -240,7 +240,7 @@ def test_unfinished_messages_of_all_together_are_bounded() -> None:
     in_virtual_time(work)
 
 
-def test_of_many_that_say_nothing_the_oldest_make_room() -> None:
+def test_the_oldest_connections_without_a_hello_are_evicted() -> None:
     async def work() -> None:
         place = await Place.open(unknown_max=5)
         silent = [await RawPeer.call(place) for _ in range(20)]
@@ -255,7 +255,7 @@ def test_of_many_that_say_nothing_the_oldest_make_room() -> None:
     in_virtual_time(work)
 
 
-def test_those_that_come_at_once_are_counted_once_each() -> None:
+def test_simultaneous_connections_are_counted_once_each() -> None:
     async def work() -> None:
         place = await Place.open(unknown_max=5)
         where = split_address(place.address)
@@ -273,7 +273,7 @@ def test_those_that_come_at_once_are_counted_once_each() -> None:
     in_virtual_time(work)
 
 
-def test_more_than_are_taken_at_once_are_all_heard_when_they_speak() -> None:
+def test_connections_beyond_the_handshake_limit_are_served_if_they_send_hello() -> None:
     async def work() -> None:
         place = await Place.open(unknown_max=3)
         peers = [await Place.open() for _ in range(20)]
@@ -287,7 +287,7 @@ def test_more_than_are_taken_at_once_are_all_heard_when_they_speak() -> None:
     in_virtual_time(work)
 
 
-def test_so_many_connections_and_no_more() -> None:
+def test_the_number_of_connections_is_limited() -> None:
     async def work() -> None:
         place = await Place.open(inbound_max=3)
         silent = [await RawPeer.call(place) for _ in range(5)]
@@ -303,7 +303,7 @@ def test_so_many_connections_and_no_more() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
-def test_sources_beyond_so_many_are_counted_together(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sources_beyond_the_limit_are_counted_together(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("orderwire.aio.discovery.listener._KEYS_MAX", 2)
 
     async def work() -> None:
@@ -320,7 +320,7 @@ def test_sources_beyond_so_many_are_counted_together(monkeypatch: pytest.MonkeyP
     in_virtual_time(work)
 
 
-def test_who_answers_a_call_with_nonsense_is_unreachable() -> None:
+def test_a_peer_with_a_malformed_handshake_is_unreachable() -> None:
     async def work() -> None:
         place = await Place.open()
 
@@ -340,7 +340,7 @@ def test_who_answers_a_call_with_nonsense_is_unreachable() -> None:
     in_virtual_time(work)
 
 
-def test_who_accepts_and_says_nothing_is_unreachable_after_one_time_out() -> None:
+def test_a_peer_that_accepts_but_never_responds_is_unreachable_after_one_timeout() -> None:
     async def work() -> None:
         place = await Place.open(hello_ns=5 * NS_PER_S)
         with socket.create_server((LOOPBACK, 0)) as silent:

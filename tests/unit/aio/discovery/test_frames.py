@@ -82,7 +82,7 @@ def test_a_long_urgent_message_is_a_usual_one() -> None:
     assert read(FIRST + sent(outgoing), 99)[1][1] == b"first"
 
 
-def test_the_oldest_is_dropped_but_nothing_that_is_under_way() -> None:
+def test_the_oldest_message_is_dropped_unless_it_is_in_flight() -> None:
     outgoing = Outgoing()
     for message in (bytes(70_000), b"a", b"b"):
         outgoing.add(message)
@@ -103,7 +103,7 @@ def test_a_long_message_begins_again_on_another_connection() -> None:
     assert [len(content) for _, content in read(FIRST + sent(outgoing), 999)[1:]] == [200_000]
 
 
-def test_what_is_cleared_is_counted() -> None:
+def test_cleared_messages_are_counted() -> None:
     outgoing = Outgoing()
     outgoing.add(bytes(70_000))
     outgoing.take(1)
@@ -137,7 +137,7 @@ def long_frames(total: int, *sizes: int) -> bytes:
         (FIRST + long_frames(30, 10, 21), "received 31"),
     ],
 )
-def test_what_no_correct_peer_sends_ends_the_stream(data: bytes, why: str) -> None:
+def test_a_protocol_violation_ends_the_stream(data: bytes, why: str) -> None:
     for step in (1, len(data)):
         with pytest.raises(RemoteProtocolError, match=why):
             read(data, step)
@@ -156,7 +156,7 @@ def test_what_no_correct_peer_sends_ends_the_stream(data: bytes, why: str) -> No
         Hello(VERSION, "d" * 256, "a", "b", 1, 1).encode(),
     ],
 )
-def test_a_hello_that_is_none(content: bytes) -> None:
+def test_a_malformed_hello_is_refused(content: bytes) -> None:
     with pytest.raises(RemoteProtocolError):
         Hello.decode(content)
 

@@ -89,7 +89,7 @@ def decode(data: bytes | bytearray) -> Tell:
         raise RemoteProtocolError(str(error)) from None
 
 
-def test_a_question_is_answered_and_told() -> None:
+def test_a_request_gets_a_response_and_an_indication() -> None:
     async def work() -> None:
         told: list[Any] = []
         asker, other = await host(told.append), await host(lambda _: None)
@@ -133,7 +133,7 @@ def test_an_address_that_fails_becomes_a_command() -> None:
     in_virtual_time(work)
 
 
-def test_what_a_peer_should_not_have_sent_is_dropped_and_counted() -> None:
+def test_an_invalid_message_is_dropped_and_counted() -> None:
     async def work() -> None:
         told: list[Any] = []
         receiver, peer = await host(told.append), await Place.open()
@@ -148,7 +148,7 @@ def test_what_a_peer_should_not_have_sent_is_dropped_and_counted() -> None:
     in_virtual_time(work)
 
 
-def test_commands_given_while_told_come_after_the_effects_being_applied() -> None:
+def test_commands_from_a_callback_follow_the_effects_being_applied() -> None:
     async def work() -> None:
         told: list[Any] = []
         peer = await Place.open()
@@ -177,7 +177,7 @@ def encode_tell(number: int) -> bytes:
     return msgspec.json.encode(Tell(number))
 
 
-def test_only_what_carries_no_map_is_urgent() -> None:
+def test_only_messages_without_a_map_are_urgent() -> None:
     assert is_urgent(LeaveAck(1, 2, 3, 4, 5, 1))
     assert is_urgent(JoinAck(1, 2, 3, 4, 5, 1, None))
     assert not is_urgent(JoinAck(1, 2, 3, 4, 5, 1, ()))

@@ -37,7 +37,7 @@ async def close(place: Place, *peers: RawPeer) -> None:
     await place.transport.close()
 
 
-def test_a_second_connection_of_the_same_turn_is_closed_without_a_word() -> None:
+def test_a_second_connection_of_the_same_attempt_is_closed_silently() -> None:
     async def work() -> None:
         place = await Place.open()
         first = await call(place)
@@ -53,7 +53,7 @@ def test_a_second_connection_of_the_same_turn_is_closed_without_a_word() -> None
 
 
 @pytest.mark.parametrize("change", [{"turn": 2}, {"nonce": 6}])
-def test_a_later_turn_or_another_process_takes_the_place_and_gets_what_waits_whole(
+def test_a_later_attempt_or_process_replaces_the_connection_and_gets_whole_messages(
     change: dict[str, int],
 ) -> None:
     async def work() -> None:
@@ -78,7 +78,7 @@ def test_a_later_turn_or_another_process_takes_the_place_and_gets_what_waits_who
     in_virtual_time(work)
 
 
-def test_an_older_turn_is_closed() -> None:
+def test_a_connection_of_an_older_attempt_is_closed() -> None:
     async def work() -> None:
         place = await Place.open()
         first = await call(place, turn=2)
@@ -91,7 +91,7 @@ def test_an_older_turn_is_closed() -> None:
     in_virtual_time(work)
 
 
-def test_what_a_connection_that_ends_still_brings_comes_before_the_next_one() -> None:
+def test_messages_of_a_closing_connection_precede_those_of_the_next() -> None:
     async def work() -> None:
         place = await Place.open()
         first = await call(place)
@@ -110,7 +110,7 @@ def test_what_a_connection_that_ends_still_brings_comes_before_the_next_one() ->
     in_virtual_time(work)
 
 
-def test_a_late_connection_of_the_same_turn_is_not_kept_for_after_bye() -> None:
+def test_a_late_connection_of_the_same_attempt_is_not_kept_for_after_bye() -> None:
     """The peer closed it on CHOSEN, so messages sent on it would be lost."""
 
     async def work() -> None:
@@ -149,7 +149,7 @@ def test_a_connection_is_not_closed_inside_resume_writing() -> None:
     in_virtual_time(work)
 
 
-def test_who_says_bye_and_breaks_before_it_has_taken_all_is_unreachable() -> None:
+def test_a_peer_that_disconnects_after_bye_with_unread_messages_is_unreachable() -> None:
     async def work() -> None:
         place = await Place.open()
         peer = await call(place)
@@ -166,7 +166,7 @@ def test_who_says_bye_and_breaks_before_it_has_taken_all_is_unreachable() -> Non
     in_virtual_time(work)
 
 
-def test_who_says_bye_and_breaks_afterwards_is_not() -> None:
+def test_a_disconnection_after_a_completed_bye_is_not_reported() -> None:
     async def work() -> None:
         place = await Place.open()
         peer = await call(place)
@@ -259,7 +259,7 @@ def test_an_unexpected_acknowledgement_is_refused(acks: bool, leaves: bool, coun
     in_virtual_time(work)
 
 
-def test_whoever_calls_again_says_a_later_turn() -> None:
+def test_each_reconnection_has_a_higher_attempt_number() -> None:
     async def work() -> None:
         place = await Place.open()
         turns = []

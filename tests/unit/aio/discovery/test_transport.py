@@ -25,7 +25,7 @@ async def close(*places: Place) -> None:
 
 
 @pytest.mark.parametrize("who", [0, 1])
-def test_messages_come_in_order_whoever_connects(who: int) -> None:
+def test_messages_arrive_in_order_whichever_side_connects(who: int) -> None:
     async def work() -> None:
         places = await pair()
         sender, receiver = places[who], places[1 - who]
@@ -102,7 +102,7 @@ def test_an_address_that_refuses_is_unreachable_at_once_and_once() -> None:
 
 
 @pytest.mark.parametrize("address", ["nobody", "evil.example:1", "127.0.0.1:0", "127.0.0.1:x"])
-def test_what_is_no_address_is_unreachable(address: str) -> None:
+def test_an_invalid_address_is_unreachable(address: str) -> None:
     async def work() -> None:
         place = await Place.open()
         place.post(address, b"m")
@@ -124,7 +124,7 @@ def test_our_own_address_is_unreachable() -> None:
 
 
 @pytest.mark.parametrize("who", [0, 1])
-def test_a_broken_connection_is_told_once_to_either_side(who: int) -> None:
+def test_a_broken_connection_is_reported_once_to_either_side(who: int) -> None:
     async def work() -> None:
         places = await pair()
         places[0].post(places[1], b"m")
@@ -143,7 +143,9 @@ def test_a_broken_connection_is_told_once_to_either_side(who: int) -> None:
 
 @pytest.mark.parametrize("old_is_first", [False, True])
 @pytest.mark.parametrize("said_bye", [False, True])
-def test_a_process_that_took_its_place_is_heard_at_once(old_is_first: bool, said_bye: bool) -> None:
+def test_messages_of_a_replacement_process_arrive_at_once(
+    old_is_first: bool, said_bye: bool
+) -> None:
     async def work() -> None:
         first, second = await pair()
         old, other = (first, second) if old_is_first else (second, first)
@@ -169,7 +171,7 @@ def test_a_process_that_took_its_place_is_heard_at_once(old_is_first: bool, said
     in_virtual_time(work)
 
 
-def test_idle_connections_are_closed_and_nobody_is_unreachable() -> None:
+def test_idle_connections_are_closed_and_no_peer_is_unreachable() -> None:
     async def work() -> None:
         first, second = await pair(idle_ns=5 * NS_PER_S)
         for number in range(3):
@@ -234,7 +236,7 @@ def test_a_reset_after_both_sides_sent_bye_is_reported(who: int, sender_leaves_t
     in_virtual_time(work)
 
 
-def test_closing_writes_what_was_posted_even_to_who_is_not_connected() -> None:
+def test_closing_flushes_posted_messages_even_to_unconnected_peers() -> None:
     async def work() -> None:
         first, second = await pair()
         third = await Place.open()
@@ -255,7 +257,7 @@ def test_closing_writes_what_was_posted_even_to_who_is_not_connected() -> None:
 
 
 @pytest.mark.parametrize("who", [0, 1])
-def test_who_ends_is_unreachable_at_once_and_what_waits_for_it_is_dropped(who: int) -> None:
+def test_a_closed_peer_is_unreachable_at_once_and_its_queue_is_dropped(who: int) -> None:
     async def work() -> None:
         places = await pair()
         ends, stays = places[who], places[1 - who]
@@ -272,7 +274,7 @@ def test_who_ends_is_unreachable_at_once_and_what_waits_for_it_is_dropped(who: i
     in_virtual_time(work)
 
 
-def test_what_waits_is_bounded_and_the_oldest_goes_first() -> None:
+def test_send_queues_are_bounded_and_drop_the_oldest_first() -> None:
     async def work() -> None:
         first = await Place.open(waiting_bytes_max=30, waiting_total_bytes_max=50)
         second, third = await Place.open(), await Place.open()
@@ -335,7 +337,7 @@ def test_urgent_messages_overtake_long_ones() -> None:
 
 @pytest.mark.default_cases
 @pytest.mark.parametrize("seed", range(4))
-def test_whatever_breaks_nothing_is_doubled_and_every_loss_is_told(seed: int) -> None:
+def test_broken_connections_cause_no_duplicate_and_every_loss_is_reported(seed: int) -> None:
     """Connections are cut and left at random while all three post to each other.
 
     It runs in real time, because virtual timeouts can expire while TCP waits for a kernel timer.

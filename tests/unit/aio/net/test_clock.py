@@ -106,7 +106,7 @@ def test_a_new_process_does_not_inherit_the_time_from_before_a_step(
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
-def test_without_a_place_to_keep_it_each_process_reads_for_itself(tmp_path: Path) -> None:
+def test_without_a_usable_origin_file_each_process_reads_its_own_clock(tmp_path: Path) -> None:
     assert shared_origin_ns(tmp_path / "nowhere") is None
     shared_origin_ns(tmp_path)
     [file] = tmp_path.iterdir()

@@ -135,7 +135,7 @@ def test_loopback_takes_large_datagrams() -> None:
     assert datagram_bytes(("127.0.0.1", 9)) == DATAGRAM_BYTES_MAX
 
 
-def test_what_the_kernel_does_not_take_counts_as_lost() -> None:
+def test_a_datagram_that_the_kernel_refuses_counts_as_lost() -> None:
     async def test() -> None:
         one = Peer(*open_socket(LOOPBACK))
         one.socket.send([bytes(70_000)], ("127.0.0.1", 9))

@@ -14,7 +14,7 @@ from orderwire.kernel import LocalProtocolError
     ("address", "host", "port"),
     [("127.0.0.1:7400", "127.0.0.1", 7_400), ("[::1]:1", "::1", 1), ("name:0", "name", 0)],
 )
-def test_there_and_back(address: str, host: str, port: int) -> None:
+def test_addresses_round_trip(address: str, host: str, port: int) -> None:
     assert split_address(address) == (host, port)
     assert join_address(host, port) == address
 
@@ -22,12 +22,12 @@ def test_there_and_back(address: str, host: str, port: int) -> None:
 @pytest.mark.parametrize(
     "address", ["", "host", "host:", ":1", "host:x", "::1:7400", "[host]:1", "h:65536", "h:²"]
 )
-def test_what_is_no_address(address: str) -> None:
+def test_invalid_addresses_are_refused(address: str) -> None:
     with pytest.raises(LocalProtocolError, match="address"):
         split_address(address)
 
 
-def test_names_become_numbers_of_ipv4_where_there_is_a_choice() -> None:
+def test_name_resolution_prefers_ipv4() -> None:
     assert asyncio.run(resolved("localhost:7400")) == "127.0.0.1:7400"
     assert asyncio.run(resolved("[::1]:7400")) == "[::1]:7400"
 
@@ -55,7 +55,7 @@ def test_messages_over_ipv6() -> None:
 
 
 @pytest.mark.network
-def test_a_name_to_listen_at_becomes_a_number() -> None:
+def test_a_listen_host_name_is_resolved() -> None:
     async def work() -> None:
         place = await Place.open("localhost:0")
         assert place.address.startswith("127.0.0.1:")

@@ -17,7 +17,7 @@ def draw(settings: Impairment, to: ProcessId = A, count: int = 2_000) -> list[tu
     return [tuple(fates.fate(to, b"")) for _ in range(count)]
 
 
-def test_one_seed_gives_one_fate_and_streams_are_independent() -> None:
+def test_a_seed_repeats_its_impairments_and_streams_are_independent() -> None:
     settings = Impairment(seed=7, loss_ratio=0.2, jitter_mean_ms=3, duplicate_ratio=0.1)
     assert draw(settings) == draw(settings)
     assert draw(settings) != draw(Impairment(seed=8, loss_ratio=0.2, jitter_mean_ms=3))
@@ -52,7 +52,7 @@ def test_reordered_datagrams_are_held_back() -> None:
 @pytest.mark.parametrize(
     "bad", [{"loss_ratio": 1.5}, {"duplicate_ratio": -0.1}, {"delay_ms": -1}, {"reorder_ms": 1e9}]
 )
-def test_nonsense_is_refused(bad: dict[str, float]) -> None:
+def test_invalid_settings_are_refused(bad: dict[str, float]) -> None:
     with pytest.raises(ValueError, match=next(iter(bad))):
         Impairment(**bad)  # type: ignore[arg-type]
 
@@ -65,7 +65,7 @@ class Scripted:
         return next(self.fates)
 
 
-def test_what_is_held_goes_out_in_the_order_of_its_time() -> None:
+def test_delayed_datagrams_are_sent_in_order_of_due_time() -> None:
     async def run() -> list[bytes]:
         got: list[bytes] = []
         done = asyncio.get_running_loop().create_future()
@@ -93,7 +93,7 @@ def test_what_is_held_goes_out_in_the_order_of_its_time() -> None:
     assert asyncio.run(run()) == [b"now", b"soon", b"twice", b"twice", b"late"]
 
 
-def test_what_is_held_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_delayed_datagrams_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(impairment, "HELD_MAX", 3)
 
     async def run() -> int:

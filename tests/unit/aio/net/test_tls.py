@@ -16,7 +16,7 @@ from orderwire.kernel import NS_PER_S, LocalProtocolError
 pytestmark = pytest.mark.network
 
 
-def test_members_talk(tmp_path: Path) -> None:
+def test_members_exchange_messages(tmp_path: Path) -> None:
     authority = Authority(tmp_path, "domain")
 
     async def work() -> None:
@@ -75,7 +75,7 @@ def test_outsiders_learn_nothing(tmp_path: Path, outsider: str) -> None:
     in_virtual_time(work)
 
 
-def test_a_member_does_not_talk_to_an_outsider_that_it_calls(tmp_path: Path) -> None:
+def test_a_member_sends_nothing_to_an_outsider_that_it_connects_to(tmp_path: Path) -> None:
     authority, other = Authority(tmp_path, "domain"), Authority(tmp_path, "other")
 
     async def work() -> None:
@@ -90,7 +90,7 @@ def test_a_member_does_not_talk_to_an_outsider_that_it_calls(tmp_path: Path) -> 
     in_virtual_time(work)
 
 
-def test_a_handshake_that_does_not_go_on_is_given_up(tmp_path: Path) -> None:
+def test_a_stalled_handshake_times_out(tmp_path: Path) -> None:
     authority = Authority(tmp_path, "domain")
 
     async def work() -> None:
@@ -108,7 +108,7 @@ def test_a_handshake_that_does_not_go_on_is_given_up(tmp_path: Path) -> None:
     in_virtual_time(work)
 
 
-def test_handshakes_that_failed_leave_their_place_to_others(tmp_path: Path) -> None:
+def test_failed_handshakes_free_their_slots(tmp_path: Path) -> None:
     authority = Authority(tmp_path, "domain")
 
     async def work() -> None:
@@ -129,7 +129,7 @@ def test_handshakes_that_failed_leave_their_place_to_others(tmp_path: Path) -> N
     in_virtual_time(work)
 
 
-def test_with_credentials_other_machines_may_call(tmp_path: Path) -> None:
+def test_with_credentials_other_machines_may_connect(tmp_path: Path) -> None:
     credentials = Authority(tmp_path, "domain").credentials("ana")
 
     async def work() -> None:

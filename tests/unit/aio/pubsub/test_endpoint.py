@@ -59,7 +59,9 @@ def test_all_sizes_arrive_in_order_between_all(loop: str, settings: EndpointSett
 
 @pytest.mark.parametrize("loop", LOOPS)
 @pytest.mark.parametrize("settings", OFFLOADS.values(), ids=OFFLOADS)
-def test_small_messages_of_one_turn_share_datagrams(loop: str, settings: EndpointSettings) -> None:
+def test_small_messages_of_one_loop_iteration_share_datagrams(
+    loop: str, settings: EndpointSettings
+) -> None:
     async def test() -> None:
         async with endpoints(2, settings) as (one, two):
             sender, log = one.channel(1), Log(two.channel(1))
@@ -77,9 +79,7 @@ def test_small_messages_of_one_turn_share_datagrams(loop: str, settings: Endpoin
 @pytest.mark.default_cases
 @pytest.mark.parametrize("lifetime_ns", [None, ms(2_000)])
 @pytest.mark.parametrize("settings", OFFLOADS.values(), ids=OFFLOADS)
-def test_what_the_network_loses_is_repaired(
-    settings: EndpointSettings, lifetime_ns: int | None
-) -> None:
+def test_network_losses_are_repaired(settings: EndpointSettings, lifetime_ns: int | None) -> None:
     worse = Impairment(
         seed=3, loss_ratio=0.2, duplicate_ratio=0.1, delay_ms=0.2, jitter_mean_ms=0.5
     )
@@ -113,7 +113,7 @@ def test_what_the_network_loses_is_repaired(
     run(test())
 
 
-def test_what_cannot_be_repaired_in_time_is_told() -> None:
+def test_losses_that_cannot_be_repaired_in_time_are_reported() -> None:
     async def test() -> None:
         worse = Impairment(seed=1, loss_ratio=0.3, delay_ms=3)
         async with endpoints(2, None, worse) as (one, two):
@@ -175,7 +175,7 @@ class DropFirst:
         return ()
 
 
-def test_a_lost_part_of_a_multicast_is_repaired_for_who_lost_it() -> None:
+def test_a_lost_part_of_a_multicast_is_repaired_for_the_member_that_lost_it() -> None:
     settings = EndpointSettings(multicast=("239.255.77.8", 29_778))
 
     async def test() -> None:
@@ -266,7 +266,7 @@ def test_the_kernel_watches_both_ends_of_a_stream(loop: str) -> None:
     run(test(), loop)
 
 
-def test_a_member_that_says_nothing_is_given_up_and_met_again() -> None:
+def test_an_unresponsive_member_is_declared_failed_and_reconnects() -> None:
     """Its stream stands, as that of a stopped process, but none of its datagrams comes."""
 
     class Cut:
@@ -300,7 +300,7 @@ def test_a_member_that_says_nothing_is_given_up_and_met_again() -> None:
     run(test())
 
 
-def test_who_comes_back_is_not_blamed_for_what_it_left_unanswered() -> None:
+def test_earlier_unanswered_pings_do_not_count_against_a_reconnected_member() -> None:
     async def test() -> None:
         async with endpoints(2) as (one, two):
             trip = two.link(A).trip
@@ -318,7 +318,7 @@ def test_who_comes_back_is_not_blamed_for_what_it_left_unanswered() -> None:
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-def test_a_member_that_leaves_and_returns_is_met_afresh(loop: str) -> None:
+def test_a_member_that_leaves_and_returns_starts_a_new_session(loop: str) -> None:
     async def test() -> None:
         restarted: list[int] = []
         gone: list[int] = []
@@ -397,7 +397,7 @@ def test_a_channel_that_opens_late_gets_what_was_kept_for_it() -> None:
     run(test())
 
 
-def test_a_channel_that_nobody_answers_stops_no_other() -> None:
+def test_a_channel_without_a_receiver_blocks_no_other() -> None:
     async def test() -> None:
         async with endpoints(2) as (one, two):
             unanswered, answered = one.channel(1), one.channel(2)
@@ -413,7 +413,7 @@ def test_a_channel_that_nobody_answers_stops_no_other() -> None:
     run(test())
 
 
-def test_nobody_waits_for_the_dead(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_dead_member_blocks_no_writer(monkeypatch: pytest.MonkeyPatch) -> None:
     """A member that died with a full queue stops neither drain nor the others."""
     monkeypatch.setattr(channel_module, "FULL_BYTES", 1 << 20)
     monkeypatch.setattr(presence_module, "GONE_AFTER_S", 0.05)
@@ -502,7 +502,9 @@ class _LosesFirst:
         return () if kind == Kind.DATA and count and first == 0 else (0,)
 
 
-def test_what_the_dead_did_not_send_again_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_messages_that_a_dead_member_did_not_retransmit_are_lost(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Nobody else has it: who waits for it learns that it will not come."""
     monkeypatch.setattr(presence_module, "GONE_AFTER_S", 0.05)
 
@@ -525,7 +527,7 @@ def test_what_the_dead_did_not_send_again_is_lost(monkeypatch: pytest.MonkeyPatc
     run(test())
 
 
-def test_a_full_channel_says_so_and_drains(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_channel_refuses_writes_and_drains(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(channel_module, "FULL_BYTES", 1 << 20)
     monkeypatch.setattr(channel_module, "WAITING_BYTES_MAX", 2 << 20)
 
@@ -552,7 +554,9 @@ def test_a_full_channel_says_so_and_drains(monkeypatch: pytest.MonkeyPatch) -> N
     run(test())
 
 
-def test_who_drains_after_each_message_is_never_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_writer_that_drains_after_each_message_is_never_refused(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(channel_module, "FULL_BYTES", 1 << 20)
 
     async def test() -> None:
@@ -569,7 +573,7 @@ def test_who_drains_after_each_message_is_never_refused(monkeypatch: pytest.Monk
     run(test())
 
 
-def test_a_channel_with_a_lifetime_drops_the_oldest_and_tells(
+def test_a_channel_with_a_lifetime_drops_the_oldest_and_reports_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(channel_module, "FULL_BYTES", 1 << 19)
@@ -641,7 +645,7 @@ def test_a_failing_callback_costs_only_its_own_message() -> None:
     assert [str(each) for each in run(test())] == ["bad callback"]
 
 
-def test_strangers_and_garbage_are_dropped_and_counted() -> None:
+def test_unknown_peers_and_garbage_are_dropped_and_counted() -> None:
     async def test() -> None:
         async with endpoints(2) as (one, two):
             sender, log = one.channel(1), Log(two.channel(1))
@@ -678,7 +682,7 @@ def test_strangers_and_garbage_are_dropped_and_counted() -> None:
     run(test())
 
 
-def test_strangers_on_the_listener_are_closed() -> None:
+def test_connections_of_unknown_peers_are_closed() -> None:
     async def test() -> None:
         async with endpoints(2) as (one, two):
             before = two.connections.unknown  # `one` may have called before it was known

@@ -23,7 +23,7 @@ WAY = Way(1, 2, 3, 4)
 
 
 @given(pdus=st.lists(st.binary(max_size=300), max_size=40))
-def test_pdus_survive(pdus: list[bytes]) -> None:
+def test_pdus_round_trip(pdus: list[bytes]) -> None:
     data = frames.data_datagram(Way(3, 77, 88, 5), 1_000, 2_000, pdus)
     kind, flags, source, channel, count, *sessions, first, last = HEAD.unpack_from(data)
     assert (kind, source, channel, first, last) == (Kind.DATA, 3, 5, 1_000, 2_000)
@@ -45,7 +45,9 @@ def test_a_long_pdu_travels_alone() -> None:
 
 
 @given(pdus=st.lists(st.binary(max_size=30), min_size=1), members=st.sets(st.integers(0, 9)))
-def test_everyone_finds_his_number_in_a_multicast(pdus: list[bytes], members: set[int]) -> None:
+def test_each_destination_finds_its_sequence_number_in_a_multicast(
+    pdus: list[bytes], members: set[int]
+) -> None:
     firsts = [(member, 50 + member, 100 + member) for member in sorted(members)]
     data = memoryview(frames.multicast_datagram(Way(1, 2, 0, 3), firsts, 0, pdus))
     _, flags, _, _, count, _, _, entries, _ = HEAD.unpack_from(data)
@@ -58,7 +60,7 @@ def test_everyone_finds_his_number_in_a_multicast(pdus: list[bytes], members: se
         frames.multicast_first(data, 60_000, 1, 51)
 
 
-def test_a_report_survives_and_the_rest_is_left_for_the_next() -> None:
+def test_a_report_round_trips_and_the_rest_is_left_for_the_next() -> None:
     missing = [Range(10 * index, 10 * index + 3, index % 2) for index in range(RANGES_MAX + 5)]
     data = memoryview(frames.report_datagram(WAY, Report(0, 900, 4_096, missing)))
     _, _, _, _, count, _, _, settled, seen = HEAD.unpack_from(data)
@@ -82,7 +84,7 @@ def test_a_report_with_impossible_ranges_is_refused(missing: list[Range]) -> Non
         frames.parse_report(data, len(missing), 4, 100)
 
 
-def test_gone_survives() -> None:
+def test_a_gone_frame_round_trips() -> None:
     ranges = [Range(1, 2), Range(4, 4)]
     data = memoryview(frames.gone_datagram(WAY, ranges))
     assert frames.parse_gone(data, 2) == ranges

@@ -164,7 +164,7 @@ def test_wakes_come_at_every_deadline_and_never_before(loop: str) -> None:
     run(test(), loop)
 
 
-def test_a_command_from_inside_tell_follows_what_is_being_applied() -> None:
+def test_a_command_from_a_callback_follows_the_effects_being_applied() -> None:
     async def test() -> None:
         async with endpoints(2) as members:
             pair = Pair(members)
@@ -212,7 +212,7 @@ def test_a_lifetime_is_that_of_what_the_command_sends_alone() -> None:
     run(test())
 
 
-def test_faults_of_peers_are_counted_and_of_callers_raised() -> None:
+def test_peer_errors_are_counted_and_caller_errors_raised() -> None:
     async def test() -> None:
         async with endpoints(2) as members:
             pair = Pair(members)
@@ -244,7 +244,7 @@ class LoseFirstData:
         return (0,)
 
 
-def test_what_the_link_gives_up_becomes_a_command() -> None:
+def test_a_loss_on_the_link_becomes_a_command() -> None:
     async def test() -> None:
         async with endpoints(2, fates=lambda me: LoseFirstData()) as members:
             pair = Pair(members, ms(10))
@@ -256,7 +256,7 @@ def test_what_the_link_gives_up_becomes_a_command() -> None:
     run(test())
 
 
-def test_nothing_is_told_before_it_arrived() -> None:
+def test_nothing_is_delivered_before_it_arrived() -> None:
     """What was received together is taken one by one, and a loss in between reads the clock.
 
     The core's time does not go back: what it says came then must not be told of an instant before.

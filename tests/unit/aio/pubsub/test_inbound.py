@@ -47,7 +47,7 @@ def test_every_copy_is_taken_once_and_the_rest_is_known_missing(chance: Random) 
         assert inbound.settled == min(missing, default=inbound.expected)
 
 
-def test_a_gap_is_asked_for_after_a_grace_and_then_with_pauses() -> None:
+def test_a_gap_is_nacked_after_a_grace_period_and_then_with_backoff() -> None:
     inbound = Inbound()
     received(inbound, 5, 1)
     assert inbound.missing(NOW, RTT, FAST) == ([Range(0, 4, 0)], 0)
@@ -58,7 +58,7 @@ def test_a_gap_is_asked_for_after_a_grace_and_then_with_pauses() -> None:
     assert inbound.missing(Instant(now + 1), RTT, FAST) == ([Range(0, 4, 0)], 0)
 
 
-def test_only_a_way_that_reorders_gets_a_grace() -> None:
+def test_only_a_path_that_reorders_gets_a_grace_period() -> None:
     inbound = Inbound()
     assert inbound.grace_ns(NOW, RTT) == 0
     received(inbound, 3, 1)
@@ -69,7 +69,7 @@ def test_only_a_way_that_reorders_gets_a_grace() -> None:
     assert inbound.grace_ns(Instant(NOW + REORDER_MEMORY_NS + 1), RTT) == 0
 
 
-def test_an_answer_is_no_reordering_but_what_comes_sooner_than_one_is() -> None:
+def test_only_a_message_faster_than_a_retransmission_counts_as_reordered() -> None:
     for after_ns, is_overtaken in ((FAST * 3 // 4, False), (FAST * 3 // 4 - 1, True)):
         inbound = Inbound()
         received(inbound, 3, 1)
@@ -94,7 +94,7 @@ def test_pauses_grow_and_are_bounded() -> None:
     assert pauses[-1] == ms(200)
 
 
-def test_nothing_is_asked_for_that_cannot_be_in_time() -> None:
+def test_no_nack_is_sent_if_the_repair_would_be_late() -> None:
     inbound = Inbound()
     deadline = NOW + ms(10)
     received(inbound, 3, 1, deadline)
@@ -105,7 +105,7 @@ def test_nothing_is_asked_for_that_cannot_be_in_time() -> None:
     assert inbound.next_due(FAST) == deadline + 1
 
 
-def test_a_gap_is_given_up_after_its_deadline_and_not_at_it() -> None:
+def test_a_gap_is_declared_lost_after_its_deadline_and_not_at_it() -> None:
     inbound = Inbound()
     deadline = NOW + ms(10)
     received(inbound, 3, 1, deadline)
@@ -117,14 +117,14 @@ def test_a_gap_is_given_up_after_its_deadline_and_not_at_it() -> None:
     assert not inbound.was_declared_lost(3)
 
 
-def test_without_a_deadline_nothing_is_given_up() -> None:
+def test_without_a_deadline_nothing_is_declared_lost() -> None:
     inbound = Inbound()
     received(inbound, 3, 1)
     assert inbound.expire_gaps(Instant(1 << 62)) == []
 
 
 @given(chance=st.randoms(use_true_random=False))
-def test_gone_gives_up_what_is_missing_and_nothing_else(chance: Random) -> None:
+def test_a_gone_frame_declares_only_missing_messages_lost(chance: Random) -> None:
     inbound = Inbound()
     taken: set[int] = set()
     for _ in range(20):
@@ -152,7 +152,7 @@ def noted(deadline_ns: int) -> Inbound:
     return inbound
 
 
-def test_a_notice_stands_for_its_copy_once_that_cannot_be_asked_for_in_time() -> None:
+def test_a_notice_replaces_its_message_once_a_repair_would_be_late() -> None:
     inbound = noted(ms(10))
     hopeless = NOW + ms(10) - FAST + 1
     inbound.gaps[0].nack_at = NOW + ms(50)
@@ -164,7 +164,7 @@ def test_a_notice_stands_for_its_copy_once_that_cannot_be_asked_for_in_time() ->
     assert not inbound.notices
 
 
-def test_no_notice_stands_for_a_copy_that_may_merely_be_overtaken() -> None:
+def test_no_notice_replaces_a_message_that_may_merely_be_overtaken() -> None:
     inbound = noted(FAST // 2)  # too late to ask from the beginning
     assert inbound.substitute_notices(Instant(NOW + REORDER_WINDOW_NS - 1), FAST) == ([], [])
     assert inbound.substitute_notices(Instant(NOW + REORDER_WINDOW_NS), FAST)[1] == [b"one"]
@@ -173,7 +173,7 @@ def test_no_notice_stands_for_a_copy_that_may_merely_be_overtaken() -> None:
     assert inbound.substitute_notices(Instant(NOW + ms(9)), FAST) == ([], [])
 
 
-def test_no_notice_stands_for_a_copy_whose_answer_may_be_under_way() -> None:
+def test_no_notice_replaces_a_message_whose_repair_may_be_in_flight() -> None:
     inbound = noted(ms(10))
     asked = Instant(NOW + ms(9))
     assert inbound.missing(asked, RTT, FAST)[1] == 3

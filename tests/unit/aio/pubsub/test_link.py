@@ -48,7 +48,7 @@ def check(sender: End, receiver: End, sent: list[bytes]) -> None:
     assert receiver.lane.counters.lost == len(receiver.lost_numbers)
 
 
-def test_without_loss_nothing_is_asked_for_or_sent_again() -> None:
+def test_without_loss_nothing_is_nacked_or_retransmitted() -> None:
     network, sender, receiver = pair(lambda *_: (DELAY,))
     sent = talk(network, sender, 200)
     network.run(network.now + ms(2_000))
@@ -73,7 +73,7 @@ def test_a_lost_copy_comes_a_round_trip_after_the_next_one() -> None:
     assert sender.lane.counters.retransmitted == receiver.lane.counters.nacked == 1
 
 
-def test_a_way_that_reorders_is_not_asked_in_vain_again_and_again() -> None:
+def test_a_path_that_reorders_causes_few_needless_nacks() -> None:
     """Every tenth datagram is overtaken by the next one: one of two copies is asked for, once."""
     network, sender, receiver = pair(lambda _, at, __: (DELAY + us(700) * (at % 10 == 5),))
     receiver.link.ping(Instant(network.now))
@@ -125,7 +125,7 @@ def test_with_a_fifth_lost_and_time_enough_all_arrive(seed: int, lifetime_ns: in
 
 
 @given(chance=st.randoms(use_true_random=False), lifetime_ms=st.integers(1, 40))
-def test_every_copy_is_received_once_or_told_lost(chance: Random, lifetime_ms: int) -> None:
+def test_every_message_is_received_once_or_reported_lost(chance: Random, lifetime_ms: int) -> None:
     """Whatever the network does, for any lifetime."""
     loss = chance.choice([0.0, 0.1, 0.5, 0.9])
     slowest = chance.choice([1, 5, 50])
@@ -142,7 +142,7 @@ def test_every_copy_is_received_once_or_told_lost(chance: Random, lifetime_ms: i
     check(sender, receiver, sent)
 
 
-def test_a_blackout_is_told_as_loss_once_it_ends() -> None:
+def test_a_blackout_is_reported_as_loss_once_it_ends() -> None:
     network, sender, receiver = pair(lambda *_: (), ms(20))
     sent = talk(network, sender, 10)
     network.run(network.now + ms(50))
@@ -153,7 +153,7 @@ def test_a_blackout_is_told_as_loss_once_it_ends() -> None:
     assert receiver.lost_numbers == set(range(10))
 
 
-def test_nobody_calls_for_ever_for_what_has_expired() -> None:
+def test_heartbeats_for_expired_messages_stop() -> None:
     network, sender, _ = pair(lambda *_: (), ms(20))
     talk(network, sender, 10)
     network.run(network.now + ms(60_000))
@@ -162,7 +162,7 @@ def test_nobody_calls_for_ever_for_what_has_expired() -> None:
 
 
 @pytest.mark.parametrize("lifetime_ms", [1, 3, 10])
-def test_nothing_is_asked_for_or_sent_again_after_its_deadline(lifetime_ms: int) -> None:
+def test_nothing_is_nacked_or_retransmitted_after_its_deadline(lifetime_ms: int) -> None:
     lost = {2, 3, 4, 7}
     network, sender, receiver = pair(lambda *_: (DELAY,), ms(lifetime_ms))
     for end in (sender, receiver):
@@ -237,7 +237,7 @@ def test_the_repair_of_a_copy_ends_at_its_own_deadline() -> None:
     assert sender.link.flight_cost == 0
 
 
-def test_gaps_are_told_by_the_sender_when_it_has_dropped_them() -> None:
+def test_gaps_are_reported_by_the_sender_when_it_has_dropped_them() -> None:
     """A peer that comes late learns at once what is gone, whatever the lifetime."""
     network, sender, receiver = pair(lambda *_: (), ms(10))
     talk(network, sender, 10)
@@ -251,7 +251,7 @@ def test_gaps_are_told_by_the_sender_when_it_has_dropped_them() -> None:
     assert sender.lane.counters.retransmitted == 0
 
 
-def test_a_restarted_peer_is_met_afresh() -> None:
+def test_a_restarted_peer_starts_a_new_session() -> None:
     network, sender, receiver = pair(lambda *_: (DELAY,))
     talk(network, sender, 10)
     network.run(network.now + ms(100))
@@ -269,7 +269,7 @@ def test_a_restarted_peer_is_met_afresh() -> None:
     assert receiver.link.stale >= 1
 
 
-def test_what_a_peer_left_open_when_it_restarted_is_lost_at_once() -> None:
+def test_the_open_gaps_of_a_restarted_peer_are_lost_at_once() -> None:
     network, sender, receiver = pair(lambda *_: (DELAY,))
     network.fate = lambda source, _, data: () if b"never" in data else (DELAY,)
     for text in (b"0", b"never", b"never", b"3"):
@@ -305,7 +305,7 @@ def test_a_restarted_receiver_gets_and_misses_nothing_of_its_predecessors() -> N
     assert not sender.lane.outbound.unsettled
 
 
-def test_nothing_is_sent_to_a_peer_that_has_not_said_who_it_is() -> None:
+def test_nothing_is_sent_to_a_peer_before_its_session_is_known() -> None:
     network = Network(lambda *_: (DELAY,))
     sender, receiver = End(network, 0, 1, ms(50)), End(network, 1, 0, ms(50))
     sender.send(b"0")
@@ -322,7 +322,7 @@ def test_nothing_is_sent_to_a_peer_that_has_not_said_who_it_is() -> None:
     assert sender.lane.outbound.dropped == 1
 
 
-def test_a_peer_that_answers_nothing_is_silent_only_when_asked_often_enough() -> None:
+def test_a_peer_is_unresponsive_only_after_enough_unanswered_pings() -> None:
     network, sender, _ = pair(lambda *_: (DELAY,))
     sender.send(b"0")
     network.run(network.now + ms(2_000))
@@ -338,7 +338,7 @@ def test_a_peer_that_answers_nothing_is_silent_only_when_asked_often_enough() ->
 
 
 @pytest.mark.parametrize("lifetime_ms", [20, 500])
-def test_nobody_waits_for_a_silent_peer_beyond_the_lifetime(lifetime_ms: int) -> None:
+def test_an_unresponsive_peer_is_not_awaited_beyond_the_lifetime(lifetime_ms: int) -> None:
     network, sender, _ = pair(lambda *_: (DELAY,), ms(lifetime_ms))
     talk(network, sender, 4)
     sender.link.ping(Instant(network.now))
@@ -351,7 +351,7 @@ def test_nobody_waits_for_a_silent_peer_beyond_the_lifetime(lifetime_ms: int) ->
     assert not sender.lane.outbound.unsettled
 
 
-def test_the_window_bounds_what_is_under_way_and_reports_open_it() -> None:
+def test_the_window_bounds_the_bytes_in_flight_and_reports_open_it() -> None:
     network, sender, receiver = pair(lambda *_: (DELAY,))
     for index in range(200):
         sender.send(b"%d" % index + bytes(8_000))
@@ -379,7 +379,7 @@ def test_round_trips_are_measured() -> None:
     assert sender.link.trip.rtt_ns == sender.link.trip.fastest_ns == ms(6)
 
 
-def test_a_measurement_of_a_process_that_was_starting_is_not_taken_for_the_way() -> None:
+def test_the_startup_delay_of_a_process_is_not_mistaken_for_the_round_trip_time() -> None:
     """Its first answer takes 400 ms, the way 2 ms: a lost copy waits for no half second."""
     network, sender, receiver = pair(lambda *_: (DELAY,))
     network.fate = lambda source, at, data: (ms(400) if kind_of(data) == Kind.PONG else DELAY,)
@@ -406,7 +406,7 @@ def test_a_measurement_of_a_process_that_was_starting_is_not_taken_for_the_way()
 
 
 @given(data=st.binary(max_size=100), kind=st.sampled_from(sorted(Kind)))
-def test_garbage_behind_a_good_head_does_no_harm(data: bytes, kind: Kind) -> None:
+def test_garbage_after_a_valid_header_is_harmless(data: bytes, kind: Kind) -> None:
     network, _, receiver = pair(lambda *_: (DELAY,))
     chance = Random(data)
     head = HEAD.pack(

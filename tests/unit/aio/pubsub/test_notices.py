@@ -58,7 +58,7 @@ def test_a_notice_names_the_copies_of_its_datagram() -> None:
     assert frames.notice_datagram(frames.data_datagram(WAY, 5, 99, []), header, sure=True) is None
 
 
-def test_what_cannot_be_repaired_in_time_is_concluded_long_before_its_deadline() -> None:
+def test_an_unrepairable_loss_is_settled_long_before_its_deadline() -> None:
     network, sender, receiver = group(25)
     sender.lane.outbound.lossy_until = network.now + LOSSY_NS
     lose(network, b"1 lost")
@@ -91,7 +91,7 @@ def test_where_repair_is_possible_there_are_no_notices() -> None:
     assert sent_notices(network) == receiver.lost == []
 
 
-def test_nobody_sends_notices_over_a_way_that_loses_nothing() -> None:
+def test_no_notices_are_sent_on_a_lossless_path() -> None:
     network, sender, receiver = group(25)
     for index in range(50):
         sender.send(b"%d" % index)
@@ -122,7 +122,7 @@ def test_a_copy_that_comes_after_its_notice_is_late_and_ends_concluding() -> Non
     assert receiver.lost_numbers == {1}
 
 
-def test_what_is_dropped_before_it_was_sent_is_told_for_sure_at_once() -> None:
+def test_a_message_dropped_before_sending_gets_a_definite_notice_at_once() -> None:
     """Sure notices do not wait for anything, whatever could still be asked for."""
     network, sender, receiver = group(1_000)
     out = sender.lane.outbound
@@ -141,7 +141,7 @@ def test_what_is_dropped_before_it_was_sent_is_told_for_sure_at_once() -> None:
     assert receiver.arrivals[-1] == start + DELAY
 
 
-def test_copies_that_came_do_not_become_notices() -> None:
+def test_received_messages_are_not_replaced_by_notices() -> None:
     network, sender, receiver = group(25)
     sender.send(b"0", b"1")
     network.run(network.now + ms(12))

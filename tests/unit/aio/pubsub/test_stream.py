@@ -131,7 +131,7 @@ def test_a_peer_that_does_not_read_is_cut_off() -> None:
     assert not sender.send(FrameKind.CONTROL, b"")
 
 
-def test_hello_survives_and_anything_else_is_refused() -> None:
+def test_hello_round_trips_and_anything_else_is_refused() -> None:
     hello = Hello(7, 1 << 60, 1 << 59)
     assert Hello.decode(memoryview(hello.encode())) == hello
     for bad in (b"", b"OWS1" + hello.encode()[4:], hello.encode()[:-1], Hello(7, 0).encode()):

@@ -85,7 +85,9 @@ def published(history: ClusterHistory, kept: Kept) -> None:
     asyncio.run(asyncio.wait_for(run(), SECONDS_MAX))
 
 
-def test_it_tells_what_the_judge_asks_for_and_not_of_its_own_topic(tmp_path: Path) -> None:
+def test_history_has_the_events_that_the_checker_needs_and_omits_its_own_topic(
+    tmp_path: Path,
+) -> None:
     history = made(tmp_path, "a")
     history.noted("t", 0, Elected(4))
     history.noted("t", 0, Deposed(4, "asked to"))
@@ -127,7 +129,7 @@ def test_a_killed_process_leaves_its_rows_to_the_next(tmp_path: Path) -> None:
     }
 
 
-def test_rows_beyond_the_bound_are_counted_and_told(
+def test_rows_beyond_the_bound_are_counted_and_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cluster_history, "ROWS_MAX", 3)
@@ -150,7 +152,7 @@ def test_rows_beyond_the_bound_are_counted_and_told(
 
 
 @pytest.mark.parametrize(("fails", "lost"), [(1, False), (3, True)])
-def test_a_topic_that_fails_is_tried_again_and_then_told_of(
+def test_a_failed_append_is_retried_and_then_reported(
     tmp_path: Path, fails: int, lost: bool
 ) -> None:
     history = made(tmp_path, "a")

@@ -21,7 +21,7 @@ def left(folder: Path) -> set[str]:
     return {path.name for path in (folder / "topics").iterdir()}
 
 
-def test_directories_of_topics_that_the_cluster_has_deleted_go(tmp_path: Path) -> None:
+def test_directories_of_topics_that_the_cluster_has_deleted_are_removed(tmp_path: Path) -> None:
     files = made(tmp_path)
     assert files.set_strays_aside(set(), "one") == []
     files.close()
@@ -34,7 +34,7 @@ def test_directories_of_topics_that_the_cluster_has_deleted_go(tmp_path: Path) -
     files.close()
 
 
-def test_a_crash_before_they_are_gone_leaves_nothing(tmp_path: Path) -> None:
+def test_a_crash_while_removing_deleted_topics_leaves_no_directory(tmp_path: Path) -> None:
     files = made(tmp_path, GONE)
     files.set_strays_aside({GONE}, "one")
     assert files.set_strays_aside(set(), "one", [GONE])

@@ -37,7 +37,7 @@ from orderwire.aio.total.pack import decode_pack, encode_pack
 from orderwire.kernel import RemoteProtocolError
 
 
-def test_every_frame_comes_back_as_it_was() -> None:
+def test_every_frame_round_trips() -> None:
     call = Call(NUMBER_MAX, 4_095, 7)
     for kind in (HELLO, BYE):
         data = encode_call(kind, call)
@@ -58,7 +58,7 @@ def test_every_frame_comes_back_as_it_was() -> None:
     assert decode_pdus(data, DOWN_HEAD_BYTES) == []
 
 
-def test_whatever_comes_is_read_or_refused() -> None:
+def test_any_input_is_parsed_or_refused() -> None:
     chance = Random(1)
     whole = [
         encode_call(HELLO, Call(1, 2, 3)),

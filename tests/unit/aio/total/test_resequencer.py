@@ -29,7 +29,7 @@ def test_a_simulated_loss_is_skipped_unless_the_next_datagram_repeats_it():
     assert (counters["missed"], pdus._held_bytes) == (1, 0)
 
 
-def test_what_waits_for_a_gap_is_bounded(monkeypatch):
+def test_the_backlog_after_a_gap_is_bounded(monkeypatch):
     monkeypatch.setattr("orderwire.aio.total.pdus.BACKLOG_BYTES_MAX", 1_000)
     with pytest.raises(RemoteProtocolError, match="wait for PDU 1"):
         take(Resequencer(Counter()), 2, "x" * 100)

@@ -37,13 +37,13 @@ def test_ensemble_is_read(text: str, servers: tuple[str, ...], chroot: str) -> N
         ",".join(["zk:1"] * (SERVERS_MAX + 1)),
     ],
 )
-def test_what_is_no_ensemble_is_refused(text: str) -> None:
+def test_an_invalid_ensemble_is_refused(text: str) -> None:
     with pytest.raises(LocalProtocolError):
         Ensemble.parse(text)
 
 
 @pytest.mark.parametrize("text", ["[::1:1", "::1]:1", "[]:1", "[a]b:1", "[1.2.3.4]:1"])
-def test_brackets_stand_on_both_sides_of_an_ipv6_address_only(text: str) -> None:
+def test_misplaced_brackets_in_an_address_are_refused(text: str) -> None:
     with pytest.raises(LocalProtocolError):
         split_address(text)
 
@@ -52,13 +52,15 @@ def test_brackets_stand_on_both_sides_of_an_ipv6_address_only(text: str) -> None
     ("identity", "inc"), [(None, None), (0, None), (15, 1), (ID_SPACE_MAX - 1, ID_SPACE_MAX - 1)]
 )
 @pytest.mark.parametrize("number", [0, 7, (1 << 31) - 1, 1 << 31, (1 << 32) - 1])
-def test_entry_survives_its_name(identity: int | None, inc: int | None, number: int) -> None:
+def test_an_entry_round_trips_through_its_znode_name(
+    identity: int | None, inc: int | None, number: int
+) -> None:
     entry = Entry("[::1]:7400", "5eed", identity, inc, number)
     told = number - (1 << 32) if number >= 1 << 31 else number  # ZooKeeper counts so.
     assert Entry.parse(f"{entry.prefix()}{told:010d}") == entry
 
 
-def test_ids_follow_from_numbers_only_where_there_is_room() -> None:
+def test_ids_are_derived_from_sequence_numbers_only_in_a_large_id_space() -> None:
     large = Folder("/d", ID_SPACE_MAX, 1_700_000_000)
     contact = large.contact(Entry("127.0.0.1:1", "n", None, None, 1))
     assert contact is not None
@@ -78,14 +80,14 @@ def test_only_ids_of_the_domain_are_taken() -> None:
         assert folder.taken(name) == -1, name
 
 
-def test_spread_is_a_permutation_that_parts_neighbours() -> None:
+def test_spread_is_a_permutation_that_separates_neighbours() -> None:
     ids = [spread(number) for number in range(256)]
     assert len(set(ids)) == 256
     assert all(spread(identity) == number for number, identity in enumerate(ids))
     assert abs(ids[1] - ids[0]) == 1 << 63
 
 
-def test_numbers_go_on_behind_the_largest() -> None:
+def test_sequence_numbers_wrap_around() -> None:
     last = (1 << 32) - 1
     assert is_before(1, 2)
     assert is_before((1 << 31) - 1, 1 << 31)
@@ -111,13 +113,13 @@ def test_any_domain_is_one_znode(domain: str) -> None:
         *[{"id_space": 4, "wish": 4}, {"ensemble": "zk"}],
     ],
 )
-def test_bootstrap_used_wrongly(options: dict[str, object]) -> None:
+def test_invalid_bootstrap_arguments_are_refused(options: dict[str, object]) -> None:
     right = {"ensemble": "zk:1", "domain": "d", "address": "127.0.0.1:1", "submit": print}
     with pytest.raises(LocalProtocolError):
         ZookeeperBootstrap(**{**right, **options})  # type: ignore[arg-type]
 
 
-def test_server_listens_on_this_machine_unless_told() -> None:
+def test_server_listens_on_loopback_unless_insecure() -> None:
     with pytest.raises(LocalProtocolError, match="insecure"):
         ZookeeperServerSettings(host="0.0.0.0")
     ZookeeperServerSettings(host="0.0.0.0", insecure=True)
@@ -132,7 +134,7 @@ def test_configuration_is_written_as_java_reads_it() -> None:
     assert "clientPortAddress=127.0.0.1\n" in written
 
 
-def test_without_java_it_says_what_to_install(
+def test_missing_java_is_reported_with_the_install_command(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.delenv("JAVA_HOME", raising=False)

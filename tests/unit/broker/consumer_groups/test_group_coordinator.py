@@ -153,7 +153,7 @@ def test_initial_delay_ends_with_the_rebalance_timeout_at_the_latest() -> None:
     assert world.joined(first).generation == 1
 
 
-def test_member_without_id_is_told_one_and_comes_back() -> None:
+def test_member_without_id_is_assigned_one_and_rejoins() -> None:
     world = World()
     told = world.joined(world.join(id_required=True))
     assert told.error is ErrorCode.MEMBER_ID_REQUIRED
@@ -163,7 +163,7 @@ def test_member_without_id_is_told_one_and_comes_back() -> None:
     assert world.joined(token).member_id == told.member_id
 
 
-def test_handed_out_id_lapses_after_the_session_timeout() -> None:
+def test_assigned_id_expires_after_the_session_timeout() -> None:
     world = World()
     told = world.joined(world.join(id_required=True))
     world.advance(SESSION_NS)
@@ -171,7 +171,7 @@ def test_handed_out_id_lapses_after_the_session_timeout() -> None:
     assert world.joined(token).error is ErrorCode.UNKNOWN_MEMBER_ID
 
 
-def test_assignments_are_kept_on_disk_before_they_are_told() -> None:
+def test_assignments_are_persisted_before_they_are_sent() -> None:
     world = World()
     tokens = [world.join(), world.join()]
     world.advance(DELAY_NS * 3)
@@ -192,7 +192,7 @@ def test_assignments_are_kept_on_disk_before_they_are_told() -> None:
     assert world.synced(99).assignment == b"A"
 
 
-def test_silent_member_is_removed_and_the_others_are_told() -> None:
+def test_unresponsive_member_is_removed_and_the_others_rebalance() -> None:
     world = World()
     first, second = world.stable(2)
     world.advance(SESSION_NS - 1)
@@ -233,7 +233,7 @@ def test_leader_that_never_syncs_is_removed() -> None:
     assert world.joined(world.join(follower.member_id)).leader == follower.member_id
 
 
-def test_wrong_generation_member_and_state_are_told_apart() -> None:
+def test_wrong_generation_member_and_state_are_distinguished() -> None:
     world = World()
     (only,) = world.stable(1)
     assert world.groups.heartbeat("g", only.member_id, None, 7, world.now) is (
@@ -269,7 +269,7 @@ def test_joins_that_are_refused(fields: dict[str, Any], error: ErrorCode) -> Non
     assert world.joined(world.join(**fields)).error is error
 
 
-def test_protocol_is_the_one_all_speak_and_most_prefer() -> None:
+def test_protocol_is_the_one_all_support_and_most_prefer() -> None:
     world = World()
     tokens = [
         world.join(protocols=(("a", b"1"), ("b", b"2"), ("c", b"3"))),
@@ -295,7 +295,7 @@ def test_leaving_member_starts_a_rebalance_and_the_last_one_empties_the_group() 
     assert world.journal[-1].members == ()
 
 
-def test_static_member_takes_its_place_again_without_a_rebalance() -> None:
+def test_static_member_rejoins_without_a_rebalance() -> None:
     world = World()
     (before,) = world.stable(1, instance_id="i")
     after = world.joined(world.join(instance_id="i", skip_assignment_known=True))
@@ -309,7 +309,7 @@ def test_static_member_takes_its_place_again_without_a_rebalance() -> None:
     assert world.leave(("", "i")) == [ErrorCode.NONE]
 
 
-def test_static_leader_of_an_old_client_is_not_made_to_assign_anew() -> None:
+def test_static_leader_of_an_old_client_is_not_made_to_assign_again() -> None:
     world = World()
     first = world.join(instance_id="i")
     world.advance(DELAY_NS * 2)
@@ -376,7 +376,7 @@ def commit(world: World, group: str, member: str, offset: CommittedOffset) -> Er
     return errors["t", 0]
 
 
-def test_who_may_commit() -> None:
+def test_commits_are_validated_by_member_generation_and_state() -> None:
     world = World()
     may = world.groups.commit_error
     assert may("g", "", None, -1) is ErrorCode.NONE
@@ -405,7 +405,7 @@ def test_commit_keeps_the_member_alive_and_its_metadata_is_limited() -> None:
     assert world.groups.offsets_of("g")["t", 0].offset == 5
 
 
-def test_offsets_of_an_empty_group_expire_and_take_the_group_along() -> None:
+def test_offsets_of_an_empty_group_expire_with_the_group() -> None:
     world = World(offsets_retention_ns=1_000 * NS_PER_S)
     (only,) = world.stable(1)
     commit(world, "g", only.member_id, committed(world, 5))
@@ -441,7 +441,7 @@ def test_deleting_needs_an_empty_group() -> None:
     assert world.groups.describe("g").state == "Dead"
 
 
-def test_deleted_topic_takes_its_offsets_along() -> None:
+def test_deleting_a_topic_deletes_its_offsets() -> None:
     world = World()
     commit(world, "g", "", committed(world, 5))
     assert world.groups.forget_topics({"other"}) == []
@@ -462,7 +462,7 @@ def test_restart_keeps_generation_assignment_and_offsets() -> None:
     assert after.groups.describe("g").state == "Empty"
 
 
-def test_rebalance_under_way_is_not_taken_for_a_generation() -> None:
+def test_rebalance_in_progress_is_not_mistaken_for_a_generation() -> None:
     """A snapshot in the middle of a rebalance holds the last generation that had assignments."""
     world = World()
     first, _ = world.stable(2)
@@ -475,7 +475,7 @@ def test_rebalance_under_way_is_not_taken_for_a_generation() -> None:
     assert all(member.assignment for member in records[0].members)
 
 
-def test_snapshot_equals_what_the_journal_says() -> None:
+def test_snapshot_equals_the_replayed_journal() -> None:
     world = World()
     first, _ = world.stable(2)
     commit(world, "g", first.member_id, committed(world, 5))
@@ -484,7 +484,7 @@ def test_snapshot_equals_what_the_journal_says() -> None:
     assert list(replayed.groups.records()) == list(world.groups.records())
 
 
-def test_commits_behind_the_end_of_the_log_are_lowered_after_a_start() -> None:
+def test_commits_beyond_the_end_of_the_log_are_lowered_after_a_start() -> None:
     """An offset beyond the recovered end would skip what comes next."""
     world = World()
     commit(world, "g", "", committed(world, 50))

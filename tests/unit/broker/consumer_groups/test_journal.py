@@ -33,7 +33,7 @@ def written(files: MemoryStorage, count: int) -> list[DurableRecord]:
     return records
 
 
-def test_records_come_back_in_order() -> None:
+def test_records_are_recovered_in_order() -> None:
     files = MemoryStorage()
     records = written(files, 7)
     assert Journal(files).recover() == records
@@ -90,7 +90,7 @@ def test_journal_that_a_crash_left_beside_its_snapshot_is_not_read_again() -> No
 
 
 @pytest.mark.parametrize("place", [0, 5, 20, -1])
-def test_damaged_snapshot_is_no_torn_write(place: int) -> None:
+def test_corrupt_snapshot_is_not_treated_as_a_torn_write(place: int) -> None:
     files = MemoryStorage()
     Journal(files).replace([frame(record(1))])
     files.files["groups.snapshot"].content[place] ^= 1
@@ -112,7 +112,7 @@ def test_full_disk_leaves_no_half_record() -> None:
     assert Journal(files).recover() == [record(1), record(3)]
 
 
-def test_half_record_that_cannot_be_cut_off_ends_the_journal() -> None:
+def test_partial_record_that_cannot_be_truncated_takes_the_journal_offline() -> None:
     disk = FaultyDisk()
     journal = Journal(FaultyStorage(disk))
     journal.recover()

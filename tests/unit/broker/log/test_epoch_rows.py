@@ -10,7 +10,7 @@ from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.replication.durable_state import Kept
 
 
-def test_nobody_waits_for_the_disk_when_an_epoch_begins() -> None:
+def test_starting_an_epoch_does_not_wait_for_the_disk() -> None:
     storage = FaultyStorage()
     log = PartitionLog.open(storage, LogConfig(), 0)
     kept = Kept(storage)
@@ -41,7 +41,7 @@ def test_an_epoch_is_durable_before_what_was_written_in_it() -> None:
 
 
 @pytest.mark.parametrize("cut", [1, 15, 17])
-def test_a_torn_file_is_none_and_the_batches_say_it_again(cut: int) -> None:
+def test_a_torn_epoch_file_is_rebuilt_from_the_batches(cut: int) -> None:
     storage = FaultyStorage()
     log = PartitionLog.open(storage, LogConfig(), 0)
     for epoch in (1, 3):
@@ -61,7 +61,7 @@ def test_rows_of_a_process_that_died_are_durable_once_the_log_is_open() -> None:
     assert storage.disk.files[EPOCHS].durable.endswith(epoch_row(7, 0))
 
 
-def test_a_torn_row_leaves_what_a_checkpoint_says() -> None:
+def test_a_torn_row_keeps_the_checkpointed_state() -> None:
     """The batches before are deleted: only the checkpoint knows their producer."""
     storage = FaultyStorage()
     config = LogConfig(segment_bytes=200, recovery_bytes=1)
@@ -80,7 +80,7 @@ def test_a_torn_row_leaves_what_a_checkpoint_says() -> None:
     assert getattr(told, "duplicate", False), told
 
 
-def test_rows_out_of_order_or_changed_are_none() -> None:
+def test_rows_out_of_order_or_changed_are_rejected() -> None:
     good = EpochHistory([(1, 0), (3, 5)]).to_bytes()
     known = EpochHistory.from_bytes(good)
     assert known is not None

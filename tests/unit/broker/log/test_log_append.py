@@ -81,7 +81,7 @@ def test_too_many_batches_are_refused() -> None:
     assert log.append(batch() * 2, 0, NOW_MS) == Appended(0, 1)
 
 
-def test_control_batches_are_ours_alone() -> None:
+def test_clients_cannot_append_control_batches() -> None:
     log = open_log(MemoryStorage())
     seal = build_batch([Record(b"seal")], attributes=CONTROL)
     pack_into(">i", seal, 23, 499)  # stands for 500 offsets
@@ -93,7 +93,7 @@ def test_control_batches_are_ours_alone() -> None:
     assert content(log.read(500, 1 << 20)) == content(log.read(0, 1 << 20))[len(seal) :]
 
 
-def test_a_record_count_that_lies_is_refused() -> None:
+def test_a_wrong_record_count_is_refused() -> None:
     log = open_log(MemoryStorage())
     data = batch(b"a", b"b")
     pack_into(">i", data, 57, 3)
@@ -113,7 +113,7 @@ def test_reads_start_at_the_batch_that_holds_the_offset() -> None:
     assert refused(log.read(-1, 10_000)) is ErrorCode.OFFSET_OUT_OF_RANGE
 
 
-def test_nothing_at_or_behind_the_upper_bound_is_read() -> None:
+def test_nothing_at_or_beyond_the_upper_bound_is_read() -> None:
     log = open_log(MemoryStorage())
     for _ in range(300):
         log.append(batch(b"a", b"b"), 0, NOW_MS)
@@ -123,7 +123,7 @@ def test_nothing_at_or_behind_the_upper_bound_is_read() -> None:
     assert log.read(100, 1 << 20, 100) == b""
 
 
-def test_the_first_batch_is_whole_even_when_larger_than_asked_for() -> None:
+def test_the_first_batch_is_whole_even_when_larger_than_requested() -> None:
     log = open_log(MemoryStorage())
     big = batch(b"x" * 50_000)
     log.append(big, 0, NOW_MS)
@@ -133,7 +133,7 @@ def test_the_first_batch_is_whole_even_when_larger_than_asked_for() -> None:
 
 
 @pytest.mark.parametrize("max_bytes", [1, 500, 5_000, 100_000])
-def test_a_consumer_gets_everything_whatever_it_asks_for(max_bytes: int) -> None:
+def test_a_consumer_gets_everything_with_any_fetch_size(max_bytes: int) -> None:
     log = open_log(MemoryStorage(), segment_bytes=20_000)
     values = [b"%d" % index * (index % 50 + 1) for index in range(1_000)]
     for value in values:
@@ -149,7 +149,7 @@ def test_unknown_policies_and_useless_values_are_refused() -> None:
         LogConfig(segment_bytes=0)
 
 
-def test_an_earlier_epoch_is_the_callers_fault() -> None:
+def test_an_earlier_epoch_is_a_local_protocol_error() -> None:
     log = open_log(MemoryStorage())
     log.append(batch(), 5, NOW_MS)
     with pytest.raises(LocalProtocolError, match="epoch 4 is older than the log's epoch 5"):
@@ -198,7 +198,7 @@ def test_a_log_that_cannot_cut_off_a_failed_write_refuses_everything() -> None:
     assert everything(open_log(storage)) == [(0, b"kept")]
 
 
-def test_a_failed_sync_takes_the_log_out_of_use() -> None:
+def test_a_failed_sync_takes_the_log_offline() -> None:
     storage = FaultyStorage()
     log = open_log(storage)
     log.append(batch(), 0, NOW_MS)

@@ -34,7 +34,7 @@ def state(log: PartitionLog) -> tuple[object, ...]:
 
 
 @pytest.mark.extended
-def test_a_cut_log_is_as_if_the_rest_had_never_been() -> None:
+def test_a_truncated_log_equals_one_that_never_had_the_tail() -> None:
     ends = [header.base_offset for header in filled(MemoryStorage()).batches(0)]
     for number, end in enumerate(ends):
         storage = MemoryStorage()
@@ -60,7 +60,7 @@ def test_a_cut_log_is_as_if_the_rest_had_never_been() -> None:
         assert state(open_log(storage, **SIZES)) == state(shorter)
 
 
-def test_the_whole_batch_that_holds_the_offset_goes() -> None:
+def test_truncation_removes_the_whole_batch_that_holds_the_offset() -> None:
     log = open_log(MemoryStorage())
     for _ in range(3):
         log.append(batch(b"a", b"b", b"c"), 0, NOW_MS)
@@ -69,7 +69,7 @@ def test_the_whole_batch_that_holds_the_offset_goes() -> None:
     assert log.end_offset == 3
 
 
-def test_a_cut_below_the_start_is_our_mistake_and_inside_its_batch_begins_anew() -> None:
+def test_truncating_below_the_start_fails_and_inside_its_batch_resets_the_log() -> None:
     log = open_log(MemoryStorage())
     for _ in range(3):
         log.append(batch(b"a", b"b", b"c"), 2, NOW_MS)
@@ -80,7 +80,7 @@ def test_a_cut_below_the_start_is_our_mistake_and_inside_its_batch_begins_anew()
     assert (log.start_offset, log.end_offset, log.size_bytes) == (4, 4, 0)
 
 
-def test_producers_are_those_of_what_stays() -> None:
+def test_producer_state_reflects_only_the_batches_left_by_a_truncation() -> None:
     storage = MemoryStorage()
     log = open_log(storage, segment_bytes=400)
     for sequence in range(20):
@@ -94,7 +94,7 @@ def test_producers_are_those_of_what_stays() -> None:
         each.truncate(8, NOW_MS)
 
 
-def test_a_log_begins_anew_anywhere() -> None:
+def test_a_log_can_be_reset_to_any_offset() -> None:
     for offset in (0, 7, 100, 1_000):
         storage = MemoryStorage()
         log = filled(storage)
@@ -111,7 +111,7 @@ def test_a_log_begins_anew_anywhere() -> None:
             each.reset(offset, NOW_MS)
 
 
-def test_a_sync_that_is_under_way_says_nothing_about_what_was_cut() -> None:
+def test_a_sync_in_flight_does_not_cover_truncated_offsets() -> None:
     for run_first in (False, True):
         storage = FaultyStorage()
         log = open_log(storage, recovery_bytes=1)
@@ -135,7 +135,7 @@ def test_a_sync_that_is_under_way_says_nothing_about_what_was_cut() -> None:
         assert [value for _, value in everything(again)] == [b"old"] * 3 + [b"new"] * 2
 
 
-def test_a_cut_that_fails_half_way_takes_the_log_out_of_use() -> None:
+def test_a_failed_truncation_takes_the_log_offline() -> None:
     storage = FaultyStorage()
     log = filled(storage)
     log.sync()
@@ -148,7 +148,7 @@ def test_a_cut_that_fails_half_way_takes_the_log_out_of_use() -> None:
     assert open_log(storage, **SIZES).end_offset <= 5
 
 
-def test_a_damaged_note_of_a_cut_is_told() -> None:
+def test_a_corrupt_truncation_record_is_reported() -> None:
     storage = MemoryStorage()
     log = filled(storage)
     log.truncate(5, NOW_MS)

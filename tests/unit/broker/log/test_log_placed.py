@@ -35,7 +35,7 @@ def test_a_copy_is_the_same_byte_for_byte(max_bytes: int) -> None:
     assert other.newest_record() == log.newest_record()
 
 
-def test_several_epochs_come_in_one_go_and_are_durable() -> None:
+def test_several_epochs_are_appended_together_and_are_durable() -> None:
     storage = MemoryStorage()
     log = open_log(storage)
     data = placed(0, 2, b"a") + placed(1, 2, b"b") + placed(2, 5, b"c", b"d") + placed(4, 7, b"e")
@@ -55,7 +55,7 @@ def test_seals_and_control_batches_are_taken() -> None:
     assert log.append_placed(placed(1, 3, b"v"), NOW_MS) == Appended(1, 1)
 
 
-def test_what_is_not_in_place_is_refused_with_numbers() -> None:
+def test_a_misplaced_batch_is_refused_with_details() -> None:
     log = open_log(MemoryStorage())
     log.append_placed(placed(0, 4, b"a", b"b"), NOW_MS)
     size = log.size_bytes
@@ -84,7 +84,7 @@ def test_what_is_not_in_place_is_refused_with_numbers() -> None:
         assert (log.end_offset, log.size_bytes, log.epochs.latest) == (2, size, 4)
 
 
-def test_producers_are_noted_and_not_judged() -> None:
+def test_producer_sequences_are_recorded_without_validation() -> None:
     log = open_log(MemoryStorage())
     for number, sequence in enumerate((7, 40, 41)):  # as no producer would
         log.append_placed(placed(number, 0, b"v", producer=(9, 0, sequence)), NOW_MS)
@@ -93,7 +93,7 @@ def test_producers_are_noted_and_not_judged() -> None:
     assert log.append(batch(b"v", producer=(9, 0, 42)), 0, NOW_MS) == Appended(3, 3)
 
 
-def test_what_is_published_again_does_not_take_its_producer_back() -> None:
+def test_a_republished_batch_does_not_rewind_its_producer() -> None:
     log = open_log(MemoryStorage())
     for number, sequence in enumerate((40, 41, 12)):
         log.append_placed(placed(number, 0, b"v", producer=(9, 0, sequence)), NOW_MS)
@@ -112,7 +112,7 @@ def test_headers_of_a_range() -> None:
     assert next(log.batches(0)).base_offset == 9
 
 
-def test_a_copy_ends_where_it_is_told() -> None:
+def test_a_copy_ends_at_the_given_offset() -> None:
     log = open_log(MemoryStorage())
     for _ in range(10):
         log.append(batch(b"a", b"b"), 0, NOW_MS)

@@ -39,7 +39,7 @@ def test_the_last_five_batches_are_recognised() -> None:
     assert log.end_offset == 14
 
 
-def test_each_of_five_requests_in_flight_may_lose_its_answer() -> None:
+def test_each_of_five_requests_in_flight_may_lose_its_response() -> None:
     for lost in range(5):
         log = open_log(MemoryStorage())
         for sequence in range(5):
@@ -84,7 +84,7 @@ def test_an_unknown_producer_may_begin_anywhere() -> None:
     assert send(open_log(MemoryStorage()), 1_000) == Appended(0, 0)
 
 
-def test_an_expired_producer_may_go_on() -> None:
+def test_an_expired_producer_may_continue() -> None:
     """redpanda #22670: out of order after idling past the expiry.
 
     https://github.com/redpanda-data/redpanda/issues/22670
@@ -105,7 +105,7 @@ def test_the_number_of_producers_is_bounded() -> None:
     assert len(log.producers) == 3
 
 
-def test_an_idempotent_batch_travels_alone() -> None:
+def test_an_idempotent_batch_must_be_alone_in_its_append() -> None:
     log = open_log(MemoryStorage())
     pair = batch(producer=(ID, 0, 0)) + batch(producer=(ID, 0, 1))
     assert error(log.append(pair, 0, NOW_MS)) is ErrorCode.INVALID_RECORD
@@ -145,7 +145,7 @@ def test_a_producer_outlives_its_deleted_records(closed: bool) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_what_was_deleted_is_recognised_after_a_power_failure(seed: int) -> None:
+def test_a_retry_of_a_deleted_batch_is_recognised_after_a_power_failure(seed: int) -> None:
     """Nothing but the snapshot before the first segment that stays says that it was written."""
     storage = FaultyStorage()
     log = open_log(storage, segment_bytes=200)

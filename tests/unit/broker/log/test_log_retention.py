@@ -47,7 +47,7 @@ def test_retention_by_size_keeps_at_least_that_much() -> None:
     assert isinstance(log.read(6, 100), Refused)
 
 
-def test_retention_by_time_uses_the_records_own() -> None:
+def test_retention_by_time_uses_the_record_timestamps() -> None:
     log = open_log(MemoryStorage(), segment_bytes=SIZE, retention_ms=1_000)
     for age in (5_000, 1_001, 1_000, 0):
         log.append(batch(b"x" * 100, at_ms=NOW_MS - age), 0, NOW_MS)
@@ -81,7 +81,7 @@ def test_deleted_files_stay_a_minute_and_their_slices_longer(tmp_path: Path) -> 
     assert content(part) == first
 
 
-def test_delete_records_is_durable_before_it_answers() -> None:
+def test_delete_records_is_durable_before_it_returns() -> None:
     storage = FaultyStorage()
     log = open_log(storage, segment_bytes=2 * SIZE)
     for _ in range(7):
@@ -106,7 +106,7 @@ def test_delete_records_refuses_what_is_not_there() -> None:
     assert everything(log) == []
 
 
-def test_a_lost_tail_behind_a_durable_start_begins_anew_there() -> None:
+def test_a_log_that_lost_its_tail_restarts_at_its_durable_start_offset() -> None:
     storage = FaultyStorage()
     log = open_log(storage)
     for _ in range(5):
@@ -165,7 +165,7 @@ def test_closed_segments_load_their_index_or_make_it_again() -> None:
         copy.replace_file("clean", storage.read_file("clean") or b"")
 
 
-def test_damage_in_a_closed_segment_without_index_is_told() -> None:
+def test_corruption_in_a_closed_segment_without_index_is_reported() -> None:
     storage = MemoryStorage()
     log = open_log(storage, segment_bytes=2 * SIZE)
     for _ in range(6):

@@ -45,7 +45,7 @@ class Disks(World):
         return self.broker.partition("t", 0) is not None
 
 
-def test_a_hung_leader_resigns_tells_the_others_and_reopens_when_it_recovers():
+def test_a_hung_leader_resigns_notifies_the_others_and_reopens_when_it_recovers():
     world = Disks("ok", "ok", "ok")
     world.hang()
     assert not world.is_open

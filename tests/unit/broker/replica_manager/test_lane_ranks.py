@@ -79,7 +79,7 @@ def test_a_request_is_served_when_a_broker_does_not_respond():
     assert brokers.served == [WAIT_NS]
 
 
-def test_old_brokers_are_not_asked():
+def test_old_brokers_are_not_queried():
     brokers = Brokers()
     brokers.current = False
     brokers.request(0, 7)

@@ -25,12 +25,12 @@ def topic(*replicas: tuple[int, ...], replication: int = 3, name: str = "t") -> 
     return Topic(name, name.encode() * 16, len(replicas), {}, replicas, replication)
 
 
-def test_each_partition_prefers_another_original() -> None:
+def test_each_partition_prefers_another_leader() -> None:
     assert placed(ids(0, 1, 2), 4, 2) == ((0, 1), (1, 2), (2, 0), (0, 1))
     assert placed(ids(0, 1, 2), 1, 3, first=2) == ((2, 0, 1),)
 
 
-def test_missing_copies_go_to_who_has_fewest() -> None:
+def test_missing_replicas_go_to_the_broker_with_the_fewest() -> None:
     one = topic((0,), (1,), replication=2)
     filled = filled_up(one, ids(0, 1, 2), [one])
     assert filled is not None
@@ -61,7 +61,7 @@ class Handing:
         self.asked.append(partition)
 
 
-def test_a_preferred_original_that_stays_in_sync_gets_its_partition_back() -> None:
+def test_a_preferred_leader_that_stays_in_sync_gets_its_partition_back() -> None:
     here, there = BrokerId(0), BrokerId(2)
     view = PartitionView(3, here, (here, there), 1, (here, there), there)
     partition = Held(view)
@@ -140,7 +140,7 @@ def kept(cluster: Cluster, *topics: Topic) -> tuple[Upkeep, list[Topic]]:
     return Upkeep(broker, replicas), known
 
 
-def test_the_first_broker_that_lives_fills_up_one_topic_after_the_other() -> None:
+def test_the_first_live_broker_adds_replicas_one_topic_at_a_time() -> None:
     cluster = Cluster()
     upkeep, topics = kept(cluster, topic((0,), name="a"), topic((0,), name="b"))
     upkeep.look_soon(NOW)
@@ -171,7 +171,7 @@ def test_the_first_broker_that_lives_fills_up_one_topic_after_the_other() -> Non
     assert cluster.changed, "tried again"
 
 
-def test_others_leave_it_to_the_first() -> None:
+def test_only_the_first_live_broker_adds_replicas() -> None:
     cluster = Cluster()
     cluster.alive = ids(0, 1, 2)
     cluster.me = BrokerId(1)

@@ -57,7 +57,7 @@ def metadata(world: World) -> tuple[int, Any]:
     return world.begin(ApiKey.METADATA, 9, MetadataRequest(None))
 
 
-def test_a_topic_that_is_news_is_waited_for() -> None:
+def test_a_request_waits_for_the_metadata_of_a_new_topic() -> None:
     world = World()
     token, done = world.begin(ApiKey.DELETE_RECORDS, 2, records("u"))
     assert done is Outcome.PARKED
@@ -69,14 +69,14 @@ def test_a_topic_that_is_news_is_waited_for() -> None:
     assert deleted(world.late[token])[0] == ErrorCode.NONE
 
 
-def test_what_zookeeper_has_not_got_is_unknown_at_once() -> None:
+def test_a_topic_that_zookeeper_lacks_is_unknown_at_once() -> None:
     world = World()
     token, _ = world.begin(ApiKey.DELETE_RECORDS, 2, records("u"))
     world.learn()
     assert deleted(world.late[token])[0] == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
 
 
-def test_who_comes_while_zookeeper_is_asked_shares_the_next_question() -> None:
+def test_requests_during_a_zookeeper_lookup_share_the_next_lookup() -> None:
     """The answer under way may be older than what the later ones name."""
     world = World()
     tokens = [world.begin(ApiKey.DELETE_RECORDS, 2, records(name))[0] for name in "uvwv"]
@@ -91,7 +91,7 @@ def test_who_comes_while_zookeeper_is_asked_shares_the_next_question() -> None:
     assert set(world.late) == set(tokens)
 
 
-def test_a_zookeeper_that_does_not_answer_is_waited_for_once() -> None:
+def test_an_unresponsive_zookeeper_is_waited_for_once() -> None:
     world = World()
     token, _ = world.begin(ApiKey.DELETE_RECORDS, 2, records("u"))
     world.wait(HOLD_NS - 1)
@@ -118,7 +118,7 @@ def test_a_topic_is_changed_as_it_is_in_zookeeper() -> None:
 
 
 @pytest.mark.parametrize("mode", ["active-standby", "active-active", "active-active-lanes"])
-def test_what_nobody_leads_is_held_until_somebody_does(mode: str) -> None:
+def test_a_request_for_a_leaderless_partition_waits_for_a_leader(mode: str) -> None:
     world = World(mode, original=1)
     view_changes(world, original=None)
     token, done = metadata(world)
@@ -130,7 +130,7 @@ def test_what_nobody_leads_is_held_until_somebody_does(mode: str) -> None:
     assert leader(world.late[token]) == (ErrorCode.NONE, 2)
 
 
-def test_what_nobody_leads_is_waited_for_once_and_not_by_each() -> None:
+def test_a_leaderless_partition_is_waited_for_once_and_not_per_request() -> None:
     world = World(original=1)
     view_changes(world, original=None)
     nobody = (ErrorCode.LEADER_NOT_AVAILABLE, -1)
@@ -174,7 +174,7 @@ def test_a_leader_that_turns_out_to_have_ended_is_not_named() -> None:
     assert leader(world.late[token]) == (ErrorCode.NONE, 2)
 
 
-def test_a_silent_leader_is_waited_for_once() -> None:
+def test_an_unresponsive_leader_is_waited_for_once() -> None:
     world = World(original=1)
     token, _ = metadata(world)
     world.wait(HEAR_NS)
@@ -183,7 +183,7 @@ def test_a_silent_leader_is_waited_for_once() -> None:
     assert metadata(world)[1] is Outcome.PARKED
 
 
-def test_who_answers_late_is_not_taken_for_silent_while_it_is_asked_again() -> None:
+def test_a_slow_leader_is_not_declared_unresponsive_during_the_next_probe() -> None:
     world = World(original=1)
     metadata(world)
     world.wait(HEAR_NS - 1)
@@ -194,7 +194,7 @@ def test_who_answers_late_is_not_taken_for_silent_while_it_is_asked_again() -> N
     assert metadata(world)[1] is Outcome.PARKED
 
 
-def test_however_many_ask_a_leader_has_two_questions_at_most() -> None:
+def test_concurrent_requests_cause_at_most_two_probes_of_a_leader() -> None:
     """One that is open, and one that all who came meanwhile share."""
     world = World(original=1, partitions=5)
     first, *others = [metadata(world)[0] for _ in range(50)]
@@ -207,7 +207,7 @@ def test_however_many_ask_a_leader_has_two_questions_at_most() -> None:
     assert world.cluster.asks == []
 
 
-def test_with_lanes_every_leader_is_asked_once_for_all_partitions() -> None:
+def test_with_lanes_every_leader_is_probed_once_for_all_partitions() -> None:
     world = World("active-active-lanes", partitions=5)
     token, _ = metadata(world)
     assert world.cluster.answer(Question.START, 0) == [1, 2]
@@ -215,7 +215,7 @@ def test_with_lanes_every_leader_is_asked_once_for_all_partitions() -> None:
     assert leader(world.late[token])[0] == ErrorCode.NONE
 
 
-def test_a_refresh_looks_at_each_partition_when_it_comes_and_when_it_is_answered() -> None:
+def test_a_refresh_examines_each_partition_on_arrival_and_on_response() -> None:
     """Two looks, however many other brokers are heard: refreshes name hundreds of topics."""
     world = World(original=1, partitions=5)
     world.cluster.views = 0
@@ -227,7 +227,7 @@ def test_a_refresh_looks_at_each_partition_when_it_comes_and_when_it_is_answered
 
 
 @pytest.mark.parametrize("answered", [True, False])
-def test_what_nobody_leads_any_more_while_the_leader_is_asked_is_held(answered: bool) -> None:
+def test_a_request_waits_if_the_partition_loses_its_leader_during_the_probe(answered: bool) -> None:
     world = World(original=1)
     token, _ = metadata(world)
     view_changes(world, original=None)
@@ -243,7 +243,7 @@ def test_what_nobody_leads_any_more_while_the_leader_is_asked_is_held(answered: 
 
 @pytest.mark.parametrize("version", [9, 12])
 @pytest.mark.parametrize("places", [1, 2])
-def test_an_original_that_recovers_takes_what_has_waited(version: int, places: int) -> None:
+def test_a_recovered_leader_accepts_the_waiting_requests(version: int, places: int) -> None:
     world = World("active-standby", partitions=places)
     for replica in world.replicas:
         replica.takes_produce = False
@@ -258,7 +258,7 @@ def test_an_original_that_recovers_takes_what_has_waited(version: int, places: i
     assert [one.base_offset for one in done.responses[0].partition_responses] == [7] * places
 
 
-def test_an_original_that_recovers_for_long_refuses() -> None:
+def test_a_long_leader_recovery_fails_the_waiting_requests() -> None:
     world = World("active-standby")
     world.replica.takes_produce = False
     world.replica.at_once = Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "it is being recovered")
@@ -267,7 +267,7 @@ def test_an_original_that_recovers_for_long_refuses() -> None:
     assert produced(world.late[token])[0].error_code == ErrorCode.NOT_LEADER_OR_FOLLOWER
 
 
-def test_who_has_gone_is_not_served() -> None:
+def test_the_request_of_a_disconnected_client_is_dropped() -> None:
     world = World("active-standby")
     world.replica.takes_produce = False
     token, _ = world.begin(ApiKey.PRODUCE, 9, produce())
@@ -278,7 +278,7 @@ def test_who_has_gone_is_not_served() -> None:
     assert not world.settling.holds_any
 
 
-def test_there_is_room_for_so_many_bytes() -> None:
+def test_waiting_requests_are_limited_in_bytes() -> None:
     world = World(original=1)
     view_changes(world, original=None)
     named = [Named("t", None)]
@@ -288,7 +288,7 @@ def test_there_is_room_for_so_many_bytes() -> None:
     assert not world.settling.holds_any
 
 
-def test_another_broker_is_answered_once_we_know_that_we_are_original() -> None:
+def test_another_broker_gets_its_response_once_leadership_is_known() -> None:
     world = World("active-active-lanes", original=1)
     view_changes(world, original=None)
     answers: list[int | Refused] = []
@@ -302,7 +302,7 @@ def test_another_broker_is_answered_once_we_know_that_we_are_original() -> None:
     assert answers == [0]
 
 
-def test_a_topic_that_goes_is_waited_for_no_more() -> None:
+def test_deleting_a_topic_ends_the_wait_for_it() -> None:
     world = World(original=1)
     view_changes(world, original=None)
     ask = MetadataRequest([MetadataRequestTopic(name="t")], False)

@@ -51,12 +51,12 @@ def test_a_later_batch_waits_for_the_refused_one(early: Callable[..., bool]) -> 
     assert not early(batch(1)), "the refused one has come"
 
 
-def test_a_new_epoch_begins_anew(early: Callable[..., bool]) -> None:
+def test_a_new_producer_epoch_clears_the_refusal(early: Callable[..., bool]) -> None:
     assert not early(batch(0, epoch=1))
     assert not early(batch(1))
 
 
-def test_a_log_that_knows_the_producer_judges_itself(
+def test_a_log_that_knows_the_producer_checks_the_sequence_itself(
     early: Callable[..., bool], log: PartitionLog
 ) -> None:
     assert early(batch(1))
@@ -64,7 +64,9 @@ def test_a_log_that_knows_the_producer_judges_itself(
     assert not early(batch(1))
 
 
-def test_a_client_that_has_given_the_batch_up_goes_on(early: Callable[..., bool]) -> None:
+def test_a_client_that_abandoned_the_batch_continues_after_a_timeout(
+    early: Callable[..., bool],
+) -> None:
     assert early(batch(1), now=5)
     assert early(batch(1), now=5 + PATIENCE_NS)
     assert not early(batch(1), now=6 + PATIENCE_NS)

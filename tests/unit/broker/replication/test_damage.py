@@ -150,7 +150,7 @@ def test_nothing_that_fails_its_checksum_goes_to_a_peer(mode: Mode) -> None:
     assert same(group)
 
 
-def test_what_was_found_is_not_forgotten_in_a_crash() -> None:
+def test_detected_corruption_is_remembered_after_a_crash() -> None:
     group, opening = filled(Mode.ACTIVE_ACTIVE)
     stop(group, 2)
     storage = group.files[BrokerId(2)]
@@ -164,7 +164,7 @@ def test_what_was_found_is_not_forgotten_in_a_crash() -> None:
 
 @pytest.mark.parametrize("field", sorted(set(FIELDS) - {"length"}))
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
-def test_damage_behind_the_last_checkpoint_is_no_torn_tail(mode: Mode, field: str) -> None:
+def test_corruption_after_the_last_checkpoint_is_not_a_torn_tail(mode: Mode, field: str) -> None:
     group, opening = filled(mode)
     victim = group.others[-1]
     group.crash(victim)
@@ -178,7 +178,7 @@ def test_damage_behind_the_last_checkpoint_is_no_torn_tail(mode: Mode, field: st
 
 
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
-def test_a_torn_tail_is_cut_off_and_nothing_is_set_aside(mode: Mode) -> None:
+def test_a_torn_tail_is_truncated_and_nothing_is_quarantined(mode: Mode) -> None:
     group, opening = filled(mode)
     victim = group.others[-1]
     group.crash(victim)
@@ -191,7 +191,7 @@ def test_a_torn_tail_is_cut_off_and_nothing_is_set_aside(mode: Mode) -> None:
     assert same(group)
 
 
-def test_a_damaged_log_is_not_cut_before_it_is_written_down() -> None:
+def test_a_corrupt_log_is_not_truncated_before_the_corruption_is_recorded() -> None:
     """A start that ends in between would leave a log that looks like one with a torn tail."""
     storage = CountingStorage()
     log = PartitionLog.open(storage, LogConfig(), 0)

@@ -12,7 +12,7 @@ from orderwire.broker.replication.durable_state import Kept
 
 
 @pytest.mark.paper("S004:R2")
-def test_epoch_and_s_are_notes_that_outlive_the_process_and_never_run_ahead() -> None:
+def test_epoch_and_sync_start_are_persisted_and_never_run_ahead() -> None:
     storage = FaultyStorage()
     kept = Kept(storage)
     assert (kept.known_epoch, kept.high_watermark) == (-1, 0)
@@ -36,7 +36,7 @@ def test_epoch_and_s_are_notes_that_outlive_the_process_and_never_run_ahead() ->
         kept.raise_epoch(3)
 
 
-def test_a_damaged_promise_is_told() -> None:
+def test_a_corrupt_replica_state_file_is_reported() -> None:
     storage = MemoryStorage()
     Kept(storage).settle()
     storage.files["replica"].content[-1] ^= 1

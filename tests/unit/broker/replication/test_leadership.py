@@ -25,7 +25,7 @@ def view(epoch: int = 4, original: BrokerId | None = None, **changes: object) ->
     return msgspec.structs.replace(made, **changes)
 
 
-def test_who_is_preferred_goes_first_for_a_while() -> None:
+def test_the_preferred_leader_has_precedence_for_a_limited_time() -> None:
     me = office({FIRST, THIRD})
     assert me.viewed(view(original=THIRD), NOW) == []
     assert me.viewed(view(), NOW) == []
@@ -39,7 +39,7 @@ def test_who_is_preferred_goes_first_for_a_while() -> None:
     assert me.epoch == 5, "an election that was won after waiting counts"
 
 
-def test_nobody_waits_for_who_cannot_be_elected() -> None:
+def test_an_ineligible_preferred_leader_is_not_waited_for() -> None:
     for change in ({"isr": (ME, THIRD)}, {"preferred": None}, {"preferred": ME}):
         me = office({FIRST, THIRD})
         me.viewed(view(original=THIRD), NOW)
@@ -52,7 +52,7 @@ def test_nobody_waits_for_who_cannot_be_elected() -> None:
     assert me.viewed(view(version=8), NOW) == [Elect(4)]
 
 
-def test_an_original_leaves_to_a_member_that_is_reached_or_stays() -> None:
+def test_a_leader_transfers_leadership_only_to_a_reachable_member() -> None:
     reached = {FIRST}
     me = office(reached)
     me.viewed(view(), Instant(NOW - NS_PER_S))
@@ -75,7 +75,7 @@ def test_an_original_leaves_to_a_member_that_is_reached_or_stays() -> None:
     assert me.leaving is None
 
 
-def test_who_is_put_in_the_place_of_others_is_elected_blank_and_tells_the_loss() -> None:
+def test_an_unclean_election_accepts_an_empty_replica_which_reports_the_loss() -> None:
     kept = Kept(MemoryStorage())
     me = Office(ME, NS_PER_S, kept, set().__contains__)
     assert me.viewed(view(), NOW) == [], "it has lost its disk"

@@ -21,7 +21,7 @@ def configure(group: Group, **changes: Any) -> None:
         group.do(who, group.replicas[who].configure(settings, group.now))
 
 
-def test_what_was_agreed_when_a_replica_was_opened_stays() -> None:
+def test_immutable_settings_keep_their_initial_values() -> None:
     first = ReplicationSettings()
     wanted = ReplicationSettings(
         min_insync_replicas=1,
@@ -34,7 +34,7 @@ def test_what_was_agreed_when_a_replica_was_opened_stays() -> None:
     assert changed == ReplicationSettings(min_insync_replicas=1, orphan_policy=OrphanPolicy.DROP)
 
 
-def test_a_standby_partition_takes_another_minimum() -> None:
+def test_a_standby_partition_applies_a_new_min_isr() -> None:
     group = running(3, min_insync_replicas=2)
     group.cut(0, 1)
     group.cut(0, 2)
@@ -52,7 +52,7 @@ def test_a_standby_partition_takes_another_minimum() -> None:
     assert isinstance(group.answers[group.send(0, b"again")], Refused)
 
 
-def test_a_standby_original_waits_as_long_as_it_is_told_now() -> None:
+def test_a_standby_leader_applies_a_new_timeout() -> None:
     group = running(3, min_insync_replicas=2, round_timeout_ns=60 * NS_PER_S)
     group.send(0, b"a")
     group.talk([0, 1])
@@ -63,7 +63,7 @@ def test_a_standby_original_waits_as_long_as_it_is_told_now() -> None:
     assert due <= group.now + 100 * NS_PER_MS
 
 
-def test_an_active_active_partition_takes_other_times_and_another_minimum() -> None:
+def test_an_active_active_partition_applies_new_intervals_and_min_isr() -> None:
     group = ReplicaGroup(sync_interval_ns=60 * NS_PER_S, round_timeout_ns=200 * NS_PER_MS)
     assert group.original == 0
 
@@ -114,7 +114,7 @@ def test_every_part_of_an_active_active_replica_has_the_same_settings() -> None:
     assert all(part.settings == replica.settings == settings for part in parts)
 
 
-def test_a_partition_with_lanes_takes_another_minimum() -> None:
+def test_a_partition_with_lanes_applies_a_new_min_isr() -> None:
     side = Side(round_timeout_ns=100 * NS_PER_MS)
     side.settle()
     side.crash(1)

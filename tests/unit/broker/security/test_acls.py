@@ -76,7 +76,7 @@ def test_nothing_is_allowed_without_a_rule() -> None:
         (rule(kind=ResourceType.GROUP), False),
     ],
 )
-def test_what_a_rule_allows(given: Binding, allowed: bool) -> None:
+def test_a_rule_allows_only_matching_requests(given: Binding, allowed: bool) -> None:
     assert may(acls(given)) is allowed
 
 
@@ -91,7 +91,7 @@ def test_denial_wins(deny: Operation) -> None:
     assert may(found, who="User:bob")
 
 
-def test_doing_implies_describing_but_denial_does_not() -> None:
+def test_allowing_an_operation_implies_describe_but_denying_does_not() -> None:
     for operation in (Operation.READ, Operation.WRITE, Operation.DELETE, Operation.ALTER):
         assert may(acls(rule(operation=operation)), Operation.DESCRIBE)
     assert not may(acls(rule(operation=Operation.CREATE)), Operation.DESCRIBE)
@@ -164,7 +164,7 @@ def test_rules_are_kept_once_and_limited() -> None:
         Acls.added(found, (rule(f"t{number}") for number in range(BINDINGS_MAX)))
 
 
-def test_stored_rules_read_back_or_say_so() -> None:
+def test_stored_rules_round_trip_and_corruption_is_reported() -> None:
     rules = sorted([rule(), rule("ord", pattern=PatternType.PREFIXED)])
     assert decode_rules(encode_rules(rules)) == rules
     for damaged in (b"", b"[", b"{}", b'[{"name": 1}]', b"\xff"):

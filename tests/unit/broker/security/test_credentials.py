@@ -72,7 +72,7 @@ def test_passwords_are_prepared(typed: str, meant: str) -> None:
 @pytest.mark.parametrize(
     "typed", ["\u0007", "\u0627\u0031", "\u0627a\u0628", "", "\u00ad", "\ue000"]
 )
-def test_prohibited_passwords_are_refused_untold(typed: str) -> None:
+def test_prohibited_passwords_are_refused_without_being_echoed(typed: str) -> None:
     with pytest.raises(LocalProtocolError, match="password") as refused:
         prepared(typed)
     assert not typed or typed not in str(refused.value)

@@ -158,7 +158,7 @@ def test_malformed_final_messages_are_refused(data: bytes) -> None:
     assert one.principal is None
 
 
-def test_plain_is_checked_aside_once() -> None:
+def test_plain_is_verified_once_in_a_worker_thread() -> None:
     known = accounts()
     one = login(Mechanism.PLAIN, known)
     aside = one.authenticate(b"\0user\0pencil")
@@ -175,7 +175,7 @@ def test_plain_is_checked_aside_once() -> None:
 
 
 @pytest.mark.parametrize(("user", "password"), [("user", "pen"), ("stranger", "pencil")])
-def test_plain_refuses_the_wrong(user: str, password: str) -> None:
+def test_plain_refuses_wrong_credentials(user: str, password: str) -> None:
     known = accounts()
     one = login(Mechanism.PLAIN, known)
     aside = one.authenticate(f"\0{user}\0{password}".encode())
@@ -202,7 +202,7 @@ def test_handshake_comes_first_and_once() -> None:
     assert early == Refusal(ErrorCode.ILLEGAL_SASL_STATE, "unexpected SaslAuthenticate request")
 
 
-def test_damaged_credentials_are_counted_and_nobodys() -> None:
+def test_corrupt_credentials_are_counted_and_unusable() -> None:
     known = accounts()
     assert known.set_user("user", {"SCRAM-SHA-256": "salt=", "SCRAM-SHA-512": "?"}) == 2
     assert known.find("user", Mechanism.SCRAM_SHA_256) is None

@@ -394,7 +394,7 @@ def test_each_transaction_of_version_2_has_its_own_epoch(commit):
     assert session.node.broker.partition("t", 1).log.end_offset == 0
 
 
-def test_aborting_an_empty_transaction_fences_a_write_on_its_way():
+def test_aborting_an_empty_transaction_fences_a_write_in_flight():
     session = EpochSession()
     late_write = session.write_request(0)
     assert session.end(commit=True) == ErrorCode.INVALID_TXN_STATE

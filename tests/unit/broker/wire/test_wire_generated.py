@@ -102,7 +102,7 @@ def test_file_slices_pass_through_as_parts_and_are_refused_as_bytes() -> None:
         encode_fetch_response(response, 12)
 
 
-def test_unknown_tags_are_stepped_over() -> None:
+def test_unknown_tags_are_skipped() -> None:
     data = encode_metadata_request(MetadataRequest(topics=[]), 9)
     assert data[-1] == 0
     tagged = data[:-1] + b"\x01\x09\x03abc"
@@ -129,7 +129,7 @@ def test_a_produce_request_of_tiny_entries_is_refused() -> None:
         decode_produce_request(memoryview(body + bytes(count)), 0, 9)
 
 
-def test_malformed_text_is_the_peers_fault() -> None:
+def test_malformed_text_is_a_remote_protocol_error() -> None:
     with pytest.raises(RemoteProtocolError, match="malformed MetadataRequest version 1"):
         decode_metadata_request(memoryview(pack(">ih", 1, 2) + b"\xff\xfe"), 0, 1)
 

@@ -29,7 +29,7 @@ def records(count: int, seed: str) -> list[Record]:
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_what_is_built_reads_back(codec: Compression) -> None:
+def test_built_batches_round_trip(codec: Compression) -> None:
     given = records(50, f"read-back/{codec}")
     batch = build_batch(given, compression=codec, base_offset=0)
     assert list(read_records(batch)) == given
@@ -80,7 +80,7 @@ def test_walk_leaves_a_cut_batch_out() -> None:
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_damaged_bodies_are_the_peers_fault(codec: Compression) -> None:
+def test_a_corrupt_body_is_a_remote_protocol_error(codec: Compression) -> None:
     batch = build_batch(records(20, "damage"), compression=codec)
     chance = Random(f"damage/{codec}")
     for _ in range(150):
@@ -94,7 +94,7 @@ def test_damaged_bodies_are_the_peers_fault(codec: Compression) -> None:
 
 
 @pytest.mark.parametrize("codec", CODECS[1:])
-def test_what_unpacks_to_too_much_is_refused(
+def test_a_decompression_bomb_is_refused(
     codec: Compression, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bomb = compress(codec, bytes(5_000_000))

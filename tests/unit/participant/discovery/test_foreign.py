@@ -38,7 +38,7 @@ def test_topics_are_shared_in_both_directions() -> None:
     assert offers((READER, "a")).shared_with(offers((READER, "a"))) == []
 
 
-def test_a_peers_pattern_that_is_none_matches_nothing() -> None:
+def test_a_peers_invalid_pattern_matches_nothing() -> None:
     assert means("a/*", "a/b")
     assert means("a", "a")
     assert not means("a//*", "a/b")
@@ -56,7 +56,7 @@ def test_a_peers_pattern_that_is_none_matches_nothing() -> None:
         ("seeds", {}),
     ],
 )
-def test_an_entry_says_how_its_domain_is_entered(way: str, entrance: dict[str, str]) -> None:
+def test_an_entry_specifies_how_to_join_its_domain(way: str, entrance: dict[str, str]) -> None:
     data = with_entrance(ParticipantData("guid", "far"), way)
     known = Foreigners()
     known.tell("one", (entry(Map.of(data, whole((READER, "a")).endpoints)),))
@@ -70,7 +70,7 @@ def test_an_address_is_a_number_and_a_port() -> None:
     assert address_of(whole(data="10.0.0.1:7")) == ("10.0.0.1", 7)
 
 
-def test_what_gateways_tell_is_merged_and_goes_with_the_last_of_them() -> None:
+def test_gateway_entries_are_merged_and_removed_with_the_last_gateway() -> None:
     known = Foreigners()
     old, new = entry(whole((READER, "a"))), entry(whole((READER, "b")), ver=2)
     known.tell("one", (old,))
@@ -98,7 +98,7 @@ def test_what_gateways_tell_is_merged_and_goes_with_the_last_of_them() -> None:
         encode_map(whole((READER, "a//*"))),
     ],
 )
-def test_what_cannot_be_read_is_counted_and_left_out(data: bytes) -> None:
+def test_a_malformed_entry_is_counted_and_skipped(data: bytes) -> None:
     known = Foreigners()
     good = entry(whole((READER, "a")), identity=1)
     known.tell("one", (good, ForeignData("east", 2, 1, 1, data)))
@@ -139,4 +139,4 @@ async def _asked_who_is_reachable() -> None:
     known.close()
 
 
-test_who_shares_a_topic_is_called = in_a_loop(_asked_who_is_reachable)
+test_a_peer_that_shares_a_topic_is_probed = in_a_loop(_asked_who_is_reachable)

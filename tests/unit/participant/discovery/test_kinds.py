@@ -39,7 +39,7 @@ def judged(
     return said
 
 
-def test_who_is_younger_than_one_of_the_other_kind_is_wrong() -> None:
+def test_a_member_fails_if_an_older_one_has_the_other_mode() -> None:
     (why,) = judged((5, WHOLE), (6, WHOLE), mine=(7,))
     assert why == (
         "'me' has interest_only=True, but participant 5 has False: all members must use the same "
@@ -48,13 +48,13 @@ def test_who_is_younger_than_one_of_the_other_kind_is_wrong() -> None:
     assert judged((5, SUMMARY), mine=(7,), interest_only=False) != []
 
 
-def test_who_knows_an_older_one_of_its_own_kind_stays() -> None:
+def test_a_member_stays_if_the_oldest_has_its_own_mode() -> None:
     assert judged((5, WHOLE), mine=(7, 4)) == []
     assert judged((5, WHOLE), mine=(4,)) == []
     assert judged((5, WHOLE), mine=(7, 8), gone=5) == []
 
 
-def test_what_is_of_no_kind_does_not_count() -> None:
+def test_records_without_a_conflicting_mode_are_ignored() -> None:
     kinds = Kinds("'me'", interest_only=False, incarnations=lambda: (7,), wrong=print)
     for record in (MapRecord(1, b"noise"), WHOLE, DOMAINS):
         assert not kinds.met(1, 1, record)

@@ -32,7 +32,7 @@ def peer_of(record: MapRecord, own: Offers) -> Peer:
 
 @pytest.mark.default_cases
 @pytest.mark.parametrize("seed", range(200))
-def test_what_is_shared_is_the_same_as_if_all_had_been_read(seed: int) -> None:
+def test_partial_decoding_finds_the_same_shared_topics_as_full_decoding(seed: int) -> None:
     chance = Random(seed)
     separator = chance.choice(("/", "/", "_"))
     old, new = (
@@ -53,7 +53,7 @@ def test_what_is_shared_is_the_same_as_if_all_had_been_read(seed: int) -> None:
     assert read.offers_to(later).shared_with(later) == everything.shared_with(later)
 
 
-def test_of_a_peer_that_concerns_us_not_nothing_is_made(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_endpoints_of_an_unrelated_peer_are_not_decoded(monkeypatch: pytest.MonkeyPatch) -> None:
     rows = [
         EndpointData(key, EndpointKind(key % 2), f"robot/part{key // 30}/topic{key}")
         for key in range(630)
@@ -74,7 +74,9 @@ def test_of_a_peer_that_concerns_us_not_nothing_is_made(monkeypatch: pytest.Monk
     assert len(read.map.endpoints) == 630
 
 
-def test_what_cannot_be_read_when_asked_is_not_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_map_that_fails_lazy_decoding_keeps_its_known_part(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     record = MapRecord(1, encode_map(Map.of(ParticipantData("g", "ana"))))
     read = peer_of(record, Offers(()))
     monkeypatch.setattr(peers, "decode", lambda _: decode(MapRecord(1, b"no MAP")))

@@ -43,7 +43,7 @@ def journal(recorder: DiscoveryRecorder) -> tuple[DiscoveryJournal, MemorySink]:
     return DiscoveryJournal("run", sink, SETTINGS, AHEAD_NS, recorder), sink
 
 
-def test_what_happens_before_there_is_an_id_is_kept() -> None:
+def test_events_before_an_id_is_assigned_are_kept() -> None:
     core = core_of(domain(5), "p0")
     recorder = DiscoveryRecorder(core, 10)
     recorder.posted(11, object(), 40)
@@ -61,7 +61,7 @@ def test_what_happens_before_there_is_an_id_is_kept() -> None:
     assert {event.run_id for event in events} == {"run/discovery"}
 
 
-def test_who_gets_another_id_goes_on_as_another_participant() -> None:
+def test_a_member_with_a_new_id_is_traced_as_another_participant() -> None:
     made = domain(5)
     core = core_of(made, "p0")
     recorder = DiscoveryRecorder(core, 10)
@@ -79,7 +79,7 @@ def test_who_gets_another_id_goes_on_as_another_participant() -> None:
     assert {event.peer_id for event in second[2:-1]} == set(core.live())
 
 
-def test_an_end_tells_its_reason() -> None:
+def test_an_end_reports_its_reason() -> None:
     made = RecordedDomain(4)
     begin(made, 4, 0.2)
     made.run(5 * NS_PER_S)
@@ -94,14 +94,14 @@ def test_an_end_tells_its_reason() -> None:
     assert reasons == {"left", "silent", "replaced"}
 
 
-def test_views_are_promised_after_t_fail_and_a_look_and_a_margin() -> None:
+def test_the_settle_time_covers_failure_timeout_check_interval_and_margin() -> None:
     promise = discovery_run(FEW_MESSAGES, timer_slack_ns=NS_PER_S)
     assert promise.fail_ns == FEW_MESSAGES.fail_ns
     assert promise.margin_ns == 3 * NS_PER_S
     assert promise.settle_ns == FEW_MESSAGES.fail_ns * 5 // 4 + 3 * NS_PER_S
 
 
-def test_each_life_in_a_folder_has_a_file_of_its_own(tmp_path: Path) -> None:
+def test_each_incarnation_in_a_folder_has_a_file_of_its_own(tmp_path: Path) -> None:
     trace = Trace(run="run", path=tmp_path)
     for _ in range(3):
         trace.open("ben").close()
@@ -110,13 +110,13 @@ def test_each_life_in_a_folder_has_a_file_of_its_own(tmp_path: Path) -> None:
     ]
 
 
-def test_only_a_traced_member_tells_of_the_dead() -> None:
+def test_only_a_traced_member_reports_dead_members() -> None:
     participant = Participant("ana", domain="d", bootstrap="127.0.0.1:1")
     with pytest.raises(LocalProtocolError, match="not open"):
         participant.trace_gone(ProcessId(1))
 
 
-def test_what_tracing_needs_is_loaded_before_others_know_us() -> None:
+def test_tracing_modules_are_loaded_before_joining() -> None:
     """Arrow takes a second to load on a busy machine: a member that joined first would be deaf."""
     program = (
         "import asyncio, sys\n"

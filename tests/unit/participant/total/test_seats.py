@@ -49,7 +49,7 @@ def test_participants_are_written_to_under_their_members_numbers() -> None:
     assert seats.mask(1 << 4 | 1 << 5, 1, members) == 0b100
 
 
-def test_nobody_is_written_to_before_both_have_greeted() -> None:
+def test_a_member_is_a_destination_only_after_the_handshake() -> None:
     seats = Seats()
     seats.install([member(0), member(1)])
     assert seats.strangers == [member(0), member(1)]
@@ -63,7 +63,7 @@ def test_nobody_is_written_to_before_both_have_greeted() -> None:
     assert seats.participants == {4, 9}
 
 
-def test_who_departs_has_no_seat_any_more() -> None:
+def test_a_departed_member_is_removed_from_the_view() -> None:
     seats, members = seated(7, 3)
     assert [seat.name for seat in seats.install(members[:1])] == ["p3"]
     assert seats.participants == {7}
@@ -89,13 +89,13 @@ def test_a_participant_that_starts_again_is_its_newest_member() -> None:
     assert seats.participants == {3, 7}, "it has not left with its earlier life"
 
 
-def test_a_second_greeting_changes_nothing() -> None:
+def test_a_second_handshake_changes_nothing() -> None:
     seats, _ = seated(7, 3)
     assert seats.greet(ProcessId(1), greeting(3)) is None
     assert seats.greet(ProcessId(5), greeting(3)) is None, "no member"
 
 
-def test_what_is_said_is_read() -> None:
+def test_messages_round_trip() -> None:
     said = Greeting(ProcessId(2), "ana", digest("order", "group"))
     assert decode(encode_greeting(said)) == said
     stamp = encode_stamp(Instant(12))
@@ -106,12 +106,12 @@ def test_what_is_said_is_read() -> None:
 
 
 @given(st.binary(max_size=64))
-def test_noise_is_refused_at_worst(noise: bytes) -> None:
+def test_random_bytes_raise_only_remote_protocol_errors(noise: bytes) -> None:
     with contextlib.suppress(RemoteProtocolError):
         decode(noise)
 
 
-def test_what_is_too_large_is_refused() -> None:
+def test_an_oversized_message_is_refused() -> None:
     require_size(MESSAGE_BYTES_MAX)
     with pytest.raises(LocalProtocolError, match="47001 bytes is too large"):
         require_size(MESSAGE_BYTES_MAX + 1)

@@ -49,7 +49,7 @@ def test_offsets_must_name_exactly_the_partitions() -> None:
         plan.resolve("endingOffsets", {A0: 4, B0: 0}, BOUNDS)
 
 
-def test_merge_keeps_a_partition_that_one_answer_forgot() -> None:
+def test_merge_keeps_a_partition_that_one_response_omitted() -> None:
     """[SPARK-41375] An empty or partial answer must not send anybody back to the start."""
     assert plan.merge({A0: 5, A1: 6}, {}) == {A0: 5, A1: 6}
     assert plan.merge({A0: 5, A1: 6}, {A1: 9}) == {A0: 5, A1: 9}
@@ -98,7 +98,7 @@ def test_split_covers_exactly_and_never_empty(
     ]
 
 
-def test_split_makes_as_many_pieces_as_asked_for() -> None:
+def test_split_makes_as_many_pieces_as_requested() -> None:
     assert len(plan.split([OffsetRange("a", 0, 0, 90), OffsetRange("a", 1, 0, 10)], 10)) == 10
     assert plan.split([OffsetRange("a", 0, 0, 90)], None) == [OffsetRange("a", 0, 0, 90)]
 

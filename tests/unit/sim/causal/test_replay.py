@@ -59,7 +59,7 @@ def test_a_command_is_refused_again() -> None:
     assert (replayed.refused, replayed.sends) == (1, 1)
 
 
-def test_what_is_no_command_is_named_by_its_line() -> None:
+def test_an_invalid_command_is_named_by_its_line() -> None:
     header = InputsHeader(
         family=FAMILY, protocol="fifo", me=0, settings=msgspec.Raw(b'{"members":2}')
     )

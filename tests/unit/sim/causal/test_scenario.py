@@ -59,14 +59,14 @@ def test_a_scenario_is_read_from_toml_and_json(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_a_file_that_is_no_scenario_is_refused(tmp_path: Path, text: str, complaint: str) -> None:
+def test_an_invalid_scenario_file_is_refused(tmp_path: Path, text: str, complaint: str) -> None:
     path = tmp_path / "mine.toml"
     path.write_text(text)
     with pytest.raises(ValueError, match=complaint):
         read_scenario(path)
 
 
-def test_an_unknown_name_lists_what_there_is() -> None:
+def test_an_unknown_name_lists_the_scenarios() -> None:
     with pytest.raises(ValueError, match="unknown scenario 'nope'; expected one of s000-small"):
         find_scenario("nope")
 
@@ -102,7 +102,7 @@ def test_a_healed_phase_that_demands_the_impossible_is_refused() -> None:
         simulate(endless, 1)
 
 
-def test_script_decides_who_sends_what_when() -> None:
+def test_a_script_sets_senders_messages_and_times() -> None:
     """The relay's answer waits at process 2 for the question, which takes the long way."""
     scenario = Scenario(
         name="relay",
@@ -136,14 +136,14 @@ def test_script_decides_who_sends_what_when() -> None:
 
 
 @pytest.mark.parametrize("name", [name for name in SCENARIOS if name != "s000-reordering"])
-def test_named_scenarios_keep_their_promise(name: str) -> None:
+def test_named_scenarios_keep_their_guarantee(name: str) -> None:
     scenario = SCENARIOS[name]
     small = replace(scenario, workload=replace(scenario.workload, messages=30, answers_max=10))
     run = simulate(small, 2)
     assert run.verdict is Verdict.VALID, run.replay_line
 
 
-def test_computation_delays_deliveries_and_keeps_the_promise() -> None:
+def test_computation_delays_deliveries_and_keeps_the_guarantee() -> None:
     """Every copy takes 10 ms, and 1 ms of computation at its end, or more in a queue."""
     scenario = replace(
         SCENARIOS["funnel"],
@@ -179,7 +179,7 @@ def test_a_run_without_messages_is_not_called_valid() -> None:
     assert run.verdict is Verdict.UNKNOWN
 
 
-def test_scripted_and_drawn_lifetimes_are_in_the_trace() -> None:
+def test_scripted_and_random_lifetimes_are_in_the_trace() -> None:
     """Until the faults are over: what is sent afterwards must be delivered everywhere."""
     script = (
         ScriptedSend(at_ns=0, source=0, destinations=(1,), lifetime_ns=ms(7)),

@@ -23,7 +23,7 @@ def domain(names: str, id_space: int = 16) -> DiscoveryWorld:
     return world
 
 
-def test_a_domain_at_rest_is_without_fault() -> None:
+def test_a_quiescent_domain_has_no_fault() -> None:
     world = domain("abc")
     assert world.faults_at_rest() == world.faults_of_views() == []
 
@@ -37,7 +37,7 @@ def test_a_live_entry_without_a_map_is_listed(status: Status) -> None:
     assert world.faults_of_views(ignore_extra=True) == []
 
 
-def test_leftovers_are_faults_at_rest_alone() -> None:
+def test_leftovers_are_faults_only_when_quiescent() -> None:
     world = domain("abc")
     roster = world.nodes()["a"].roster
     roster.learn_contact(Contact(9, "z", 99), world.world.now_ns)
@@ -67,7 +67,7 @@ def test_a_refused_participant_takes_no_part_while_the_domain_is_full() -> None:
     assert world.faults_at_rest() == []
 
 
-def test_who_has_no_id_and_was_not_refused_is_missing() -> None:
+def test_a_participant_without_an_id_is_missing_unless_it_was_refused() -> None:
     world = domain("ab")
     world.server_down()
     world.start("c", b"")

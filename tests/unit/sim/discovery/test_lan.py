@@ -28,7 +28,7 @@ def run(name: str, variant: Variant, seed: int = 1, window_ms: int = 550) -> Dis
 
 @pytest.mark.parametrize("variant", EXACT)
 @pytest.mark.parametrize("streams", ["fluid", "segments"])
-def test_everybody_learns_everything(variant: Variant, streams: str) -> None:
+def test_discovery_is_complete(variant: Variant, streams: str) -> None:
     lan = LanSettings(host_queue_bytes=None, switch_queue_bytes=None, streams=streams)
     scenario = DiscoveryScenario(population=case("1-1"), variant=variant, lan=lan)
     result = run_discovery(scenario, 3)
@@ -51,7 +51,7 @@ def test_sizes_are_those_of_the_formula() -> None:
 
 
 @pytest.mark.paper("S002:fig.17")
-def test_both_ways_halves_the_largest_answer_and_takes_a_hop_away() -> None:
+def test_bidirectional_broadcast_halves_the_largest_answer_and_takes_a_hop_away() -> None:
     def boot(variant: Variant) -> DiscoveryResult:
         apart = DiscoveryScenario(
             population=uniform(16, 10), variant=variant, start_window_ns=ms(3_000)
@@ -74,7 +74,7 @@ def test_the_literal_protocol_misses_pairs_when_joins_overlap() -> None:
     assert run("1-2", Variant.FDP_LITERAL, window_ms=5).pairs_missing > 10
 
 
-def test_both_ways_as_printed_misses_fewer_pairs() -> None:
+def test_the_published_bidirectional_protocol_misses_fewer_pairs() -> None:
     once, both = (
         run("1-3", variant, window_ms=100).pairs_missing
         for variant in (Variant.FDP_LITERAL, Variant.BIFDP_LITERAL)
@@ -116,7 +116,7 @@ def test_upkeep_is_measured_piece_by_piece() -> None:
     assert 4.5 < found.crash_first_s <= found.crash_mean_s <= found.crash_last_s < 8
 
 
-def test_updates_go_to_the_widest_range_first_unless_told_otherwise() -> None:
+def test_updates_go_to_the_widest_range_first_by_default() -> None:
     def update_s(near_first: bool) -> float:
         scenario = DiscoveryScenario(population=uniform(32, 1), near_first=near_first)
         return run_upkeep(scenario, UpkeepPlan(idle_ns=0), 1).update_max_s

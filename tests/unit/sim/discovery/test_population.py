@@ -19,7 +19,7 @@ from orderwire.research.sim.discovery.population import (
 )
 
 
-def test_endpoints_are_dealt_out_evenly() -> None:
+def test_endpoints_are_distributed_evenly() -> None:
     split = split_evenly(11, 6_580)
     assert (split.floor, split.ceiling, split.with_ceiling) == (598, 599, 2)
     assert 9 * 598 + 2 * 599 == 6_580
@@ -51,7 +51,7 @@ def test_every_case_has_its_participants_on_both_levels(name: str) -> None:
         assert population.levels.count(1) == 7 * population.levels.count(2)
 
 
-def test_the_printed_total_gives_none_of_the_splits() -> None:
+def test_the_published_total_gives_none_of_the_splits() -> None:
     """[S002:tab.4] With 9,400 the counts are those that are printed; with 6,400 no share is."""
     means = {
         name: tuple(round(s.mean, 1) for s in split_levels(TABLE_4_ENDPOINTS, *split))
@@ -99,7 +99,7 @@ def test_a_reader_matches_writers_of_its_topic_only() -> None:
     ("topics", "exponent", "ratio"),
     [(2_000, 0.0, 0.034), (2_000, 0.8, 0.187), (200, 0.0, 0.25), (10_000, 0.8, 0.103)],
 )
-def test_drawn_topics_match_as_often_as_in_the_reference_run(
+def test_random_topics_match_as_often_as_in_the_reference_run(
     topics: int, exponent: float, ratio: float
 ) -> None:
     settings = TopicSettings(topics=topics, zipf_exponent=exponent)

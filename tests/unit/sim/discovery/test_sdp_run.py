@@ -36,7 +36,7 @@ def test_a_full_queue_loses_data_and_each_repair_brings_a_queue_more() -> None:
     assert result.reception_ratio < 0.9
 
 
-def test_latency_is_from_the_own_start_and_from_both_up() -> None:
+def test_latency_is_measured_from_the_own_start_and_from_the_later_start() -> None:
     """Whoever starts last is the one that all others wait for."""
     scenario = SdpScenario(population=uniform(6, 10), lan=ROOMY, start_window_ns=2 * S)
     result = run_sdp(scenario, 1)
@@ -48,7 +48,7 @@ def test_latency_is_from_the_own_start_and_from_both_up() -> None:
     assert result.max_s > 1.0
 
 
-def test_a_run_that_ends_early_says_what_is_missing() -> None:
+def test_a_run_that_ends_early_reports_the_missing_pairs() -> None:
     result = run_sdp(SdpScenario(population=uniform(4, 600), until_ns=ms(500)), 1)
     assert result.ended_s == 0.5
     assert 0 < result.pairs_missing <= 12

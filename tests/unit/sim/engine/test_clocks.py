@@ -25,7 +25,7 @@ def test_when_is_the_first_instant_that_shows_a_reading(rate_ppm: int) -> None:
         assert clock.read(true_ns - 1) < local_ns
 
 
-def test_drawn_clocks_differ_by_at_most_the_spread() -> None:
+def test_random_clocks_differ_by_at_most_the_spread() -> None:
     drawn = clocks(ClockSettings(spread_ns=2_000, drift_ppm_max=10_000), 6, stream(3, "clocks"))
     for true_ns in range(0, 10_000_000, 99_991):
         readings = [clock.read(true_ns) for clock in drawn]

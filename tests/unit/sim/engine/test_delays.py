@@ -26,7 +26,9 @@ CASES: list[tuple[Delay, int, int | None, float]] = [
 
 
 @pytest.mark.parametrize(("delay", "least", "most", "mean"), CASES)
-def test_draws_stay_within_limits(delay: Delay, least: int, most: int | None, mean: float) -> None:
+def test_random_delays_stay_within_limits(
+    delay: Delay, least: int, most: int | None, mean: float
+) -> None:
     draw = sampler(delay, stream(1, "delays"))
     drawn = [draw() for _ in range(4_000)]
     assert min(drawn) >= least
@@ -37,7 +39,7 @@ def test_draws_stay_within_limits(delay: Delay, least: int, most: int | None, me
     assert all(type(each) is int for each in drawn)
 
 
-def test_edge_hits_the_deadline_and_one_nanosecond_beside_it() -> None:
+def test_edge_hits_the_deadline_and_one_nanosecond_on_each_side() -> None:
     draw = sampler(Edge(low_ns=0, high_ns=10, edge_ns=1_000, edge_ratio=0.5), stream(2, "d"))
     late = {each for each in (draw() for _ in range(200)) if each > 10}
     assert late == {999, 1_000, 1_001}
@@ -54,6 +56,6 @@ def test_edge_hits_the_deadline_and_one_nanosecond_beside_it() -> None:
         Edge(low_ns=0, high_ns=1, edge_ns=0, edge_ratio=0.5),
     ],
 )
-def test_senseless_limits_are_refused(delay: Delay) -> None:
+def test_invalid_limits_are_refused(delay: Delay) -> None:
     with pytest.raises(ValueError, match="delay limits"):
         sampler(delay, stream(1, "delays"))

@@ -49,7 +49,7 @@ def test_copies_arrive_after_their_delay() -> None:
     assert links.network.last_arrival_ns == 10
 
 
-def test_lost_copies_are_counted_and_told_by_link_index() -> None:
+def test_lost_copies_are_counted_and_reported_by_link_index() -> None:
     links = Links(loss_ratio=1.0, give_up_ns=50)
     links.send(0, 1, b"a")
     links.send(0, 2, b"b")
@@ -61,7 +61,7 @@ def test_lost_copies_are_counted_and_told_by_link_index() -> None:
     assert links.network.counts.lost == 3
 
 
-def test_duplicates_take_their_own_way() -> None:
+def test_duplicates_have_their_own_delay() -> None:
     links = Links(duplicate_ratio=1.0, delay=Uniform(low_ns=0, high_ns=1_000))
     links.send(0, 1, b"a")
     links.world.run(2_000)
@@ -89,7 +89,7 @@ def test_held_back_copies_come_later() -> None:
     assert links.network.counts.held_back == 20
 
 
-def test_grid_puts_arrivals_off() -> None:
+def test_grid_rounds_arrival_times_up() -> None:
     links = Links(grid_ns=64)
     links.send(0, 1, b"a")
     links.world.run(100)
@@ -155,7 +155,7 @@ def test_a_restart_of_either_end_loses_the_stream(restarting: int) -> None:
     assert [data for *_, data in links.arrived] == [b"datagram"]
 
 
-def test_a_restarted_sender_counts_from_0_and_old_losses_are_not_told() -> None:
+def test_a_restarted_sender_counts_from_0_and_old_losses_are_not_reported() -> None:
     links = Links(loss_ratio=1.0, give_up_ns=50)
     links.send(0, 1, b"old")
     links.network.restarted(0, 1)
@@ -184,6 +184,6 @@ def test_calm_ends_every_fault() -> None:
         {"uplink_bits_per_s": 0},
     ],
 )
-def test_senseless_settings_are_refused(settings: dict[str, Any]) -> None:
+def test_invalid_settings_are_refused(settings: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match=next(iter(settings))):
         NetworkSettings(**settings)

@@ -210,7 +210,7 @@ def test_timers_follow_the_process_clock() -> None:
     assert clock.when(alarm_ns) < 110
 
 
-def test_a_crash_takes_timers_and_arrivals_and_a_restart_begins_anew() -> None:
+def test_a_crash_drops_timers_and_arrivals_and_a_restart_creates_a_new_core() -> None:
     group = Group()
     one = group.hosts[1]
     group.at(0, group.hosts[0].submit, Begin(0))
@@ -277,6 +277,6 @@ class Uncounted:
         self.wake, self.next_deadline = self.inner.wake, self.inner.next_deadline
 
 
-def test_a_charge_that_nobody_counts_is_refused() -> None:
+def test_a_cost_per_operation_needs_a_core_that_counts_operations() -> None:
     with pytest.raises(ValueError, match="Uncounted does not count its operations"):
         Group(computation=Computation(operation_ns=1), core=Uncounted)  # type: ignore[arg-type]

@@ -35,7 +35,7 @@ def test_run_ends_at_its_end_and_not_before() -> None:
     assert (seen, world.now_ns, world.events, world.next_ns()) == ([9, 10, 11], 20, 3, None)
 
 
-def test_what_an_event_schedules_at_its_own_instant_still_happens() -> None:
+def test_an_event_scheduled_for_the_current_instant_still_runs() -> None:
     world, seen = World(), []
 
     def first(*_: object) -> None:

@@ -31,7 +31,7 @@ def drawn(seed: int, *faults: str, kinds: tuple[str, ...] = ("round",)) -> Aim:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_fault_comes_at_an_event_of_its_kind_and_befalls_who_takes_part(seed: int) -> None:
+def test_a_fault_occurs_at_an_event_of_its_kind_and_hits_a_broker_involved(seed: int) -> None:
     aim = drawn(seed, "crashes")
     now = aim._since
     assert aim.happened("copy", 1, 2, now) is None
@@ -42,21 +42,21 @@ def test_a_fault_comes_at_an_event_of_its_kind_and_befalls_who_takes_part(seed: 
     assert aim.left == []
 
 
-def test_what_does_not_come_is_not_waited_for_for_ever() -> None:
+def test_waiting_for_a_target_event_times_out() -> None:
     aim = drawn(0, "crashes", "pauses")
     found = aim.happened("fetch", 0, 0, LATE)
     assert isinstance(found, Strike)
     assert aim.left == ["pauses"]
 
 
-def test_every_kind_is_drawn() -> None:
+def test_every_kind_is_chosen_by_some_seed() -> None:
     kinds = {drawn(seed, "crashes", kinds=KINDS)._kind for seed in range(100)}
     assert kinds == set(KINDS)
     with pytest.raises(AssertionError, match="sleep"):
         drawn(0, "crashes", kinds=("sleep",))
 
 
-def test_what_counts_as_work_is_named_as_it_is() -> None:
+def test_targeted_message_names_exist() -> None:
     """A message that is given another name would be met no more."""
     modules: list[Any] = [
         active_active_messages,

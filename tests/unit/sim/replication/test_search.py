@@ -28,7 +28,7 @@ def test_everything_is_visited() -> None:
     assert 5 < found.states < 500
 
 
-def test_what_is_wrong_is_found_by_a_short_history() -> None:
+def test_a_violation_is_found_by_a_short_history() -> None:
     found = Search(Hasty, SEARCH_SETTINGS, Scope(producers=ONE)).run()
     assert found.violations.keys() == {"I1"}
     assert found.violations["I1"][1:] == ["send 0 0"]

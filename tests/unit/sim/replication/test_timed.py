@@ -51,7 +51,7 @@ def test_batches_are_counted_by_their_lengths() -> None:
     ]
 
 
-def test_a_meter_tells_messages_stored_alone_from_those_stored_together() -> None:
+def test_a_meter_distinguishes_single_from_batched_writes() -> None:
     meter = Meter(Costs(store_ns=100, sigma=0.5))
     for count in (1, 0, 3):
         meter.sync(count)
@@ -92,7 +92,7 @@ def test_a_seed_gives_the_same_times(mode: Mode) -> None:
     assert run_timed(plan, 7) != run_timed(plan, 8)
 
 
-def test_partitions_share_disks_and_have_different_originals() -> None:
+def test_partitions_share_disks_and_have_different_leaders() -> None:
     plan = replace(STANDBY, partitions=2, producers=4)
     result = run_timed(plan, 1)
     assert sum(result.stored) == 2 * 160
@@ -108,6 +108,6 @@ def test_readers_read_at_both_or_at_one() -> None:
 
 
 @pytest.mark.parametrize("wrong", [{"brokers": 0}, {"partitions": 65}])
-def test_nonsense_is_refused(wrong: dict[str, int]) -> None:
+def test_invalid_settings_are_refused(wrong: dict[str, int]) -> None:
     with pytest.raises(LocalProtocolError, match="expected 1 … 16, 1 … 64"):
         run_timed(replace(STANDBY, **wrong), 1)

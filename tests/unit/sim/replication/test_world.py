@@ -21,7 +21,7 @@ def settings(**faults: int) -> RunSettings:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_quiet_partition_becomes_whole(seed: int) -> None:
+def test_a_partition_without_faults_converges(seed: int) -> None:
     outcome = run_replication(CrudeReplica, settings(), seed)
     assert outcome.breaches == []
     assert outcome.settled_ns is not None
@@ -30,7 +30,7 @@ def test_a_quiet_partition_becomes_whole(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_broken_links_break_no_promise(seed: int) -> None:
+def test_broken_links_violate_no_guarantee(seed: int) -> None:
     outcome = run_replication(CrudeReplica, settings(link_breaks=4, client_breaks=2), seed)
     assert by_invariant(outcome.breaches).keys() <= {"I8"}  # it is too simple to come back always
 
@@ -51,6 +51,6 @@ class Hasty(CrudeReplica):
         return super().produce(token, connection, records, 1, now)
 
 
-def test_a_replica_that_answers_too_early_is_found_out() -> None:
+def test_a_replica_that_acknowledges_too_early_is_detected() -> None:
     found = by_invariant(run_replication(Hasty, settings(), 1).breaches)
     assert found.keys() == {"I1"}

@@ -68,7 +68,7 @@ def test_a_host_queues_and_drops_what_does_not_fit() -> None:
     assert bench.lan.room(0, 130) == 765
 
 
-def test_many_at_once_are_what_one_at_a_time_is() -> None:
+def test_a_bulk_send_equals_single_sends() -> None:
     one, many = Bench(), Bench()
     for bench in (one, many):
         bench.lan.send_datagram(0, 2, 500, "before")
@@ -118,7 +118,7 @@ def test_no_limit_drops_nothing() -> None:
     assert len(bench.got) == 5_000
 
 
-def test_a_receiver_serves_one_after_the_other_and_holds_only_so_many() -> None:
+def test_a_receiver_serves_sequentially_and_has_a_bounded_buffer() -> None:
     """One is served, `receive_buffer` wait, the others are dropped."""
     bench = Bench(service_ns=ms(1), receive_buffer=4)
     for item in range(20):
@@ -129,7 +129,7 @@ def test_a_receiver_serves_one_after_the_other_and_holds_only_so_many() -> None:
     assert bench.lan.counts[1].dropped_at_receiver == 15
 
 
-def test_loss_is_drawn_per_frame_and_by_seed() -> None:
+def test_loss_is_random_per_frame_and_seeded() -> None:
     def received(seed: int) -> list[int]:
         bench = Bench(seed=seed, loss_ratio=0.05, host_queue_bytes=None, switch_queue_bytes=None)
         for item in range(4_000):

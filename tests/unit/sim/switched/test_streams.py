@@ -103,7 +103,7 @@ def test_two_that_open_at_once_share_one_connection(model: str) -> None:
         assert bench.items(to, source) == [0, 1, 2]
 
 
-def test_a_reset_tells_whoever_had_a_connection(model: str) -> None:
+def test_a_reset_notifies_every_connected_host(model: str) -> None:
     bench = Bench(model)
     bench.lan.send_stream(0, 1, 100, "a")
     bench.lan.send_stream(1, 2, 100, "b")
@@ -127,7 +127,7 @@ def test_a_host_that_is_down_refuses_and_a_new_process_accepts(model: str) -> No
     assert len(bench.broken) == 1
 
 
-def test_the_handshake_is_the_first_round_trip_so_a_full_queue_of_ones_own_is_a_time_out() -> None:
+def test_a_full_send_queue_causes_timeouts_after_a_fast_handshake() -> None:
     """[S002:dec.9] 40 windows of ten segments are 0.5 s at 10 Mbit/s, the handshakes a few ms."""
     bench = Bench("segments", hosts=41, bits_per_s=10_000_000)
     for to in range(1, 41):
@@ -138,7 +138,7 @@ def test_the_handshake_is_the_first_round_trip_so_a_full_queue_of_ones_own_is_a_
     assert bench.lan.counts[0].frames > 1.2 * needed
 
 
-def test_silence_ends_a_connection_after_a_while_and_a_handshake_too(model: str) -> None:
+def test_connections_and_handshakes_to_an_unresponsive_host_time_out(model: str) -> None:
     bench = Bench(model, give_up_ns=5 * S)
     bench.lan.send_stream(0, 1, 100, "a")
     bench.world.run(ms(10))
@@ -174,7 +174,7 @@ def test_a_new_process_resets_the_connections_of_the_old_one(model: str) -> None
     assert bench.items(1, 0) == ["a", "to the new one"]
 
 
-def test_a_host_that_comes_back_while_it_is_retried_answers_with_a_reset(model: str) -> None:
+def test_a_host_that_restarts_during_retries_responds_with_a_reset(model: str) -> None:
     bench = Bench(model)
     bench.lan.send_stream(0, 1, 100, "a")
     bench.world.run(ms(10))
@@ -186,7 +186,7 @@ def test_a_host_that_comes_back_while_it_is_retried_answers_with_a_reset(model: 
     assert S < bench.broken[0][0] < 3 * S
 
 
-def test_a_message_under_way_to_a_host_that_goes_down_is_lost(model: str) -> None:
+def test_a_message_in_flight_to_a_host_that_goes_down_is_lost(model: str) -> None:
     bench = Bench(model)
     bench.lan.send_stream(0, 1, 1_000_000, "large")
     bench.at(ms(5), lambda: bench.lan.down(1))
@@ -195,7 +195,7 @@ def test_a_message_under_way_to_a_host_that_goes_down_is_lost(model: str) -> Non
     assert [(source, to) for _, source, to in bench.broken] == [(0, 1)]
 
 
-def test_closing_tells_the_other_end(model: str) -> None:
+def test_closing_notifies_the_other_end(model: str) -> None:
     bench = Bench(model)
     bench.lan.send_stream(0, 1, 100, "a")
     bench.world.run(ms(10))

@@ -59,7 +59,7 @@ def test_true_clocks_are_valid_and_a_forged_entry_is_not(seed: int) -> None:
     assert ("forged", events[at].process, events[at].position) in found
 
 
-def test_a_send_without_its_clock_is_told() -> None:
+def test_a_send_without_its_clock_is_reported() -> None:
     events = with_clocks(RandomRun(Random(3)).run(12))
     at = [i for i, event in enumerate(events) if event.kind is EventKind.SEND][-1]
     events[at] = msgspec.structs.replace(events[at], vector_clock=None)

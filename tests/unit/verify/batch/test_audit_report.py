@@ -27,19 +27,19 @@ def verdict_of(algorithm: str, expect: str | None = None) -> tuple[Verdict, dict
 
 
 @pytest.mark.parametrize("algorithm", ["jang-delta", "fifo", "one-of-next-year"])
-def test_who_promises_order_is_held_to_it(algorithm: str) -> None:
+def test_an_algorithm_that_guarantees_order_is_checked_for_it(algorithm: str) -> None:
     verdict, checks = verdict_of(algorithm)
     assert verdict is Verdict.INVALID
     assert checks["O1"] is checks["O2"] is Verdict.INVALID
 
 
-def test_a_control_group_is_valid_and_its_disorder_is_told() -> None:
+def test_a_control_group_is_valid_and_its_disorder_is_reported() -> None:
     verdict, checks = verdict_of("unordered")
     assert verdict is Verdict.VALID
     assert checks["O1"] is checks["O2"] is Verdict.INVALID
 
 
-def test_a_run_can_be_held_to_more_than_it_promised() -> None:
+def test_a_run_can_be_checked_against_stronger_guarantees() -> None:
     assert verdict_of("unordered", expect="jang-delta")[0] is Verdict.INVALID
 
 
@@ -70,14 +70,14 @@ def test_a_total_order_that_inverts_cause_and_effect_is_invalid() -> None:
     assert report.verdict is Verdict.INVALID
 
 
-def test_promises_of_each_kind() -> None:
+def test_guarantees_of_each_algorithm() -> None:
     timely = RunSettings(algorithm="fifo", members=2, lifetime_ns=1)
     assert promised(timely) == {"W1", "C1", "S1", "C2", "O2"}
     assert promised(RunSettings(algorithm="unordered", members=2)) == {"W1", "C1", "S1"}
     assert promised(None) == {"W1", "C1", "S1", "O1", "O2"}
 
 
-def test_runs_of_one_source_count_where_they_promise() -> None:
+def test_each_run_of_a_source_counts_only_for_its_own_guarantees() -> None:
     control = msgspec.structs.replace(SETTINGS, algorithm="unordered", run_id="control")
     ordered = msgspec.structs.replace(SETTINGS, faults=Faults(), run_id="ordered")
     both = pa.concat_tables([synthetic_table(control), synthetic_table(ordered)])

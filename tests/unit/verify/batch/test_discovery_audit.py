@@ -39,7 +39,7 @@ def audited(table: pa.Table, expect: str | None = None) -> tuple[Report, Counter
     return report, Counter(rows.column("kind").to_pylist())
 
 
-def test_a_domain_as_it_should_be_is_valid_and_measured() -> None:
+def test_a_correct_domain_is_valid_and_measured() -> None:
     table = synthetic_domain(SMALL)
     report, kinds = audited(table)
     assert report.verdict is Verdict.VALID, kinds
@@ -87,7 +87,7 @@ def test_a_domain_as_it_should_be_is_valid_and_measured() -> None:
         (DomainFaults(stale=0.2), {"stale"}, "D3"),
     ],
 )
-def test_a_broken_twin_is_rejected(faults: DomainFaults, kinds: set[str], check: str) -> None:
+def test_a_mutant_is_rejected(faults: DomainFaults, kinds: set[str], check: str) -> None:
     table = synthetic_domain(msgspec.structs.replace(SMALL, faults=faults))
     report, found = audited(table)
     assert report.verdict is Verdict.INVALID
@@ -170,7 +170,7 @@ ADOPT, LEARN, EXPIRE = EventKind.ADOPT, EventKind.LEARN, EventKind.EXPIRE
         ),
     ],
 )  # fmt: skip
-def test_each_way_of_being_wrong_has_its_name(
+def test_each_kind_of_violation_has_its_name(
     change: Callable[[list[Event]], list[Event]], expected: set[tuple[str, str]]
 ) -> None:
     events = change(trio()[0])
@@ -179,7 +179,7 @@ def test_each_way_of_being_wrong_has_its_name(
     assert found == expected, rows.to_pylist()
 
 
-def test_who_is_missing_is_told_with_its_id_and_since_when() -> None:
+def test_a_missing_participant_is_reported_with_its_id_and_time() -> None:
     events = without(of(0, LEARN, 11))(trio()[0])
     _, rows = audit(TableSource(table_from_events(events)))
     (row,) = rows.to_pylist()
@@ -192,7 +192,7 @@ def test_who_is_missing_is_told_with_its_id_and_since_when() -> None:
 
 
 @pytest.mark.parametrize(("incarnation", "kinds"), [(4, set()), (3, {"not-newer", "ghost"})])
-def test_an_id_comes_back_only_with_a_larger_incarnation(incarnation: int, kinds: set[str]) -> None:
+def test_an_id_is_reused_only_with_a_larger_incarnation(incarnation: int, kinds: set[str]) -> None:
     events, _ = trio()
     del events[-3:]
     counts = Counter(event.process for event in events)
@@ -214,7 +214,7 @@ def test_an_id_comes_back_only_with_a_larger_incarnation(incarnation: int, kinds
     assert bool(found) == bool(kinds)
 
 
-def test_ids_of_64_bits_are_told_as_decimals() -> None:
+def test_ids_of_64_bits_are_reported_as_decimals() -> None:
     big = 2**64 - 1
     events = replaced(of(1, ADOPT), peer_id=big, incarnation=big)(trio()[0])
     events = replaced(of(0, LEARN, 11), peer_id=big, incarnation=big, number=7)(events)
@@ -230,7 +230,7 @@ def test_ids_of_64_bits_are_told_as_decimals() -> None:
     assert report.verdict is Verdict.INVALID
 
 
-def test_protocols_promise_and_can_be_held_to_more() -> None:
+def test_a_protocol_can_be_checked_against_stronger_guarantees() -> None:
     broken = msgspec.structs.replace(
         SMALL, faults=DomainFaults(unheard=0.2), protocol="fdp-literal"
     )
@@ -243,7 +243,7 @@ def test_protocols_promise_and_can_be_held_to_more() -> None:
     assert audited(fine, expect="jang-delta")[0].verdict is Verdict.VALID
 
 
-def test_an_incomplete_trace_is_not_valid_unless_somebody_says_why() -> None:
+def test_an_incomplete_trace_is_not_valid_unless_its_process_is_reported_gone() -> None:
     events, _ = trio()
     cut = [event for event in events if not of(2, EventKind.END)(event)]
     assert audited(table_from_events(cut))[0].verdict is Verdict.VALID, "it is known to be gone"
@@ -257,7 +257,7 @@ def test_an_incomplete_trace_is_not_valid_unless_somebody_says_why() -> None:
     assert kinds == {"hole": 1}
 
 
-def test_a_killed_participant_is_ended_by_whoever_killed_it() -> None:
+def test_a_killed_participant_is_ended_by_the_report_of_its_killer() -> None:
     events, _ = trio()
     killed = [
         e
@@ -278,7 +278,7 @@ def test_a_killed_participant_is_ended_by_whoever_killed_it() -> None:
     assert report.verdict is Verdict.VALID, kinds
 
 
-def test_order_and_discovery_in_one_run_are_both_judged() -> None:
+def test_order_and_discovery_in_one_run_are_both_checked() -> None:
     ordered = synthetic_table(SyntheticSettings(events=2_000, members=4, fan_out=2))
     other = synthetic_domain(SMALL)
     report, _ = audited(pa.concat_tables([ordered, other]))
@@ -325,7 +325,7 @@ def mix(events: list[Event]) -> list[Event]:
     return mixed
 
 
-def test_settings_that_say_nothing_of_discovery_leave_it_unknown() -> None:
+def test_settings_without_discovery_leave_it_unknown() -> None:
     events = mix(trio()[0])
     silent = msgspec.json.encode(RunSettings(algorithm="fifo", members=3)).decode()
     events = replaced(lambda event: event.kind is EventKind.START, detail=silent)(events)
@@ -333,7 +333,7 @@ def test_settings_that_say_nothing_of_discovery_leave_it_unknown() -> None:
     assert verdicts(report)["D1"] is Verdict.UNKNOWN
 
 
-def test_pairs_tell_who_learnt_whom_when() -> None:
+def test_pairs_list_when_each_participant_discovered_each_other() -> None:
     source = TableSource(table_from_events(trio()[0]))
     (surveyed,) = survey(source.batches(SURVEYED, None)).values()
     settings, _ = settings_of(source.starts(), "run")

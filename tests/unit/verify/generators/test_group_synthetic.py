@@ -8,14 +8,14 @@ from orderwire.verify.batch.source import TableSource
 from orderwire.verify.verdict import Verdict
 
 
-def test_a_made_group_is_valid() -> None:
+def test_a_synthetic_group_is_valid() -> None:
     report, violations = audit(TableSource(synthetic_group(GroupTraceSettings(messages=500))))
     assert report.verdict is Verdict.VALID
     assert violations.num_rows == 0
     assert {"T1", "T2", "T3", "T4", "T5"} <= {check.id for check in report.checks}
 
 
-def test_what_is_planted_is_found() -> None:
+def test_injected_violations_are_found() -> None:
     table = synthetic_group(GroupTraceSettings(messages=3_000, view_every=500, dropped=7))
     _, violations = audit(TableSource(table))
     found = [row["kind"] for row in violations.to_pylist() if row["check"] == "T3"]

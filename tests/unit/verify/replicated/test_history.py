@@ -29,7 +29,7 @@ KEY = ("r", "t", 0)
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_every_event_comes_back_as_it_was(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_event_round_trips(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     draw = Random(seed)
     events = [*history(draw), Republished(3), TookLower(1, 2, 3), Held(0, False, None, ())]
     for most in (1, 3, 4_096):
@@ -51,7 +51,7 @@ def test_files_keep_several_partitions_apart(tmp_path: Path, suffix: str) -> Non
 
 @pytest.mark.default_cases
 @pytest.mark.parametrize("invariant", TITLES)
-def test_each_invariant_rejects_its_broken_twin(invariant: str) -> None:
+def test_each_invariant_rejects_its_mutant(invariant: str) -> None:
     for seed in range(20):
         draw = Random(seed)
         whole = history(draw)
@@ -67,7 +67,7 @@ def test_each_invariant_rejects_its_broken_twin(invariant: str) -> None:
         assert [part.verdict for part in report.partitions] == [Verdict.INVALID, Verdict.VALID]
 
 
-def test_the_audit_says_what_the_judge_says_and_counts_what_it_saw() -> None:
+def test_the_audit_agrees_with_the_checker_and_counts_examined_events() -> None:
     events = history(Random(3))
     found = judge_partition(KEY, events)
     assert all(each.examined for each in found)
@@ -77,7 +77,7 @@ def test_the_audit_says_what_the_judge_says_and_counts_what_it_saw() -> None:
     assert nothing.verdict is Verdict.UNKNOWN
 
 
-def test_acks_one_is_judged_where_it_is_promised_only() -> None:
+def test_acks_one_is_checked_only_where_it_is_guaranteed() -> None:
     events = [
         Requested("s", ("m",), 1),
         Acknowledged(("m",), 1, 0),

@@ -60,7 +60,7 @@ def place(kind: type[Event], number: int = 0) -> int:
     return [at for at, event in enumerate(GOOD) if isinstance(event, kind)][number]
 
 
-def test_a_good_history_is_good() -> None:
+def test_a_valid_history_has_no_violation() -> None:
     assert judge(GOOD) == []
 
 
@@ -131,7 +131,7 @@ def test_i5_committed_twice_or_from_nowhere() -> None:
 
 
 @pytest.mark.paper("S004:I6")
-def test_i6_what_must_only_grow() -> None:
+def test_i6_offsets_that_must_be_monotonic() -> None:
     assert broken(place(RoundEnd, 1), RoundEnd(1, 5, 4)) == {"I6": 1}
     assert broken(place(RoundEnd, 1), RoundEnd(1, 5, 5), RoundEnd(1, 3, 5)) == {"I6": 1}
     assert broken(place(RoundEnd, 1), RoundEnd(1, 5, 5), RoundEnd(2, 3, 5)) == {"I6": 1}
@@ -140,13 +140,13 @@ def test_i6_what_must_only_grow() -> None:
 
 
 @pytest.mark.paper("S004:I7")
-def test_i7_two_originals_or_a_lower_epoch_stored() -> None:
+def test_i7_two_leaders_or_a_lower_epoch_stored() -> None:
     assert broken(0, Elected(1, 0), Elected(1, 2)) == {"I7": 1}
     assert broken(0, Elected(1, 0), TookLower(2, 1, 2)) == {"I7": 1}
 
 
 @pytest.mark.paper("S004:I8")
-def test_i8_never_whole_again() -> None:
+def test_i8_a_partition_that_never_recovers() -> None:
     end = place(Settled)
     assert broken(end, Settled((0, 1), (0, 1, 2))) == {"I8": 1}
     late = Acknowledged(("z0",), 1, 9)
@@ -171,12 +171,12 @@ def test_i10_gaps() -> None:
     assert "I10" in broken(place(Held, 2), Held(2, False, 5, (A,)))
 
 
-def test_nothing_is_promised_below_the_log_start() -> None:
+def test_nothing_is_guaranteed_below_the_log_start() -> None:
     cut = [LogStart(4), Held(0, True, 5, (A, B)), Committed(2, 1, 4, 5, (B,))]
     assert broken(place(Held), *cut) == {}
 
 
-def test_breaches_are_kept_up_to_a_limit() -> None:
+def test_violations_are_kept_up_to_a_limit() -> None:
     judging = Judge(breaches_max=3)
     for _ in range(5):
         judging.take(TookLower(0, 1, 2))

@@ -21,7 +21,7 @@ def names(data: bytes, prefix: str = "") -> list[tuple[str, ...]]:
 
 
 @pytest.mark.parametrize("codec", list(Compression), ids=lambda codec: codec.name)
-def test_a_batch_tells_its_messages_whatever_packs_it(codec: Compression) -> None:
+def test_a_batch_yields_its_message_names_with_any_codec(codec: Compression) -> None:
     data = packed(codec) * 2
     assert names(data) == [NAMES, NAMES]
     assert names(data, "c.1999") == [("c.1999",)] * 2

@@ -74,7 +74,7 @@ def test_brokers_and_clients_give_the_verdicts_of_one_history(seed: int) -> None
     assert verdicts(report) == verdicts(audit_table(table_of({KEY: events})))
 
 
-def test_a_row_that_is_not_there_leaves_the_verdict_open() -> None:
+def test_a_missing_row_makes_the_verdict_unknown() -> None:
     own, written = split(history(Random(1)))
     for writer, noted in written.items():
         for lost in range(len(noted) - 1):
@@ -85,7 +85,7 @@ def test_a_row_that_is_not_there_leaves_the_verdict_open() -> None:
             assert report.partitions[0].missing == [f"rows of {writer} (1 rows)"]
 
 
-def test_what_nobody_tells_of_leaves_the_verdict_open() -> None:
+def test_unreported_events_make_the_verdict_unknown() -> None:
     own, written = split(history(Random(2)))
     cut = {writer: noted[:-3] for writer, noted in written.items()}
     high = written["1/life"][-1][2]
@@ -101,7 +101,7 @@ def test_what_nobody_tells_of_leaves_the_verdict_open() -> None:
     assert not any(check.violations for check in alone.checks)
 
 
-def test_rows_that_found_no_room_never_give_valid_and_hide_no_contradiction() -> None:
+def test_dropped_rows_never_give_valid_and_hide_no_contradiction() -> None:
     own, written = split(history(Random(3)))
     noted = written["0/life"]
     noted.append((len(noted), 999, Missing("rows", 3)))
@@ -116,7 +116,7 @@ def test_rows_that_found_no_room_never_give_valid_and_hide_no_contradiction() ->
     assert verdicts(audit_table(joined(own, written)))["I2"] is Verdict.INVALID
 
 
-def test_two_originals_and_a_height_that_falls_are_seen_over_writers() -> None:
+def test_two_leaders_and_a_falling_high_watermark_are_detected_across_writers() -> None:
     own, written = split(history(Random(4)))
     written["2/other"] = [(0, 0, Elected(1, 0))]
     assert verdicts(audit_table(joined(own, written)))["I7"] is Verdict.INVALID
@@ -126,7 +126,7 @@ def test_two_originals_and_a_height_that_falls_are_seen_over_writers() -> None:
     assert verdicts(audit_table(joined(own, written)))["I6"] is Verdict.INVALID
 
 
-def test_a_history_of_version_1_reads_as_ever(tmp_path: Path) -> None:
+def test_a_history_of_version_1_stays_readable(tmp_path: Path) -> None:
     events: list[Event] = [Requested("s", ("m",), 1)]
     table = table_of({KEY: events}).drop_columns(["writer", "time_ns"])
     path = tmp_path / "h.parquet"
@@ -134,7 +134,7 @@ def test_a_history_of_version_1_reads_as_ever(tmp_path: Path) -> None:
     assert read_history_file(path) == table_of({KEY: events})
 
 
-def test_behind_a_loss_nothing_is_judged_and_before_it_everything() -> None:
+def test_only_offsets_before_a_loss_are_checked() -> None:
     """Nobody tells which of two histories a writer was in; there are two of them."""
 
     def batch(at: int, epoch: int, message: str) -> Batch:

@@ -82,7 +82,7 @@ def test_no_two_batches_hold_one_offset(storage: Storage) -> None:
     kept(journal, placed(13, 1, b"x"))
 
 
-def test_what_is_not_one_whole_batch_is_refused(storage: Storage) -> None:
+def test_anything_but_one_whole_batch_is_refused(storage: Storage) -> None:
     journal = PendingJournal(storage, ROOM, 0)
     good = bytes(placed(0, 0, b"value"))
     bad = bytearray(good)
@@ -106,7 +106,7 @@ def test_bytes_that_wait_are_limited() -> None:
     kept(journal, placed(2, 0, b"v"))
 
 
-def test_what_is_moved_or_dropped_is_gone_after_a_restart_too(storage: Storage) -> None:
+def test_moved_and_dropped_batches_stay_removed_after_a_restart(storage: Storage) -> None:
     journal = PendingJournal(storage, ROOM, 0)
     for base in range(6):
         kept(journal, placed(base, 0, b"%d" % base))
@@ -121,7 +121,7 @@ def test_what_is_moved_or_dropped_is_gone_after_a_restart_too(storage: Storage) 
     assert len(PendingJournal(storage, ROOM, 100)) == 0
 
 
-def test_files_do_not_grow_for_ever(storage: Storage) -> None:
+def test_files_do_not_grow_indefinitely(storage: Storage) -> None:
     """Some batch always waits, and still the files stay short."""
     journal = PendingJournal(storage, ROOM, 0, file_bytes=2_000)
     largest = 0
@@ -206,7 +206,7 @@ def test_a_disk_that_fills_up_keeps_what_was_kept() -> None:
 
 
 @pytest.mark.parametrize("seed", range(80))
-def test_what_was_synced_survives_the_power(seed: int) -> None:
+def test_synced_batches_survive_a_power_failure(seed: int) -> None:
     chance = Random(f"pending/{seed}")
     storage = FaultyStorage()
     file_bytes = chance.choice((500, 3_000, 1 << 20))

@@ -23,7 +23,7 @@ def _waves(group: ReplicaGroup, token: int) -> int:
 
 
 @pytest.mark.parametrize("connection", [1, 2, 3])
-def test_acks_all_is_answered_after_one_way_there_and_back(connection: int) -> None:
+def test_acks_all_is_acknowledged_after_one_round_trip(connection: int) -> None:
     """Whoever owns it: members have the batch before the close, and lack nothing.  [R5, R10]"""
     group = ReplicaGroup(flush=Flush.NONE)
     for each in (1, 2, 3):
@@ -54,7 +54,7 @@ def test_a_commit_is_urgent_only_for_a_member_with_consumers() -> None:
     assert [commit.urgent for commit in group.said(Commit)] == [False, True]
 
 
-def test_what_is_sent_to_all_goes_into_the_log_at_once_unless_there_is_a_gap() -> None:
+def test_an_eagerly_copied_batch_goes_into_the_log_at_once_unless_there_is_a_gap() -> None:
     group = ReplicaGroup(flush=Flush.NONE, sync_min_gap_ns=2 * NS_PER_MS)
     group.produce()
     group.run()
@@ -83,7 +83,7 @@ def test_with_flush_by_message_the_paper_s_journal_keeps_what_no_round_has_settl
     assert [replica.files.end for replica in group.replicas.values()] == [2, 2, 2]
 
 
-def test_what_the_log_has_above_s_is_given_up_as_what_the_journal_has() -> None:
+def test_log_records_above_sync_start_are_orphaned_like_journal_records() -> None:
     """Others committed without: it becomes an orphan, and is published again.  [R8]"""
     group = ReplicaGroup(flush=Flush.NONE)
     group.produce()

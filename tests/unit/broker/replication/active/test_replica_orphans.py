@@ -49,7 +49,7 @@ def test_i5_an_orphan_that_was_recovered_and_is_not_committed_is_not_published_a
     assert len(group.said(OrphanPlace)) <= 1
 
 
-def test_i5_a_gap_is_told_so_that_the_producer_fills_it() -> None:
+def test_i5_a_gap_is_reported_so_that_the_producer_fills_it() -> None:
     """[librdkafka #4953] OUT_OF_ORDER would give all its partitions a new epoch.
 
     https://github.com/confluentinc/librdkafka/issues/4953
@@ -74,7 +74,7 @@ def test_i5_a_gap_is_told_so_that_the_producer_fills_it() -> None:
     assert group.answers[behind] == Appended(2, 2)
 
 
-def test_i5_what_follows_a_sealed_batch_waits_for_it() -> None:
+def test_i5_the_successor_of_a_sealed_batch_waits_for_it() -> None:
     group = ReplicaGroup(eager_copy=False)
     group.produce(acks=1, connection=1)  # the original's turn
     lost = group.produce(b"a", producer=(7, 0, 0))  # to broker 1, and lost there
@@ -107,7 +107,7 @@ def _a_higher_epoch_heard(group: ReplicaGroup) -> None:
 
 @pytest.mark.parametrize("acks", [-1, 1])
 @pytest.mark.parametrize("way", [_session_lost, _another_elected, _a_higher_epoch_heard])
-def test_i1_a_deposed_original_says_that_what_was_stored_may_be_there(
+def test_i1_a_deposed_leader_reports_that_the_batch_may_be_stored(
     way: Callable[[ReplicaGroup], None], acks: int
 ) -> None:
     """NOT_LEADER_OR_FOLLOWER means that nothing is stored: clients would send it elsewhere anew."""
@@ -183,7 +183,7 @@ def test_r8_half_of_an_orphan_may_be_deleted(copied: bool) -> None:
     assert group.at(1).log.copy(2, 1 << 20) == group.at(0).log.copy(2, 1 << 20)
 
 
-def test_r8_an_orphan_is_offered_again_when_nobody_answers() -> None:
+def test_r8_an_orphan_is_offered_again_if_there_is_no_response() -> None:
     """Whoever is asked may not have heard yet that it is original: it has no answer."""
     group = ReplicaGroup()
     group.produce()

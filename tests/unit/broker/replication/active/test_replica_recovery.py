@@ -51,7 +51,7 @@ def stored_at_1_only(group: ReplicaGroup) -> int:
     return token
 
 
-def test_r7_the_new_original_collects_from_all_in_sync_before_it_takes_requests() -> None:
+def test_r7_the_new_leader_collects_from_the_isr_before_it_accepts_requests() -> None:
     group = ReplicaGroup(eager_copy=False)
     stored_at_1_only(group)
     group.held |= {(group.ids[1], group.ids[2]), (group.ids[2], group.ids[1])}
@@ -74,7 +74,7 @@ def test_r7_the_new_original_collects_from_all_in_sync_before_it_takes_requests(
     assert group.answers[token] == Appended(2, 2)
 
 
-def test_r7_seals_bear_the_epoch_of_what_stands_around() -> None:
+def test_r7_seals_have_the_epoch_of_the_surrounding_batches() -> None:
     group = ReplicaGroup(eager_copy=False)
     stored_at_1_only(group)
     group.crash(0)
@@ -82,7 +82,7 @@ def test_r7_seals_bear_the_epoch_of_what_stands_around() -> None:
     assert [(each.base_offset, each.leader_epoch) for each in group.log(2)] == [(0, 0), (1, 0)]
 
 
-def test_r7_who_does_not_answer_leaves_the_in_sync_set() -> None:
+def test_r7_an_unresponsive_replica_leaves_the_isr() -> None:
     group = ReplicaGroup(4)
     group.held |= {(a, group.ids[3]) for a in group.ids if a != 3}
     group.crash(0)
@@ -91,7 +91,7 @@ def test_r7_who_does_not_answer_leaves_the_in_sync_set() -> None:
     assert group.at(group.original or 0).takes_produce
 
 
-def test_g9_an_acknowledged_message_survives_its_original() -> None:
+def test_g9_an_acknowledged_message_survives_its_leader() -> None:
     group = ReplicaGroup()
     token = group.produce(b"kept")
     group.run()
@@ -117,7 +117,7 @@ def test_g10_a_zombie_commits_nothing_and_steps_down() -> None:
     assert group.said(Fenced) or group.said(Collect)
 
 
-def test_a_lost_session_ends_it_at_once() -> None:
+def test_a_lost_session_ends_leadership_at_once() -> None:
     group = ReplicaGroup()
     group.held |= {(group.ids[0], group.ids[1])}
     token = group.produce()
@@ -135,7 +135,7 @@ def test_a_lost_session_ends_it_at_once() -> None:
 
 
 @pytest.mark.parametrize("known", [False, True])
-def test_a_new_original_waits_for_nobody_whose_process_is_known_to_have_ended(known: bool) -> None:
+def test_a_new_leader_does_not_wait_for_a_replica_known_to_be_dead(known: bool) -> None:
     group = ReplicaGroup()
     group.produce()
     group.pass_time(10)
@@ -150,7 +150,7 @@ def test_a_new_original_waits_for_nobody_whose_process_is_known_to_have_ended(kn
     assert group.znodes.isr == (0, 1, 2)
 
 
-def test_an_original_that_restarts_gives_its_old_znode_up() -> None:
+def test_a_restarted_leader_releases_its_old_znode() -> None:
     group = ReplicaGroup()
     group.produce()
     group.pass_time(10)
@@ -167,7 +167,7 @@ def test_an_original_that_restarts_gives_its_old_znode_up() -> None:
     assert group.watermarks() == [1, 1, 1]
 
 
-def test_r8_a_replica_that_was_away_gets_what_it_lacks_and_is_let_in() -> None:
+def test_r8_a_returning_replica_catches_up_and_rejoins_the_isr() -> None:
     group = ReplicaGroup(message_bytes_max=200)
     group.crash(2)
     group.pass_time(300)
@@ -184,7 +184,7 @@ def test_r8_a_replica_that_was_away_gets_what_it_lacks_and_is_let_in() -> None:
     assert [each.member for each in group.noted(asked.MemberJoined)] == [2]
 
 
-def test_i8_an_original_that_is_heard_in_an_epoch_before_is_asked_all_the_same() -> None:
+def test_i8_a_replica_rejoins_a_leader_last_seen_in_an_earlier_epoch() -> None:
     """It said hello before it was elected; that it is there counts, and it says so once only."""
     me, original = BrokerId(0), BrokerId(2)
     replica = ActiveActiveReplica(me, MemoryStorage(), LogConfig(), ReplicationSettings(), NOON)
@@ -195,7 +195,7 @@ def test_i8_an_original_that_is_heard_in_an_epoch_before_is_asked_all_the_same()
     assert [type(each.message) for each in effects if isinstance(each, asked.Tell)] == [RejoinFetch]
 
 
-def test_r8_it_is_let_in_while_requests_go_on() -> None:
+def test_r8_a_replica_rejoins_the_isr_under_load() -> None:
     group = ReplicaGroup()
     group.crash(2)
     group.pass_time(300)
@@ -210,7 +210,7 @@ def test_r8_it_is_let_in_while_requests_go_on() -> None:
     assert group.watermarks() == [100, 100, 100]
 
 
-def test_r8_nobody_is_let_in_who_lacks_something() -> None:
+def test_r8_a_replica_that_lacks_records_does_not_join_the_isr() -> None:
     group = ReplicaGroup()
     group.crash(2)
     group.pass_time(300)
@@ -225,7 +225,7 @@ def test_r8_nobody_is_let_in_who_lacks_something() -> None:
     assert group.watermarks() == [1, 1, 1]
 
 
-def test_r8_who_is_in_sync_already_is_told_so() -> None:
+def test_r8_a_replica_already_in_the_isr_gets_an_in_sync_response() -> None:
     group = ReplicaGroup()
     fetch = RejoinFetch(0, 0, 0, [])
     effects = group.at(0).receive(group.ids[1], fetch, group.now)
@@ -301,7 +301,7 @@ def test_r8_an_orphan_that_its_producer_sent_again_is_left_out() -> None:
 
 
 @pytest.mark.parametrize("policy", [OrphanPolicy.QUARANTINE, OrphanPolicy.DROP])
-def test_r8_orphans_may_stay_aside_or_go(policy: OrphanPolicy) -> None:
+def test_r8_orphans_may_be_quarantined_or_dropped(policy: OrphanPolicy) -> None:
     group = ReplicaGroup(eager_copy=False, orphan_policy=policy)
     stored_at_1_only(group)
     group.crash(1)
@@ -313,7 +313,7 @@ def test_r8_orphans_may_stay_aside_or_go(policy: OrphanPolicy) -> None:
     assert len(group.at(1).files.orphans) == (1 if policy is OrphanPolicy.QUARANTINE else 0)
 
 
-def test_r8_an_orphan_waits_until_it_is_settled_what_stands_at_its_place() -> None:
+def test_r8_an_orphan_waits_until_its_offsets_are_committed() -> None:
     group = ReplicaGroup(eager_copy=False)
     group.held.add((group.ids[0], group.ids[2]))
     group.produce(acks=1, connection=1)
@@ -330,7 +330,7 @@ def test_r8_an_orphan_waits_until_it_is_settled_what_stands_at_its_place() -> No
     assert messages(group, 1) == [(0, 1)]
 
 
-def test_g13_what_differs_is_cut_off_and_what_is_equal_stays() -> None:
+def test_g13_divergent_records_are_truncated_and_equal_ones_stay() -> None:
     group = ReplicaGroup()
     for _ in range(3):
         group.produce()
@@ -348,7 +348,7 @@ def test_g13_what_differs_is_cut_off_and_what_is_equal_stays() -> None:
     assert not group.noted(asked.Orphaned)
 
 
-def test_rejoining_behind_the_start_of_the_log() -> None:
+def test_rejoining_from_before_the_start_of_the_log() -> None:
     group = ReplicaGroup()
     group.produce()
     group.pass_time(5)
@@ -379,7 +379,7 @@ def test_i9_duplicates_of_what_is_not_committed_wait_for_it() -> None:
     assert group.answers[third] == Appended(0, 0, duplicate=True)
 
 
-def test_i9_duplicates_are_known_to_the_next_original() -> None:
+def test_i9_duplicates_are_known_to_the_next_leader() -> None:
     group = ReplicaGroup()
     group.held |= {(group.ids[1], group.ids[0]), (group.ids[2], group.ids[0])}
     group.produce(producer=(7, 0, 0))
@@ -445,7 +445,7 @@ def test_a_replica_that_lost_its_disk_is_not_elected_and_takes_anothers_log() ->
     assert group.original is not None, "it is as good as any by now"
 
 
-def test_i8_an_original_that_lacks_what_is_committed_gives_the_epoch_to_who_has_it() -> None:
+def test_i8_a_leader_that_lacks_committed_records_yields_to_a_replica_with_them() -> None:
     """It does not know it: its log was cut, or lost with the machine's memory."""
     group = ReplicaGroup(3)
     token = group.produce(b"x")
@@ -465,7 +465,7 @@ def test_i8_an_original_that_lacks_what_is_committed_gives_the_epoch_to_who_has_
     assert group.log(2)[0] == group.log(0)[0]
 
 
-def test_i8_what_a_recovery_promised_in_vain_the_next_attempt_assigns() -> None:
+def test_i8_the_next_attempt_assigns_the_offsets_of_a_failed_recovery() -> None:
     """Who alone had the last batch lost it before anybody had copied it."""
     me, original = BrokerId(0), BrokerId(1)
     replica = ActiveActiveReplica(me, MemoryStorage(), LogConfig(), ReplicationSettings(), NOON)
@@ -487,7 +487,7 @@ def test_i8_what_a_recovery_promised_in_vain_the_next_attempt_assigns() -> None:
 
 @pytest.mark.paper("S004:I6")
 @pytest.mark.parametrize("looks", [True, False])
-def test_i6_a_new_original_does_not_take_sync_start_back(looks: bool) -> None:
+def test_i6_a_new_leader_does_not_lower_sync_start(looks: bool) -> None:
     """With too few it commits no more than somebody was told; ZooKeeper has heard of more."""
     group = ReplicaGroup(min_insync_replicas=3)
     if not looks:
@@ -519,7 +519,7 @@ def test_i6_a_new_original_does_not_take_sync_start_back(looks: bool) -> None:
 
 
 @pytest.mark.paper("S004:R8")
-def test_i1_who_wants_in_has_to_have_what_was_recovered_with_too_few() -> None:
+def test_i1_a_joining_replica_needs_the_records_recovered_below_min_isr() -> None:
     """It may be committed and acknowledged, though the new original does not know: it is told to
     commit no more than somebody heard of, and who comes first would be original next."""
     group = ReplicaGroup(min_insync_replicas=2)

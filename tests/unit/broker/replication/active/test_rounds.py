@@ -30,7 +30,7 @@ from orderwire.broker.wire.batch import read_header
 from orderwire.kernel import NS_PER_MS, Instant
 
 
-def test_r1_offsets_are_consecutive_and_sessions_go_round() -> None:
+def test_r1_offsets_are_consecutive_and_sessions_are_assigned_round_robin() -> None:
     group = ReplicaGroup(eager_copy=False)
     for connection in (1, 2, 3, 1):
         group.produce(b"a", b"b", acks=1, connection=connection)
@@ -47,7 +47,7 @@ def test_r1_offsets_are_consecutive_and_sessions_go_round() -> None:
     assert relayed == {2: (1, 0), 4: (2, 0)}, "0 and 6 are the same session's, at the original"
 
 
-def test_r1_by_request_every_request_goes_to_the_next() -> None:
+def test_r1_by_request_every_request_goes_to_the_next_replica() -> None:
     group = ReplicaGroup(eager_copy=False, distribution=Distribution.REQUEST)
     for _ in range(6):
         group.produce(acks=1)
@@ -62,7 +62,7 @@ def test_g16_by_request_never_splits_an_idempotent_producer() -> None:
     assert {to for _, to, message in group.sent if isinstance(message, RelayAppend)} == {1}
 
 
-def test_r2_a_lower_epoch_is_fenced_and_a_higher_one_noted_first() -> None:
+def test_r2_a_lower_epoch_is_fenced_and_a_higher_one_persisted_first() -> None:
     group = ReplicaGroup()
     late = RelayAppend(0, 0, True, bytes(_placed(group, 0)))
     group.crash(0)
@@ -100,7 +100,7 @@ def test_r3_g1_nothing_below_a_closed_round_is_stored() -> None:
     assert group.seals(0) == group.seals(1) == group.seals(2) == [(1, 1)]
 
 
-def test_g16_after_a_refusal_everything_on_its_way_is_refused() -> None:
+def test_g16_after_a_refusal_everything_in_flight_is_refused() -> None:
     group = ReplicaGroup(eager_copy=False)
     group.produce(acks=1, connection=1)  # to the original
     member = group.at(1).member
@@ -194,7 +194,7 @@ def test_r5_members_pull_what_they_lack_from_each_other_in_small_pieces() -> Non
     assert group.log(0) == group.log(1) == group.log(2)
 
 
-def test_r5_g17_done_is_said_only_when_it_is_on_disk() -> None:
+def test_r5_g17_done_is_sent_only_when_the_data_is_on_disk() -> None:
     group = ReplicaGroup(round_timeout_ns=10_000_000_000)
     group.slow.add(group.ids[1])
     token = group.produce()
@@ -242,7 +242,7 @@ def test_r5_what_is_too_much_for_one_round_is_copied_in_several() -> None:
     assert group.watermarks() == [200, 200]
 
 
-def test_r5_a_peer_that_cannot_be_reached_is_gone_round() -> None:
+def test_r5_an_unreachable_peer_is_bypassed() -> None:
     group = ReplicaGroup(eager_copy=False)
     group.break_link(1, 2)
     for connection in (1, 2, 3):
@@ -280,7 +280,7 @@ def test_g8_g15_acks_one_is_answered_when_the_owner_has_it() -> None:
     assert group.watermarks() == [0, 0, 0]
 
 
-def test_g18_too_few_in_sync_refuse_acks_all_and_hold_s() -> None:
+def test_g18_below_min_isr_acks_all_is_refused_and_sync_start_stays() -> None:
     group = ReplicaGroup(3, min_insync_replicas=2)
     group.crash(1)
     group.crash(2)
@@ -299,7 +299,7 @@ def test_g18_too_few_in_sync_refuse_acks_all_and_hold_s() -> None:
     assert group.watermarks() == [1, 1]
 
 
-def test_acks_all_that_wait_are_told_when_too_few_are_left() -> None:
+def test_waiting_acks_all_requests_fail_below_min_isr() -> None:
     group = ReplicaGroup(2, eager_copy=True)
     token = group.produce()
     group.crash(1)
@@ -309,7 +309,7 @@ def test_acks_all_that_wait_are_told_when_too_few_are_left() -> None:
     assert refused.error is ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
 
 
-def test_r9_rounds_keep_apart_and_cover_what_came_meanwhile() -> None:
+def test_r9_rounds_keep_a_minimum_interval_and_cover_all_new_batches() -> None:
     group = ReplicaGroup(sync_min_gap_ns=2_000_000)
     group.pass_time(10)
     first = group.produce()
@@ -325,7 +325,7 @@ def test_r9_rounds_keep_apart_and_cover_what_came_meanwhile() -> None:
     assert group.at(0).high_watermark == 3, "one round for both"
 
 
-def test_r9_the_period_settles_what_nobody_waits_for() -> None:
+def test_r9_the_periodic_round_commits_batches_that_no_client_awaits() -> None:
     group = ReplicaGroup()
     group.produce(acks=1)
     group.pass_time(900)
@@ -334,7 +334,7 @@ def test_r9_the_period_settles_what_nobody_waits_for() -> None:
     assert group.watermarks() == [1, 1, 1]
 
 
-def test_r9_so_many_bytes_begin_a_round() -> None:
+def test_r9_the_byte_threshold_starts_a_round() -> None:
     group = ReplicaGroup(sync_max_bytes=500)
     group.pass_time(10)
     while group.at(0).high_watermark == 0:
@@ -377,7 +377,7 @@ def test_g2_g3_g19_a_lock_child_is_a_request() -> None:
     assert group.at(1).rounds is None
 
 
-def test_r10_what_acks_all_wait_for_is_copied_before_a_round_asks() -> None:
+def test_r10_acks_all_batches_are_copied_before_their_round() -> None:
     group = ReplicaGroup()
     group.produce()  # the first promise of the epoch
     group.run()
@@ -430,7 +430,7 @@ def test_g14_a_missed_watch_is_made_up_for() -> None:
     assert asked.SetSync(1, None, 0, 2) in [each for _, each in group.asked]
 
 
-def test_secondaries_ask_by_lock_once_a_period() -> None:
+def test_followers_request_a_round_by_lock_once_per_period() -> None:
     group = ReplicaGroup(coordination=Coordination.ZOOKEEPER, eager_copy=False)
     group.pass_time(10)
     group.produce(acks=1, connection=1)
@@ -441,7 +441,7 @@ def test_secondaries_ask_by_lock_once_a_period() -> None:
     assert group.watermarks() == [2, 2, 2]
 
 
-def test_g11_a_round_goes_on_without_the_one_that_asked_for_it() -> None:
+def test_g11_a_round_continues_without_its_initiator() -> None:
     """Its lock child has gone with its session, or stays for ever: neither matters."""
     group = ReplicaGroup(coordination=Coordination.ZOOKEEPER, eager_copy=False)
     group.pass_time(10)
@@ -490,7 +490,7 @@ def test_forgotten_requests_are_not_answered() -> None:
     assert token not in group.answers
 
 
-def test_where_the_log_begins_is_told_to_members() -> None:
+def test_the_log_start_offset_is_sent_to_members() -> None:
     group = ReplicaGroup()
     for _ in range(3):
         group.produce()
@@ -530,7 +530,7 @@ def _placed(
     )
 
 
-def test_without_flush_a_round_waits_for_nobodys_disk() -> None:
+def test_without_flush_a_round_waits_for_no_disk() -> None:
     group = ReplicaGroup(flush=Flush.NONE)
     group.slow = set(group.ids)
     token = group.produce(b"a")
@@ -570,7 +570,7 @@ def test_flush_by_group_answers_acks_one_from_the_page_cache() -> None:
     assert len(logs) == 1, "one for all that the round brought"
 
 
-def test_r5_nobody_is_late_before_what_has_come_is_read() -> None:
+def test_r5_pending_responses_are_read_before_a_member_times_out() -> None:
     """Answers that came while the original was held up are taken before anybody is judged."""
     group = ReplicaGroup(round_timeout_ns=1_000 * NS_PER_MS)
     original = group.original
@@ -598,7 +598,7 @@ def test_r5_a_replica_that_is_being_opened_has_longer_than_a_connection_that_bro
     assert [each.member for each in group.noted(asked.MemberRemoved)] == [2]
 
 
-def test_r3_who_is_slow_to_promise_is_not_asked_over_and_over() -> None:
+def test_r3_a_slow_promise_does_not_cause_a_flood_of_retries() -> None:
     group = ReplicaGroup(round_timeout_ns=2_000 * NS_PER_MS)
     original = group.original
     assert original is not None

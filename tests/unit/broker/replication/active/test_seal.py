@@ -32,7 +32,7 @@ def test_nothing_else_is_a_seal() -> None:
         assert read_seal(other) is None
 
 
-def test_a_log_takes_a_seal_in_its_place() -> None:
+def test_a_log_takes_a_seal_at_its_offset() -> None:
     log = open_log(MemoryStorage())
     log.append(batch(b"a", b"b"), 3, NOW_MS)
     assert log.append_placed(make_seal(Seal(2, 9, 4, 1, ""), NOW_MS), NOW_MS) == Appended(2, 9)

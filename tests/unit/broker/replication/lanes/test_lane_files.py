@@ -14,7 +14,7 @@ from orderwire.broker.replication.lanes.messages import CutRecord
 from orderwire.kernel import NS_PER_MS, NS_PER_S
 
 
-def test_a_lane_gives_back_what_it_took() -> None:
+def test_a_lane_returns_the_appended_batches() -> None:
     lane = Lane(MemoryStorage(), 0, segment_bytes=200)
     lane.begin(0)
     taken = [bytes(batch(f"m{number}")) for number in range(10)]
@@ -25,7 +25,7 @@ def test_a_lane_gives_back_what_it_took() -> None:
     assert lane.read(places[9], 1000) == (places[9], taken[9])
 
 
-def test_a_lane_goes_on_behind_whatever_was_ordered() -> None:
+def test_a_lane_continues_after_the_ordered_position() -> None:
     storage = MemoryStorage()
     lane = Lane(storage, 0)
     lane.begin(0)
@@ -52,7 +52,7 @@ def test_a_torn_tail_is_cut_off(cut: int) -> None:
     assert again.cut_bytes > 0
 
 
-def test_a_damaged_batch_goes_with_what_came_behind_it() -> None:
+def test_a_corrupt_batch_is_truncated_with_all_later_ones() -> None:
     storage = MemoryStorage()
     lane = Lane(storage, 0, segment_bytes=1)
     lane.begin(0)
@@ -65,7 +65,7 @@ def test_a_damaged_batch_goes_with_what_came_behind_it() -> None:
     assert again.end == second
 
 
-def test_what_is_ordered_need_not_be_whole() -> None:
+def test_the_ordered_part_of_a_lane_may_be_incomplete() -> None:
     """A power failure may take what the main log has durably."""
     storage = MemoryStorage()
     lane = Lane(storage, 0)
@@ -78,7 +78,7 @@ def test_what_is_ordered_need_not_be_whole() -> None:
     assert list(again.parts(ordered, ordered + 1000)) == []
 
 
-def test_what_is_ordered_no_more_is_cut_where_it_is_torn() -> None:
+def test_a_part_that_is_no_longer_ordered_is_truncated_where_it_is_torn() -> None:
     """The log went back, behind what a power failure took of the lane."""
     storage = MemoryStorage()
     lane = Lane(storage, 0)
@@ -98,7 +98,7 @@ def test_what_is_ordered_no_more_is_cut_where_it_is_torn() -> None:
 
 
 @pytest.mark.parametrize("position", [8, 10, 16, 30, 64])
-def test_a_batch_that_is_not_what_was_taken_is_damage_wherever_the_bit_is(position: int) -> None:
+def test_a_flipped_bit_anywhere_in_a_batch_is_detected(position: int) -> None:
     """Its length is covered by no checksum."""
     storage = MemoryStorage()
     lane = Lane(storage, 0)
@@ -113,7 +113,7 @@ def test_a_batch_that_is_not_what_was_taken_is_damage_wherever_the_bit_is(positi
         lane.read(first, 1000)
 
 
-def test_files_of_committed_batches_go() -> None:
+def test_files_of_committed_batches_are_deleted() -> None:
     storage = MemoryStorage()
     lane = Lane(storage, 0, segment_bytes=1)
     lane.begin(0)
@@ -162,7 +162,7 @@ def cut(number: int, committed: int | None = None) -> CutRecord:
     return CutRecord(0, number, number, ((0, number),), number if committed is None else committed)
 
 
-def test_cuts_outlive_a_torn_write_and_those_beyond_the_log_go() -> None:
+def test_cuts_outlive_a_torn_write_and_those_beyond_the_log_are_dropped() -> None:
     storage = MemoryStorage()
     cuts = CutHistory(storage, 0)
     for number in range(1, 6):
@@ -174,7 +174,7 @@ def test_cuts_outlive_a_torn_write_and_those_beyond_the_log_go() -> None:
     assert CutHistory(storage, 9).last == cut(7)
 
 
-def test_cuts_are_kept_short_but_for_what_may_be_needed() -> None:
+def test_the_cut_history_is_trimmed_to_the_cuts_still_needed() -> None:
     storage = MemoryStorage()
     cuts = CutHistory(storage, 0)
     for number in range(1, 5000):
@@ -196,7 +196,7 @@ def test_a_log_without_its_cuts_is_damaged() -> None:
         CutHistory(storage, 4)
 
 
-def test_a_power_failure_takes_no_more_than_acks_one() -> None:
+def test_a_power_failure_loses_only_acks_one_writes() -> None:
     """Every disk loses what was not synced, the lanes with it."""
     side = Side(files=FaultyStorage)
     side.settle(NS_PER_S)

@@ -41,7 +41,7 @@ def whole(side: Side) -> list[str]:
     return texts
 
 
-def test_the_order_is_by_broker_and_then_by_place_in_the_lane(side: Side) -> None:
+def test_the_order_is_by_broker_and_then_by_position_in_the_lane(side: Side) -> None:
     side.held = {(0, 1), (0, 2)}  # no cut is learned: what follows waits for one round
     side.produce(0, batch("first"), acks=1)
     side.settle()
@@ -75,7 +75,7 @@ def test_one_round_orders_all_that_came_meanwhile(side: Side) -> None:
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_without_flush_a_round_waits_for_nobodys_disk(count: int) -> None:
+def test_without_flush_a_round_waits_for_no_disk(count: int) -> None:
     side = Side(count, flush=Flush.NONE, min_insync_replicas=1)
     side.unsynced = set(range(count))
     side.settle()
@@ -94,7 +94,7 @@ def test_an_idle_partition_does_nothing(side: Side) -> None:
     assert all(each.next_deadline() is None for each in side.replicas)
 
 
-def test_rounds_keep_their_distance() -> None:
+def test_rounds_keep_a_minimum_interval() -> None:
     side = Side(sync_min_gap_ns=5 * NS_PER_MS)
     side.settle(10 * NS_PER_MS)
     side.produce(0, batch("x"))
@@ -162,7 +162,7 @@ def test_with_too_few_in_sync_acks_all_is_refused_and_nothing_is_committed() -> 
     assert side.texts(0) == ["one", "two"]
 
 
-def test_a_slow_member_leaves_the_in_sync_set_and_comes_back() -> None:
+def test_a_slow_member_leaves_the_isr_and_rejoins() -> None:
     side = Side(round_timeout_ns=100 * NS_PER_MS)
     side.settle()
     side.unsynced = {2}
@@ -180,7 +180,7 @@ def test_a_slow_member_leaves_the_in_sync_set_and_comes_back() -> None:
     assert whole(side) == ["x"]
 
 
-def test_a_member_whose_link_broke_is_given_up_sooner() -> None:
+def test_a_member_whose_link_broke_is_removed_sooner() -> None:
     side = Side(round_timeout_ns=100 * NS_PER_MS)
     side.settle()
     side.crash(2)
@@ -189,7 +189,7 @@ def test_a_member_whose_link_broke_is_given_up_sooner() -> None:
     assert side.offset(token) == 0
 
 
-def test_what_the_dead_original_may_have_committed_keeps_its_place(side: Side) -> None:
+def test_batches_that_a_dead_leader_may_have_committed_keep_their_offsets(side: Side) -> None:
     """Both members are Done with a cut; the original dies before it can say that it commits."""
     side.held = {(1, 0), (2, 0)}
     token = side.produce(0, batch("a"))
@@ -223,7 +223,7 @@ def test_the_latest_cut_of_any_member_is_adopted(side: Side) -> None:
     assert side.offset(other) == 1
 
 
-def test_what_only_the_dead_original_had_ordered_is_ordered_anew(side: Side) -> None:
+def test_batches_that_only_the_dead_leader_ordered_are_ordered_again(side: Side) -> None:
     """Its own lane is kept when it comes back, and its cut is undone."""
     side.held = {(0, 1), (0, 2)}
     one = side.produce(0, batch("a"), acks=1)
@@ -275,7 +275,7 @@ def test_the_known_epoch_outlives_the_process(side: Side) -> None:
     assert side.start(2).known_epoch == 1
 
 
-def test_an_original_of_an_earlier_life_resigns(side: Side) -> None:
+def test_a_leader_of_an_earlier_incarnation_resigns(side: Side) -> None:
     """Its session is still there when the process is back: it is elected anew, or another."""
     side.crash(0, session=False)
     assert side.znodes.original == 0
@@ -347,9 +347,7 @@ def test_a_forward_whose_link_breaks_is_answered_and_the_retry_is_found(side: Si
 
 
 @pytest.mark.parametrize("known", [False, True])
-def test_a_new_original_waits_for_nobody_whose_process_is_known_to_have_ended(
-    side: Side, known: bool
-) -> None:
+def test_a_new_leader_does_not_wait_for_a_replica_known_to_be_dead(side: Side, known: bool) -> None:
     side.produce(1, batch("p0", producer=7, sequence=0))
     side.settle()
     original = side.znodes.original
@@ -365,7 +363,7 @@ def test_a_new_original_waits_for_nobody_whose_process_is_known_to_have_ended(
     assert side.offset(token) == 1
 
 
-def test_a_producer_that_nobody_here_knows_is_asked_for_at_the_original(side: Side) -> None:
+def test_an_unknown_producer_is_looked_up_at_the_leader(side: Side) -> None:
     side.held = {(0, 2), (1, 2)}  # replica 2 learns of no cut
     side.produce(1, batch("p0", producer=7, sequence=0))
     side.settle()
@@ -378,7 +376,7 @@ def test_a_producer_that_nobody_here_knows_is_asked_for_at_the_original(side: Si
 
 
 @pytest.mark.parametrize("how", ["forgotten", "another original"])
-def test_nobody_waits_behind_a_question_that_is_not_answered(side: Side, how: str) -> None:
+def test_an_unanswered_producer_lookup_does_not_block_requests(side: Side, how: str) -> None:
     side.held = {(0, 2), (1, 2)}  # replica 2 learns of no cut
     side.produce(1, batch("p0", producer=7, sequence=0))
     side.settle()
@@ -412,7 +410,7 @@ def test_a_cut_without_batches_that_needs_no_disk_is_done_all_the_same(
     assert whole(side) == ["p0", "p1"]
 
 
-def test_an_expired_producer_may_go_on(side: Side) -> None:
+def test_an_expired_producer_may_continue(side: Side) -> None:
     """[S004:10.6]"""
     token = side.produce(2, batch("p9", producer=7, sequence=9))
     side.settle()
@@ -471,7 +469,7 @@ def test_a_gap_is_answered_so_that_the_client_tries_again(side: Side) -> None:
     assert whole(side) == ["p0"]
 
 
-def test_a_fenced_producer_hears_it(side: Side) -> None:
+def test_a_fenced_producer_gets_an_error(side: Side) -> None:
     records = batch("new", producer=7, sequence=0)
     records[51:53] = (1).to_bytes(2, "big")  # the producer's epoch
     records[17:21] = crc32c(records[21:]).to_bytes(4, "big")
@@ -481,7 +479,7 @@ def test_a_fenced_producer_hears_it(side: Side) -> None:
     assert side.error(old) is ErrorCode.INVALID_PRODUCER_EPOCH
 
 
-def test_a_request_that_leaves_no_room_is_refused() -> None:
+def test_a_request_beyond_the_pending_bytes_limit_is_refused() -> None:
     side = Side(pending_bytes_max=300)
     side.settle()
     side.held = {(0, 1), (0, 2)}
@@ -517,7 +515,7 @@ def test_a_replica_far_behind_copies_the_log(side: Side) -> None:
     assert side.znodes.isr == (0, 1, 2)
 
 
-def test_what_was_asked_for_twice_is_copied_once() -> None:
+def test_a_range_that_was_requested_twice_is_copied_once() -> None:
     """Over a slow link answers come late: each that is there twice would ask for the next twice."""
     side = Side(message_bytes_max=1)
     side.settle()
@@ -558,7 +556,7 @@ def test_a_replica_behind_the_start_of_the_log_begins_there(side: Side) -> None:
     assert side.texts(2)[-1] == "w"
 
 
-def test_where_the_log_begins_is_told_at_once(side: Side) -> None:
+def test_the_log_start_offset_is_sent_at_once(side: Side) -> None:
     for text in "xyz":
         side.produce(1, batch(text))
     side.settle()
@@ -572,7 +570,7 @@ def test_where_the_log_begins_is_told_at_once(side: Side) -> None:
     assert original.original.round == rounds, "no round is needed for that"
 
 
-def test_the_lane_takes_no_more_room_than_what_is_not_committed(
+def test_a_lane_uses_disk_space_only_for_uncommitted_batches(
     side: Side, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for replica in side.replicas:
@@ -588,7 +586,7 @@ def test_the_lane_takes_no_more_room_than_what_is_not_committed(
     assert len(whole(side)) == 50
 
 
-def test_nobody_answers_twice_and_a_forgotten_request_not_at_all(side: Side) -> None:
+def test_a_forgotten_request_gets_no_response(side: Side) -> None:
     side.unsynced = {2}
     token = side.produce(1, batch("x"))
     side.replicas[1].forget(token)
@@ -610,7 +608,7 @@ def test_a_single_replica_orders_alone() -> None:
     assert side.texts(0) == ["x", "y"]
 
 
-def test_a_member_that_lost_its_disk_leaves_the_in_sync_set_and_copies(side: Side) -> None:
+def test_a_member_that_lost_its_disk_leaves_the_isr_and_copies(side: Side) -> None:
     """[S004:9.10]"""
     side.produce(1, batch("x"))
     side.settle()
@@ -646,7 +644,7 @@ def test_a_replica_that_lost_its_disk_is_not_elected_and_takes_anothers_log(side
     assert side.offset(token) == 1
 
 
-def test_flush_by_message_syncs_the_lane_before_anything_is_said() -> None:
+def test_flush_by_message_syncs_the_lane_before_anything_is_sent() -> None:
     side = Side(flush=Flush.MESSAGE)
     side.settle()
     for storage in side.storage:

@@ -54,7 +54,7 @@ def refusal(group: Group, token: int) -> ErrorCode:
 
 
 @pytest.mark.paper("S004:4.8")
-def test_the_original_appends_the_others_follow_and_s_is_the_least_end() -> None:
+def test_followers_copy_the_leader_and_the_shortest_log_sets_the_high_watermark() -> None:
     group = running()
     one = group.send(0, b"a", b"b")
     assert one not in group.answers
@@ -67,7 +67,7 @@ def test_the_original_appends_the_others_follow_and_s_is_the_least_end() -> None
     assert [replica.assigned_end for replica in group.replicas.values()] == [2] * 3
 
 
-def test_acks_one_waits_for_nobody_else() -> None:
+def test_acks_one_waits_for_no_follower() -> None:
     group = running()
     token = group.send(0, b"a", acks=1)
     assert group.answers[token] == Appended(0, 0)
@@ -75,7 +75,7 @@ def test_acks_one_waits_for_nobody_else() -> None:
 
 
 @pytest.mark.parametrize("flush", [Flush.GROUP, Flush.MESSAGE])
-def test_what_counts_is_on_disk(flush: Flush) -> None:
+def test_only_synced_records_count_towards_a_commit(flush: Flush) -> None:
     group = running(flush=flush)
     all_of_them, one = group.send(0, b"a"), group.send(0, b"b", acks=1)
     assert (one in group.answers) == (flush is Flush.MESSAGE)
@@ -118,14 +118,14 @@ def test_a_follower_does_not_acknowledge_records_that_arrive_during_its_sync() -
     assert second in group.answers
 
 
-def test_only_the_original_takes_produce_requests() -> None:
+def test_only_the_leader_accepts_produce_requests() -> None:
     group = running()
     assert refusal(group, group.send(1, b"a")) is ErrorCode.NOT_LEADER_OR_FOLLOWER
     assert [replica.takes_produce for replica in group.replicas.values()] == [True, False, False]
 
 
 @pytest.mark.paper("S004:4.4")
-def test_too_few_in_sync_refuse_acks_all_and_hold_s() -> None:
+def test_below_min_isr_acks_all_is_refused_and_sync_start_stays() -> None:
     group = running(2, min_insync_replicas=2)
     group.cut(0, 1)
     assert refusal(group, group.send(0, b"a")) is ErrorCode.NOT_ENOUGH_REPLICAS
@@ -143,7 +143,7 @@ def test_too_few_in_sync_refuse_acks_all_and_hold_s() -> None:
 
 
 @pytest.mark.paper("S004:R5")
-def test_a_member_without_connection_leaves_soon_and_a_slow_one_later() -> None:
+def test_a_disconnected_member_leaves_the_isr_sooner_than_a_slow_one() -> None:
     group = running(4, min_insync_replicas=1)
     group.cut(0, 1)
     token = group.send(0, b"a")
@@ -180,7 +180,7 @@ def test_a_reassignment_waits_until_its_target_has_acknowledged_the_committed_re
     assert switches()
 
 
-def test_a_member_that_is_asked_out_counts_until_zookeeper_says_so() -> None:
+def test_a_member_counts_until_zookeeper_confirms_its_removal() -> None:
     group = running(3, min_insync_replicas=1)
     group.cut(0, 1)
     group.send(0, b"a")
@@ -193,7 +193,7 @@ def test_a_member_that_is_asked_out_counts_until_zookeeper_says_so() -> None:
 
 
 @pytest.mark.paper("S004:R8")
-def test_who_has_caught_up_is_admitted_and_counts_from_when_it_was_asked_for() -> None:
+def test_a_caught_up_follower_counts_as_in_sync_once_its_admission_is_requested() -> None:
     group = running(3, min_insync_replicas=1)
     group.cut(0, 2)
     group.shrink(0, 1)
@@ -227,7 +227,7 @@ def test_a_member_whose_process_is_known_to_have_ended_leaves_at_once() -> None:
     assert group.asked[-1] == (0, ChangeIsr((BrokerId(0), BrokerId(1), BrokerId(2)), 1, 0))
 
 
-def test_who_has_long_caught_up_is_admitted_when_it_has_been_removed_meanwhile() -> None:
+def test_a_caught_up_follower_that_was_removed_meanwhile_is_readmitted() -> None:
     group = running(3, min_insync_replicas=1)
     group.send(0, b"a")
     group.talk()
@@ -241,7 +241,7 @@ def test_who_has_long_caught_up_is_admitted_when_it_has_been_removed_meanwhile()
     assert group.asked[-1] == (0, ChangeIsr(group.ids, 1, 0))
 
 
-def test_who_is_behind_what_may_be_committed_is_not_admitted() -> None:
+def test_a_follower_that_lacks_possibly_committed_records_is_not_admitted() -> None:
     group = running(3, min_insync_replicas=1)
     group.cut(0, 2)
     group.cut(1, 2)
@@ -289,7 +289,7 @@ def test_a_replica_that_is_new_follows_and_is_admitted() -> None:
 
 
 @pytest.mark.paper("S004:R2")
-def test_epochs_that_are_over_are_refused_and_end_a_zombie() -> None:
+def test_stale_epochs_are_fenced_and_depose_a_zombie_leader() -> None:
     group = running(3, min_insync_replicas=1)
     group.elect(1, [1, 2])  # broker 0 does not hear of it
     group.step(1, 2)
@@ -319,7 +319,7 @@ def test_the_end_of_the_session_ends_the_term_at_once() -> None:
 
 
 @pytest.mark.paper("S004:R7")
-def test_the_new_original_has_all_that_is_committed_and_others_cut_the_rest() -> None:
+def test_the_new_leader_has_all_committed_records_and_followers_truncate_the_rest() -> None:
     group = running(3, min_insync_replicas=1)
     group.send(0, b"a")
     group.talk()
@@ -345,7 +345,7 @@ def test_the_new_original_has_all_that_is_committed_and_others_cut_the_rest() ->
     ] * 3
 
 
-def test_a_tail_that_only_the_new_original_has_becomes_committed() -> None:
+def test_a_tail_that_only_the_new_leader_has_becomes_committed() -> None:
     group = running(2, min_insync_replicas=1)
     group.send(0, b"a", acks=1)
     group.cut(0, 1)
@@ -356,7 +356,7 @@ def test_a_tail_that_only_the_new_original_has_becomes_committed() -> None:
     assert (group.values(1), group.high(0), group.high(1)) == ([b"a"], 1, 1)
 
 
-def test_logs_part_where_their_newest_common_epoch_ends() -> None:
+def test_logs_diverge_where_their_newest_common_epoch_ends() -> None:
     mine = EpochHistory([(0, 0), (2, 10), (5, 20)])
     cases: list[tuple[list[tuple[int, int]], int, int | None]] = [
         ([(0, 0), (2, 10), (5, 20)], 25, 25),
@@ -374,7 +374,7 @@ def test_logs_part_where_their_newest_common_epoch_ends() -> None:
     assert common_end(mine, 30, [], 12, empty=True) == 12
 
 
-def test_a_follower_behind_the_start_begins_anew_and_retention_is_followed() -> None:
+def test_a_follower_behind_the_log_start_resets_its_log_and_follows_retention() -> None:
     group = running(3, min_insync_replicas=1, log=LogConfig(segment_bytes=200))
     group.send(0, b"old" * 20)
     group.talk()
@@ -437,7 +437,7 @@ def test_retries_are_recognised_and_after_a_failover_too(count: int) -> None:
     assert refusal(group, gap) is ErrorCode.NOT_ENOUGH_REPLICAS, "what comes before may come yet"
 
 
-def test_few_messages_are_on_their_way_and_what_waits_goes_together() -> None:
+def test_messages_in_flight_are_limited_and_waiting_batches_are_combined() -> None:
     group = running(2, min_insync_replicas=1)
     for _ in range(20):
         group.send(0, b"x")
@@ -471,7 +471,7 @@ def test_only_small_batches_wait_and_only_for_a_prompt_follower(response_ns, siz
     assert group.high(1) == 5
 
 
-def test_messages_to_who_is_behind_are_bounded() -> None:
+def test_messages_to_a_lagging_follower_are_bounded() -> None:
     group = running(2, min_insync_replicas=1, message_bytes_max=200)
     group.cut(0, 1)
     for _ in range(30):
@@ -488,7 +488,7 @@ def test_messages_to_who_is_behind_are_bounded() -> None:
     assert group.values(1) == group.values(0)
 
 
-def test_questions_that_were_asked_again_have_one_answer() -> None:
+def test_a_repeated_request_takes_effect_once() -> None:
     """The peer may open its replica after we were connected, and say so: we ask again."""
     group = running(2)
     group.send(0, b"a")
@@ -501,7 +501,7 @@ def test_questions_that_were_asked_again_have_one_answer() -> None:
     assert group.high(1) == 2
 
 
-def test_what_does_not_fit_is_the_peers_fault() -> None:
+def test_an_inconsistent_message_is_a_remote_protocol_error() -> None:
     group = running(2)
     replica = group.replicas[BrokerId(1)]
     attempt = replica._following.attempt
@@ -532,7 +532,7 @@ def test_waiting_requests_are_limited_and_may_be_forgotten() -> None:
     assert group.values(1) == [b"a", b"b", b"d"]
 
 
-def test_s_is_noted_and_never_beyond_the_log() -> None:
+def test_sync_start_is_persisted_and_never_beyond_the_log() -> None:
     group = running(3, flush=Flush.GROUP)
     group.send(0, b"a")
     group.talk()
@@ -549,7 +549,7 @@ def test_s_is_noted_and_never_beyond_the_log() -> None:
     assert group.high(1) == group.replicas[BrokerId(1)].log.end_offset == 0
 
 
-def test_who_may_have_lost_its_end_contends_last() -> None:
+def test_a_replica_that_may_have_lost_its_tail_contends_last() -> None:
     group = running(2, flush=Flush.NONE)
     group.send(0, b"a")
     group.talk()
@@ -564,7 +564,7 @@ def test_who_may_have_lost_its_end_contends_last() -> None:
     assert group.asked[1:] == [(1, Elect(0))]
 
 
-def test_a_member_that_has_lost_what_is_committed_goes_whatever_the_minimum() -> None:
+def test_a_member_that_lost_committed_records_leaves_even_below_min_isr() -> None:
     group = running(2, flush=Flush.NONE, min_insync_replicas=2)
     group.send(0, b"a")
     group.talk()
@@ -595,7 +595,7 @@ def test_a_closed_replica_opens_where_it_was() -> None:
     assert all(replica.status()["epoch"] == 0 for replica in again.replicas.values())
 
 
-def test_the_status_tells_the_lag() -> None:
+def test_the_status_reports_the_lag() -> None:
     group = running(3, flush=Flush.GROUP)
     group.send(0, b"a")
     group.talk([0, 1])
@@ -605,7 +605,7 @@ def test_the_status_tells_the_lag() -> None:
     assert (0, Elected(0)) in group.notes
 
 
-def test_damage_at_the_original_is_not_sent_on() -> None:
+def test_corruption_at_the_leader_is_not_replicated() -> None:
     group = running(2, min_insync_replicas=1)
     group.cut(0, 1)
     group.send(0, b"value", acks=1)
