@@ -18,12 +18,12 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "support"))
 from broker_harness.replication_cores import CORES
 from broker_harness.replication_scopes import searched as searched_core
 from broker_harness.replication_scopes import sending, writers
-from broker_harness.replication_shapes import aimed_run, drawn_run
+from broker_harness.replication_shapes import aimed_run, random_run
 from mutants.replication_catching import DRAWS
 from mutants.replication_lane_mutants import RULES
 from mutants.replication_lane_mutants import caught as lane_caught
 from mutants.replication_mutants import MUTANTS, caught
-from mutants.replication_standby_mutants import TWINS
+from mutants.replication_standby_mutants import STANDBY_MUTANTS
 from mutants.replication_standby_mutants import caught as standby_caught
 
 from orderwire.broker.replication.settings import Mode
@@ -98,7 +98,7 @@ def drawn(runs: int) -> list[dict[str, Any]]:
         broken: dict[str, int] = {}
         slowest = 0
         for seed in range(runs):
-            outcome = run_replication(make_replica, drawn_run(seed, mode), seed)
+            outcome = run_replication(make_replica, random_run(seed, mode), seed)
             counts["committed"] += outcome.committed
             counts["acknowledged"] += outcome.acknowledged
             counts["elections"] += outcome.elections
@@ -115,14 +115,14 @@ def without(draws: int) -> list[dict[str, Any]]:
     rows = []
     for mode, names in {
         Mode.ACTIVE_ACTIVE: MUTANTS,
-        Mode.ACTIVE_STANDBY: TWINS,
+        Mode.ACTIVE_STANDBY: STANDBY_MUTANTS,
         Mode.ACTIVE_ACTIVE_LANES: RULES,
     }.items():
         for name in names:
             if mode is Mode.ACTIVE_ACTIVE:
                 rule, found = MUTANTS[name].rule, caught(MUTANTS[name], draws)
             elif mode is Mode.ACTIVE_STANDBY:
-                rule, found = TWINS[name].rule, standby_caught(name, draws)
+                rule, found = STANDBY_MUTANTS[name].rule, standby_caught(name, draws)
             else:
                 rule, found = RULES[name], lane_caught(name, draws)
             row = {"protocol": mode.value, "without": name, "rule": rule, "draws": found.draws}
@@ -135,7 +135,7 @@ def met(lives: int) -> list[dict[str, Any]]:
     """How many faults meet work, at drawn times and aimed."""
     rows = []
     for mode, make_replica in CORES.items():
-        for name, shape in {"drawn": drawn_run, "aimed": aimed_run}.items():
+        for name, shape in {"drawn": random_run, "aimed": aimed_run}.items():
             faults = found = 0
             for seed in range(lives):
                 outcome = run_replication(make_replica, shape(seed, mode), seed)

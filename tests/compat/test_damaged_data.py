@@ -44,7 +44,7 @@ def serve(data):
 
 def after_first_transaction(node, topic):
     request = replace(fetch_request(topic, [(0, 2)]), isolation_level=1)
-    (response,) = node.ask(ApiKey.FETCH, 12, request).responses[0].partitions
+    (response,) = node.call_api(ApiKey.FETCH, 12, request).responses[0].partitions
     return response.error_code or visible(response, 2)[0]
 
 
@@ -78,7 +78,7 @@ def test_a_damaged_snapshot_gives_the_offset_or_an_error(tmp_path, release, expe
     data = unpack(release, tmp_path)
     segment = segment_with(data, b"station")
     flip(segment, segment.read_bytes().index(b"station"))
-    found = serve(data).ask(ApiKey.OFFSET_FETCH, 7, OffsetFetchRequest("station", None))
+    found = serve(data).call_api(ApiKey.OFFSET_FETCH, 7, OffsetFetchRequest("station", None))
     offsets = [topic.partitions[0].committed_offset for topic in found.topics]
     assert (found.error_code, offsets) == expected
 

@@ -31,7 +31,9 @@ async def converse(members: dict[str, Field], steps: dict[str, float]) -> None:
         for kind, order in ORDERS.items():
             more = {"gap_ms": GAP_MS, "step": steps.get(name, 0)} if kind == "Δ-causal" else {}
             topic = f"{name}/{kind}"
-            member.say("write", order, topic=topic, count=COUNT, readers=len(members) - 1, **more)
+            member.send_command(
+                "write", order, topic=topic, count=COUNT, readers=len(members) - 1, **more
+            )
     for member in members.values():
         for _ in ORDERS:
             await member.answer()
@@ -43,7 +45,9 @@ async def read_all(reader: Field, writers: list[str]) -> None:
             await reader.do("read", order, topic=f"{name}/{kind}", by="callback")
 
 
-async def heard_everything(members: dict[str, Field], counts: dict[tuple[str, str], int]) -> None:
+async def assert_all_received(
+    members: dict[str, Field], counts: dict[tuple[str, str], int]
+) -> None:
     """Nothing was dropped, and all came in time; `counts`: reader, writer → messages of a topic."""
     for member in members.values():
         await member.do("drain")
@@ -71,7 +75,7 @@ def test_5019_a_wall_clock_that_is_set_loses_and_delays_nothing(tmp_path: Path) 
             for steps in settings:
                 await converse(members, steps)
             count = len(settings) * COUNT
-            await heard_everything(members, {("ana", "ben"): count, ("ben", "ana"): count})
+            await assert_all_received(members, {("ana", "ben"): count, ("ben", "ana"): count})
 
     asyncio.run(asyncio.wait_for(test(), 100))
 
@@ -92,6 +96,6 @@ def test_5019_a_member_that_starts_after_the_clock_was_set_has_no_offset(
             for name, other in (("ana", "ben"), ("ben", "ana")):
                 await read_all(members[name], [other])
             await converse(members, {})
-            await heard_everything(members, {("ana", "ben"): COUNT, ("ben", "ana"): COUNT})
+            await assert_all_received(members, {("ana", "ben"): COUNT, ("ben", "ana"): COUNT})
 
     asyncio.run(asyncio.wait_for(test(), 100))

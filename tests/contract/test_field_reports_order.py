@@ -100,10 +100,10 @@ async def three_messages(
         for order in orders:
             samples = heard[order.label] = []
 
-            def note(sample: Sample, samples: list[bytes] = samples) -> None:
+            def record(sample: Sample, samples: list[bytes] = samples) -> None:
                 samples.append(sample.data)
 
-            ben.reader(Topic("t", order), callback=note)
+            ben.reader(Topic("t", order), callback=record)
         for writer in writers:
             await writer.wait_matched(1, timeout_s=20)
         for text, pause_s in ((b"<1>", 0.01), (b"<2>", 0.3), (b"<3>", 0.0)):

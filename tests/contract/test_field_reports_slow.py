@@ -52,7 +52,7 @@ def test_2585_a_slow_reader_delays_no_other_and_loses_nothing() -> None:
 
     async def pace(ana: Field) -> None:
         for topic, order in orders.items():
-            ana.say("write", order, topic=topic, count=PACED, gap_ms=PACE_MS, readers=3)
+            ana.send_command("write", order, topic=topic, count=PACED, gap_ms=PACE_MS, readers=3)
         for _ in orders:
             await ana.answer()
 
@@ -69,7 +69,7 @@ def test_2585_a_slow_reader_delays_no_other_and_loses_nothing() -> None:
                 await dora.do("sleep", topic=topic, ms=SLOW_MS)
             await pace(ana)
             for topic in orders:
-                dora.say("sleep", topic=topic, ms=0)
+                dora.send_command("sleep", topic=topic, ms=0)
             disturbed = {each: (await each.tell()).heard for each in (ben, carl)}
             for each in (ben, carl):
                 for topic in orders:
@@ -118,7 +118,7 @@ def test_955_a_busy_callback_fills_its_queue_and_then_its_policy_counts() -> Non
                     )
                 await reader.do("read", orders["quick"], topic="quick", by="callback")
             for topic, order in orders.items():
-                ana.say("write", order, topic=topic, count=count, gap_ms=20, readers=3)
+                ana.send_command("write", order, topic=topic, count=count, gap_ms=20, readers=3)
             for _ in orders:
                 await ana.answer()
             # Acknowledgements go on: all is confirmed although the callbacks still have work.
@@ -127,7 +127,10 @@ def test_955_a_busy_callback_fills_its_queue_and_then_its_policy_counts() -> Non
             for reader in readers:
                 await reader.do("drain")
                 told = await reader.tell()
-                assert told.connected == ["ana", *sorted(set(ways) - {told_me(told, ways)})]
+                assert told.connected == [
+                    "ana",
+                    *sorted(set(ways) - {reporting_member(told, ways)}),
+                ]
                 for topic in orders:
                     counted, heard = told.readers[topic], told.heard[topic]
                     numbers = [number for _, number, *_ in heard]
@@ -149,7 +152,7 @@ def test_955_a_busy_callback_fills_its_queue_and_then_its_policy_counts() -> Non
                 assert told.dropped("dropped") == dropped
                 assert {each["reason"] for each in told.drops} == {"dropped"}
 
-    def told_me(told: Any, ways: Sequence[str]) -> str:
+    def reporting_member(told: Any, ways: Sequence[str]) -> str:
         [me] = set(ways) - set(told.connected)
         return me
 
@@ -159,7 +162,7 @@ def test_955_a_busy_callback_fills_its_queue_and_then_its_policy_counts() -> Non
 # nats-io/nats.py 372: "slow consumer" although all was processed.  nats-server 217: lost, no error.
 
 
-def books_are_right(counted: ReaderCounters, pending: int) -> bool:
+def counters_add_up(counted: ReaderCounters, pending: int) -> bool:
     return counted.delivered == pending + sum(
         getattr(counted, each) for each in ("handed_over", *SAMPLES_DROPPED)
     )
@@ -193,7 +196,7 @@ def test_372_a_reader_that_keeps_up_is_not_reported_as_slow(
                     await reader.drain()
             await me.drain(timeout_s=20)
             assert reader.pending == 0
-            assert books_are_right(reader.counters, 0)
+            assert counters_add_up(reader.counters, 0)
             assert len(heard) == reader.counters.handed_over
             assert heard == sorted(set(heard))
             dropped = reader.counters.dropped
@@ -300,7 +303,7 @@ def test_217_every_drop_is_reported_with_its_count() -> None:
             await closing
             for reader in readers.values():
                 assert reader.pending == 0
-                assert books_are_right(reader.counters, 0)
+                assert counters_add_up(reader.counters, 0)
         for me, participant in (("ana", ana), ("ben", ben)):
             counted = participant.counters
             sums = Counter[tuple[str, str | None]]()

@@ -105,24 +105,24 @@ class Ages:
         }
 
         async def coroutine(sample: Sample) -> None:
-            self.note("coroutine", sample)
+            self.record_age("coroutine", sample)
 
         self.readers: list[Reader] = [
-            member.reader(topic, callback=lambda sample: self.note("callback", sample)),
+            member.reader(topic, callback=lambda sample: self.record_age("callback", sample)),
             member.reader(
-                topic, callback=lambda sample: self.note("thread", sample), in_thread=True
+                topic, callback=lambda sample: self.record_age("thread", sample), in_thread=True
             ),
             member.reader(topic, callback=coroutine),
             member.reader(topic),
         ]
         self.task = asyncio.create_task(self.iterate())
 
-    def note(self, by: str, sample: Sample) -> None:
+    def record_age(self, by: str, sample: Sample) -> None:
         self.ages[by].append(self.clock.now() - sample.stamp)
 
     async def iterate(self) -> None:
         async for sample in self.readers[-1]:
-            self.note("iterator", sample)
+            self.record_age("iterator", sample)
 
     async def nothing_until_fresh(self, author: Participant, writer: Writer, late: int) -> None:
         """All that was written so far is too late; then write until something is handed over.
@@ -132,8 +132,8 @@ class Ages:
         fresh = 0
         await author.flush(timeout_s=20)
         await self.member.drain(timeout_s=20)
-        assert self.handed_over() == [0] * 4
-        while not all(self.handed_over()):  # more than once on a busy machine
+        assert self.counts() == [0] * 4
+        while not all(self.counts()):  # more than once on a busy machine
             writer.write(b"fresh")
             fresh += 1
             await author.flush(timeout_s=20)
@@ -147,7 +147,7 @@ class Ages:
         assert accounted_for(counted) == late + fresh
         assert counted.late + counted.lost > 0
         await self.member.drain(timeout_s=20)
-        for reader, given in zip(self.readers, self.handed_over(), strict=True):
+        for reader, given in zip(self.readers, self.counts(), strict=True):
             assert given <= fresh
             assert reader.counters.handed_over == given
             assert given + reader.counters.expired == reader.counters.delivered == counted.delivered
@@ -156,7 +156,7 @@ class Ages:
     def every_age(self) -> list[int]:
         return [age for ages in self.ages.values() for age in ages]
 
-    def handed_over(self) -> list[int]:
+    def counts(self) -> list[int]:
         return [len(ages) for ages in self.ages.values()]
 
 
@@ -212,14 +212,14 @@ def test_late_on_the_wire(order: Order) -> None:
 class SlowOnes(Ages):
     """Each way of reading takes a third of a lifetime for a sample, and blocks if it can."""
 
-    def note(self, by: str, sample: Sample) -> None:
-        super().note(by, sample)
+    def record_age(self, by: str, sample: Sample) -> None:
+        super().record_age(by, sample)
         if by in ("callback", "thread"):
             time.sleep(LIFETIME_MS / 3e3)
 
     async def iterate(self) -> None:
         async for sample in self.readers[-1]:
-            self.note("iterator", sample)
+            self.record_age("iterator", sample)
             await asyncio.sleep(LIFETIME_MS / 3e3)
 
 

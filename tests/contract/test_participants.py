@@ -73,7 +73,7 @@ async def hold_conversation(
     left = [utterances]
     done = asyncio.Event()
 
-    def speak(person: int, text: bytes) -> None:
+    def publish(person: int, text: bytes) -> None:
         if left[0] > 0:
             left[0] -= 1
             for writer in writers[person]:
@@ -87,7 +87,7 @@ async def hold_conversation(
         def on_sample(sample: Sample) -> None:
             samples.append(sample)
             if order is orders[0] and chance.random() < 1.6 / (len(people) - 1):
-                speak(person, b"%d" % left[0])
+                publish(person, b"%d" % left[0])
 
         return on_sample
 
@@ -98,7 +98,7 @@ async def hold_conversation(
         for writer in person:
             await writer.wait_matched(len(people) - 1, timeout_s=20)
     for person in range(len(people)):
-        speak(person, b"start")
+        publish(person, b"start")
     await asyncio.wait_for(done.wait(), 60)
     for participant in people:
         await participant.flush(timeout_s=20)

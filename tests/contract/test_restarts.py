@@ -32,7 +32,7 @@ BAD_NETWORK = Impairment(
     seed=7, delay_ms=1, jitter_mean_ms=6, loss_ratio=0.03, duplicate_ratio=0.02
 )
 LIFETIME_MS = 400
-SILENCE_S = 3
+FAILURE_TIMEOUT_S = 3
 """Longer than a busy machine stops a process that is well."""
 
 
@@ -81,11 +81,11 @@ class Survivor:
 
     def __init__(self, participant: Participant, order: Order) -> None:
         self.participant = participant
-        self.heard: list[Sample] = []
+        self.received: list[Sample] = []
         self.to_ben = 0
         self.reachable: list[tuple[str, bool]] = []
         self.writer: Writer = participant.writer(Topic(participant.name, order=order))
-        participant.reader("*", order=order, callback=self.heard.append, own=False)
+        participant.reader("*", order=order, callback=self.received.append, own=False)
 
     def write(self, data: bytes) -> Written | None:
         written = self.writer.write(data)
@@ -142,13 +142,13 @@ def test_a_killed_member_rejoins_safely(order: Order) -> None:
                 "ben", order=order, callback=lambda sample: carl.write(sample.data) and None
             )
 
-            async def talk() -> None:
+            async def keep_writing() -> None:
                 while True:
                     ana.write(b"ana")
                     await asyncio.sleep(0.002)
 
             await ana.writer.wait_matched(1, timeout_s=30)
-            talking = asyncio.create_task(talk())
+            talking = asyncio.create_task(keep_writing())
             async with child(**settings, writes=100_000) as first:
                 while first.written < 150:
                     await first.read("written")
@@ -175,13 +175,13 @@ def test_a_killed_member_rejoins_safely(order: Order) -> None:
                         assert second.first_after_ns >= (LIFETIME_MS + 1) * 1_000_000
 
         texts = [
-            tuple(map(int, sample.data.split())) for sample in carl.heard if b" " in sample.data
+            tuple(map(int, sample.data.split())) for sample in carl.received if b" " in sample.data
         ]
         assert texts == sorted(set(texts))
         assert len({life for life, _ in texts}) == 2
         said = [
             (sample.source, tuple(map(int, sample.data.split())))
-            for sample in ana.heard
+            for sample in ana.received
             if b" " in sample.data
         ]
         newest, answered = (0, 0), (0, 0)
@@ -203,14 +203,14 @@ def test_a_stopped_member_blocks_no_other_and_learns_its_losses() -> None:
         "me": "ben",
         "members": members,
         "order": "fifo",
-        "silence_s": SILENCE_S,
+        "silence_s": FAILURE_TIMEOUT_S,
         "readers": 2,
         "writes": 1,
     }
     order = Fifo()
 
     async def test() -> None:
-        network = EndpointSettings(silence_s=SILENCE_S)
+        network = EndpointSettings(silence_s=FAILURE_TIMEOUT_S)
         async with (
             survivors(members, order, settings=network) as (ana, carl),
             child(**settings) as ben,
@@ -229,7 +229,7 @@ def test_a_stopped_member_blocks_no_other_and_learns_its_losses() -> None:
             await ana.participant.flush(timeout_s=20)
             given_up = ana.participant.counters.unsent + ana.participant.counters.unconfirmed
             assert 0 < given_up <= count
-            assert sum(sample.source == "ana" for sample in carl.heard) == count + 100
+            assert sum(sample.source == "ana" for sample in carl.received) == count + 100
             assert ana.participant.connected == ("carl",)
 
             ben.process.send_signal(signal.SIGCONT)
@@ -290,13 +290,13 @@ def test_members_that_come_and_go_under_load_break_nothing() -> None:
                     name, order=order, callback=lambda sample: carl.write(sample.data) and None
                 )
 
-            async def talk() -> None:
+            async def keep_writing() -> None:
                 while True:
                     ana.write(b"ana")
                     await asyncio.sleep(0.002)
 
             await ana.writer.wait_matched(1, timeout_s=30)
-            talking = asyncio.create_task(talk())
+            talking = asyncio.create_task(keep_writing())
             for writes in (100, 0, 60):
                 await ben(writes)
             joining = asyncio.create_task(dora(80))
@@ -308,7 +308,7 @@ def test_members_that_come_and_go_under_load_break_nothing() -> None:
                 await survivor.participant.drain(timeout_s=20)
                 counters = survivor.participant.counters
                 assert counters.duplicate == counters.malformed == counters.refused == 0
-        return ana.heard, carl.heard
+        return ana.received, carl.received
 
     for heard in asyncio.run(asyncio.wait_for(test(), 110)):
         told = [

@@ -199,7 +199,7 @@ async def on_sockets(
     hosts: list[Host[OrderingCommand, Any, Any]] = []
 
     def host(of: Scenario, index: int, member: Endpoint) -> Host[OrderingCommand, Any, Any]:
-        def tell(indication: Any) -> None:
+        def on_indication(indication: Any) -> None:
             what = event(loop.now_ns - start, indication)
             if what is not None:
                 outcome[index][member.me].append(what)
@@ -210,7 +210,7 @@ async def on_sockets(
             entry.codec(member.me, of.settings),
             member.channel(index, of.settings.lifetime_ns),
             clock,
-            tell,
+            on_indication,
             record=None if index else recorded[member.me].append,
         )
 
@@ -323,11 +323,11 @@ def in_time(order: Order) -> Callable[[Sample], None]:
     """Fail when a sample was delivered behind its lifetime, or before it was written."""
     lifetime_ns = order.lifetime_ns
 
-    def look(sample: Sample) -> None:
+    def check_sample(sample: Sample) -> None:
         assert sample.delivered >= sample.stamp
         assert lifetime_ns is None or sample.delivered <= sample.stamp + lifetime_ns
 
-    return look
+    return check_sample
 
 
 async def converse(

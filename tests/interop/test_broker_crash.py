@@ -162,13 +162,13 @@ def test_groups_and_offsets_survive_kill_9(tmp_path: Path) -> None:
             member, generation = join_alone(raw, "strong")
         broker.kill()
     with BrokerProcess.start(tmp_path / "data", listen=address), RawClient(address) as raw:
-        beat = raw.ask_again(
+        beat = raw.call_with_retries(
             ApiKey.HEARTBEAT, 3, HeartbeatRequest("strong", generation, member), group_errors
         )
         assert beat.error_code == ErrorCode.NONE
-        sync = raw.ask(ApiKey.SYNC_GROUP, 3, SyncGroupRequest("strong", generation, member))
+        sync = raw.call_api(ApiKey.SYNC_GROUP, 3, SyncGroupRequest("strong", generation, member))
         assert bytes(sync.assignment) == b"all of it"
-        answer = raw.ask_again(
+        answer = raw.call_with_retries(
             ApiKey.OFFSET_FETCH, 5, OffsetFetchRequest("simple", None), group_errors
         )
         assert [
@@ -192,11 +192,11 @@ def join_alone(raw: RawClient, group: str) -> tuple[str, int]:
         protocol_type="consumer",
         protocols=[JoinGroupRequestProtocol("range", b"m")],
     )
-    joined = raw.ask(ApiKey.JOIN_GROUP, 3, ask)
+    joined = raw.call_api(ApiKey.JOIN_GROUP, 3, ask)
     assert joined.error_code == ErrorCode.NONE
     given = [SyncGroupRequestAssignment(joined.member_id, b"all of it")]
     sync = SyncGroupRequest(group, joined.generation_id, joined.member_id, assignments=given)
-    assert raw.ask(ApiKey.SYNC_GROUP, 3, sync).error_code == ErrorCode.NONE
+    assert raw.call_api(ApiKey.SYNC_GROUP, 3, sync).error_code == ErrorCode.NONE
     return joined.member_id, joined.generation_id
 
 

@@ -52,7 +52,7 @@ def strict(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerProcess]:
 
 def assert_serves(broker: BrokerProcess) -> None:
     with RawClient(broker.address) as raw:
-        answer = raw.ask(ApiKey.API_VERSIONS, 3, ApiVersionsRequest("test", "1"))
+        answer = raw.call_api(ApiKey.API_VERSIONS, 3, ApiVersionsRequest("test", "1"))
         assert answer.error_code == ErrorCode.NONE
 
 
@@ -87,11 +87,11 @@ def framed(data: bytes) -> bytes:
 )
 def test_garbage_closes_its_connection_only(strict: BrokerProcess, data: bytes) -> None:
     with RawClient(strict.address) as bystander:
-        bystander.ask(ApiKey.API_VERSIONS, 0, ApiVersionsRequest())
+        bystander.call_api(ApiKey.API_VERSIONS, 0, ApiVersionsRequest())
         with RawClient(strict.address) as raw:
             raw.send(data)
             assert raw.is_closed()
-        bystander.ask(ApiKey.API_VERSIONS, 0, ApiVersionsRequest())
+        bystander.call_api(ApiKey.API_VERSIONS, 0, ApiVersionsRequest())
 
 
 def test_replies_before_garbage_still_arrive(strict: BrokerProcess) -> None:
@@ -111,7 +111,7 @@ def test_unknown_api_versions_version_is_answered_in_version_0(strict: BrokerPro
         ranges = {one.api_key: (one.min_version, one.max_version) for one in answer.api_keys}
         assert ranges[ApiKey.PRODUCE] == (0, 13)
         assert ranges[ApiKey.API_VERSIONS] == (0, 4)
-        assert raw.ask(ApiKey.API_VERSIONS, 4, ApiVersionsRequest("t", "1")).error_code == 0
+        assert raw.call_api(ApiKey.API_VERSIONS, 4, ApiVersionsRequest("t", "1")).error_code == 0
 
 
 def test_every_advertised_version_of_simple_requests_is_served(strict: BrokerProcess) -> None:
@@ -123,7 +123,7 @@ def test_every_advertised_version_of_simple_requests_is_served(strict: BrokerPro
             for version in range(api.oldest, api.newest + 1):
                 if api.key == ApiKey.PRODUCE:
                     request = ProduceRequest(acks=1)
-                raw.ask(api.key, version, request)
+                raw.call_api(api.key, version, request)
 
 
 def test_long_frame_that_never_comes_takes_no_memory(strict: BrokerProcess) -> None:
@@ -140,7 +140,7 @@ def test_long_frame_that_never_comes_takes_no_memory(strict: BrokerProcess) -> N
 def test_slow_loris_and_idle_connections_are_closed(strict: BrokerProcess) -> None:
     silent = RawClient(strict.address)
     slow = RawClient(strict.address)
-    slow.ask(ApiKey.API_VERSIONS, 0, ApiVersionsRequest())
+    slow.call_api(ApiKey.API_VERSIONS, 0, ApiVersionsRequest())
     frame = slow.frame(ApiKey.METADATA, 1, MetadataRequest([MetadataRequestTopic(name="x" * 200)]))
     slow.socket.settimeout(0.1)
     closed = False
@@ -189,7 +189,7 @@ def test_connections_of_one_address_are_limited(strict: BrokerProcess) -> None:
     refused = 0
     for client in clients:
         try:
-            client.ask(ApiKey.API_VERSIONS, 0, ApiVersionsRequest())
+            client.call_api(ApiKey.API_VERSIONS, 0, ApiVersionsRequest())
         except (EOFError, ConnectionError):
             refused += 1
     for client in clients:
@@ -212,7 +212,7 @@ def test_errors_that_clients_retry_at_once_are_delayed(strict: BrokerProcess) ->
         for key, version, ask in asks:
             began = time.monotonic()
             for _ in range(4):
-                raw.ask(key, version, ask)
+                raw.call_api(key, version, ask)
             assert 4 / (time.monotonic() - began) < 40, key
 
 
@@ -225,7 +225,7 @@ def test_produce_without_acknowledgement_to_a_missing_topic_closes(strict: Broke
 
 def test_sasl_is_answered_as_not_enabled(strict: BrokerProcess) -> None:
     with RawClient(strict.address) as raw:
-        answer = raw.ask(ApiKey.SASL_HANDSHAKE, 1, SaslHandshakeRequest("PLAIN"))
+        answer = raw.call_api(ApiKey.SASL_HANDSHAKE, 1, SaslHandshakeRequest("PLAIN"))
         assert answer.error_code == ErrorCode.UNSUPPORTED_SASL_MECHANISM
         assert list(answer.mechanisms) == []
 

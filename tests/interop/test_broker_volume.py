@@ -113,7 +113,7 @@ def test_first_batch_larger_than_the_limit_is_sent_whole(broker: BrokerProcess) 
     place = FetchPartition(0, -1, 0, -1, -1, 10)
     ask = FetchRequest(max_bytes=1, topics=[FetchTopic("whole", partitions=[place])])
     with RawClient(broker.address) as raw:
-        records = raw.ask(ApiKey.FETCH, 11, ask).responses[0].partitions[0].records
+        records = raw.call_api(ApiKey.FETCH, 11, ask).responses[0].partitions[0].records
     assert len(records) > 200_000
 
 
@@ -125,7 +125,9 @@ def test_fetch_waits_for_min_bytes_and_no_longer_than_max_wait(broker: BrokerPro
     topics = [FetchTopic("waits", partitions=[place])]
     with RawClient(broker.address) as raw:
         began = time.monotonic()
-        empty = raw.ask(ApiKey.FETCH, 12, FetchRequest(max_wait_ms=300, min_bytes=1, topics=topics))
+        empty = raw.call_api(
+            ApiKey.FETCH, 12, FetchRequest(max_wait_ms=300, min_bytes=1, topics=topics)
+        )
         assert time.monotonic() - began >= 0.3
         assert not empty.responses[0].partitions[0].records
         ask = FetchRequest(max_wait_ms=3_600_000, min_bytes=1, topics=topics)

@@ -144,7 +144,7 @@ def stored_codecs(broker: BrokerProcess, topic: str) -> set[int]:
         topics=[FetchTopic(topic, partitions=[FetchPartition(0, -1, 0, -1, -1, 1 << 24)])],
     )
     with RawClient(broker.address) as raw:
-        answer = raw.ask(ApiKey.FETCH, 4, ask)
+        answer = raw.call_api(ApiKey.FETCH, 4, ask)
     records = answer.responses[0].partitions[0].records
     codecs = set()
     at = 0

@@ -82,7 +82,7 @@ def test_4_a_flipped_bit_is_found_not_served_and_repaired(
         make_topic(cluster.bootstrap, "t", partitions=count)
         acked: dict[tuple[int, int], bytes] = {}
 
-        def told(error: object, message: object) -> None:
+        def on_delivery(error: object, message: object) -> None:
             assert error is None, error
             acked[message.partition(), message.offset()] = message.value()  # type: ignore[attr-defined]
 
@@ -90,7 +90,7 @@ def test_4_a_flipped_bit_is_found_not_served_and_repaired(
         for number in range(3):
             for partition in range(count):
                 value = b"%d of %d" % (number, partition)
-                producer.produce("t", value, partition=partition, on_delivery=told)
+                producer.produce("t", value, partition=partition, on_delivery=on_delivery)
             assert producer.flush(SECONDS_MAX) == 0
         if killed:
             cluster.brokers[1].kill()
@@ -194,7 +194,7 @@ def test_17_no_group_is_ahead_of_what_is_left_after_a_power_cut(
     seen: dict[int, bytes] = {}
     acked: dict[int, bytes] = {}
 
-    def told(error: object, message: object) -> None:
+    def on_delivery(error: object, message: object) -> None:
         if error is None:
             acked[message.offset()] = message.value()  # type: ignore[attr-defined]
 
@@ -220,7 +220,7 @@ def test_17_no_group_is_ahead_of_what_is_left_after_a_power_cut(
             end = time.monotonic() + SECONDS_MAX
             while committed < 10:
                 assert time.monotonic() < end, "nothing is read"
-                all_of_them.produce("t", b"all %d" % sent, on_delivery=told)
+                all_of_them.produce("t", b"all %d" % sent, on_delivery=on_delivery)
                 hasty.produce("t", b"one %d" % sent)
                 sent += 1
                 all_of_them.poll(0)
@@ -242,15 +242,15 @@ def test_17_no_group_is_ahead_of_what_is_left_after_a_power_cut(
             place = TopicPartition("t", 0)
             looker = Consumer({"bootstrap.servers": cluster.bootstrap, "group.id": "g", **QUIET})
 
-            def stands(looker: Consumer = looker, place: TopicPartition = place) -> int:
+            def committed_offset(looker: Consumer = looker, place: TopicPartition = place) -> int:
                 try:
                     return int(looker.committed([place], timeout=5)[0].offset)
                 except KafkaException:
                     return -1
 
-            until(lambda: stands() > 0, "the group's offset is gone")
+            until(lambda: committed_offset() > 0, "the group's offset is gone")
             high = latest_offset(looker, place)
-            assert stands() <= high, "a group is ahead of the log"
+            assert committed_offset() <= high, "a group is ahead of the log"
             looker.close()
             left = {
                 at: value for (_, at), value in everything(cluster.bootstrap, "t", 1, high).items()

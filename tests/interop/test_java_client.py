@@ -22,7 +22,7 @@ def class_path() -> str:
     return os.pathsep.join(resolve_jars(KAFKA_CLIENTS))
 
 
-def called(class_path: str, folder: Path, *options: str) -> list[str]:
+def run_client(class_path: str, folder: Path, *options: str) -> list[str]:
     """Run the client, compiled into this folder where there is a compiler; returns its lines."""
     java = shutil.which("java")
     assert java is not None, "java is missing: install a Java 17 runtime"
@@ -47,14 +47,14 @@ def called(class_path: str, folder: Path, *options: str) -> list[str]:
 @pytest.mark.ci_cases
 def test_seals_are_skipped(class_path: str, sealed: BrokerProcess, tmp_path: Path) -> None:
     """[S004:8.3] In the middle, and behind the last record: the position comes to the end."""
-    lines = called(class_path, tmp_path, sealed.address, TOPIC)
+    lines = run_client(class_path, tmp_path, sealed.address, TOPIC)
     assert [line.encode() for line in lines] == VALUES
 
 
 @pytest.mark.ci_cases("active-standby")
 def test_java_client(class_path: str, broker: BrokerProcess, tmp_path: Path) -> None:
     """Codecs, a group that shares and takes over, commit and resume, administration."""
-    lines = called(class_path, tmp_path, broker.address)
+    lines = run_client(class_path, tmp_path, broker.address)
     assert [line.removeprefix("passed ") for line in lines] == [
         *(f"codec {codec}" for codec in ("none", "gzip", "snappy", "lz4", "zstd")),
         "group classic",

@@ -45,7 +45,7 @@ def modules(pytestconfig: pytest.Config) -> Path:
     return folder
 
 
-def called(modules: Path, broker: BrokerProcess, *options: str) -> Any:
+def run_client(modules: Path, broker: BrokerProcess, *options: str) -> Any:
     done = subprocess.run(
         [tool("node"), str(SCRIPT), str(modules), broker.address, *options],
         capture_output=True,
@@ -62,7 +62,7 @@ def test_seals_are_skipped(modules: Path, sealed: BrokerProcess) -> None:
     It goes on behind the last record that it was sent, seals' records too: were these at the seals'
     beginnings, it would ask anew for each offset.
     """
-    told = called(modules, sealed, TOPIC)
+    told = run_client(modules, sealed, TOPIC)
     assert told["values"] == [value.decode() for value in VALUES]
     assert told["answers"] < 10
 
@@ -70,7 +70,7 @@ def test_seals_are_skipped(modules: Path, sealed: BrokerProcess) -> None:
 @pytest.mark.ci_cases("active-active-lanes")
 def test_kafkajs(modules: Path, broker: BrokerProcess) -> None:
     """Codecs, a group that shares and takes over, commit and resume, administration."""
-    assert called(modules, broker) == {
+    assert run_client(modules, broker) == {
         "codecs": ["GZIP", "LZ4", "None", "Snappy", "ZSTD"],
         "shared": True,
         "resumedAt": "12",

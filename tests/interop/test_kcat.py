@@ -51,7 +51,7 @@ def test_every_codec_is_really_used_and_read_to_the_end(
         topics=[FetchTopic(topic, partitions=[FetchPartition(0, -1, 0, -1, -1, 1 << 24)])]
     )
     with RawClient(broker.address) as raw:
-        stored = raw.ask(ApiKey.FETCH, 4, ask).responses[0].partitions[0].records
+        stored = raw.call_api(ApiKey.FETCH, 4, ask).responses[0].partitions[0].records
     if codec == "none":
         assert len(stored) > len(lines)
     else:

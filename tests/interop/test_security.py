@@ -406,25 +406,25 @@ def test_topics_from_the_shell_are_those_of_a_user(guarded: Guarded, tmp_path: P
     config = tmp_path / "ann"
     config.touch(0o600)
 
-    def called(*order: str, user: str = "ann", given: bytes = b"", **more: str) -> Result:
+    def run_cli(*order: str, user: str = "ann", given: bytes = b"", **more: str) -> Result:
         told = guarded.settings(user, {"ann": "anns secret", "bob": "bobs=secret"}[user]) | more
         del told["bootstrap.servers"], told["log_level"]
         config.write_text("# TLS\n" + "".join(f"{key}={told[key]}\n" for key in told))
         order = (*order, f"--bootstrap={guarded.process.address}", f"--client-config={config}")
         return CliRunner().invoke(main, ["topic", *order], input=given)
 
-    assert called("write", TOPIC, given=b"from the shell\n").exit_code == 0
-    assert b"from the shell\n" in called("read", TOPIC).stdout_bytes
-    assert TOPIC in called("list").output
-    assert TOPIC not in called("list", user="bob").output
-    refused = called("write", TOPIC, user="bob", given=b"x\n")
+    assert run_cli("write", TOPIC, given=b"from the shell\n").exit_code == 0
+    assert b"from the shell\n" in run_cli("read", TOPIC).stdout_bytes
+    assert TOPIC in run_cli("list").output
+    assert TOPIC not in run_cli("list", user="bob").output
+    refused = run_cli("write", TOPIC, user="bob", given=b"x\n")
     assert refused.exit_code == 1
     assert "Topic authorization failed" in refused.output
-    wrong = called("list", **{"no.such.setting": "1"})
+    wrong = run_cli("list", **{"no.such.setting": "1"})
     assert wrong.exit_code == 2
     assert "no.such.setting" in wrong.output
     config.chmod(0o644)
-    assert "chmod 600" in called("list").output
+    assert "chmod 600" in run_cli("list").output
 
 
 def test_a_users_file_that_others_read_is_refused(tmp_path: Path) -> None:

@@ -69,7 +69,7 @@ def test_16_an_offset_beyond_the_end_is_out_of_range_at_every_replica(
                 max_wait_ms=500, min_bytes=1, topics=[FetchTopic("t", partitions=place)]
             )
             with RawClient(broker.address) as client:
-                found = client.ask_again(ApiKey.FETCH, 12, ask, fetch_errors)
+                found = client.call_with_retries(ApiKey.FETCH, 12, ask, fetch_errors)
                 answer = found.responses[0].partitions[0]
                 assert answer.error_code == ErrorCode.OFFSET_OUT_OF_RANGE
         for name in ("a", "b", "c"):  # with lanes, each gets another leader
@@ -122,7 +122,7 @@ def test_deleted_records_do_not_reappear_under_another_leader(tmp_path: Path, mo
 
         begins: list[int] = []
 
-        def is_told() -> bool:
+        def has_watermarks() -> bool:
             try:
                 consumer.list_topics("t", 5)
                 begins[:] = consumer.get_watermark_offsets(TopicPartition("t", 0), timeout=3)[:1]
@@ -131,7 +131,7 @@ def test_deleted_records_do_not_reappear_under_another_leader(tmp_path: Path, mo
             return True
 
         with closing(consumer):
-            until(is_told, "nobody says where it begins")
+            until(has_watermarks, "nobody says where it begins")
         assert begins == [60]
         found = read_all(cluster.bootstrap, "t", 40, **{"auto.offset.reset": "earliest"})
         assert sorted(found) == list(range(60, 100))
@@ -277,7 +277,7 @@ def test_elections_are_held_on_request(tmp_path: Path) -> None:
         time.sleep(1)
         assert leader_of(cluster) in (0, 1), "never by itself"
 
-        def is_given() -> bool:  # who is asked may learn a moment later that it is in sync
+        def is_elected() -> bool:  # who is asked may learn a moment later that it is in sync
             asked = admin.elect_leaders(ElectionType.PREFERRED, [place])
             error = asked.result(SECONDS_MAX)[place]
             assert error is None or error.code() in (
@@ -287,7 +287,7 @@ def test_elections_are_held_on_request(tmp_path: Path) -> None:
             ), error
             return leader_of(cluster) == 2
 
-        until(is_given, "it is not given back")
+        until(is_elected, "it is not given back")
         again = admin.elect_leaders(ElectionType.PREFERRED, [place]).result(SECONDS_MAX)[place]
         assert again is not None
         assert again.code() == KafkaError.ELECTION_NOT_NEEDED

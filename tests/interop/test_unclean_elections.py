@@ -33,13 +33,13 @@ def status(cluster: ClusterProcess, *options: str) -> str:
     return done.stdout
 
 
-def told(cluster: ClusterProcess) -> list[dict[str, Any]]:
+def partition_statuses(cluster: ClusterProcess) -> list[dict[str, Any]]:
     """What every broker that answers says of the partition."""
     brokers = json.loads(status(cluster, "--json"))["brokers"]
     return [one for broker in brokers for one in broker["partitions"]]
 
 
-def ruined(cluster: ClusterProcess, folder: Path, **config: str) -> dict[int, bytes]:
+def lose_whole_isr(cluster: ClusterProcess, folder: Path, **config: str) -> dict[int, bytes]:
     """Broker 2 lacks the second half; 0 has lost its disk, and 1 does not come back."""
     make(cluster.bootstrap, NewTopic("t", 1, replica_assignment=[[0, 1, 2]], config=config))
     until(lambda: in_sync(cluster.bootstrap, "t") == [0, 1, 2], "it did not begin")
@@ -47,7 +47,7 @@ def ruined(cluster: ClusterProcess, folder: Path, **config: str) -> dict[int, by
     every.send(20)
     every.flush()
     until(  # The reported range starts at the winner's high watermark.
-        lambda: [one["high_watermark"] for one in told(cluster)] == [20] * 3,
+        lambda: [one["high_watermark"] for one in partition_statuses(cluster)] == [20] * 3,
         "a follower has not received the high watermark",
     )
     cluster.brokers[2].stop()
@@ -61,7 +61,7 @@ def ruined(cluster: ClusterProcess, folder: Path, **config: str) -> dict[int, by
     for index in (2, 0):
         cluster.restart(index)
     until(
-        lambda: sorted(one["is_blank"] for one in told(cluster)) == [False, True],
+        lambda: sorted(one["is_blank"] for one in partition_statuses(cluster)) == [False, True],
         "who has lost its disk does not know",
     )
     return every.at
@@ -73,18 +73,20 @@ def test_an_operator_can_elect_a_leader_from_the_remaining_replicas(
     tmp_path: Path, mode: Mode
 ) -> None:
     with ClusterProcess.start(tmp_path, mode=mode, session_ms=2_000) as cluster:
-        acked = ruined(cluster, tmp_path)
+        acked = lose_whole_isr(cluster, tmp_path)
         admin = AdminClient({"bootstrap.servers": cluster.bootstrap, **QUIET})
         until(
-            lambda: {one["original"] for one in told(cluster)} == {None},
+            lambda: {one["original"] for one in partition_statuses(cluster)} == {None},
             "a dead broker stays original, or another is elected by itself",
         )
         assert admin.elect_leaders(ElectionType.UNCLEAN, [PLACE]).result(SECONDS_MAX)[PLACE] is None
         until(  # others learn it a moment later
-            lambda: all(one["original"] is not None and one["lost"] for one in told(cluster)),
+            lambda: all(
+                one["original"] is not None and one["lost"] for one in partition_statuses(cluster)
+            ),
             "nobody was elected, or it is not told what is lost",
         )
-        for one in told(cluster):
+        for one in partition_statuses(cluster):
             assert one["original"] == 2, "who has most is elected, not who has lost its disk"
             assert [each["unclean"] for each in one["lost"]] == [True]
             assert one["lost"][0]["from"] == 20
@@ -111,8 +113,12 @@ def test_an_operator_can_elect_a_leader_from_the_remaining_replicas(
 
 def test_a_topic_setting_enables_unclean_elections(tmp_path: Path) -> None:
     with ClusterProcess.start(tmp_path, session_ms=2_000) as cluster:
-        ruined(cluster, tmp_path, **{"unclean.leader.election.enable": "true"})
-        until(lambda: {one["original"] for one in told(cluster)} == {2}, "nobody was elected", 60)
+        lose_whole_isr(cluster, tmp_path, **{"unclean.leader.election.enable": "true"})
+        until(
+            lambda: {one["original"] for one in partition_statuses(cluster)} == {2},
+            "nobody was elected",
+            60,
+        )
         more = Acked(cluster.bootstrap, "t")
         more.send(5)
         more.flush()

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
-from mutants.broken_twins import IgnoresEpsilon, PrintedLiteral, Twin
+from mutants.broken_twins import IgnoresEpsilon, Mutant, PrintedLiteral
 from protocol_harness.judging import broken
 
 from orderwire.kernel import Instant, ProcessId, Send, destinations
@@ -205,7 +205,7 @@ def test_the_receiver_records_the_delivered_message() -> None:
     sends = (send("m1", 0, 0, {1: 1, 2: 10}), send("m2", 2, 1, {2: 3}))
     schedule, replayed = run(*sends)
     assert broken(schedule, replayed) == {}
-    printed = Twin("printed", PrintedLiteral, "causal-order", {}).algorithm
+    printed = Mutant("printed", PrintedLiteral, "causal-order", {}).algorithm
     schedule, replayed = run(*sends, algorithm=printed)
     assert set(broken(schedule, replayed)) >= {"causal-order", "delta-causal-order"}
 
@@ -220,7 +220,7 @@ def test_equal_clock_readings_give_different_timestamps() -> None:
     )
     _, replayed = run(*sends)
     assert replayed.delivered[1] == [("m1", 8), ("m2", 12), ("m3", 12)]
-    printed = Twin("printed", PrintedLiteral, "causal-order", {}).algorithm
+    printed = Mutant("printed", PrintedLiteral, "causal-order", {}).algorithm
     schedule, replayed = run(*sends, algorithm=printed)
     assert "causal-order" in broken(schedule, replayed)
 
@@ -236,7 +236,7 @@ def test_senders_prune_with_epsilon_and_receivers_check_deadlines_without() -> N
     schedule, replayed = run(*sends, **how)  # type: ignore[arg-type]
     assert replayed.delivered[0] == [("m1", 29), ("m2", 29)]
     assert broken(schedule, replayed) == {}
-    twin = Twin("eps0", IgnoresEpsilon, "causal-order", {}).algorithm
+    twin = Mutant("eps0", IgnoresEpsilon, "causal-order", {}).algorithm
     schedule, replayed = run(*sends, algorithm=twin, **how)  # type: ignore[arg-type]
     assert "causal-order" in broken(schedule, replayed)
 

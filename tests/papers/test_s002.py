@@ -9,7 +9,15 @@ from collections.abc import Iterable
 from itertools import pairwise
 
 import pytest
-from protocol_harness.discovery_runs import MS, S, domain, drawn_delay, fixed_delay, sent, start_all
+from protocol_harness.discovery_runs import (
+    MS,
+    S,
+    domain,
+    fixed_delay,
+    random_delay,
+    sent,
+    start_all,
+)
 
 from orderwire.discovery.messages import Heartbeat, Join, JoinAck, Leave, MapRecord, Update
 from orderwire.discovery.ring import (
@@ -353,7 +361,7 @@ def test_the_published_protocol_is_correct_only_when_joins_do_not_overlap() -> N
 def test_discovery_is_complete_after_a_simultaneous_start(both_ways: int) -> None:
     """[S002:dec.1]"""
     world = domain(
-        id_space=64, delay=drawn_delay(both_ways, MS // 5, 2 * MS), both_ways_bytes_max=both_ways
+        id_space=64, delay=random_delay(both_ways, MS // 5, 2 * MS), both_ways_bytes_max=both_ways
     )
     start_all(world, 24)
     world.run(200 * MS)

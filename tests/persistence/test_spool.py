@@ -77,7 +77,7 @@ def broker(tmp_path_factory):
 
 
 @pytest.fixture
-def nowhere():
+def unused_address():
     return free_members("log")["log"]
 
 
@@ -136,9 +136,9 @@ async def upload(brokers, spool):
 
 @asynchronous
 async def test_the_next_process_continues_after_a_kill_and_a_torn_tail(
-    broker, nowhere, spool, name
+    broker, unused_address, spool, name
 ):
-    with child(nowhere, spool) as run:
+    with child(unused_address, spool) as run:
         run(f"a, b = writer('{name}/a'), writer('{name}/b')")
         run("for n in range(600): (a, b)[n % 3 > 0].write(b'%d' % n, key='k', headers={'h': 'v'})")
         run("ana.flush_spool()")
@@ -199,14 +199,14 @@ async def test_records_that_were_appended_but_not_acknowledged_are_not_repeated(
 
 @pytest.mark.extended
 @asynchronous
-async def test_an_outage_and_another_cluster_at_the_same_address(tmp_path, spool, nowhere):
+async def test_an_outage_and_another_cluster_at_the_same_address(tmp_path, spool, unused_address):
     def start(folder):
-        return BrokerProcess.start(tmp_path / folder, listen=nowhere, tied=True)
+        return BrokerProcess.start(tmp_path / folder, listen=unused_address, tied=True)
 
     async def readiness():
         return await asyncio.to_thread(get, ana.http, "readyz")
 
-    async with Participant("ana", brokers=nowhere, spool=spool, http="127.0.0.1:0") as ana:
+    async with Participant("ana", brokers=unused_address, spool=spool, http="127.0.0.1:0") as ana:
         writer = ana.writer(persistent("t"))
         with start("first") as first:
             writer.write(b"before")
@@ -230,16 +230,16 @@ async def test_an_outage_and_another_cluster_at_the_same_address(tmp_path, spool
         with start("first"):
             await until(lambda: not ana.spool.problems)
             await ana.flush(WAIT_S)
-            before, *rest = values(nowhere, "t")
+            before, *rest = values(unused_address, "t")
             assert (before, [*map(int, rest)]) == (b"before", [*range(160)])
             await until(lambda: sum(each.stat().st_size for each in spool.iterdir()) < 1 << 20)
 
 
 @asynchronous
 async def test_a_spool_of_another_cluster_is_kept_until_the_user_decides(
-    broker, nowhere, spool, name
+    broker, unused_address, spool, name
 ):
-    async with Participant("ana", brokers=nowhere, spool=spool) as ana:
+    async with Participant("ana", brokers=unused_address, spool=spool) as ana:
         ana.writer(persistent(name)).write_many(numbers(3))
     (spool / "cluster").write_text("elsewhere\n")
     async with Participant("ben", brokers=broker.address, spool=spool) as ben:
@@ -252,10 +252,12 @@ async def test_a_spool_of_another_cluster_is_kept_until_the_user_decides(
 
 @asynchronous
 async def test_a_camera_leaves_space_and_bandwidth_for_a_small_topic(
-    broker, nowhere, spool, name, monkeypatch, caplog
+    broker, unused_address, spool, name, monkeypatch, caplog
 ):
     limit, frames = 4 << 20, 0
-    async with Participant("ana", brokers=nowhere, spool=spool, spool_bytes_max=limit) as ana:
+    async with Participant(
+        "ana", brokers=unused_address, spool=spool, spool_bytes_max=limit
+    ) as ana:
         camera, small = (ana.writer(persistent(each, kafka_topic=name)) for each in "ab")
         while not ana.spool.problems or "is full" not in ana.spool.problems[-1]:
             camera.write(bytes(30_000))
@@ -290,12 +292,12 @@ async def test_a_new_topics_burst_leaves_space_before_an_outage_is_noticed(broke
 
 @asynchronous
 async def test_a_full_disk_refuses_writes_and_counts_what_closing_loses(
-    broker, nowhere, spool, name, monkeypatch
+    broker, unused_address, spool, name, monkeypatch
 ):
     def refuse(*_):
         raise OSError(errno.ENOSPC, "the disk is full")
 
-    async with Participant("ana", brokers=nowhere, spool=spool) as ana:
+    async with Participant("ana", brokers=unused_address, spool=spool) as ana:
         writer = ana.writer(persistent(name))
         writer.write(b"stored")
         await ana.flush_spool(WAIT_S)
@@ -318,11 +320,11 @@ async def test_a_full_disk_refuses_writes_and_counts_what_closing_loses(
 
 @asynchronous
 async def test_corrupt_and_oversized_samples_are_counted_and_spare_the_others(
-    broker, nowhere, spool, name
+    broker, unused_address, spool, name
 ):
     limited = NewTopic(name, 1, 1, config={"max.message.bytes": "50000"})
     administer(broker.address, "create_topics", limited)
-    async with Participant("ana", brokers=nowhere, spool=spool) as ana:
+    async with Participant("ana", brokers=unused_address, spool=spool) as ana:
         writer = ana.writer(persistent(name))
         for batch in [b"0", bytes(60_000), b"1"], [b"flipped", b"2"], [b"flipped"], [b"3"]:
             writer.write_many(batch)
@@ -340,8 +342,10 @@ async def test_corrupt_and_oversized_samples_are_counted_and_spare_the_others(
 @pytest.mark.extended
 @pytest.mark.parametrize("killed", [False, True])
 @asynchronous
-async def test_a_bad_block_is_counted_and_recording_continues(broker, nowhere, spool, name, killed):
-    with child(nowhere, spool, killed=killed) as run:
+async def test_a_bad_block_is_counted_and_recording_continues(
+    broker, unused_address, spool, name, killed
+):
+    with child(unused_address, spool, killed=killed) as run:
         run(f"w = writer('{name}')")
         run("for n in range(60): w.write(b'%500d.' % n); ana.flush_spool()")
     for file in spool.iterdir():
@@ -359,10 +363,12 @@ async def test_a_bad_block_is_counted_and_recording_continues(broker, nowhere, s
 
 
 @asynchronous
-async def test_an_unreadable_spool_is_reported_kept_and_replaced(broker, nowhere, spool, name):
+async def test_an_unreadable_spool_is_reported_kept_and_replaced(
+    broker, unused_address, spool, name
+):
     spool.mkdir()
     (spool / "spool.db").write_bytes(content := b"text" * 999)
-    async with Participant("ana", brokers=nowhere, spool=spool) as ana:
+    async with Participant("ana", brokers=unused_address, spool=spool) as ana:
         ana.writer(persistent(name)).write(b"0")
         with pytest.raises(PersistenceError, match="an unknown number of samples"):
             await ana.close()
@@ -372,8 +378,10 @@ async def test_an_unreadable_spool_is_reported_kept_and_replaced(broker, nowhere
 
 
 @asynchronous
-async def test_a_deleted_spool_is_reported_counted_and_replaced(broker, nowhere, spool, name):
-    async with Participant("ana", brokers=nowhere, spool=spool, http="127.0.0.1:0") as ana:
+async def test_a_deleted_spool_is_reported_counted_and_replaced(
+    broker, unused_address, spool, name
+):
+    async with Participant("ana", brokers=unused_address, spool=spool, http="127.0.0.1:0") as ana:
         writer = ana.writer(persistent(name))
         writer.write_many(numbers(3))
         await ana.flush_spool(WAIT_S)
@@ -388,8 +396,8 @@ async def test_a_deleted_spool_is_reported_counted_and_replaced(broker, nowhere,
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's I/O counters")
 @asynchronous
-async def test_small_topics_write_at_most_ten_times_their_payload(nowhere, spool):
-    async with Participant("ana", brokers=nowhere, spool=spool) as ana:
+async def test_small_topics_write_at_most_ten_times_their_payload(unused_address, spool):
+    async with Participant("ana", brokers=unused_address, spool=spool) as ana:
         writers = [ana.writer(persistent(f"robot/sensor{n}/value")) for n in range(20)]
         before = psutil.Process().io_counters().write_bytes
         for _ in range(200):  # each is one interval at 10 Hz
@@ -400,11 +408,11 @@ async def test_small_topics_write_at_most_ten_times_their_payload(nowhere, spool
 
 
 @asynchronous
-async def test_samples_wait_for_the_sync_interval(nowhere, spool):
+async def test_samples_wait_for_the_sync_interval(unused_address, spool):
     def is_stored(payload):
         return any(payload in each.read_bytes() for each in spool.glob("*.db"))
 
-    async with Participant("ana", brokers=nowhere, spool=spool, spool_sync_ms=700) as ana:
+    async with Participant("ana", brokers=unused_address, spool=spool, spool_sync_ms=700) as ana:
         writer, began = ana.writer(persistent("t")), time.monotonic()
         for payload in b"first", b"second":
             writer.write(payload)
@@ -434,29 +442,29 @@ async def test_refused_samples_stay_until_the_topic_accepts_them(broker, spool, 
 @pytest.mark.extended
 @asynchronous
 async def test_a_participant_starts_before_its_deployment_and_joins_later(
-    tmp_path, spool, nowhere, monkeypatch
+    tmp_path, spool, unused_address, monkeypatch
 ):
     monkeypatch.setenv("PATH", "")  # without Java, which would start ZooKeeper
     monkeypatch.delenv("JAVA_HOME", raising=False)
     async with (
-        Participant("ana", address=nowhere, spool=spool, wish=7) as ana,
-        Participant("twin", address=nowhere, spool=tmp_path / "twin", wish=7) as twin,
+        Participant("ana", address=unused_address, spool=spool, wish=7) as ana,
+        Participant("twin", address=unused_address, spool=tmp_path / "twin", wish=7) as twin,
     ):
         assert (ana.members, ana.peers(), ana.discovery_counters.sent) == (("ana",), [], 0)
         writers = {each: each.writer(persistent(each.name)) for each in (ana, twin)}
         for each, writer in writers.items():
             writer.write(b"alone")
             await each.flush_spool(WAIT_S)
-        with serving("up", f"--listen={nowhere}", f"--data={tmp_path / 'up'}", "--no-web"):
+        with serving("up", f"--listen={unused_address}", f"--data={tmp_path / 'up'}", "--no-web"):
             await until(lambda: not ana.unready() and not twin.unready())
             assert ana.id != twin.id
-            async with Participant("ben", address=nowhere) as ben:
+            async with Participant("ben", address=unused_address) as ben:
                 for each, writer in writers.items():
                     live = ben.reader(Topic(each.name, Fifo()))
                     await writer.wait_matched(1, WAIT_S)
                     writer.write(b"later")
                     await each.flush(WAIT_S)
-                    assert values(nowhere, each.name) == [b"alone", b"later"]
+                    assert values(unused_address, each.name) == [b"alone", b"later"]
                     assert await data(live, 1) == [b"later"]
             for each in writers:
                 await each.close()
@@ -465,16 +473,16 @@ async def test_a_participant_starts_before_its_deployment_and_joins_later(
 @pytest.mark.extended
 @asynchronous
 async def test_pub_and_an_unclosed_participant_leave_samples_for_the_next_run(
-    broker, nowhere, spool, name
+    broker, unused_address, spool, name
 ):
     def pub(brokers, *messages):
         options = "--durability=persistent", f"--brokers={brokers}", f"--spool={spool}"
         command = [sys.executable, "-m", "orderwire", "pub", name, *messages, *options]
         return subprocess.run(command, input="", capture_output=True, text=True, check=True).stderr
 
-    with child(nowhere, spool, killed=False) as run:
+    with child(unused_address, spool, killed=False) as run:
         run(f"writer('{name}').write(b'0')")
-    assert f"3 samples remain in the spool {spool}" in pub(nowhere, "1", "2")
+    assert f"3 samples remain in the spool {spool}" in pub(unused_address, "1", "2")
     assert "remain" not in pub(broker.address)
     assert values(broker.address, name) == numbers(3)
 
@@ -510,7 +518,7 @@ async def test_a_spool_of_version_2_is_uploaded(broker, spool):
 
 
 @asynchronous
-async def test_unusable_spools_are_refused_and_left_unchanged(nowhere, spool):
+async def test_unusable_spools_are_refused_and_left_unchanged(unused_address, spool):
     for options in (
         {"spool": ""},
         {"spool_bytes_max": 1 << 20},
@@ -527,10 +535,10 @@ async def test_unusable_spools_are_refused_and_left_unchanged(nowhere, spool):
         newer.execute("PRAGMA user_version = 2")
     content = database.read_bytes()
     with pytest.raises(OSError, match="has format 2"):
-        await upload(nowhere, spool)
+        await upload(unused_address, spool)
     assert database.read_bytes() == content
     with pytest.raises(OSError, match="cannot use the spool"):
-        await upload(nowhere, database)
+        await upload(unused_address, database)
 
 
 @pytest.mark.extended

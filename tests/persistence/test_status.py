@@ -70,7 +70,7 @@ def robot(name):
 
 
 @pytest.fixture
-def nowhere():
+def unused_address():
     return free_members("log")["log"]
 
 
@@ -137,17 +137,17 @@ def test_a_program_that_ends_without_closing_has_stopped(orderwire_broker, name)
 
 @asynchronous
 async def test_the_runs_of_an_outage_reach_the_log_in_order(
-    orderwire_broker, nowhere, name, robot, tmp_path
+    orderwire_broker, unused_address, name, robot, tmp_path
 ):
     spool, image = tmp_path / "spool", tmp_path / "image"
-    async with Participant(robot, brokers=nowhere, spool=spool) as ana:
+    async with Participant(robot, brokers=unused_address, spool=spool) as ana:
         ana.writer(persistent(name)).write_many(numbers(5))
         await ana.flush_spool()
         await until(lambda: any(spool.glob("*.status")))
         await ana._persistent.spool.disk.call(shutil.copytree, spool, image)  # as a kill leaves it
     shutil.rmtree(spool)
     image.rename(spool)
-    await record(robot, nowhere, spool, name, numbers(3))
+    await record(robot, unused_address, spool, name, numbers(3))
     (spool / "0000000007.status").write_bytes(b"corrupt")
     await record(robot, orderwire_broker, spool, name, numbers(1))
     source = source_when(orderwire_broker, robot)
@@ -177,11 +177,13 @@ async def test_a_blocked_backlog_is_pending_until_its_spool_is_deleted(
 
 @asynchronous
 async def test_holes_have_their_numbers_and_reasons(
-    orderwire_broker, nowhere, name, robot, tmp_path
+    orderwire_broker, unused_address, name, robot, tmp_path
 ):
     small = NewTopic(name, 1, config={"max.message.bytes": "5000"})
     administer(orderwire_broker, "create_topics", small)
-    await record(robot, nowhere, tmp_path, name, [b"1", b"to be flipped", b"3", bytes(9_000), b"5"])
+    await record(
+        robot, unused_address, tmp_path, name, [b"1", b"to be flipped", b"3", bytes(9_000), b"5"]
+    )
     segment = tmp_path / "spool.db"
     segment.write_bytes(segment.read_bytes().replace(b"to be flipped", b"TO BE FLIPPED"))
     with pytest.raises(PersistenceError, match="2 spooled samples were dropped"):

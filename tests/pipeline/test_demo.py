@@ -15,7 +15,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from web_harness.report_tables import assert_replicas_as_told, tables_of
+from web_harness.report_tables import assert_replicas_match_json, tables_of
 
 from orderwire.demo.script import default_text
 
@@ -154,7 +154,7 @@ def test_demo_keeps_every_guarantee_and_leaves_nothing_running(tmp_path: Path, c
     assert all(each["longest_pause_ms"] > 0 for each in book["traders"])
     assert 0 < found["control_bytes"]["ours"] < found["control_bytes"]["rst_matrix"]
     page = Path(found["report"]).read_text()
-    assert_replicas_as_told(page, kept)
+    assert_replicas_match_json(page, kept)
     assert page.count("<svg") == (10 if content == "plant" else 9)
     violation = re.search(r"(\w+) read (\w+)'s answer \S+ before (\w+)'s question", page)
     assert violation is not None

@@ -8,7 +8,7 @@ import msgspec
 import pyarrow as pa
 import pytest
 from click.testing import CliRunner
-from protocol_harness.random_domains import nonsense
+from protocol_harness.random_domains import arbitrary_trace
 from pyspark.sql import SparkSession
 
 from orderwire.cli.audit import command
@@ -58,7 +58,7 @@ def pairs_here(table: pa.Table) -> list[dict[str, object]]:
 
 def mixed_run(seed: int) -> list[Event]:
     """Nonsense whose settings name an order, so that its trace is judged as one of order too."""
-    events, run = nonsense(Random(seed), f"mixed-{seed}")
+    events, run = arbitrary_trace(Random(seed), f"mixed-{seed}")
     ordered = msgspec.json.encode(msgspec.structs.replace(run, algorithm="fifo")).decode()
     return [
         msgspec.structs.replace(event, detail=ordered) if event.detail else event
@@ -80,7 +80,7 @@ def runs() -> pa.Table:
         ),
     ]
     for seed in range(12):
-        tables.append(table_from_events(nonsense(Random(seed), f"nonsense-{seed:02}")[0]))
+        tables.append(table_from_events(arbitrary_trace(Random(seed), f"nonsense-{seed:02}")[0]))
         tables.append(table_from_events(mixed_run(seed)))
     return pa.concat_tables(tables)
 

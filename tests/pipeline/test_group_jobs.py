@@ -5,7 +5,7 @@ from random import Random
 
 import pyarrow as pa
 import pytest
-from protocol_harness.drawn_groups import FAULTS, DrawnGroup, broken
+from protocol_harness.drawn_groups import FAULTS, RandomGroup, broken
 from pyspark.sql import SparkSession
 
 from orderwire.pipeline.audit import jobs as audit_jobs
@@ -40,7 +40,7 @@ def runs() -> pa.Table:
     tables = [sink.table()]
     for seed in range(16):
         chance = Random(seed)
-        events = DrawnGroup(chance, f"group-{seed:02}").run(30)
+        events = RandomGroup(chance, f"group-{seed:02}").run(30)
         for fault in chance.sample(FAULTS, seed % 4):
             events = broken(events, fault, chance)
         tables.append(table_from_events(events))

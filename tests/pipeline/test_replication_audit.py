@@ -11,7 +11,7 @@ import pytest
 from broker_harness import visibility_histories
 from broker_harness.replication_crude import CrudeReplica
 from broker_harness.replication_histories import broken, history
-from broker_harness.replication_shapes import drawn_run
+from broker_harness.replication_shapes import random_run
 from click.testing import CliRunner
 from confluent_kafka import Producer
 from pyspark.sql import SparkSession
@@ -37,11 +37,11 @@ from orderwire.verify.verdict import Verdict
 pytestmark = [pytest.mark.spark, pytest.mark.timeout(180), pytest.mark.extended]
 
 
-def drawn(count: int) -> dict[Key, list[Event]]:
+def random_histories(count: int) -> dict[Key, list[Event]]:
     """Histories of a simulated partition, whole ones and their broken twins."""
     found: dict[Key, list[Event]] = {}
     for seed in range(count):
-        outcome = run_replication(CrudeReplica, drawn_run(seed, Mode.ACTIVE_STANDBY), seed)
+        outcome = run_replication(CrudeReplica, random_run(seed, Mode.ACTIVE_STANDBY), seed)
         found["simulated", "t", seed] = list(outcome.history)
         whole = history(Random(seed))
         found["whole", "t", seed] = whole
@@ -52,7 +52,7 @@ def drawn(count: int) -> dict[Key, list[Event]]:
 
 @pytest.mark.parametrize("suffix", [".parquet", ".arrow"])
 def test_spark_agrees_with_the_checker(spark: SparkSession, tmp_path: Path, suffix: str) -> None:
-    told = drawn(3)
+    told = random_histories(3)
     write_history(tmp_path / f"h{suffix}", told)
     expected = {
         key: [(breach.invariant, breach.sentence) for breach in judge(events)]
@@ -92,7 +92,7 @@ def test_both_engines_agree_on_transactions_and_compaction(
 def test_a_topic_holds_histories(
     spark: SparkSession, servers: str, new_topic: Callable[..., str]
 ) -> None:
-    told = drawn(1)
+    told = random_histories(1)
     topic = new_topic("history")
     producer = Producer({"bootstrap.servers": servers, "enable.idempotence": True})
     for key, events in told.items():
@@ -141,7 +141,7 @@ def test_brokers_in_a_topic_join_their_clients_files(
 
 def test_the_command_distinguishes_histories_from_traces(tmp_path: Path) -> None:
     path = tmp_path / f"{uuid.uuid4().hex}.parquet"
-    write_history(path, drawn(2))
+    write_history(path, random_histories(2))
     found = tmp_path / "violations.parquet"
     done = CliRunner().invoke(main, ["audit", str(path), "--json", "--violations", str(found)])
     assert done.exit_code == 1, done.output

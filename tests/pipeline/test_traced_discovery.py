@@ -69,7 +69,7 @@ class Child:
         await self.process.communicate(b"")
 
 
-async def talk(writer: Writer, child: Child) -> None:
+async def write_until_received(writer: Writer, child: Child) -> None:
     """Write until the child has heard some of it, and a little on."""
     hearing = asyncio.create_task(child.read("heard"))
     line = 0
@@ -97,7 +97,7 @@ async def _hold(folder: Path, *, same_id: bool) -> None:
             children.push_async_callback(first.kill)
             there = await first.read("listens")
             await writer.wait_matched(1, timeout_s=60)
-            await talk(writer, first)
+            await write_until_received(writer, first)
             await first.kill()
             ana.trace_gone(there["id"])
             again_at = "127.0.0.1:0", None
@@ -110,7 +110,7 @@ async def _hold(folder: Path, *, same_id: bool) -> None:
             while not any(peer.id == again["id"] for peer in ana.peers()):
                 await asyncio.sleep(0.01)
             await writer.wait_matched(1, timeout_s=60)
-            await talk(writer, second)
+            await write_until_received(writer, second)
             await asyncio.sleep(QUIET_S)
             await second.leave()
 

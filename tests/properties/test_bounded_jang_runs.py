@@ -73,7 +73,7 @@ NIGHTLY_RUNS = 1_700
 """Times the modes: 10,000 runs of each bound."""
 
 
-def judged(schedule: Schedule, replayed: Replayed) -> dict[str, str]:
+def failed_checks(schedule: Schedule, replayed: Replayed) -> dict[str, str]:
     """Every check but the one that a bound gives up."""
     return {check: why for check, why in broken(schedule, replayed).items() if check != NEEDLESS}
 
@@ -102,7 +102,7 @@ def run_bounded(seed: int, mode: str, bound: str) -> None:
     overtaken = probes.hits[OVERTAKEN]
     replayed = replay(schedule, BOUNDED, **BOUNDS[bound])
     where = f"mode {mode!r}, bound {bound!r}, seed {seed}: {schedule}"
-    assert judged(schedule, replayed) == {}, where
+    assert failed_checks(schedule, replayed) == {}, where
     assert longest_tag(replayed) <= BOUNDS[bound].get("tag_bytes_max", 1 << 20), where
     assert probes.hits[OVERTAKEN] == overtaken, where
 
@@ -185,7 +185,7 @@ def test_the_bound_holds_for_generated_schedules(
         floor_held_target_permille=target,
     )
     assert longest_tag(replayed) <= tag_bytes_max
-    assert judged(schedule, replayed) == {}
+    assert failed_checks(schedule, replayed) == {}
 
 
 @pytest.mark.parametrize("tag_bytes_max", [8, 24, 100, 200])
@@ -257,7 +257,7 @@ def test_it_waits_no_longer_than_its_literal_form(cap: int) -> None:
     for seed in range(60):
         schedule = draw_schedule(Random(f"{seed}/literal"), skew_max=(0, 5)[seed & 1])
         replayed = replay(schedule, LITERAL_BOUNDED, floor_cap=cap)
-        assert judged(schedule, replayed) == {}, (seed, cap)
+        assert failed_checks(schedule, replayed) == {}, (seed, cap)
         literal += total_wait(replayed)
         ours += total_wait(replay(schedule, BOUNDED, floor_cap=cap))
     assert 0.97 * literal < ours <= literal
@@ -271,7 +271,7 @@ def check_scope(scope: str, bound: str, step: int) -> int:
     count = 0
     for schedule in islice(SCOPES[scope](), 0, None, step):
         replayed = replay(schedule, BOUNDED, **SCOPE_BOUNDS[bound])
-        found = judged(schedule, replayed) if bound != "none" else broken(schedule, replayed)
+        found = failed_checks(schedule, replayed) if bound != "none" else broken(schedule, replayed)
         assert found == {}, (scope, bound, schedule)
         count += 1
     return count
@@ -346,13 +346,13 @@ class _NeverResetsFloors(BoundedUndelivered):
         return own
 
 
-def twin_of(known: Callable[..., BoundedUndelivered]) -> Algorithm:
-    class Twin(BoundedJang):
+def mutant_of(known: Callable[..., BoundedUndelivered]) -> Algorithm:
+    class Mutant(BoundedJang):
         def __init__(self, me: ProcessId, settings: OrderingSettings) -> None:
             super().__init__(me, settings)
             self._known = known(me, cap=settings.floor_cap)
 
-    return Algorithm(name="twin", summary="", create=Twin, codec=BoundedJangCodec)
+    return Algorithm(name="twin", summary="", create=Mutant, codec=BoundedJangCodec)
 
 
 @pytest.mark.parametrize(
@@ -372,7 +372,7 @@ def test_every_mutant_gets_its_verdict(
     for seed in range(400 if breaks else 60):
         schedule = draw_schedule(Random(seed))
         for cap in (0, 1):
-            found |= set(judged(schedule, replay(schedule, twin_of(known), floor_cap=cap)))
+            found |= set(failed_checks(schedule, replay(schedule, mutant_of(known), floor_cap=cap)))
         if "causal-order" in found:
             break
     assert ("causal-order" in found) == breaks, found
@@ -447,7 +447,7 @@ def test_loss_notices_shorten_the_wait_and_break_nothing(bounds: dict[str, Any])
     for seed in range(60):
         schedule = draw_schedule(Random(f"notice/{seed}"), skew_max=5)
         replayed, count = with_notices(schedule, Random(seed), **bounds)
-        found = judged(schedule, replayed)
+        found = failed_checks(schedule, replayed)
         assert found == {}, (seed, found)
         came += count
         noticed += total_wait(replayed)
@@ -461,7 +461,9 @@ def test_nightly_loss_notices() -> None:
     for seed in range(60, 4_000):
         schedule = draw_schedule(Random(f"notice/{seed}"), skew_max=5)
         bounds = ({}, {"floor_cap": 1}, {"tag_bytes_max": 16})[seed % 3]
-        assert judged(schedule, with_notices(schedule, Random(seed), **bounds)[0]) == {}, seed
+        assert failed_checks(schedule, with_notices(schedule, Random(seed), **bounds)[0]) == {}, (
+            seed
+        )
 
 
 class _BelievesAtOnce(BoundedJang):

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 from hypothesis import given, note, settings
 from hypothesis import strategies as st
-from mutants.broken_bounded_twins import BOUNDED_TWINS, TwoHopsHoldTooShort
-from mutants.broken_twins import LET_THROUGH_BY_STAMP, Twin
+from mutants.broken_bounded_twins import BOUNDED_MUTANTS, TwoHopsHoldTooShort
+from mutants.broken_twins import LET_THROUGH_BY_STAMP, Mutant
 from protocol_harness.judging import broken
 from protocol_harness.small_scope import small_scope
 
@@ -291,14 +291,14 @@ def test_a_third_of_the_lifetime_is_the_shortest_hold() -> None:
     schedule = chain(delta // HOPS)
     found = broken(schedule, replay(schedule, ALGORITHMS["adelstein-singhal"]))
     assert not {"causal-order", "liveness"} & set(found)
-    twin = Twin("short", TwoHopsHoldTooShort, "causal-order", {}).algorithm
+    twin = Mutant("short", TwoHopsHoldTooShort, "causal-order", {}).algorithm
     schedule = chain(delta // HOPS - 1)
     assert "causal-order" in broken(schedule, replay(schedule, twin))
 
 
 def test_rounding_up_is_only_slow() -> None:
     """A coarser, newer stamp is waited for in vain, but never past the own deadline."""
-    twin = next(twin for twin in BOUNDED_TWINS if twin.name == "full-rounds-up").algorithm
+    twin = next(twin for twin in BOUNDED_MUTANTS if twin.name == "full-rounds-up").algorithm
     for seed in range(40):
         schedule = draw_schedule(Random(seed))
         assert set(broken(schedule, replay(schedule, twin))) <= {NO_NEEDLESS_WAITING}, seed
@@ -307,7 +307,7 @@ def test_rounding_up_is_only_slow() -> None:
 def test_dropping_by_timestamp_violates_even_s001s_definition() -> None:
     """[S001:def.2] m3 does not name m1, comes early, and then stands for it in the watermark."""
     schedule = LET_THROUGH_BY_STAMP
-    twin = next(twin for twin in BOUNDED_TWINS if twin.name == "maxcb-drop-by-stamp").algorithm
+    twin = next(twin for twin in BOUNDED_MUTANTS if twin.name == "maxcb-drop-by-stamp").algorithm
     assert "delta-causal-order" in broken(schedule, replay(schedule, twin, max_cb=3))
     ours = replay(schedule, ALGORITHMS["yoshimoto-maxcb-oldest"], max_cb=3)
     assert set(broken(schedule, ours)) <= {NO_NEEDLESS_WAITING}
@@ -342,10 +342,10 @@ VECTOR_ONLY = {"maxcb-cover-nofloor"}
 
 @pytest.mark.parametrize(
     "twin",
-    [twin for twin in BOUNDED_TWINS if twin.breaks and twin.name not in VECTOR_ONLY],
+    [twin for twin in BOUNDED_MUTANTS if twin.breaks and twin.name not in VECTOR_ONLY],
     ids=lambda twin: twin.name,
 )
-def test_every_mutant_is_rejected(twin: Twin) -> None:
+def test_every_mutant_is_rejected(twin: Mutant) -> None:
     first = FIRST_SEED.get(twin.name, 0)
     for seed in range(first, first + 40):
         schedule = draw_schedule(Random(seed), **twin.drawn)

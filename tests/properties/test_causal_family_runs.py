@@ -78,7 +78,9 @@ def without_sizes(replayed: Replayed) -> list[Any]:
 
 
 @cache
-def drawn(seed: int, mode: str, traffics: tuple[str, ...]) -> tuple[Schedule, list[Any]]:
+def schedule_and_reference(
+    seed: int, mode: str, traffics: tuple[str, ...]
+) -> tuple[Schedule, list[Any]]:
     """A schedule, and what Jang's algorithm makes of it."""
     schedule = draw_schedule(Random(f"{seed}/{mode}"), traffics=traffics, **MODES[mode])
     return schedule, without_sizes(replay(schedule, JANG))
@@ -102,7 +104,7 @@ def run(name: str, seed: int, mode: str) -> None:
         allowed = promise.plain if is_plain else TRAFFICS
         traffics = tuple(traffic for traffic in traffics if traffic in allowed)
         if traffics:
-            schedule, reference = drawn(seed, mode, traffics)
+            schedule, reference = schedule_and_reference(seed, mode, traffics)
             where = f"{name}, mode {mode!r}, seed {seed}, {traffics}: {schedule}"
             exact = set(traffics) <= set(promise.exact)
             check(name, schedule, reference, exact=exact, where=where)
@@ -123,7 +125,7 @@ def test_every_guarantee_holds(name: str, mode: str) -> None:
 def test_every_guarantee_holds_nightly(name: str, mode: str) -> None:
     for seed in range(CI_RUNS, NIGHTLY_RUNS):
         run(name, seed, mode)
-        drawn.cache_clear()
+        schedule_and_reference.cache_clear()
 
 
 @pytest.mark.parametrize("name", FAMILY)
@@ -143,7 +145,7 @@ def test_guarantees_hold_for_generated_schedules(name: str, chance: Random) -> N
 @pytest.mark.parametrize("mode", MODES)
 def test_the_published_log_and_the_one_by_sender_send_the_same(mode: str) -> None:
     for seed in range(CI_RUNS):
-        schedule, _ = drawn(seed, mode, TRAFFICS)
+        schedule, _ = schedule_and_reference(seed, mode, TRAFFICS)
         by_sender, flat = (
             {
                 (message, process): dict(pdu.entries)
@@ -162,7 +164,7 @@ def test_without_known_deliveries_prakash_is_still_correct_but_larger() -> None:
     twin = changed(ours, create=KnowsNoDeliveries)
     for mode in MODES:
         for seed in range(CI_RUNS):
-            schedule, reference = drawn(seed, mode, TRAFFICS)
+            schedule, reference = schedule_and_reference(seed, mode, TRAFFICS)
             assert without_sizes(replay(schedule, twin)) == reference, (mode, seed)
     for lifetime_ns in (ms(250), None):
         plan = Plan(
@@ -179,7 +181,7 @@ def test_a_barrier_for_all_waits_needlessly_when_not_everything_is_for_all() -> 
     """Safe under multicast, but it waits for messages addressed to others."""
     waits = 0
     for seed in range(CI_RUNS):
-        schedule, _ = drawn(seed, "exact clocks", TRAFFICS)
+        schedule, _ = schedule_and_reference(seed, "exact clocks", TRAFFICS)
         waits += NEEDLESS in broken(schedule, replay(schedule, ALGORITHMS["baldoni-broadcast"]))
     assert waits > CI_RUNS // 3
 

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 from hypothesis import given, note, settings
 from hypothesis import strategies as st
-from protocol_harness.drawn_groups import FAULTS, RUN, DrawnGroup, broken
+from protocol_harness.drawn_groups import FAULTS, RUN, RandomGroup, broken
 
 from orderwire.trace.events import Event, EventKind
 from orderwire.trace.schema import table_from_events
@@ -94,7 +94,7 @@ def _detail(row: dict[str, object]) -> dict[str, Any]:
 @given(chance=st.randoms(use_true_random=False), messages=st.integers(0, 30))
 @settings(max_examples=60)
 def test_a_group_that_keeps_its_guarantees_is_valid(chance: Random, messages: int) -> None:
-    events = DrawnGroup(chance).run(messages)
+    events = RandomGroup(chance).run(messages)
     assert assert_agreement(events) == []
     report, rows = audited(events)
     assert [row for row in rows if row["check"] in ("W1", "C1", "O2")] == []
@@ -112,7 +112,7 @@ def test_a_group_that_keeps_its_guarantees_is_valid(chance: Random, messages: in
 )
 @settings(max_examples=120)
 def test_kernels_equal_the_definitions(chance: Random, messages: int, faults: list[str]) -> None:
-    events = DrawnGroup(chance).run(messages)
+    events = RandomGroup(chance).run(messages)
     for fault in faults:
         events = broken(events, fault, chance)
     note("\n".join(map(str, events)))
@@ -136,14 +136,14 @@ def test_each_fault_is_caught_by_its_check(fault: str) -> None:
     seen: Counter[str] = Counter()
     for seed in range(12):
         chance = Random(seed)
-        events = broken(DrawnGroup(chance).run(30), fault, chance)
+        events = broken(RandomGroup(chance).run(30), fault, chance)
         seen.update({str(row["check"]) for row in assert_agreement(events)})
     assert CAUGHT[fault] <= set(seen), seen
 
 
 def test_rows_may_come_in_any_order_and_more_than_once() -> None:
     chance = Random(11)
-    events = DrawnGroup(chance).run(60)
+    events = RandomGroup(chance).run(60)
     for fault in ("swap", "drop", "mask", "misplace"):
         events = broken(events, fault, chance)
     table = table_from_events(events)
@@ -158,7 +158,7 @@ def test_rows_may_come_in_any_order_and_more_than_once() -> None:
 def cyclic() -> list[Event]:
     """a < b at 0, b < c at 1, c < a at 2: no two disagree, and they fit into no one order."""
     chance = Random(0)
-    group = DrawnGroup(chance)
+    group = RandomGroup(chance)
     group.founders, group.members = 3, 0b111
     for process in range(3):
         group.begin(process)

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 from broker_harness.replication_cores import CORES
-from broker_harness.replication_shapes import drawn_run
+from broker_harness.replication_shapes import random_run
 
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log import Appended, Refused
@@ -24,7 +24,7 @@ class Watched(ReplicationRun):
         world = self.world
         answered, carry_out = world.answered, world._do
 
-        def heard(token: int, who: int, connection: int, result: Appended | Refused) -> None:
+        def on_response(token: int, who: int, connection: int, result: Appended | Refused) -> None:
             if isinstance(result, Refused):
                 unknown = ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
                 self.unknown += result.error is unknown
@@ -34,7 +34,7 @@ class Watched(ReplicationRun):
             self.resigned += isinstance(effect, Resign)
             carry_out(broker, effect)  # type: ignore[arg-type]
 
-        world.answered = heard  # type: ignore[method-assign]
+        world.answered = on_response  # type: ignore[method-assign]
         world._do = do  # type: ignore[method-assign]
 
 
@@ -43,7 +43,7 @@ class Watched(ReplicationRun):
 def test_without_faults_a_leader_answers_every_request_before_it_resigns(mode: Mode) -> None:
     resigned = 0
     for seed in range(12):
-        drawn = drawn_run(seed, mode, replicas=(2, 3))
+        drawn = random_run(seed, mode, replicas=(2, 3))
         run = Watched(
             CORES[mode], msgspec.structs.replace(drawn, faults=Faults(hand_overs=8)), seed
         )

@@ -28,7 +28,7 @@ MEMBERS = 5
 WAITING_MAX = 20
 
 
-def drawn_pdu(chance: Random, layout: Layout, now: int) -> bytes:
+def random_pdu(chance: Random, layout: Layout, now: int) -> bytes:
     """A datagram that parses, but follows no protocol."""
     stamp = max(40, now + chance.randint(-60, 40))
     mask = Destinations(chance.randrange(1, 1 << MEMBERS))
@@ -80,7 +80,7 @@ def test_any_peer_is_survived(seed: int, lifetime: int | None) -> None:
         elif action < 0.3:
             effects = core.wake(Instant(now))
         else:
-            pdu = codec.decode(drawn_pdu(chance, layout, now))
+            pdu = codec.decode(random_pdu(chance, layout, now))
             source = ProcessId(chance.randrange(MEMBERS))
             try:
                 effects = core.receive(source, pdu, Instant(now))

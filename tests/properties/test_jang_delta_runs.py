@@ -10,11 +10,11 @@ from hypothesis import given, note, settings
 from hypothesis import strategies as st
 from mutants.broken_twins import (
     LET_THROUGH_BY_STAMP,
+    MUTANTS,
     ORDER,
-    TWINS,
     DropsByStamp,
     DropsByStampExactly,
-    Twin,
+    Mutant,
 )
 from protocol_harness.judging import broken, history_of, tags, what_happened
 from protocol_harness.small_scope import (
@@ -111,8 +111,8 @@ FIRST_SEED = {
 """Where the search for a broken run starts, when it would be long."""
 
 
-@pytest.mark.parametrize("twin", TWINS, ids=lambda twin: twin.name)
-def test_every_mutant_gets_its_verdict(twin: Twin) -> None:
+@pytest.mark.parametrize("twin", MUTANTS, ids=lambda twin: twin.name)
+def test_every_mutant_gets_its_verdict(twin: Mutant) -> None:
     """A broken twin is rejected by the check it must break; a merely wasteful one by none."""
     first = FIRST_SEED.get(twin.name, 0)
     for seed in range(first, first + 40):
@@ -132,8 +132,8 @@ def written_bytes(twin: Algorithm, drawn: dict[str, Any]) -> int:
     return sum(event.control_bytes for event in sent)
 
 
-@pytest.mark.parametrize("twin", [t for t in TWINS if not t.breaks], ids=lambda twin: twin.name)
-def test_every_wasteful_mutant_is_found_by_its_size(twin: Twin) -> None:
+@pytest.mark.parametrize("twin", [t for t in MUTANTS if not t.breaks], ids=lambda twin: twin.name)
+def test_every_wasteful_mutant_is_found_by_its_size(twin: Mutant) -> None:
     """Nothing it does is late or out of order, only longer; or, without empties, shorter."""
     ours, its = written_bytes(LITERAL, twin.drawn), written_bytes(twin.algorithm, twin.drawn)
     if twin.name == "jang-covers-nothing":
@@ -160,17 +160,17 @@ def test_every_wasteful_mutant_is_found_by_its_size(twin: Twin) -> None:
 def test_dropping_by_timestamp_breaks_even_s001s_definition_with_a_watermark() -> None:
     """m3 comes early and stands for m1 in the watermark: m2 no longer waits for m1."""
     schedule = LET_THROUGH_BY_STAMP
-    watermark = replay(schedule, Twin("watermark", DropsByStamp, ORDER, {}).algorithm)
+    watermark = replay(schedule, Mutant("watermark", DropsByStamp, ORDER, {}).algorithm)
     assert [name for name, _ in watermark.delivered[0]] == ["m3", "m2", "m1"]
     assert {"causal-order", "delta-causal-order"} <= set(broken(schedule, watermark))
-    exact = replay(schedule, Twin("exact", DropsByStampExactly, ORDER, {}).algorithm)
+    exact = replay(schedule, Mutant("exact", DropsByStampExactly, ORDER, {}).algorithm)
     assert [name for name, _ in exact.delivered[0]] == ["m3", "m1", "m2"]
     assert set(broken(schedule, exact)) == {"causal-order", "fifo-order"}
     assert broken(schedule, replay(schedule, FAST)) == {}
 
 
 def test_dropping_by_timestamp_keeps_s001s_definition_without_a_watermark() -> None:
-    twin = Twin("exact", DropsByStampExactly, ORDER, {}).algorithm
+    twin = Mutant("exact", DropsByStampExactly, ORDER, {}).algorithm
     for seed in range(4 * CI_RUNS):
         schedule = draw_schedule(Random(seed), processes_max=5, messages_max=16, skew_max=15)
         assert "delta-causal-order" not in broken(schedule, replay(schedule, twin)), seed
@@ -180,7 +180,7 @@ def histories() -> list[tuple[str, History]]:
     """Runs of the real algorithm, of every twin and of the control group."""
     skewed = {"skew_max": 10, "granularities": (1, 1, 3)}
     drawn = [(ALGORITHMS[name], skewed) for name in ("jang-delta", "unordered", "fifo")]
-    drawn += [(twin.algorithm, twin.drawn) for twin in TWINS if twin.breaks]
+    drawn += [(twin.algorithm, twin.drawn) for twin in MUTANTS if twin.breaks]
     return [
         (f"{entry.name} {seed}", history_of(draw_schedule(Random(seed), **how), entry))
         for entry, how in drawn

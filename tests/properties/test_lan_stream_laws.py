@@ -16,10 +16,10 @@ class Faulty:
     """Hosts that send each other numbers, crash and come back; then all is calm."""
 
     def __init__(self, model: Any, seed: int) -> None:
-        self.chance = stream(seed, "test/faults")
+        self.rng = stream(seed, "test/faults")
         self.world = World()
-        loss_ratio = self.chance.choice((0.0, 0.02)) if model == "segments" else 0.0
-        queue = self.chance.choice((None, 20_000)) if model == "segments" else None
+        loss_ratio = self.rng.choice((0.0, 0.02)) if model == "segments" else 0.0
+        queue = self.rng.choice((None, 20_000)) if model == "segments" else None
         self.lan = Lan(
             self.world,
             HOSTS,
@@ -34,47 +34,49 @@ class Faulty:
             self.broken,
             seed=seed,
         )
-        self.lives = [0] * HOSTS
+        self.incarnations = [0] * HOSTS
         self.next = 0
         self.sent: dict[tuple[int, int], list[int]] = {}
         """By lives' sender and receiver: numbers sent since the sender's last `broken`."""
         self.got: dict[tuple[int, int, int, int], list[int]] = {}
         """By receiver and its life, sender and its life."""
         self.owner: dict[int, tuple[int, int]] = {}
-        self.told: list[tuple[int, int]] = []
+        self.reported_breaks: list[tuple[int, int]] = []
 
     def send(self, source: int, to: int) -> None:
         if self.lan.is_down(source):
             return
         self.next += 1
-        self.owner[self.next] = (source, self.lives[source])
+        self.owner[self.next] = (source, self.incarnations[source])
         self.sent.setdefault((source, to), []).append(self.next)
-        self.lan.send_stream(source, to, self.chance.choice((1, 500, 30_000)), self.next)
+        self.lan.send_stream(source, to, self.rng.choice((1, 500, 30_000)), self.next)
 
     def deliver(self, to: int, source: int, number: int) -> None:
         assert not self.lan.is_down(to)
         assert self.owner[number][0] == source
-        self.got.setdefault((to, self.lives[to], source, self.owner[number][1]), []).append(number)
+        self.got.setdefault((to, self.incarnations[to], source, self.owner[number][1]), []).append(
+            number
+        )
 
     def broken(self, source: int, to: int) -> None:
         assert not self.lan.is_down(source)
-        self.told.append((source, to))
+        self.reported_breaks.append((source, to))
         self.sent[source, to] = []
 
     def crash(self, host: int) -> None:
         if not self.lan.is_down(host):
-            self.lan.down(host, silent=self.chance.random() < 0.5)
+            self.lan.down(host, silent=self.rng.random() < 0.5)
 
     def rise(self, host: int) -> None:
         if self.lan.is_down(host):
-            self.lives[host] += 1
+            self.incarnations[host] += 1
             for pair in self.sent:
                 if pair[0] == host:
                     self.sent[pair] = []
             self.lan.up(host)
 
     def run(self) -> None:
-        chance, world = self.chance, self.world
+        chance, world = self.rng, self.world
         for _ in range(120):
             source, to = chance.sample(range(HOSTS), 2)
             world.at(chance.randrange(6 * S), COMMAND, self.send, source, to)

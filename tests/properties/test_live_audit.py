@@ -9,8 +9,8 @@ import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from protocol_harness.drawn_groups import RUN as GROUP_RUN
-from protocol_harness.drawn_groups import DrawnGroup
-from protocol_harness.random_domains import S, nonsense, trio
+from protocol_harness.drawn_groups import RandomGroup
+from protocol_harness.random_domains import S, arbitrary_trace, trio
 from protocol_harness.random_runs import FAULTS, OWN_FAULTS, RUN, RandomRun, damage, restarted
 
 from orderwire.research.generators.synthetic import Faults, SyntheticSettings, synthetic_table
@@ -122,7 +122,7 @@ def test_streaming_and_batch_audits_agree_on_discovery(
     seed: int, torn: bool, restart: bool
 ) -> None:
     chance = Random(seed)
-    events, _ = nonsense(chance, RUN, torn=torn)
+    events, _ = arbitrary_trace(chance, RUN, torn=torn)
     live = LiveRun(RUN)
     found = []
     for portion in portions(events, chance, 0.2):
@@ -321,7 +321,7 @@ def test_memory_is_bounded_when_a_member_was_killed() -> None:
 
 def test_a_delivery_before_its_send_is_reported_when_the_send_arrives() -> None:
     window = 8
-    group = DrawnGroup(Random(0))
+    group = RandomGroup(Random(0))
     group.founders, group.members = 2, 0b11
     for process in range(2):
         group.begin(process)

@@ -8,7 +8,7 @@ import pyarrow.compute as pc
 import pytest
 from hypothesis import given, note, settings
 from hypothesis import strategies as st
-from protocol_harness.drawn_groups import FAULTS, RUN, DrawnGroup, broken
+from protocol_harness.drawn_groups import FAULTS, RUN, RandomGroup, broken
 
 from orderwire.research.generators.group_synthetic import GroupTraceSettings, synthetic_group
 from orderwire.trace.events import Event, EventKind
@@ -121,7 +121,7 @@ def test_streaming_and_batch_audits_agree_on_total_order(
     seed: int, messages: int, faults: list[str], lag: int, changes: float, restart: bool
 ) -> None:
     chance = Random(seed)
-    events = DrawnGroup(chance, lag_max=lag, changes=changes).run(messages)
+    events = RandomGroup(chance, lag_max=lag, changes=changes).run(messages)
     for fault in faults:
         events = broken(events, fault, chance)
     note("\n".join(map(str, events)))
@@ -146,7 +146,7 @@ def test_each_fault_is_reported_before_the_end(fault: str, monkeypatch: pytest.M
     early: set[str] = set()
     for seed in range(12):
         chance = Random(seed)
-        events = broken(DrawnGroup(chance).run(60), fault, chance)
+        events = broken(RandomGroup(chance).run(60), fault, chance)
         live = LiveRun(RUN, AuditOptions(silence_ns=WINDOW, newcomer_ns=0))
         events.sort(key=lambda event: (event.time_ns, event.process, event.position))
         for start in range(0, 9 * len(events) // 10, 25):
@@ -162,7 +162,7 @@ def test_each_fault_is_reported_before_the_end(fault: str, monkeypatch: pytest.M
 @pytest.mark.parametrize("members", [3, 6])
 def test_a_cycle_over_many_windows_is_found(members: int) -> None:
     """Each member has its own message before the next one's, and has that a window later."""
-    group = DrawnGroup(Random(0))
+    group = RandomGroup(Random(0))
     group.founders, group.members = members, (1 << members) - 1
     group.now = 100
     for process in range(members):
@@ -234,7 +234,7 @@ def test_memory_is_bounded_by_the_window(fault: str, monkeypatch: pytest.MonkeyP
 @settings(max_examples=20)
 def test_late_events_cause_no_false_violation(seed: int, until: float) -> None:
     chance = Random(seed)
-    events = DrawnGroup(chance).run(60)
+    events = RandomGroup(chance).run(60)
     events.sort(key=lambda event: (event.time_ns, event.process, event.position))
     victim = chance.choice(sorted({event.process for event in events}))
     own = [event for event in events if event.process == victim]
@@ -260,13 +260,13 @@ def test_late_events_cause_no_false_violation(seed: int, until: float) -> None:
 
 
 def test_a_departed_member_need_not_deliver_later_messages() -> None:
-    group = DrawnGroup(Random(0))
+    group = RandomGroup(Random(0))
     group.founders, group.members = 3, 0b111
     for process in range(3):
         group.begin(process)
     views = group.views
 
-    def say(number: int, mask: int, *to: int) -> None:
+    def multicast(number: int, mask: int, *to: int) -> None:
         fields = {
             "source": 0,
             "number": number,
@@ -277,11 +277,11 @@ def test_a_departed_member_need_not_deliver_later_messages() -> None:
         for process in to:
             group.add(process, EventKind.DELIVER, **fields)
 
-    say(0, 0b111, 0, 1)
+    multicast(0, 0b111, 0, 1)
     group.add(2, EventKind.END)
     for number in range(1, 9):
         group.now += WINDOW
-        say(number, 0b011, 0, 1)
+        multicast(number, 0b011, 0, 1)
     group.members, group.views = 0b011, views + 1
     for process in (0, 1):
         group.install(process)
@@ -297,7 +297,7 @@ def test_violations_across_distant_windows_are_found() -> None:
     """A place of the channel far ahead, a message that a member lacks when it goes on, and at the
     end.
     """
-    group = DrawnGroup(Random(0))
+    group = RandomGroup(Random(0))
     group.founders, group.members = 2, 0b11
     for process in range(2):
         group.begin(process)
@@ -327,7 +327,7 @@ def test_violations_across_distant_windows_are_found() -> None:
 
 def pair(late_ns: int, ahead_ns: int = 0) -> list[Event]:
     """Two members; each message comes to the other one so late, stamped so far ahead."""
-    group = DrawnGroup(Random(0))
+    group = RandomGroup(Random(0))
     group.founders, group.members = 2, 0b11
     for process in range(2):
         group.begin(process)
@@ -382,6 +382,6 @@ def test_limits_are_kept_and_then_nothing_is_valid(monkeypatch: pytest.MonkeyPat
             assert name != "LACKING_MAX" or max(held) <= 16
     with monkeypatch.context() as patch:
         patch.setattr(live_order, "DELIVERIES_MAX", 1)
-        live, _, report = followed(DrawnGroup(Random(5)).run(60), Random(3), restart=True)
+        live, _, report = followed(RandomGroup(Random(5)).run(60), Random(3), restart=True)
         assert not live.certain
         assert report.verdict is Verdict.UNKNOWN

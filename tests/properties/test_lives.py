@@ -20,7 +20,7 @@ NO_NAMES = ("forge", "invent")
 """Faults that make stamps or numbers say another life: what that one lost, nobody can know."""
 
 
-def judged(events: list[Event]) -> RunReport:
+def run_audit(events: list[Event]) -> RunReport:
     report, _ = audit(TableSource(table_from_events(events)))
     return report.runs[0]
 
@@ -41,7 +41,7 @@ def test_restarted_and_continued_numbering_get_the_same_verdict(
     forms = restarted(events, chance)
     assume(forms is not None)
     assert forms is not None
-    again, goes_on = map(judged, forms)
+    again, goes_on = map(run_audit, forms)
     assert again.accounting == goes_on.accounting
     assert again.incomplete == goes_on.incomplete
     assert [(c.id, c.verdict, c.violations) for c in again.checks] == [

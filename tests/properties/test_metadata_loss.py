@@ -4,7 +4,7 @@ from contextlib import suppress
 
 import pytest
 from broker_harness.replication_cores import CORES
-from broker_harness.replication_shapes import aimed_run, judged
+from broker_harness.replication_shapes import aimed_run, run_and_check
 from msgspec.structs import replace
 
 from orderwire.broker.coordination.directory import DirectoryRecord
@@ -23,15 +23,15 @@ SEEDS = [range(2), pytest.param(range(2, 12), marks=pytest.mark.release)]
 def test_recovery_keeps_every_guarantee(mode: Mode, fault: str, seeds: range) -> None:
     for seed in seeds:
         settings = aimed_run(seed, mode, faults=replace(OTHERS, **{fault: 2}))
-        assert fault in dict(judged(CORES[mode], settings, seed).faults)
+        assert fault in dict(run_and_check(CORES[mode], settings, seed).faults)
 
 
 def test_accepting_a_restored_zookeeper_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(DirectoryRecord, "mismatch", lambda *_: None)
     mode, faults = Mode.ACTIVE_STANDBY, replace(OTHERS, zookeeper_restores=3)
 
-    def breaches(seed):
+    def violations(seed):
         with suppress(RemoteProtocolError):  # a follower may refuse the repeated epoch first
             return run_replication(CORES[mode], aimed_run(seed, mode, faults=faults), seed).breaches
 
-    assert any(map(breaches, range(40)))
+    assert any(map(violations, range(40)))

@@ -104,7 +104,7 @@ def test_faulty_causal_runs(seed):
 @pytest.mark.parametrize("seed", SEEDS)
 def test_faulty_groups(seed):
     chance = Random(seed)
-    events = drawn_groups.DrawnGroup(chance, lag_max=seed % 3 * 10, changes=0.04).run(100)
+    events = drawn_groups.RandomGroup(chance, lag_max=seed % 3 * 10, changes=0.04).run(100)
     for _ in range(chance.randint(0, 8)):
         events = drawn_groups.broken(events, chance.choice(drawn_groups.FAULTS), chance)
     table = disturbed(events, chance)

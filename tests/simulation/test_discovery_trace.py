@@ -17,7 +17,7 @@ from orderwire.verify.verdict import Verdict
 S = NS_PER_S
 
 
-def judged(domain: RecordedDomain, members: int) -> tuple[Report, list[dict[str, object]]]:
+def run_audit(domain: RecordedDomain, members: int) -> tuple[Report, list[dict[str, object]]]:
     """Audit the trace, told how many participants it has."""
     events, run = domain.finish()
     run = msgspec.structs.replace(run, members=members)
@@ -44,7 +44,7 @@ def test_a_domain_with_crashes_leaves_updates_and_restarts_is_valid() -> None:
         domain.at(time_s * S, act)
     domain.run(50 * S)
     assert domain.faults_of_views() == []
-    report, rows = judged(domain, 10)
+    report, rows = run_audit(domain, 10)
     assert rows == []
     assert report.verdict is Verdict.VALID
     found = report.runs[0].discovery
@@ -63,7 +63,7 @@ def test_the_literal_protocol_misses_the_pairs_that_the_simulator_counts() -> No
     domain.run(30 * S)
     wrong = domain.faults_of_views()
     assert len([fault for fault in wrong if "misses" in fault]) == len(wrong) > 0
-    report, rows = judged(domain, 16)
+    report, rows = run_audit(domain, 16)
     missing = [row for row in rows if row["kind"] == "missing"]
     assert len(missing) == len(wrong)
     found = report.runs[0].discovery

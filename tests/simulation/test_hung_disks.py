@@ -24,21 +24,21 @@ class HungDisks(Scenario):
             server, process = machine.server, machine.process
             if server is None or process.frozen is not None:
                 continue
-            self.cluster.note(f"the disk of broker {machine.number} hangs")
+            self.cluster.log_event(f"the disk of broker {machine.number} hangs")
             began = self.loop.time()
             server.host.publish_disk(DiskState.HUNG)
             if self.rng.random() < 0.5:
                 await asyncio.sleep(0.02)
                 process.frozen = process.frozen or []
-            self._tell(server, process, DiskState.HUNG)
+            self._set_disk_state(server, process, DiskState.HUNG)
             await asyncio.sleep(self.rng.uniform(0.2, 4))
-            self.cluster.note(f"the disk of broker {machine.number} recovers")
+            self.cluster.log_event(f"the disk of broker {machine.number} recovers")
             self.loop.thaw(process)
-            self._tell(server, process, DiskState.OK)
+            self._set_disk_state(server, process, DiskState.OK)
             self.loop.create_task(self._publish(server), context=process.context())
             self.disturbed.append((began - 1, self.loop.time() + 2))
 
-    def _tell(self, server, process, state):
+    def _set_disk_state(self, server, process, state):
         server.disk.state = state
         self.loop.call_soon(server.host.disk_changed, state, context=process.context())
 

@@ -103,7 +103,7 @@ def over_idle_link(seed, size, per_s, fade_ms=0, lifetime_ms=800, **faults):
     return simulate(scenario, links)
 
 
-def beside_cubic(size, head_start_s=0, offered=1.2, order=CAUSAL, seconds=5, **faults):
+def compete_with_cubic(size, head_start_s=0, offered=1.2, order=CAUSAL, seconds=5, **faults):
     """Return the shares of the link that arrive in time and that TCP gets, and the median delay."""
     link = Link(**{"megabits": 20, **faults})
     capacity = link.megabits * 1e6 / 8
@@ -167,7 +167,7 @@ def test_an_idle_lossy_link_delivers_everything(seed, size, per_s, faults):
     ids=str,
 )
 def test_frames_and_a_bulk_tcp_flow_share_the_link(size, faults):
-    in_time, tcp, _ = beside_cubic(size, **faults)
+    in_time, tcp, _ = compete_with_cubic(size, **faults)
     assert in_time > 0.3
     assert tcp > 0.3
 

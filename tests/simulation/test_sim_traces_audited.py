@@ -4,7 +4,7 @@ from dataclasses import replace as changed
 
 import pytest
 from msgspec.structs import replace
-from mutants.broken_twins import TWINS
+from mutants.broken_twins import MUTANTS
 
 from orderwire.research.sim.causal.run import Run, simulate
 from orderwire.research.sim.causal.scenarios import SCENARIOS
@@ -36,7 +36,7 @@ def test_every_copy_of_a_good_run_is_accounted_for(algorithm: str) -> None:
 @pytest.mark.extended
 def test_audit_and_checker_count_the_same_violations() -> None:
     """Deliveries that break causal order, of an algorithm that promises none and of a twin."""
-    twin = next(twin for twin in TWINS if twin.name == "jang-printed-literal+stamp-rule")
+    twin = next(twin for twin in MUTANTS if twin.name == "jang-printed-literal+stamp-rule")
     exact = changed(twin.algorithm, name="jang-delta", expectation="exact")
     broken = 0
     for seed in range(1, 16):

@@ -4,8 +4,8 @@ from dataclasses import replace as changed
 
 import pytest
 from msgspec.structs import replace
-from mutants.broken_bounded_twins import BOUNDED_TWINS, OWN
-from mutants.broken_twins import TWINS, Twin
+from mutants.broken_bounded_twins import BOUNDED_MUTANTS, OWN
+from mutants.broken_twins import MUTANTS, Mutant
 
 from orderwire.kernel import ms, us
 from orderwire.ordering.catalog import ALGORITHMS, Algorithm
@@ -46,14 +46,16 @@ def first_rejection(algorithm: Algorithm, known_as: str = "jang-delta") -> dict[
 
 
 @pytest.mark.parametrize(
-    "twin", [t for t in TWINS if t.name in FOUND_BY_SWARM], ids=lambda t: t.name
+    "twin", [t for t in MUTANTS if t.name in FOUND_BY_SWARM], ids=lambda t: t.name
 )
-def test_mutants_are_rejected(twin: Twin) -> None:
+def test_mutants_are_rejected(twin: Mutant) -> None:
     assert twin.breaks in first_rejection(changed(twin.algorithm, **EXACT))
 
 
-@pytest.mark.parametrize("twin", [t for t in BOUNDED_TWINS if t.drawn == OWN], ids=lambda t: t.name)
-def test_broken_lifetimes_of_ones_own_are_rejected(twin: Twin) -> None:
+@pytest.mark.parametrize(
+    "twin", [t for t in BOUNDED_MUTANTS if t.drawn == OWN], ids=lambda t: t.name
+)
+def test_broken_lifetimes_of_ones_own_are_rejected(twin: Mutant) -> None:
     assert twin.breaks in first_rejection(twin.algorithm, "rodrigues-deadline")
 
 

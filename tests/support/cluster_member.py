@@ -15,7 +15,7 @@ from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.kernel import NS_PER_MS
 
 
-class Told:
+class RecordingListener:
     """Everything told, in order; `views` has the newest of each partition."""
 
     def __init__(self) -> None:
@@ -66,10 +66,10 @@ def joined(
     by_zookeeper: bool = False,
     predecessor: SessionKey | None = None,
     keep: Callable[[SessionKey], None] | None = None,
-    told: Told | None = None,
-) -> tuple[ClusterZookeeper, Told]:
+    told: RecordingListener | None = None,
+) -> tuple[ClusterZookeeper, RecordingListener]:
     """Return a broker's driver, to be opened, and what it tells."""
-    told = told or Told()
+    told = told or RecordingListener()
     data = BrokerData("127.0.0.1", 9_000 + number, f"127.0.0.1:{9_100 + number}", incarnation)
     client = ClientSettings(session_ns=session_ms * NS_PER_MS, reply_ns=4_000 * NS_PER_MS)
     cluster = ClusterZookeeper(

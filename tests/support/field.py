@@ -23,7 +23,7 @@ def percentile(values: Sequence[float], percent: int) -> float:
     return sorted(values)[min(len(values) - 1, len(values) * percent // 100)]
 
 
-class Told(msgspec.Struct):
+class MemberReport(msgspec.Struct):
     """What a member says of itself."""
 
     counters: dict[str, int]
@@ -44,7 +44,7 @@ class Field:
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self.process = process
 
-    def say(self, do: str, order: Order | None = None, **what: Any) -> None:
+    def send_command(self, do: str, order: Order | None = None, **what: Any) -> None:
         """Give a command and do not wait."""
         assert self.process.stdin is not None
         what |= {"do": do} | ({"order": msgspec.json.encode(order).decode()} if order else {})
@@ -59,12 +59,12 @@ class Field:
 
     async def do(self, do: str, order: Order | None = None, **what: Any) -> Any:
         """Give a command and wait until it is done."""
-        self.say(do, order, **what)
+        self.send_command(do, order, **what)
         return await self.answer()
 
-    async def tell(self) -> Told:
+    async def tell(self) -> MemberReport:
         """Ask what was counted and heard."""
-        return msgspec.convert(await self.do("tell"), Told)
+        return msgspec.convert(await self.do("tell"), MemberReport)
 
 
 async def start(

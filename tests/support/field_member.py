@@ -61,7 +61,7 @@ class Member:
         self.now_ns = participant.now_ns
         self.tasks: list[asyncio.Task[None]] = []
 
-    def note(self, sample: Sample) -> None:
+    def record(self, sample: Sample) -> None:
         """Keep source, number, delay of delivery and age when handed over, in ns."""
         age = self.now_ns() - sample.stamp
         self.heard[sample.topic].append(
@@ -78,11 +78,11 @@ class Member:
             more["overflow"] = Overflow(what["overflow"])
 
         def blocking(sample: Sample) -> None:
-            self.note(sample)
+            self.record(sample)
             time.sleep(self.sleep_s.get(sample.topic, 0))
 
         async def awaiting(sample: Sample) -> None:
-            self.note(sample)
+            self.record(sample)
             await asyncio.sleep(self.sleep_s.get(sample.topic, 0))
 
         match what["by"]:
@@ -117,7 +117,7 @@ class Member:
             due += what.get("gap_ms", 0) / 1e3
             await asyncio.sleep(max(0.0, due - loop.time()))
 
-    def told(self) -> dict[str, Any]:
+    def report(self) -> dict[str, Any]:
         return {
             "counters": msgspec.structs.asdict(self.participant.counters),
             "readers": {
@@ -140,7 +140,7 @@ class Member:
             case "drain":
                 await self.participant.drain(timeout_s=60)
             case "tell":
-                return self.told()
+                return self.report()
         return {}
 
 

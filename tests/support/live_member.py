@@ -24,7 +24,7 @@ def order_of(settings: dict[str, Any]) -> Order:
     return DeltaCausal(lifetime_ms=settings["lifetime_ms"])
 
 
-def say(**what: Any) -> None:
+def print_json(**what: Any) -> None:
     print(json.dumps(what), flush=True)
 
 
@@ -46,13 +46,15 @@ async def live(settings: dict[str, Any]) -> None:
             written = writer.write(b"%d %d" % (started_ns, index))
             assert written is not None
             await asyncio.sleep(0.002)  # it is on its way
-            say(written=index + 1, members=written.members, after_ns=written.stamp - started_ns)
+            print_json(
+                written=index + 1, members=written.members, after_ns=written.stamp - started_ns
+            )
         await participant.flush()
-        say(done=True)
+        print_json(done=True)
         loop = asyncio.get_running_loop()
         while await loop.run_in_executor(None, sys.stdin.readline):
             await participant.flush()
-            say(counters=msgspec.structs.asdict(participant.counters), heard=heard)
+            print_json(counters=msgspec.structs.asdict(participant.counters), heard=heard)
 
 
 asyncio.run(live(json.loads(sys.argv[1])))

@@ -20,7 +20,7 @@ Id = tuple[int, int]
 """Source and number."""
 
 
-class Told:
+class DeliveryLog:
     """What was written and delivered, for the judge."""
 
     def __init__(self, members: int) -> None:
@@ -77,7 +77,7 @@ async def fixed_group(
 
 
 async def write_to_subsets(
-    group: TotalGroup, told: Told, count: int, chance: Random, *, pause_s: float = 0.0
+    group: TotalGroup, told: DeliveryLog, count: int, chance: Random, *, pause_s: float = 0.0
 ) -> None:
     """Write so many messages, each to destinations of its own."""
     members = [*map(int, group.members)]
@@ -89,13 +89,15 @@ async def write_to_subsets(
             await asyncio.sleep(chance.random() * 2 * pause_s)
 
 
-async def read_all(group: TotalGroup, told: Told) -> None:
+async def read_all(group: TotalGroup, told: DeliveryLog) -> None:
     """Note what is handed out until the group is left."""
     async for message in group:
         told.got(int(group.me), message)
 
 
-async def run_to_rest(groups: Sequence[TotalGroup], told: Told, count: int, seed: int) -> None:
+async def run_until_delivered(
+    groups: Sequence[TotalGroup], told: DeliveryLog, count: int, seed: int
+) -> None:
     """Let all members write and read until everything is delivered."""
     readers = [asyncio.create_task(read_all(group, told)) for group in groups]
     await asyncio.gather(

@@ -5,7 +5,7 @@ import json
 import sys
 from random import Random
 
-from total_groups import Told, write_to_subsets
+from total_groups import DeliveryLog, write_to_subsets
 
 from orderwire import TotalGroup
 
@@ -14,7 +14,7 @@ END = b"end"
 
 async def main(relay: str, me: int, members: int, count: int) -> None:
     """Write to subsets, and read until everybody has written all."""
-    told = Told(members)
+    told = DeliveryLog(members)
     async with await TotalGroup.join(relay, me=me, members=members) as group:
 
         async def write() -> None:

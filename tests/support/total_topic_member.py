@@ -10,7 +10,7 @@ import json
 import sys
 from pathlib import Path
 
-from words import words_heard
+from words import stdin_commands
 
 from orderwire import (
     LocalProtocolError,
@@ -28,22 +28,22 @@ ORDER = SelectiveTotal(group="books", least=3)
 
 async def main(zookeeper: str, name: str, log: Path, reads: str, folder: str) -> None:
     """Write to topics and note everything."""
-    words = words_heard()
+    words = stdin_commands()
     with log.open("w", buffering=1) as out:
 
-        def note(**what: object) -> None:
+        def log_event(**what: object) -> None:
             out.write(json.dumps(what) + "\n")
 
         async def read(reader: Reader) -> None:
             try:
                 async for event in reader.events():
                     if isinstance(event, MemberChange):
-                        note(kind="change", member=event.member, entered=event.entered)
+                        log_event(kind="change", member=event.member, entered=event.entered)
                     else:
                         message = f"{event.topic} {event.source} {event.data.decode()}"
-                        note(kind="delivered", message=message)
+                        log_event(kind="delivered", message=message)
             except LocalProtocolError as error:
-                note(kind="reader lost", why=str(error))
+                log_event(kind="reader lost", why=str(error))
 
         async def write(participant: Participant) -> None:
             writers = [participant.writer(Topic(topic, ORDER)) for topic in TOPICS]
@@ -54,12 +54,12 @@ async def main(zookeeper: str, name: str, log: Path, reads: str, folder: str) ->
                         written = writer.write(f"{number}".encode())
                         if written is not None:
                             message = f"{writer.topic.name} {name} {number}"
-                            note(kind="written", message=message, members=written.members)
+                            log_event(kind="written", message=message, members=written.members)
                         await writer.drain()
                     number += 1
                     await asyncio.sleep(0.005)
             except LocalProtocolError as error:
-                note(kind="writer lost", why=str(error))
+                log_event(kind="writer lost", why=str(error))
 
         trace = Trace(run="r", path=folder)
         async with Participant(
@@ -71,10 +71,10 @@ async def main(zookeeper: str, name: str, log: Path, reads: str, folder: str) ->
             writing.cancel()
             if word == "stop":
                 await participant.flush(60)
-                note(kind="settled")
+                log_event(kind="settled")
                 await words.get()
         await reading
-        note(kind="left")
+        log_event(kind="left")
 
 
 if __name__ == "__main__":

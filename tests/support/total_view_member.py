@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 from random import Random
 
-from words import words_heard
+from words import stdin_commands
 
 from orderwire import LocalProtocolError, TotalGroup, TotalMessage, Trace
 from orderwire.kernel import members_of
@@ -18,11 +18,11 @@ from orderwire.kernel import members_of
 
 async def main(zookeeper: str, name: str, least: int, log: Path, seed: str, folder: Path) -> None:
     """Write to subsets and note everything."""
-    words = words_heard()
+    words = stdin_commands()
     chance = Random(seed)
     with log.open("w", buffering=1) as out:
 
-        def note(**what: object) -> None:
+        def log_event(**what: object) -> None:
             out.write(json.dumps(what) + "\n")
 
         trace = Trace(run=name, path=folder, flush_interval_ms=20)
@@ -30,18 +30,18 @@ async def main(zookeeper: str, name: str, least: int, log: Path, seed: str, fold
             zookeeper, name, least=least, session_ns=2_000_000_000, trace=trace
         )
         me = int(group.me)
-        note(kind="entered", me=me)
+        log_event(kind="entered", me=me)
 
         async def read() -> None:
             async for event in group.events():
                 if isinstance(event, TotalMessage):
-                    note(
+                    log_event(
                         kind="delivered",
                         message=f"{event.payload.decode()}",
                         to=[*map(int, members_of(event.destinations))],
                     )
                 else:
-                    note(
+                    log_event(
                         kind="view", number=event.number, members=[m.process for m in event.members]
                     )
 
@@ -54,7 +54,7 @@ async def main(zookeeper: str, name: str, least: int, log: Path, seed: str, fold
                     await group.write(f"{seed}-{number}".encode(), to)
                 except LocalProtocolError:
                     return
-                note(kind="written", message=f"{seed}-{number}", to=to)
+                log_event(kind="written", message=f"{seed}-{number}", to=to)
                 number += 1
                 await asyncio.sleep(0.002)
 
@@ -64,12 +64,12 @@ async def main(zookeeper: str, name: str, least: int, log: Path, seed: str, fold
         if word == "stop":
             writing.cancel()
             await group.settled()
-            note(kind="settled")
+            log_event(kind="settled")
             word = await words.get()
         writing.cancel()
         await group.close()
         await reading
-        note(kind="left")
+        log_event(kind="left")
 
 
 if __name__ == "__main__":

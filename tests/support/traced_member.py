@@ -19,7 +19,7 @@ SLACK_MS = 2_000
 """How late a busy machine may run a member: what it reads then looks younger by as much."""
 
 
-def say(**what: Any) -> None:
+def print_json(**what: Any) -> None:
     print(json.dumps(what), flush=True)
 
 
@@ -38,10 +38,10 @@ async def _live(settings: dict[str, Any]) -> None:
 
         def answer(sample: Sample) -> None:
             answers.write(sample.data)
-            say(heard=sample.data.decode())
+            print_json(heard=sample.data.decode())
 
         member.reader(CHAT, callback=answer)
-        say(listens=member.listens, id=int(member.id))
+        print_json(listens=member.listens, id=int(member.id))
         await asyncio.get_running_loop().run_in_executor(None, sys.stdin.read)
 
 

@@ -35,7 +35,7 @@ class Process:
         self.told: dict[str, Any] = {}
         """A relay's first words."""
 
-    def say(self, word: str) -> None:
+    def send_command(self, word: str) -> None:
         assert self.popen.stdin is not None
         self.popen.stdin.write(word + "\n")
         self.popen.stdin.flush()
@@ -95,7 +95,7 @@ class Cluster:
         self.members.append(member)
         return member
 
-    def judge(self, dead: tuple[Process, ...] = ()) -> None:
+    def check_guarantees(self, dead: tuple[Process, ...] = ()) -> None:
         """Check all that was promised."""
         sent, received, to = {}, {}, {}
         ids: dict[int, int] = {}
@@ -148,11 +148,11 @@ class Cluster:
 def rest(*members: Process) -> None:
     """Let these stop writing, wait until all is delivered, and let them leave."""
     for member in members:
-        member.say("stop")
+        member.send_command("stop")
     until(lambda: all(member.events("settled") for member in members))
     time.sleep(0.5)
     for member in members:
-        member.say("quit")
+        member.send_command("quit")
     for member in members:
         assert member.popen.wait(30) == 0
 

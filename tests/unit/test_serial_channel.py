@@ -12,14 +12,14 @@ class Talker:
     """Says what it is told to; on a turn, "turn"."""
 
     def __init__(self) -> None:
-        self.heard: list[str] = []
+        self.received: list[str] = []
 
     def submit(self, command: Any, now: Instant) -> Effects:
         effects: Effects = list(command)
         return effects
 
     def receive(self, source: ProcessId, pdu: str, now: Instant) -> Effects:
-        self.heard.append(pdu)
+        self.received.append(pdu)
         return []
 
     def turn(self, now: Instant) -> Effects:
@@ -47,7 +47,7 @@ def test_a_deferred_pdu_does_not_overtake_earlier_pdus_of_its_sender() -> None:
     told = [Broadcast("a"), Indicate(Turn()), Broadcast("b"), Indicate(Turn()), Broadcast("c")]
     channel.submit(ProcessId(0), told)
     channel.run(100_000)
-    assert talkers[1].heard == ["a", "b", "c", "turn"]
+    assert talkers[1].received == ["a", "b", "c", "turn"]
     assert channel.is_idle
 
 
@@ -61,7 +61,7 @@ class Counter(Talker):
         return self.receive(source, pdu, now)
 
     def fill_place(self, now: Instant) -> Effects:
-        return [Broadcast(f"heard {len(self.heard)}")] if self.heard else []
+        return [Broadcast(f"heard {len(self.received)}")] if self.received else []
 
 
 def test_a_reserved_slot_keeps_its_position_and_is_filled_when_due() -> None:
@@ -80,12 +80,16 @@ def test_a_reserved_slot_keeps_its_position_and_is_filled_when_due() -> None:
     assert channel.is_idle, "one that is not needed takes nothing"
     channel.submit(ProcessId(0), [Broadcast("a"), Indicate(KeepPlace()), Broadcast("b")])
     channel.run(100_000)
-    assert counters[1].heard == ["a", "heard 1", "b"]
+    assert counters[1].received == ["a", "heard 1", "b"]
 
 
 def test_a_pdu_to_one_member_reaches_that_one_only_and_takes_a_slot() -> None:
     channel, talkers = group()
     channel.submit(ProcessId(0), [Send(ProcessId(2), "for 2"), Broadcast("for all")])
     channel.run(100_000)
-    assert [talker.heard for talker in talkers] == [["for all"], ["for all"], ["for 2", "for all"]]
+    assert [talker.received for talker in talkers] == [
+        ["for all"],
+        ["for all"],
+        ["for 2", "for all"],
+    ]
     assert channel.put == 2

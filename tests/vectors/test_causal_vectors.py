@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner
-from mutants.broken_bounded_twins import BOUNDED_TWINS
-from mutants.broken_twins import TWINS
+from mutants.broken_bounded_twins import BOUNDED_MUTANTS
+from mutants.broken_twins import MUTANTS
 from protocol_harness.judging import broken
 
 from orderwire.cli.vectors import command
@@ -23,7 +23,9 @@ from orderwire.verify.oracles.history import rebuild
 
 FOLDER = Path(__file__).parent / "causal"
 FILES = sorted(FOLDER.glob("*.json"))
-VARIANTS: dict[str, Algorithm] = {twin.name: twin.algorithm for twin in (*TWINS, *BOUNDED_TWINS)}
+VARIANTS: dict[str, Algorithm] = {
+    twin.name: twin.algorithm for twin in (*MUTANTS, *BOUNDED_MUTANTS)
+}
 EXACT = {entry.name for entry in ALGORITHMS.values() if entry.expectation == "exact"}
 
 

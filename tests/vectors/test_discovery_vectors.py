@@ -77,7 +77,7 @@ def test_a_wrong_expectation_is_found(kind: str) -> None:
 
 
 JOIN, UPDATES = "04-fig7-join", "05-fig8-update-resets-heartbeat"
-NOBODY = "unknown participants zz"
+UNKNOWN_PARTICIPANTS = "unknown participants zz"
 MALFORMED: list[tuple[str, str, Any, str]] = [
     # name or kind, where, value, why
     (JOIN, "params.unheard", 1, "unknown field `unheard`"),
@@ -91,7 +91,7 @@ MALFORMED: list[tuple[str, str, Any, str]] = [
     (JOIN, "params.delay", [0.2, 0.1], "delay (0.2, 0.1)"),
     (JOIN, "params.loss", 2, "loss 2.0"),
     (JOIN, "params.pair_delay", {"i": 1}, "expected 'from>to'"),
-    (JOIN, "params.pair_delay", {"i>zz": 1}, NOBODY),
+    (JOIN, "params.pair_delay", {"i>zz": 1}, UNKNOWN_PARTICIPANTS),
     (JOIN, "params", ..., "malformed script: no params"),
     (JOIN, "expect", ..., "malformed script: no expect"),
     (JOIN, "parms", {"M": 1}, "unknown keys: parms"),
@@ -102,20 +102,25 @@ MALFORMED: list[tuple[str, str, Any, str]] = [
     (JOIN, "events.3.who", "server", "'server' is the name of the bootstrap server"),
     (JOIN, "events.3.id", 8, "ids [8] are not within 0 … 7"),
     (UPDATES, "events.2", {"at": 7.0, "do": "start", "who": "j"}, "is already running"),
-    (UPDATES, "events.2", {"at": 7.0, "do": "crash", "who": "zz"}, NOBODY),
-    (UPDATES, "events.2", {"at": 7.0, "do": "partition", "group": ["j", "zz"]}, NOBODY),
+    (UPDATES, "events.2", {"at": 7.0, "do": "crash", "who": "zz"}, UNKNOWN_PARTICIPANTS),
+    (
+        UPDATES,
+        "events.2",
+        {"at": 7.0, "do": "partition", "group": ["j", "zz"]},
+        UNKNOWN_PARTICIPANTS,
+    ),
     (JOIN, "expect.views_at.at", -1.0, "times [-1.0] s"),
     (JOIN, "expect.views_at.present", [8], "ids [8] are not within 0 … 7"),
     (JOIN, "expect.views_at.exactly", True, "unknown field `exactly`"),
     (JOIN, "expect.messages.0.t", "JOINT", "unknown message types JOINT"),
     (JOIN, "expect.messages.0.hops", 1, "unknown field `hops`"),
-    (JOIN, "expect.messages.0.to", "zz", NOBODY),
+    (JOIN, "expect.messages.0.to", "zz", UNKNOWN_PARTICIPANTS),
     (JOIN, "expect.messages.0.t", ..., "required field `t`"),
     (JOIN, "expect.holder", {"x": "i"}, "holder: ['x'] are not valid ids"),
     (JOIN, "expect.holder", {"9": "i"}, "ids [9] are not within"),
     (JOIN, "expect.count", {"t": "JOINT"}, "unknown message types JOINT"),
     (UPDATES, "expect.times.tolerance", 1, "unknown field `tolerance`"),
-    (UPDATES, "expect.times.frm", "zz", NOBODY),
+    (UPDATES, "expect.times.frm", "zz", UNKNOWN_PARTICIPANTS),
     ("rows", "expect.row", {}, "unknown field `row`"),
     ("rows", "given.M", 0, "M is 0"),
     ("rows", "given.M", 7, "ids [7] are not within 0 … 6"),

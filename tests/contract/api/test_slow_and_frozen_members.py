@@ -16,7 +16,7 @@ from orderwire import EndpointSettings, Fifo, Overflow, Topic
 from orderwire.sync import Participant
 
 WAIT_S = 60
-SILENCE_S = 3
+FAILURE_TIMEOUT_S = 3
 TOPIC = Topic("t", Fifo())
 WRITER = f"""
 import json, sys
@@ -24,7 +24,7 @@ from orderwire import EndpointSettings, Fifo, Topic
 from orderwire.sync import Participant
 
 members, count, size = json.loads(sys.argv[1])
-settings = EndpointSettings(silence_s={SILENCE_S})
+settings = EndpointSettings(silence_s={FAILURE_TIMEOUT_S})
 with Participant("ana", members=members, settings=settings) as ana:
     writer = ana.writer(Topic("t", Fifo()))
     writer.wait_matched()
@@ -40,7 +40,9 @@ def writer_and_member(count, size):
     members = free_members("ana", "ben")
     command = [sys.executable, "-c", WRITER, json.dumps([members, count, size])]
     with (
-        Participant("ben", members=members, settings=EndpointSettings(silence_s=SILENCE_S)) as ben,
+        Participant(
+            "ben", members=members, settings=EndpointSettings(silence_s=FAILURE_TIMEOUT_S)
+        ) as ben,
         subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as ana,
     ):
         try:
@@ -57,7 +59,7 @@ def test_a_flood_waits_for_a_callback_that_pauses_beyond_the_timeout(count, size
     def receive(sample):
         numbers.append(int.from_bytes(sample.data[:4]))
         if len(numbers) == count // 10:
-            time.sleep(1.5 * SILENCE_S)
+            time.sleep(1.5 * FAILURE_TIMEOUT_S)
             queued.append(reader.counters.delivered - len(numbers))
         if numbers[-1] == count - 1:
             done.set()
@@ -79,10 +81,10 @@ def test_a_stopped_writer_is_reported_to_a_member_that_sends_nothing():
         reader = ben.reader(TOPIC, on_writer=lambda event: states.put(event.reason))
         assert states.get(timeout=WAIT_S) == "matched"
         assert ana.stdout.readline() == "{}\n"
-        time.sleep(1.5 * SILENCE_S)
+        time.sleep(1.5 * FAILURE_TIMEOUT_S)
         assert states.empty()
         ana.send_signal(signal.SIGSTOP)
-        assert states.get(timeout=10 * SILENCE_S) == "disconnected"
+        assert states.get(timeout=10 * FAILURE_TIMEOUT_S) == "disconnected"
         assert not reader.writers
         assert not ben.connected
         ana.send_signal(signal.SIGCONT)

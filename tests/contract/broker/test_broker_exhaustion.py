@@ -95,11 +95,11 @@ class Client(RawClient):
         count = -1 if replicas else partitions
         asked = [create_topics.CreatableTopic(topic, count, -1, assignments, configs)]
         request = create_topics.CreateTopicsRequest(asked, 20_000)
-        return self.ask(ApiKey.CREATE_TOPICS, 7, request).topics[0].error_code
+        return self.call_api(ApiKey.CREATE_TOPICS, 7, request).topics[0].error_code
 
     def write(self, topic, value=VALUE, index=0):
         request = produce_request(topic, batch(value, at_ms=int(time.time() * 1000)), index)
-        return self.ask(ApiKey.PRODUCE, 9, request).responses[0].partition_responses[0]
+        return self.call_api(ApiKey.PRODUCE, 9, request).responses[0].partition_responses[0]
 
     def write_until_full(self, topic):
         count = 0
@@ -109,7 +109,9 @@ class Client(RawClient):
         return count
 
     def fetch(self, topic, places):
-        response = self.ask_again(ApiKey.FETCH, 10, fetch_request(topic, places), fetch_errors)
+        response = self.call_with_retries(
+            ApiKey.FETCH, 10, fetch_request(topic, places), fetch_errors
+        )
         return [part.records for part in response.responses[0].partitions]
 
     def read(self, topic):
@@ -120,27 +122,27 @@ class Client(RawClient):
 
     def delete_topic(self, topic):
         request = delete_topics.DeleteTopicsRequest(topic_names=[topic], timeout_ms=20_000)
-        return self.ask(ApiKey.DELETE_TOPICS, 5, request).responses[0].error_code
+        return self.call_api(ApiKey.DELETE_TOPICS, 5, request).responses[0].error_code
 
     def delete_records(self, topic):
         asked = delete_records.DeleteRecordsTopic(
             topic, [delete_records.DeleteRecordsPartition(0, -1)]
         )
         request = delete_records.DeleteRecordsRequest([asked], 20_000)
-        return self.ask(ApiKey.DELETE_RECORDS, 2, request).topics[0].partitions[0].error_code
+        return self.call_api(ApiKey.DELETE_RECORDS, 2, request).topics[0].partitions[0].error_code
 
     def shorten_retention(self, topic):
         api = incremental_alter_configs
         asked = api.AlterConfigsResource(2, topic, [api.AlterableConfig("retention.ms", 0, "1")])
         request = api.IncrementalAlterConfigsRequest([asked])
-        return self.ask(ApiKey.INCREMENTAL_ALTER_CONFIGS, 1, request).responses[0].error_code
+        return self.call_api(ApiKey.INCREMENTAL_ALTER_CONFIGS, 1, request).responses[0].error_code
 
     def commit(self, topic, metadata):
         asked = [offset_commit.OffsetCommitRequestPartition(0, 0, -1, metadata)]
         request = offset_commit.OffsetCommitRequest(
             "g", topics=[offset_commit.OffsetCommitRequestTopic(topic, asked)]
         )
-        return self.ask(ApiKey.OFFSET_COMMIT, 7, request).topics[0].partitions[0].error_code
+        return self.call_api(ApiKey.OFFSET_COMMIT, 7, request).topics[0].partitions[0].error_code
 
 
 def leader_of(cluster, topic):
@@ -202,7 +204,7 @@ def test_offset_commits_outlast_the_reserve(tmp_path, flush):
             broker.kill()
         with BrokerProcess.start(data, tied=True) as broker, Client(broker.address) as client:
             asked = offset_fetch.OffsetFetchRequest("g", None)
-            found = client.ask_again(ApiKey.OFFSET_FETCH, 5, asked, group_errors)
+            found = client.call_with_retries(ApiKey.OFFSET_FETCH, 5, asked, group_errors)
             assert found.error_code == 0
             assert found.topics[0].partitions[0].metadata == acknowledged[-1]
 
@@ -275,7 +277,7 @@ def test_a_replica_whose_write_fails_goes_offline_and_catches_up(tmp_path, mode)
         def replicas():
             return [server.broker.partition("t", 0) for server in servers]
 
-        def level():
+        def is_converged():
             found = replicas()
             return all(found) and all(
                 len(each.replica.view.isr) == 3
@@ -291,14 +293,14 @@ def test_a_replica_whose_write_fails_goes_offline_and_catches_up(tmp_path, mode)
         full = (leader + 1) % 3
         with Client("{}:{}".format(*servers[leader].address)) as client:
             until(lambda: client.write("t").error_code == 0, "the write was refused")
-            until(level, "the replicas differ")
+            until(is_converged, "the replicas differ")
             check_validation(client)
             fill(others[full])
             for _ in range(2):  # each is larger than the reserve
                 assert client.write("t", VALUE * 12).error_code == 0
             assert replicas()[full] is None
             others[full].unlink()
-            until(level, "the replica did not catch up")
+            until(is_converged, "the replica did not catch up")
         assert not any(server.failed.done() for server in servers)
 
     async def run(others):
@@ -361,7 +363,9 @@ def test_partitions_segments_and_clients_beyond_the_descriptor_limit(tmp_path, m
         assert crowd[-1].is_closed()
         broker.kill()
     with start_limited(*options) as broker, Client(broker.address) as client:
-        client.ask_again(ApiKey.METADATA, 9, metadata.MetadataRequest(None), metadata_errors)
+        client.call_with_retries(
+            ApiKey.METADATA, 9, metadata.MetadataRequest(None), metadata_errors
+        )
         assert client.read("long") == [bytes(900)] * 110
         wide = client.fetch("wide", [(index, 0) for index in range(110)])
         assert [next(read_records(records)).value for records in wide] == [VALUE] * 110

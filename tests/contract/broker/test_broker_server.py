@@ -44,7 +44,7 @@ def run(work: Callable[[], Coroutine[Any, Any, None]]) -> None:
     asyncio.run(limited())
 
 
-async def elsewhere(work: Callable[[], Any]) -> Any:
+async def in_thread(work: Callable[[], Any]) -> Any:
     """Run a blocking client beside the loop."""
     return await asyncio.get_running_loop().run_in_executor(None, work)
 
@@ -68,7 +68,7 @@ def test_pipelined_produce_is_answered_in_order(tmp_path: Path, flush: Flush) ->
                     raw.response(ApiKey.METADATA, 9)
                 return offsets
 
-        assert await elsewhere(client) == list(range(50))
+        assert await in_thread(client) == list(range(50))
         await server.close()
 
     run(work)
@@ -102,7 +102,7 @@ def test_identical_requests_each_get_a_response(
                     assert answer.responses[0].partition_responses[0].base_offset == number
                 raw.response(ApiKey.METADATA, 9)
 
-        await elsewhere(client)
+        await in_thread(client)
         await server.close()
 
     run(work)
@@ -129,7 +129,7 @@ def test_a_producer_is_not_read_far_ahead_of_its_acknowledgements(tmp_path, monk
                 answers = [raw.response(ApiKey.PRODUCE, 9) for _ in range(40)]
                 return [each.responses[0].partition_responses[0].base_offset for each in answers]
 
-        assert await elsewhere(client) == list(range(40))
+        assert await in_thread(client) == list(range(40))
         assert max(ahead) <= 5
         await server.close()
 
@@ -160,7 +160,7 @@ def test_requests_are_served_together_when_they_become_longer(
                         raw.response(ApiKey.PRODUCE, 9)
                 assert len(alone) < 150
 
-        await elsewhere(client)
+        await in_thread(client)
         await server.close()
 
     run(work)
@@ -188,7 +188,7 @@ def test_close_under_load_ends(tmp_path: Path) -> None:
                 except (EOFError, ConnectionError):
                     return answered
 
-        load = [asyncio.ensure_future(elsewhere(client)) for _ in range(3)]
+        load = [asyncio.ensure_future(in_thread(client)) for _ in range(3)]
         await started.wait()
         await server.close()
         answered = sum(await asyncio.gather(*load))
@@ -219,7 +219,7 @@ def test_failed_disk_stops_the_broker_before_it_acknowledges_more(
                 raw.send(raw.frame(ApiKey.PRODUCE, 9, produce_request()))
                 return raw.is_closed()
 
-        assert await elsewhere(client)
+        assert await in_thread(client)
         assert "input/output error" in str(await server.failed)
         await server.close()
 
@@ -230,14 +230,14 @@ def test_close_acknowledges_writes_that_are_being_synced(tmp_path: Path) -> None
     async def work() -> None:
         server = await BrokerServer.start(tmp_path)
         address = "{}:{}".format(*server.address)
-        raw = await elsewhere(lambda: RawClient(address))
+        raw = await in_thread(lambda: RawClient(address))
         raw.send(raw.frame(ApiKey.METADATA, 9, MetadataRequest([MetadataRequestTopic(name="t")])))
-        await elsewhere(lambda: raw.response(ApiKey.METADATA, 9))
+        await in_thread(lambda: raw.response(ApiKey.METADATA, 9))
         raw.send(raw.frame(ApiKey.PRODUCE, 9, produce_request()))
         while not server.broker.has_unsynced and not server._committing:
             await asyncio.sleep(0)
         await server.close()
-        answer = await elsewhere(lambda: raw.response(ApiKey.PRODUCE, 9))
+        answer = await in_thread(lambda: raw.response(ApiKey.PRODUCE, 9))
         assert answer.responses[0].partition_responses[0].error_code == 0
         raw.close()
         again = await BrokerServer.start(tmp_path)
@@ -284,9 +284,9 @@ def test_clients_receive_the_address_that_they_reached_or_the_advertised_one(
 
             def client(address: str = address) -> Any:
                 with RawClient(address) as raw:
-                    return raw.ask(ApiKey.METADATA, 9, MetadataRequest([])).brokers[0]
+                    return raw.call_api(ApiKey.METADATA, 9, MetadataRequest([])).brokers[0]
 
-            node = await elsewhere(client)
+            node = await in_thread(client)
             assert (node.host, node.port) == (told or server.address)
             await server.close()
 
@@ -303,7 +303,7 @@ def test_many_connections_are_refused_beyond_the_limit(tmp_path: Path) -> None:
             served = 0
             for raw in clients:
                 try:
-                    raw.ask(ApiKey.METADATA, 9, MetadataRequest([]))
+                    raw.call_api(ApiKey.METADATA, 9, MetadataRequest([]))
                     served += 1
                 except (EOFError, ConnectionError):
                     pass
@@ -311,7 +311,7 @@ def test_many_connections_are_refused_beyond_the_limit(tmp_path: Path) -> None:
                 raw.close()
             return served
 
-        assert await elsewhere(client) == 3
+        assert await in_thread(client) == 3
         assert server.refusals["127.0.0.1"] == 3
         await server.close()
 
@@ -330,14 +330,14 @@ def test_receive_buffers_are_limited_together(
             first, second, third = (RawClient(address) for _ in range(3))
             first.send((1 << 20).to_bytes(4, "big") + bytes(100))
             for _ in range(2):  # the second answer comes after the first client's bytes were seen
-                third.ask(ApiKey.METADATA, 9, MetadataRequest([]))
+                third.call_api(ApiKey.METADATA, 9, MetadataRequest([]))
             second.send((1 << 20).to_bytes(4, "big") + bytes(100))
             closed = second.is_closed()
             for raw in (first, second, third):
                 raw.close()
             return closed
 
-        assert await elsewhere(client)
+        assert await in_thread(client)
         await server.close()
         assert server._received_bytes == 0
 
@@ -349,7 +349,7 @@ def test_interrupt_ends_the_process_properly(tmp_path: Path) -> None:
     for name in (signal.SIGINT, signal.SIGTERM):
         broker = BrokerProcess.start(tmp_path / "data")
         with RawClient(broker.address) as raw:
-            raw.ask(ApiKey.METADATA, 9, MetadataRequest([MetadataRequestTopic(name="t")]))
+            raw.call_api(ApiKey.METADATA, 9, MetadataRequest([MetadataRequestTopic(name="t")]))
             broker._process.send_signal(name)
             assert broker._process.wait(20) == 0
         broker.stop()
@@ -382,5 +382,5 @@ def test_public_address_requires_insecure(tmp_path: Path) -> None:
     with BrokerProcess.start(tmp_path / "data", "--insecure", listen="0.0.0.0:0") as broker:
         port = broker.address.rpartition(":")[2]
         with RawClient(f"127.0.0.1:{port}") as raw:
-            node = raw.ask(ApiKey.METADATA, 9, MetadataRequest([])).brokers[0]
+            node = raw.call_api(ApiKey.METADATA, 9, MetadataRequest([])).brokers[0]
             assert (node.host, node.port) == ("127.0.0.1", int(port))

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from broker_harness.logs import batch
-from cluster_member import Told, joined, topic_of, until
+from cluster_member import RecordingListener, joined, topic_of, until
 from msgspec.structs import replace
 
 from orderwire.aio.cluster import metadata as local_metadata
@@ -52,8 +52,10 @@ def in_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., Non
     return wraps(test)(lambda **fixtures: asyncio.run(test(**fixtures)))
 
 
-def member(address: str, data: Path, node: int = 1) -> tuple[ClusterZookeeper, Told, LocalMetadata]:
-    told, metadata = Told(), LocalMetadata(data, node)
+def member(
+    address: str, data: Path, node: int = 1
+) -> tuple[ClusterZookeeper, RecordingListener, LocalMetadata]:
+    told, metadata = RecordingListener(), LocalMetadata(data, node)
     broker = layout.BrokerData("127.0.0.1", 1, "127.0.0.1:2", "first")
     return (
         ClusterZookeeper(address, BrokerId(node), broker, told, metadata=metadata),

@@ -38,7 +38,7 @@ MAIN = "from orderwire.cli.main import main; main()"
 MODES = list(Mode)
 
 
-def asked(*order: str) -> str:
+def run_cli(*order: str) -> str:
     done = subprocess.run(
         [sys.executable, "-c", MAIN, *order], capture_output=True, text=True, timeout=60, check=True
     )
@@ -62,12 +62,12 @@ def test_acked_messages_survive_a_leader_crash_and_the_leader_rejoins(
         every.send(100)
         every.flush()
 
-        def told() -> list[dict[str, object]]:
-            answer = asked("cluster", "status", "--zookeeper", cluster.zookeeper, "--json")
+        def broker_statuses() -> list[dict[str, object]]:
+            answer = run_cli("cluster", "status", "--zookeeper", cluster.zookeeper, "--json")
             brokers: list[dict[str, object]] = json.loads(answer)["brokers"]
             return brokers
 
-        places = [one for one in told()[0]["partitions"] if one["topic"] == "t"]  # type: ignore[index, attr-defined]
+        places = [one for one in broker_statuses()[0]["partitions"] if one["topic"] == "t"]  # type: ignore[index, attr-defined]
         original = places[0]["original"]
         assert places[0]["isr"] == [0, 1, 2]
         cluster.brokers[original].kill()
@@ -80,16 +80,16 @@ def test_acked_messages_survive_a_leader_crash_and_the_leader_rejoins(
         every.flush()
         every.assert_all_in(read_all(cluster.bootstrap, "t", 600))
 
-        def level() -> bool:
+        def is_converged() -> bool:
             marks = {
                 (one["high_watermark"], one["end_offset"])
-                for broker in told()
+                for broker in broker_statuses()
                 for one in broker["partitions"]  # type: ignore[attr-defined]
                 if one["topic"] == "t"
             }
-            return len(marks) == 1 and len(told()) == 3
+            return len(marks) == 1 and len(broker_statuses()) == 3
 
-        until(level, "the replicas did not become level")
+        until(is_converged, "the replicas did not become level")
         topic = next(
             path.name
             for path in (tmp_path / "broker-0" / "topics").iterdir()
@@ -114,7 +114,7 @@ def test_a_cluster_from_the_shell_leaves_nothing_behind(tmp_path: Path) -> None:
             every = Acked(told["bootstrap"], "t")
             every.send(10)
             every.flush()
-            shown = asked("cluster", "status", "--zookeeper", told["zookeeper"], "--topic", "t")
+            shown = run_cli("cluster", "status", "--zookeeper", told["zookeeper"], "--topic", "t")
             assert "active-standby" in shown
             assert "0,1,2" in shown
         finally:
@@ -139,7 +139,7 @@ def test_brokers_end_with_the_shell_that_is_killed(tmp_path: Path) -> None:
 
 
 @contextlib.contextmanager
-def upped(*options: str) -> "Iterator[subprocess.Popen[str]]":
+def cluster_up(*options: str) -> "Iterator[subprocess.Popen[str]]":
     """Killed when the test fails: else it is waited for."""
     order = [sys.executable, "-c", MAIN, "cluster", "up", "--replicas", "1", *options]
     pipe = subprocess.PIPE
@@ -155,11 +155,11 @@ def test_a_failed_start_reports_its_cause(tmp_path: Path) -> None:
     """A busy port is a failure, a wrong option a wrong use; what an earlier start wrote is old."""
     data = f"--data={tmp_path}"
     with socket.create_server(("127.0.0.1", 0)) as busy:
-        with upped(data, f"--listen=127.0.0.1:{busy.getsockname()[1]}") as process:
+        with cluster_up(data, f"--listen=127.0.0.1:{busy.getsockname()[1]}") as process:
             told = process.communicate(timeout=90)
         assert process.returncode == 1
         assert "address already in use" in told[1]
-    with upped(data, "--broker-option=--flush=sometimes") as process:
+    with cluster_up(data, "--broker-option=--flush=sometimes") as process:
         told = process.communicate(timeout=90)
     assert process.returncode == 2
     assert "'sometimes' is not one of" in told[1]
@@ -168,7 +168,7 @@ def test_a_failed_start_reports_its_cause(tmp_path: Path) -> None:
 
 @pytest.mark.extended
 def test_waiting_for_zookeeper_is_reported_and_can_be_interrupted(tmp_path: Path) -> None:
-    with upped(f"--data={tmp_path}", "--zookeeper=127.0.0.1:1") as process:
+    with cluster_up(f"--data={tmp_path}", "--zookeeper=127.0.0.1:1") as process:
         assert process.stderr is not None
         assert "waiting for the brokers to start" in process.stderr.readline()
         log = tmp_path / "broker-0.log"
@@ -290,7 +290,9 @@ def coordinator_of(bootstrap: str, group: str) -> int:
     for address in bootstrap.split(","):
         with contextlib.suppress(ConnectionRefusedError), RawClient(address) as raw:
             ask = FindCoordinatorRequest(group)
-            found = raw.ask_again(ApiKey.FIND_COORDINATOR, 3, ask, lambda each: [each.error_code])
+            found = raw.call_with_retries(
+                ApiKey.FIND_COORDINATOR, 3, ask, lambda each: [each.error_code]
+            )
             return int(found.node_id)
     raise AssertionError("no broker answers")
 

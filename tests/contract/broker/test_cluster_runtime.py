@@ -46,7 +46,7 @@ def run(work: Callable[[], Coroutine[Any, Any, None]]) -> None:
     asyncio.run(limited())
 
 
-async def elsewhere(work: Callable[[], Any]) -> Any:
+async def in_thread(work: Callable[[], Any]) -> Any:
     return await asyncio.get_running_loop().run_in_executor(None, work)
 
 
@@ -92,21 +92,21 @@ def test_every_broker_serves_the_records_that_the_leader_accepted(
 
             def client() -> None:
                 with RawClient(address(servers[1])) as raw:
-                    made = raw.ask(ApiKey.CREATE_TOPICS, 7, create("t")).topics[0]
+                    made = raw.call_api(ApiKey.CREATE_TOPICS, 7, create("t")).topics[0]
                     assert made.error_code == ErrorCode.NONE
                     assert made.replication_factor == 3
-                    about = raw.ask(
+                    about = raw.call_api(
                         ApiKey.METADATA, 9, MetadataRequest([MetadataRequestTopic(name="t")])
                     )
                     assert [one.node_id for one in about.brokers] == [0, 1, 2]
                     place = about.topics[0].partitions[0]
                     assert (place.leader_id, place.leader_epoch) == (0, 0)
                     assert list(place.isr_nodes) == [0, 1, 2]
-                    refused = raw.ask(ApiKey.PRODUCE, 9, produce("t", b"x")).responses[0]
+                    refused = raw.call_api(ApiKey.PRODUCE, 9, produce("t", b"x")).responses[0]
                     error = refused.partition_responses[0].error_code
                     assert error == ErrorCode.NOT_LEADER_OR_FOLLOWER
                 with RawClient(address(servers[0])) as raw:
-                    raw.ask_again(ApiKey.FETCH, 12, fetch("t", wait_ms=0), fetch_errors)
+                    raw.call_with_retries(ApiKey.FETCH, 12, fetch("t", wait_ms=0), fetch_errors)
                     for acks in (-1, 1):
                         frames = [
                             raw.frame(ApiKey.PRODUCE, 9, produce("t", b"%d" % n, acks))
@@ -123,14 +123,14 @@ def test_every_broker_serves_the_records_that_the_leader_accepted(
                         seen: list[bytes | None] = []
                         while len(seen) < 40:
                             ask = fetch("t", len(seen))
-                            answer = raw.ask_again(ApiKey.FETCH, 12, ask, fetch_errors)
+                            answer = raw.call_with_retries(ApiKey.FETCH, 12, ask, fetch_errors)
                             part = answer.responses[0].partitions[0]
                             assert part.error_code == ErrorCode.NONE
                             records = read_records(bytes(part.records))
                             seen += [one.value for one in records if one.offset >= len(seen)]
                         assert seen == [b"%d" % n for n in range(20)] * 2
 
-            await elsewhere(client)
+            await in_thread(client)
             status = servers[0].host.status()  # type: ignore[union-attr]
             assert status["partitions"][0]["high_watermark"] == 40
             assert status["connected"] == [1, 2]
@@ -145,22 +145,24 @@ def test_a_topic_is_created_and_deleted_on_every_broker(tmp_path: Path) -> None:
 
             def client() -> None:
                 with RawClient(address(servers[0])) as raw:
-                    many = raw.ask(ApiKey.CREATE_TOPICS, 7, create("u", 1, 4)).topics[0]
+                    many = raw.call_api(ApiKey.CREATE_TOPICS, 7, create("u", 1, 4)).topics[0]
                     assert many.error_code == ErrorCode.INVALID_REPLICATION_FACTOR
-                    raw.ask(ApiKey.CREATE_TOPICS, 7, create("t"))
-                    again = raw.ask(ApiKey.CREATE_TOPICS, 7, create("t")).topics[0]
+                    raw.call_api(ApiKey.CREATE_TOPICS, 7, create("t"))
+                    again = raw.call_api(ApiKey.CREATE_TOPICS, 7, create("t")).topics[0]
                     assert again.error_code == ErrorCode.TOPIC_ALREADY_EXISTS
                     ids = [
-                        raw.ask(ApiKey.INIT_PRODUCER_ID, 4, InitProducerIdRequest(None)).producer_id
+                        raw.call_api(
+                            ApiKey.INIT_PRODUCER_ID, 4, InitProducerIdRequest(None)
+                        ).producer_id
                         for _ in range(3)
                     ]
                     assert len(set(ids)) == 3
-                    gone = raw.ask(
+                    gone = raw.call_api(
                         ApiKey.DELETE_TOPICS, 6, DeleteTopicsRequest([DeleteTopicState("t")])
                     )
                     assert gone.responses[0].error_code == ErrorCode.NONE
 
-            await elsewhere(client)
+            await in_thread(client)
             while any(list(server.broker.topics) for server in servers):  # others hear it later
                 await asyncio.sleep(0.01)
 
@@ -175,12 +177,14 @@ def test_a_metadata_request_creates_a_missing_topic(tmp_path: Path) -> None:
             def client() -> None:
                 with RawClient(address(servers[2])) as raw:
                     ask = MetadataRequest([MetadataRequestTopic(name="t")], True)
-                    first = raw.ask(ApiKey.METADATA, 9, ask).topics[0]
+                    first = raw.call_api(ApiKey.METADATA, 9, ask).topics[0]
                     assert first.error_code == ErrorCode.LEADER_NOT_AVAILABLE
-                    found = raw.ask_again(ApiKey.METADATA, 9, ask, metadata_errors).topics[0]
+                    found = raw.call_with_retries(ApiKey.METADATA, 9, ask, metadata_errors).topics[
+                        0
+                    ]
                     assert found.partitions[0].leader_id == 0
 
-            await elsewhere(client)
+            await in_thread(client)
 
     run(work)
 
@@ -192,7 +196,7 @@ def test_a_group_has_one_coordinator_and_its_offsets_are_replicated(tmp_path: Pa
 
             def client() -> None:
                 with RawClient(address(servers[0])) as raw:
-                    raw.ask(ApiKey.CREATE_TOPICS, 7, create("t"))
+                    raw.call_api(ApiKey.CREATE_TOPICS, 7, create("t"))
                 settings = {
                     "bootstrap.servers": address(servers[2]),
                     "group.id": "readers",
@@ -217,7 +221,7 @@ def test_a_group_has_one_coordinator_and_its_offsets_are_replicated(tmp_path: Pa
                     place = again.committed([TopicPartition("t", 0)], 20)[0]
                     assert place.offset == 7
 
-            await elsewhere(client)
+            await in_thread(client)
             kept = [server.broker.topics.get(GROUPS_TOPIC) for server in servers]
             assert all(topic is not None and topic.partitions == 4 for topic in kept)
 
@@ -233,10 +237,10 @@ def test_a_group_has_one_coordinator_and_its_offsets_are_replicated(tmp_path: Pa
                 await asyncio.sleep(0.01)  # what was written when the member left
             with RawClient(address(servers[1])) as raw:
                 ask = OffsetFetchRequest(groups=[OffsetFetchRequestGroup("readers", topics=None)])
-                answer = await elsewhere(lambda: raw.ask(ApiKey.OFFSET_FETCH, 8, ask))
+                answer = await in_thread(lambda: raw.call_api(ApiKey.OFFSET_FETCH, 8, ask))
                 assert answer.groups[0].error_code == ErrorCode.NOT_COORDINATOR
-                own = await elsewhere(
-                    lambda: raw.ask(ApiKey.PRODUCE, 9, produce(GROUPS_TOPIC, b"x"))
+                own = await in_thread(
+                    lambda: raw.call_api(ApiKey.PRODUCE, 9, produce(GROUPS_TOPIC, b"x"))
                 )
                 refused = own.responses[0].partition_responses[0]
                 assert refused.error_code == ErrorCode.INVALID_TOPIC_EXCEPTION

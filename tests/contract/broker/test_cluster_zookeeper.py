@@ -47,14 +47,14 @@ def server() -> Iterator[ManagedZookeeper]:
 
 
 @pytest.fixture
-def place(server: ManagedZookeeper) -> str:
+def chroot(server: ManagedZookeeper) -> str:
     """A cluster's own folder of the server."""
     return f"{server.address}/cluster-{next(_CHROOTS)}"
 
 
-def test_brokers_find_each_other_and_topics(place: str) -> None:
+def test_brokers_find_each_other_and_topics(chroot: str) -> None:
     async def work() -> None:
-        (one, told), (two, told_2) = joined(place, 1), joined(place, 2)
+        (one, told), (two, told_2) = joined(chroot, 1), joined(chroot, 2)
         async with one:
             assert list(one.brokers) == [1]
             assert one.is_sure()
@@ -105,13 +105,13 @@ def test_brokers_find_each_other_and_topics(place: str) -> None:
 
 
 @pytest.mark.extended
-def test_features_of_this_release_wait_for_a_stopped_broker_of_the_last(place: str) -> None:
+def test_features_of_this_release_wait_for_a_stopped_broker_of_the_last(chroot: str) -> None:
     async def work() -> None:
-        (old, member), address = joined(place, 2), ("127.0.0.1", 1)
+        (old, member), address = joined(chroot, 2), ("127.0.0.1", 1)
         old.broker = replace(old.broker, level=1)
         async with old:
             await old.topics.create(topic_of("t", 1, (2,)))
-        new, upgraded = (ZookeeperDriver(place, me, f"new {me}") for me in (ONE, TWO))
+        new, upgraded = (ZookeeperDriver(chroot, me, f"new {me}") for me in (ONE, TWO))
         try:
             await new.start(type(member)(), address, address)
             assert (new.is_upgraded(), new.is_current()) == (True, False)
@@ -127,12 +127,12 @@ def test_features_of_this_release_wait_for_a_stopped_broker_of_the_last(place: s
 
 
 @pytest.mark.extended
-def test_a_stopped_broker_stays_outdated_until_it_returns_upgraded(place: str) -> None:
+def test_a_stopped_broker_stays_outdated_until_it_returns_upgraded(chroot: str) -> None:
     def driver(me: BrokerId) -> ZookeeperDriver:
-        return ZookeeperDriver(place, me, f"new {me}")
+        return ZookeeperDriver(chroot, me, f"new {me}")
 
     async def work() -> None:
-        (old, member), new, upgraded = joined(place, 2), driver(ONE), driver(TWO)
+        (old, member), new, upgraded = joined(chroot, 2), driver(ONE), driver(TWO)
         address = ("127.0.0.1", 1)
         try:
             async with old:
@@ -152,9 +152,9 @@ def test_a_stopped_broker_stays_outdated_until_it_returns_upgraded(place: str) -
 
 
 @pytest.mark.extended
-def test_one_of_two_candidates_becomes_leader_and_controls_the_isr(place: str) -> None:
+def test_one_of_two_candidates_becomes_leader_and_controls_the_isr(chroot: str) -> None:
     async def work() -> None:
-        (one, told), (two, told_2) = joined(place, 1), joined(place, 2)
+        (one, told), (two, told_2) = joined(chroot, 1), joined(chroot, 2)
         async with one, two:
             topic = topic_of("t", 1, (1, 2, 3))
             key = (topic.topic_id, 0)
@@ -225,9 +225,9 @@ def test_one_of_two_candidates_becomes_leader_and_controls_the_isr(place: str) -
 
 
 @pytest.mark.extended
-def test_deferred_sync_offsets_are_written_once_with_the_latest_value(place: str) -> None:
+def test_deferred_sync_offsets_are_written_once_with_the_latest_value(chroot: str) -> None:
     async def work() -> None:
-        one, told = joined(place, 1, times=ClusterTimes(lazy_ns=100 * NS_PER_MS))
+        one, told = joined(chroot, 1, times=ClusterTimes(lazy_ns=100 * NS_PER_MS))
         async with one:
             topic = topic_of("t", 1, (1,))
             await one.topics.create(topic)
@@ -249,9 +249,9 @@ def test_deferred_sync_offsets_are_written_once_with_the_latest_value(place: str
 
 
 @pytest.mark.extended
-def test_sync_offsets_are_written_in_batches_and_only_for_current_epochs(place: str) -> None:
+def test_sync_offsets_are_written_in_batches_and_only_for_current_epochs(chroot: str) -> None:
     async def work() -> None:
-        one, told = joined(place, 1, times=ClusterTimes(lazy_ns=100_000 * NS_PER_MS))
+        one, told = joined(chroot, 1, times=ClusterTimes(lazy_ns=100_000 * NS_PER_MS))
         async with one:
             topic = topic_of("t", 100, (1,))
             await one.topics.create(topic)
@@ -299,12 +299,12 @@ def test_sync_offsets_are_written_in_batches_and_only_for_current_epochs(place: 
 
 
 @pytest.mark.extended
-def test_a_round_by_znodes_as_the_paper_does(place: str) -> None:
+def test_a_round_by_znodes_as_the_paper_does(chroot: str) -> None:
     """lock/<id> → the original sees it and sets syncEnd → members see that → it unlocks."""
 
     async def work() -> None:
-        (one, told) = joined(place, 1, by_zookeeper=True)
-        (two, told_2) = joined(place, 2, by_zookeeper=True)
+        (one, told) = joined(chroot, 1, by_zookeeper=True)
+        (two, told_2) = joined(chroot, 2, by_zookeeper=True)
         async with one, two:
             topic = topic_of("t", 1, (1, 2))
             key = (topic.topic_id, 0)
@@ -332,7 +332,7 @@ def test_a_round_by_znodes_as_the_paper_does(place: str) -> None:
             # A lock goes with its session.
             two.carry_out(topic, 0, Lock())
             await until(lambda: len(told.locks) == 11)
-        async with ZookeeperClient(place) as client:
+        async with ZookeeperClient(chroot) as client:
             assert await client.children(PartitionPaths("t", 0).lock) == []
 
     asyncio.run(work())
@@ -340,10 +340,10 @@ def test_a_round_by_znodes_as_the_paper_does(place: str) -> None:
 
 @pytest.mark.extended
 def test_an_expired_session_allows_an_election_and_its_broker_returns_as_a_follower(
-    place: str,
+    chroot: str,
 ) -> None:
     async def work() -> None:
-        (one, told), (two, told_2) = joined(place, 1), joined(place, 2)
+        (one, told), (two, told_2) = joined(chroot, 1), joined(chroot, 2)
         async with one, two:
             topic = topic_of("t", 1, (1, 2))
             key = (topic.topic_id, 0)
@@ -352,7 +352,7 @@ def test_an_expired_session_allows_an_election_and_its_broker_returns_as_a_follo
             one.carry_out(topic, 0, Elect(-1))
             await until(lambda: told_2.views[key].original == ONE)
             start = time.perf_counter()
-            async with ZookeeperClient(place, key=one.client.session_key) as other:
+            async with ZookeeperClient(chroot, key=one.client.session_key) as other:
                 await other.exists("/")  # It goes on with the session, and closes it.
             await until(lambda: told_2.views[key].original is None)
             two.carry_out(topic, 0, Elect(0))
@@ -435,9 +435,9 @@ def test_leadership_survives_a_restart_of_the_server_within_the_session() -> Non
 
 
 @pytest.mark.extended
-def test_hundreds_of_partitions_are_read_and_elected_together(place: str) -> None:
+def test_hundreds_of_partitions_are_read_and_elected_together(chroot: str) -> None:
     async def work() -> None:
-        (one, told), (two, told_2) = joined(place, 1), joined(place, 2)
+        (one, told), (two, told_2) = joined(chroot, 1), joined(chroot, 2)
         partitions = 200
         topic = topic_of("many", partitions, (1, 2))
         async with one:
@@ -467,18 +467,18 @@ def test_hundreds_of_partitions_are_read_and_elected_together(place: str) -> Non
 
 
 @pytest.mark.extended
-def test_a_live_broker_id_is_refused_and_a_broker_waits_after_a_crash(place: str) -> None:
+def test_a_live_broker_id_is_refused_and_a_broker_waits_after_a_crash(chroot: str) -> None:
     async def work() -> None:
-        one, _ = joined(place, 1, session_ms=2_000)
+        one, _ = joined(chroot, 1, session_ms=2_000)
         await one.open()
         same, _ = joined(
-            place, 1, incarnation="second", times=ClusterTimes(predecessor_ns=300 * NS_PER_MS)
+            chroot, 1, incarnation="second", times=ClusterTimes(predecessor_ns=300 * NS_PER_MS)
         )
         with pytest.raises(
             BrokerIdTaken, match=r"broker 1 is already running at 127\.0\.0\.1:9001"
         ):
             await same.open()
-        patient, told = joined(place, 1, incarnation="third")
+        patient, told = joined(chroot, 1, incarnation="third")
         opening = asyncio.ensure_future(patient.open())
         await asyncio.sleep(0.3)
         assert not opening.done()
@@ -492,14 +492,14 @@ def test_a_live_broker_id_is_refused_and_a_broker_waits_after_a_crash(place: str
 
 
 @pytest.mark.extended
-def test_a_broker_that_was_killed_is_back_at_once_by_its_last_session_key(place: str) -> None:
+def test_a_broker_that_was_killed_is_back_at_once_by_its_last_session_key(chroot: str) -> None:
     async def work() -> None:
-        (two, told), topic = joined(place, 2), topic_of("t", 1, (1, 2))
+        (two, told), topic = joined(chroot, 2), topic_of("t", 1, (1, 2))
         async with two:
             await two.topics.create(topic)
             program = str(Path(__file__).parents[2] / "support" / "cluster_member.py")
             with subprocess.Popen(
-                [sys.executable, program, place], stdout=subprocess.PIPE, text=True
+                [sys.executable, program, chroot], stdout=subprocess.PIPE, text=True
             ) as process:
                 assert process.stdout is not None
                 said = await asyncio.to_thread(process.stdout.readline)
@@ -507,7 +507,7 @@ def test_a_broker_that_was_killed_is_back_at_once_by_its_last_session_key(place:
             number, password = said.split()
             await until(lambda: told.views[topic.topic_id, 0].original == ONE)
             predecessor = int(number), bytes.fromhex(password)
-            again, told_1 = joined(place, 1, incarnation="second", predecessor=predecessor)
+            again, told_1 = joined(chroot, 1, incarnation="second", predecessor=predecessor)
             async with again:
                 await until(lambda: told.views[topic.topic_id, 0].original is None)
                 await until(lambda: told_1.views)
@@ -518,10 +518,10 @@ def test_a_broker_that_was_killed_is_back_at_once_by_its_last_session_key(place:
 
 
 @pytest.mark.extended
-def test_malformed_znodes_are_counted_reported_and_skipped(place: str) -> None:
+def test_malformed_znodes_are_counted_reported_and_skipped(chroot: str) -> None:
     async def work() -> None:
-        one, told = joined(place, 1)
-        async with one, ZookeeperClient(place) as client:
+        one, told = joined(chroot, 1)
+        async with one, ZookeeperClient(chroot) as client:
             topic = topic_of("t", 2, (1,))
             await one.topics.create(topic)
             await until(lambda: len(told.views) == 2)
@@ -551,9 +551,9 @@ def test_malformed_znodes_are_counted_reported_and_skipped(place: str) -> None:
 
 
 @pytest.mark.extended
-def test_producer_ids_are_allocated_once_and_small_values_are_stored(place: str) -> None:
+def test_producer_ids_are_allocated_once_and_small_values_are_stored(chroot: str) -> None:
     async def work() -> None:
-        (one, _), (two, _) = joined(place, 1), joined(place, 2)
+        (one, _), (two, _) = joined(chroot, 1), joined(chroot, 2)
         async with one, two:
             taken = await asyncio.gather(
                 *(cluster.take_producer_ids(100) for cluster in (one, two) * 5)
@@ -584,9 +584,9 @@ def test_producer_ids_are_allocated_once_and_small_values_are_stored(place: str)
 
 
 @pytest.mark.extended
-def test_security_setup_survives_a_lost_response(place, monkeypatch):
+def test_security_setup_survives_a_lost_response(chroot, monkeypatch):
     async def work():
-        broker, _ = joined(place, 1)
+        broker, _ = joined(chroot, 1)
         async with broker:
             create = broker.client.create
 
@@ -604,9 +604,9 @@ def test_security_setup_survives_a_lost_response(place, monkeypatch):
 
 
 @pytest.mark.extended
-def test_moves_that_brokers_could_not_finish_are_refused(place):
+def test_moves_that_brokers_could_not_finish_are_refused(chroot):
     async def work():
-        broker, _ = joined(place, 1)
+        broker, _ = joined(chroot, 1)
         async with broker:
             topic = replace(topic_of("wide", 100, (1,)), configs={"padding": "x" * 880_000})
             await broker.client.create(topic_path("wide"), encode_topic(topic))

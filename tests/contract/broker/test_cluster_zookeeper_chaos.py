@@ -13,7 +13,7 @@ import time
 from functools import partial
 
 import pytest
-from cluster_member import Told, joined, topic_of, until
+from cluster_member import RecordingListener, joined, topic_of, until
 
 from orderwire.aio.cluster.zookeeper import ClusterTimes, ClusterZookeeper
 from orderwire.aio.zookeeper.client import ZookeeperClient
@@ -92,25 +92,25 @@ class Wire:
             writer.write(data)
 
 
-class Contender(Told):
+class Contender(RecordingListener):
     """Wants to be original of everything; when it is, it changes the in-sync set."""
 
-    def __init__(self, me: int, judge: "Judge") -> None:
+    def __init__(self, me: int, judge: "Checker") -> None:
         super().__init__()
         self.me = BrokerId(me)
-        self.judge = judge
+        self.checker = judge
         self.killed = False
         """Its session was ended from outside: it cannot know before it is told."""
 
     def viewed(self, topic_id: bytes, index: int, view: PartitionView) -> None:
         super().viewed(topic_id, index, view)
-        self.judge.look(index, view)
-        cluster = self.judge.clusters[self.me]
+        self.checker.check_view(index, view)
+        cluster = self.checker.clusters[self.me]
         topic = self.topics[topic_id]
         if view.original is None and self.me in view.isr:
             cluster.carry_out(topic, index, Elect(view.epoch))
-        elif view.original == self.me and self.judge.chance.random() < 0.5:
-            isr = tuple(sorted({self.me, *self.judge.chance.sample(view.replicas, 2)}))
+        elif view.original == self.me and self.checker.rng.random() < 0.5:
+            isr = tuple(sorted({self.me, *self.checker.rng.sample(view.replicas, 2)}))
             if isr != view.isr:
                 cluster.carry_out(topic, index, ChangeIsr(isr, view.version, view.epoch))
 
@@ -120,20 +120,20 @@ class Contender(Told):
         self.killed = False
 
 
-class Judge:
+class Checker:
     """Sees what every broker believes."""
 
     def __init__(self, seed: int) -> None:
-        self.chance = random.Random(seed)
+        self.rng = random.Random(seed)
         self.clusters: dict[int, ClusterZookeeper] = {}
         self.members: dict[int, Contender] = {}
         self.wires: dict[int, Wire] = {}
-        self.originals: dict[tuple[int, int], BrokerId] = {}
+        self.leaders: dict[tuple[int, int], BrokerId] = {}
         self.sets: dict[tuple[int, int], tuple[int, ...]] = {}
 
-    def look(self, index: int, view: PartitionView) -> None:
+    def check_view(self, index: int, view: PartitionView) -> None:
         if view.original is not None:
-            known = self.originals.setdefault((index, view.epoch), view.original)
+            known = self.leaders.setdefault((index, view.epoch), view.original)
             assert known == view.original, f"two originals of epoch {view.epoch}"
         assert self.sets.setdefault((index, view.version), view.isr) == view.isr
         now_ns = time.monotonic_ns()
@@ -147,9 +147,9 @@ class Judge:
         assert len(sure) <= 1, f"{sure} are sure to be original of {index}"
 
 
-async def trouble(judge: Judge, server: ManagedZookeeper, address: str) -> str:
+async def trouble(judge: Checker, server: ManagedZookeeper, address: str) -> str:
     """Do one bad thing."""
-    chance = judge.chance
+    chance = judge.rng
     victim = chance.choice(BROKERS)
     cluster = judge.clusters[victim]
     match chance.choice(TROUBLES):
@@ -190,7 +190,7 @@ async def trouble(judge: Judge, server: ManagedZookeeper, address: str) -> str:
             return "nothing"
 
 
-async def contend(judge: Judge, server: ManagedZookeeper, times: ClusterTimes | None) -> None:
+async def contend(judge: Checker, server: ManagedZookeeper, times: ClusterTimes | None) -> None:
     """Have three brokers join and contend."""
     for number in BROKERS:
         member = judge.members[number] = Contender(number, judge)
@@ -202,7 +202,7 @@ async def contend(judge: Judge, server: ManagedZookeeper, times: ClusterTimes | 
     await judge.clusters[1].topics.create(topic_of("t", PARTITIONS, BROKERS))
 
 
-async def end(judge: Judge) -> None:
+async def end(judge: Checker) -> None:
     for cluster in judge.clusters.values():
         await cluster.close()
     for wire in judge.wires.values():
@@ -219,7 +219,7 @@ def test_one_leader_whatever_happens_to_sessions(seed: int) -> None:
 
     async def work() -> None:
         asyncio.get_running_loop().set_exception_handler(lambda _, context: faults.append(context))
-        judge = Judge(seed)
+        judge = Checker(seed)
         async with managed_zookeeper(settings=SETTINGS) as server:
             await contend(judge, server, None)
             done: dict[str, int] = {}
@@ -227,11 +227,11 @@ def test_one_leader_whatever_happens_to_sessions(seed: int) -> None:
             while time.monotonic() < stop and not faults:
                 what = await trouble(judge, server, f"{server.address}/chaos")
                 done[what] = done.get(what, 0) + 1
-                await asyncio.sleep(judge.chance.choice([0.05, 0.3, 1.0]))
+                await asyncio.sleep(judge.rng.choice([0.05, 0.3, 1.0]))
             usable = partial(all_usable, judge)
             await until(lambda: faults or usable(), "all are back", 40)
             await until(lambda: faults or agreed(judge), "all see the same", 40)
-            print(f"seed {seed}: {done}, {len(judge.originals)} epochs, {len(judge.sets)} sets")
+            print(f"seed {seed}: {done}, {len(judge.leaders)} epochs, {len(judge.sets)} sets")
             assert all(cluster.scope.malformed == 0 for cluster in judge.clusters.values())
             await end(judge)
 
@@ -245,7 +245,7 @@ def test_trusting_an_unconfirmed_session_for_too_long_is_detected() -> None:
 
     async def work() -> None:
         asyncio.get_running_loop().set_exception_handler(lambda _, context: faults.append(context))
-        judge = Judge(0)
+        judge = Checker(0)
         async with managed_zookeeper(settings=SETTINGS) as server:
             times = ClusterTimes(sure_permille=5_000, silent_permille=5_000)
             await contend(judge, server, times)
@@ -258,11 +258,11 @@ def test_trusting_an_unconfirmed_session_for_too_long_is_detected() -> None:
     assert any("are sure to be original" in str(fault["exception"]) for fault in faults), faults
 
 
-def all_usable(judge: Judge) -> bool:
+def all_usable(judge: Checker) -> bool:
     return all(cluster.scope.usable for cluster in judge.clusters.values())
 
 
-def agreed(judge: Judge) -> bool:
+def agreed(judge: Checker) -> bool:
     """Whether all see the same views, each partition with an original."""
     views = [
         sorted(member.views.items(), key=lambda each: each[0]) for member in judge.members.values()

@@ -13,7 +13,7 @@ from broker_harness.corruption import (
     fetched,
     flip,
     folder,
-    original_of,
+    leader_server,
     partition,
     produce,
     run,
@@ -40,8 +40,8 @@ async def filled(servers: list[BrokerServer]) -> BrokerServer:
         assert server.host is not None
         await until(lambda links=server.host.links: len(links.reached) == 2)
     await create(servers[0], 3)
-    await until(lambda: original_of(servers))
-    original = original_of(servers)
+    await until(lambda: leader_server(servers))
+    original = leader_server(servers)
     assert original is not None
     for value in VALUES:
         assert (await produce(original, value))[0] == 0
@@ -54,7 +54,7 @@ def highs(servers: list[BrokerServer]) -> set[int]:
     return {-1 if each is None else each.high_watermark for each in found}
 
 
-def whole(servers: list[BrokerServer]) -> bool:
+def is_fully_replicated(servers: list[BrokerServer]) -> bool:
     for server in servers:
         found = partition(server)
         if found is None or found.replica is None or found.replica.view is None:
@@ -88,7 +88,7 @@ def test_a_flipped_bit_is_not_served_and_is_fetched_from_another_replica(
             error, values = await fetched(victim)
             assert error == ErrorCode.NOT_LEADER_OR_FOLLOWER
             assert not values
-            await until(lambda: whole(servers))
+            await until(lambda: is_fully_replicated(servers))
             for server in servers:
                 assert (folder(server, tmp_path) / f"{0:020}.log").read_bytes() == good
                 assert await fetched(server) == (ErrorCode.NONE, VALUES)
@@ -97,8 +97,8 @@ def test_a_flipped_bit_is_not_served_and_is_fetched_from_another_replica(
             assert victim.broker.replicas is not None
             assert victim.broker.replicas.lost.count == 1
             # And it goes on.
-            await until(lambda: original_of(servers))
-            now = original_of(servers)
+            await until(lambda: leader_server(servers))
+            now = leader_server(servers)
             assert now is not None
             assert await produce(now, b"more") == (0, COUNT)
 
@@ -129,7 +129,7 @@ def test_a_damaged_lane_is_not_ordered(tmp_path: Path, monkeypatch: pytest.Monke
             lane.append = damaged
             error, _ = await produce(victim, b"lost")
             assert error == ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
-            await until(lambda: whole(servers))
+            await until(lambda: is_fully_replicated(servers))
             await until(lambda: partition(victim).replica.takes_produce)  # type: ignore[union-attr]
             assert await produce(victim, b"again") == (0, COUNT)
             assert not list(folder(victim, tmp_path).glob("aside-*.kept"))
@@ -202,7 +202,7 @@ def test_a_scrub_finds_a_flipped_bit_that_no_client_fetches(tmp_path: Path, mode
             good = path.read_bytes()
             flip(path, len(good) // 2)
             await until(lambda: victim.broker.scrub.damaged)
-            await until(lambda: whole(servers))
+            await until(lambda: is_fully_replicated(servers))
             assert path.read_bytes() == good
             assert await fetched(victim) == (ErrorCode.NONE, VALUES)
             assert victim.host is not None

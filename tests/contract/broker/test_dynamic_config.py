@@ -29,7 +29,9 @@ def set_default(address, name, value):
     resource = alter.AlterConfigsResource(4, "", [alter.AlterableConfig(name, 0, value)])
     with RawClient(address) as raw:
         request = alter.IncrementalAlterConfigsRequest([resource])
-        assert raw.ask(ApiKey.INCREMENTAL_ALTER_CONFIGS, 1, request).responses[0].error_code == 0
+        assert (
+            raw.call_api(ApiKey.INCREMENTAL_ALTER_CONFIGS, 1, request).responses[0].error_code == 0
+        )
 
 
 def wait_for_setting(address, name, value):
@@ -37,7 +39,7 @@ def wait_for_setting(address, name, value):
     deadline = time.monotonic() + 30
     with RawClient(address) as raw:
         while [
-            c.value for c in raw.ask(ApiKey.DESCRIBE_CONFIGS, 4, request).results[0].configs
+            c.value for c in raw.call_api(ApiKey.DESCRIBE_CONFIGS, 4, request).results[0].configs
         ] != [value]:
             assert time.monotonic() < deadline
 
@@ -75,10 +77,11 @@ def test_cluster_defaults_apply_to_existing_topics_and_survive_restarts(tmp_path
         cluster.restart(2)
         wait_for_setting(cluster.brokers[2].address, "min.insync.replicas", "3")
         with RawClient(cluster.brokers[2].address) as raw:
-            found = raw.ask(ApiKey.DESCRIBE_CLIENT_QUOTAS, 1, DescribeClientQuotasRequest())
+            found = raw.call_api(ApiKey.DESCRIBE_CLIENT_QUOTAS, 1, DescribeClientQuotasRequest())
             loggers = DescribeConfigsRequest([DescribeConfigsResource(8, "2", None)])
             names = [
-                one.name for one in raw.ask(ApiKey.DESCRIBE_CONFIGS, 4, loggers).results[0].configs
+                one.name
+                for one in raw.call_api(ApiKey.DESCRIBE_CONFIGS, 4, loggers).results[0].configs
             ]
         assert len(found.entries) == 15
         assert "orderwire.aio.zookeeper.client" in names

@@ -29,7 +29,7 @@ def callers(address: tuple[str, int], count: int) -> Iterator[list[socket.socket
         ]
 
 
-def is_shut(caller: socket.socket) -> bool:
+def is_closed(caller: socket.socket) -> bool:
     caller.settimeout(0)
     try:
         return caller.recv(1) == b""
@@ -49,10 +49,10 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def shut(all_of_them: list[socket.socket], expected: int) -> None:
     async with asyncio.timeout(30):
-        while sum(map(is_shut, all_of_them)) < expected:
+        while sum(map(is_closed, all_of_them)) < expected:
             await asyncio.sleep(0.01)
     await asyncio.sleep(0.1)
-    assert sum(map(is_shut, all_of_them)) == expected
+    assert sum(map(is_closed, all_of_them)) == expected
 
 
 def test_a_handshake_that_does_not_come_counts_as_a_connection(tmp_path: Path) -> None:
@@ -102,7 +102,7 @@ def test_unauthenticated_replication_connections_are_limited_and_freed(
                 await shut(silent, len(silent))
             with callers(links.address, STRANGERS_MAX) as silent:
                 await asyncio.sleep(0.3)
-                assert not any(map(is_shut, silent)), "those before have left nothing behind"
+                assert not any(map(is_closed, silent)), "those before have left nothing behind"
         finally:
             await links.close()
 

@@ -137,13 +137,13 @@ def test_a_large_file_is_freed_in_the_background(tmp_path, monkeypatch, is_open,
     os.truncate(tmp_path / "large", 1 << 30)
     inode, close, closers = (tmp_path / "large").stat().st_ino, os.close, SimpleQueue()
 
-    def noting_close(number):
+    def recording_close(number):
         is_large = os.fstat(number).st_ino == inode
         close(number)
         if is_large:
             closers.put(threading.current_thread())
 
-    monkeypatch.setattr(os, "close", noting_close)
+    monkeypatch.setattr(os, "close", recording_close)
     part = storage.open("large").part(0, 14) if is_open else None
     if replaced:
         storage.rename("small", "large")

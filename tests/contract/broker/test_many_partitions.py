@@ -53,7 +53,7 @@ def address(server: BrokerServer) -> str:
     return "{}:{}".format(*server.address)
 
 
-def originals(server: BrokerServer) -> dict[int, int]:
+def leaders(server: BrokerServer) -> dict[int, int]:
     """The original of each partition, as this broker knows."""
     return {
         partition.index: partition.replica.view.original
@@ -89,23 +89,25 @@ def test_idle_partitions_do_nothing_and_a_message_costs_its_own_partition(
             def make() -> None:
                 wish = CreateTopicsRequest([CreatableTopic("t", PARTITIONS, 3)], 30_000)
                 with RawClient(address(servers[0])) as raw:
-                    made = raw.ask(ApiKey.CREATE_TOPICS, 7, wish).topics[0]
+                    made = raw.call_api(ApiKey.CREATE_TOPICS, 7, wish).topics[0]
                     assert made.error_code == ErrorCode.NONE
 
             await loop.run_in_executor(None, make)
-            while any(len(originals(each)) < PARTITIONS for each in servers):
+            while any(len(leaders(each)) < PARTITIONS for each in servers):
                 await asyncio.sleep(0.05)
             await quiet(counts)
 
             def produce(leader: int) -> int:
                 """One message to each partition of this broker, all at once."""
-                mine = [index for index, who in originals(servers[leader]).items() if who == leader]
+                mine = [index for index, who in leaders(servers[leader]).items() if who == leader]
                 places = [PartitionProduceData(index, batch(b"x")) for index in mine]
                 wish = ProduceRequest(
                     None, -1, 15_000, [TopicProduceData("t", partition_data=places)]
                 )
                 with RawClient(address(servers[leader])) as raw:
-                    answers = raw.ask_again(ApiKey.PRODUCE, 9, wish, produce_errors).responses
+                    answers = raw.call_with_retries(
+                        ApiKey.PRODUCE, 9, wish, produce_errors
+                    ).responses
                 told = [place for answer in answers for place in answer.partition_responses]
                 assert {place.error_code for place in told} <= {ErrorCode.NONE}
                 return len(told)

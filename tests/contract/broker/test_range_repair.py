@@ -12,14 +12,14 @@ from pathlib import Path
 import pytest
 from broker_harness.cluster_fake import FakeZookeeper, RealJoining
 from broker_harness.corruption import (
-    ask,
     create,
     fetched,
     flip,
-    original_of,
+    leader_server,
     partition,
     produce,
     run,
+    send_request,
     until,
 )
 from broker_harness.logs import NOW_MS
@@ -92,7 +92,7 @@ class Brokers:
         (folder,) = (self.data / str(node)).glob("topics/*/0")
         return folder
 
-    def place(self, node: int, offset: int) -> tuple[Path, int]:
+    def locate_batch(self, node: int, offset: int) -> tuple[Path, int]:
         """Return the file and the position of the batch at an offset."""
         for path in self.folder(node).glob("*.log"):
             for at, header in walk(path.read_bytes()):
@@ -101,11 +101,11 @@ class Brokers:
         raise AssertionError(f"no batch at offset {offset}")
 
     def flip(self, node: int, offset: int) -> None:
-        path, at = self.place(node, offset)
+        path, at = self.locate_batch(node, offset)
         flip(path, at + 100)
 
     def shorten(self, node: int, offset: int) -> None:
-        path, at = self.place(node, offset)
+        path, at = self.locate_batch(node, offset)
         path.write_bytes(path.read_bytes()[:at])
 
     def states(self, node: int) -> list[tuple[int, int, str]] | None:
@@ -117,7 +117,7 @@ class Brokers:
 
     async def write(self, value: bytes) -> int:
         while True:
-            leader = original_of(list(self.servers.values()))
+            leader = leader_server(list(self.servers.values()))
             error, offset = (-1, -1) if leader is None else await produce(leader, value)
             if not error:
                 return offset
@@ -125,8 +125,8 @@ class Brokers:
 
     async def elect(self, node: int) -> None:
         unclean = ElectLeadersRequest(1, [TopicPartitions("t", [0])], 1_000)
-        while original_of([self.servers[node]]) is None:
-            await ask(self.servers[node], ApiKey.ELECT_LEADERS, 2, unclean)
+        while leader_server([self.servers[node]]) is None:
+            await send_request(self.servers[node], ApiKey.ELECT_LEADERS, 2, unclean)
             await asyncio.sleep(0.05)
 
     async def serves(self, node: int, lost: range = range(0)) -> None:
@@ -145,7 +145,7 @@ class Brokers:
             if error or offset == END:
                 await asyncio.sleep(0.01)
 
-    def everywhere(self, holds: Callable[[BrokerServer], object]) -> Callable[[], bool]:
+    def on_all_replicas(self, holds: Callable[[BrokerServer], object]) -> Callable[[], bool]:
         return lambda: all(partition(each) and holds(each) for each in self.servers.values())
 
 
@@ -158,8 +158,8 @@ async def filled(data: Path, mode: Mode, count: int = 3) -> AsyncIterator[Broker
             await until(lambda host=server.host: len(host.links.reached) == count - 1)
         await create(brokers.servers[0], count)
         assert [await brokers.write(value) for value in VALUES] == list(range(END))
-        await until(brokers.everywhere(lambda each: partition(each).high_watermark == END))
-        await until(brokers.everywhere(lambda each: partition(each).log.synced_offset == END))
+        await until(brokers.on_all_replicas(lambda each: partition(each).high_watermark == END))
+        await until(brokers.on_all_replicas(lambda each: partition(each).log.synced_offset == END))
         yield brokers
     finally:
         await brokers.stop(*brokers.servers)
@@ -194,8 +194,8 @@ def test_shortened_and_missing_segments_come_from_the_one_replica_that_has_them(
         async with filled(tmp_path, mode) as brokers:
             await brokers.stop(0, 1, 2, killed=killed)
             brokers.shorten(0, 10)
-            brokers.place(1, 10)[0].unlink()
-            brokers.place(2, 0)[0].unlink()
+            brokers.locate_batch(1, 10)[0].unlink()
+            brokers.locate_batch(2, 0)[0].unlink()
             brokers.shorten(2, 4)
             await brokers.start(0, 1, 2)
             for node in range(3):
@@ -291,7 +291,9 @@ async def read_committed(server: BrokerServer, offset: int, end: int) -> list[in
     found: list[int] = []
     while offset < end:
         request = replace(fetch_request("t", [(0, offset)], wait_ms=100), isolation_level=1)
-        (response,) = (await ask(server, ApiKey.FETCH, 12, request)).responses[0].partitions
+        (response,) = (
+            (await send_request(server, ApiKey.FETCH, 12, request)).responses[0].partitions
+        )
         if response.error_code:
             await asyncio.sleep(0.01)
         else:
@@ -357,7 +359,7 @@ def test_a_replica_without_its_epochs_regains_the_first_batch_of_an_epoch(
             await brokers.stop(0, 1, 2)
             await brokers.start(0, 1, 2)
             first, last = [await brokers.write(value) for value in VALUES[:2]]
-            await until(brokers.everywhere(lambda each: partition(each).high_watermark > last))
+            await until(brokers.on_all_replicas(lambda each: partition(each).high_watermark > last))
             await brokers.stop(2)
             brokers.flip(2, first)
             flip(brokers.folder(2) / "epochs", 10)
@@ -365,7 +367,7 @@ def test_a_replica_without_its_epochs_regains_the_first_batch_of_an_epoch(
             await brokers.start(2)
             await until(lambda: brokers.states(2) == [])
             await brokers.serves(2)
-            await until(brokers.everywhere(lambda each: partition(each).high_watermark > last))
+            await until(brokers.on_all_replicas(lambda each: partition(each).high_watermark > last))
             assert (await fetched(brokers.servers[2], first))[1][0] == VALUES[0]
 
     run(work)

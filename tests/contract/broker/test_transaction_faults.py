@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import pytest
 from broker_harness import transactional
 from broker_harness.cluster_fake import FakeZookeeper, RealJoining
-from broker_harness.corruption import flip, original_of, partition, run, until
+from broker_harness.corruption import flip, leader_server, partition, run, until
 from broker_harness.lost_markers import stored_batches
 from click.testing import CliRunner
 
@@ -43,7 +43,7 @@ async def cluster(data, zookeeper=None):
             Topic(TRANSACTIONS_TOPIC, b"s" * 16, 1, INTERNAL_CONFIGS, ((1,),)),
         ):
             servers[0].host.create(topic, lambda _: None)
-        await until(lambda: original_of(servers) and list(servers[1].broker.transactions))
+        await until(lambda: leader_server(servers) and list(servers[1].broker.transactions))
         yield servers, "{}:{}".format(*servers[2].address)
 
 

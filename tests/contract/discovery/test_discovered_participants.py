@@ -140,7 +140,7 @@ async def test_members_find_each_other_through_zookeeper() -> None:
         await meet(parts)
 
 
-def everywhere(name: str, bootstrap: str, advertise: str, **more: Any) -> Participant:
+def wildcard_member(name: str, bootstrap: str, advertise: str, **more: Any) -> Participant:
     """Return a member that listens on all interfaces and is called at one."""
     options = {"listen": "0.0.0.0:0", "insecure": True, "advertise": advertise} | more
     return member(name, bootstrap, **options)
@@ -238,12 +238,12 @@ async def test_members_on_a_wildcard_address_are_reached_at_their_advertised_add
         assert host.address.startswith("127.0.0.9:")
         places = [f"127.0.0.{last}" for last in (2, 3, 4)]
         parts = [
-            everywhere(name, host.address, place, data_port=data_port)
+            wildcard_member(name, host.address, place, data_port=data_port)
             for name, place in zip(("ana", "ben", "carl"), places, strict=True)
         ]
         await meet(parts)
-        ana = everywhere("ana", host.address, "127.0.0.2")
-        ben = everywhere("ben", host.address, "127.0.0.3", data_port=data_port)
+        ana = wildcard_member("ana", host.address, "127.0.0.2")
+        ben = wildcard_member("ben", host.address, "127.0.0.3", data_port=data_port)
         async with ana, ben:
             await until(
                 lambda: [each.address for each in ana.peers()] == [("127.0.0.3", data_port)]

@@ -13,7 +13,7 @@ from orderwire.participant.discovery.domain_settings import LIVE_SETTINGS
 pytestmark = [pytest.mark.network, pytest.mark.timeout(400), pytest.mark.extended]
 
 SCRIPT = Path(__file__).parents[3] / "benchmarks" / "discovery_restart.py"
-PATIENCE_S = LIVE_SETTINGS.fail_ns / NS_PER_S
+FAILURE_TIMEOUT_S = LIVE_SETTINGS.fail_ns / NS_PER_S
 
 
 def test_a_restarted_process_is_known_at_once_and_a_dead_one_missed_in_time() -> None:
@@ -23,6 +23,6 @@ def test_a_restarted_process_is_known_at_once_and_a_dead_one_missed_in_time() ->
     assert done.returncode == 0, done.stderr
     found = json.loads(done.stdout)["ours"]
     for detected in ("gone", "unread_stopped", "gone_stopped"):
-        assert found[detected]["max_s"] > PATIENCE_S / 2, (detected, found)
+        assert found[detected]["max_s"] > FAILURE_TIMEOUT_S / 2, (detected, found)
         for immediate in ("known", "read_again", "unread"):
             assert found[immediate]["max_s"] < found[detected]["max_s"] / 2, (immediate, found)

@@ -74,7 +74,7 @@ class Server:
         self.process.wait()
 
 
-async def asked(server: str, name: str) -> Any:
+async def request_id(server: str, name: str) -> Any:
     """Request an id as a separate process would, and return the response."""
     transport = await DiscoveryTransport.open("127.0.0.1:0", domain=DOMAIN)
     answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
@@ -109,11 +109,12 @@ def test_a_hundred_and_twenty_eight_at_once_leave_the_server_time_for_a_latecome
             for member in members:
                 member.start()
             others = [
-                asyncio.create_task(asked(server.address, f"n{number}")) for number in range(112)
+                asyncio.create_task(request_id(server.address, f"n{number}"))
+                for number in range(112)
             ]
             await until(lambda: any(each.done() for each in others))
             # From another thread: in this one it would wait for all of them.
-            late = await asyncio.to_thread(lambda: asyncio.run(asked(server.address, "late")))
+            late = await asyncio.to_thread(lambda: asyncio.run(request_id(server.address, "late")))
             answers = [await each for each in others]
             await asyncio.gather(*(each.knows(*names) for each in members))
             ids = {answer.id for answer in (late, *answers)}

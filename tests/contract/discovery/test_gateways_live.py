@@ -303,12 +303,12 @@ def test_gateways_are_killed_and_others_take_over(start: Start) -> None:
             member = ("--bootstrap", west, "--discovery-domain", "west", "--lifetime-ms", "2000")
             reads = ("--read", "chat/*", "--watch")
 
-            def willing(number: int) -> "subprocess.Popen[str]":
+            def start_gateway(number: int) -> "subprocess.Popen[str]":
                 bones = (f"--gateway=bone={bone}", f"--gateway-listen=bone={listen[number]}")
                 return start("--me", f"w{number}", *member, *reads, *bones)
 
             other = start("--me", "other", *member, *reads)
-            two = [willing(0), willing(1)]
+            two = [start_gateway(0), start_gateway(1)]
             for number, each in enumerate(two):
                 told = await line(
                     each,
@@ -334,7 +334,7 @@ def test_gateways_are_killed_and_others_take_over(start: Start) -> None:
                 while "west/w0" in names(ana):  # until its own domain has missed it
                     assert {"west/w1", "west/other"} <= names(ana)
                     await asyncio.sleep(0.05)
-            again = willing(0)  # at the same address
+            again = start_gateway(0)  # at the same address
             await until(lambda: "west/w0" in names(ana))
             (after,) = [each for each in foreign(ana) if each.name == "w0"]
             assert after.inc > before.inc
@@ -344,7 +344,7 @@ def test_gateways_are_killed_and_others_take_over(start: Start) -> None:
                 each.send_signal(signal.SIGKILL)
             await until(lambda: names(ana) == set(), seconds=60)
             assert other.poll() is None
-            last = willing(1)
+            last = start_gateway(1)
             await until(lambda: "west/other" in names(ana))
             last.send_signal(signal.SIGTERM)
             assert await asyncio.to_thread(last.wait, 60) == 0

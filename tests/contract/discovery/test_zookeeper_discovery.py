@@ -38,7 +38,7 @@ NO_REPAIR = DiscoverySettings(
 )
 
 
-class Through(Member):
+class ZookeeperMember(Member):
     """A member whose id comes from ZooKeeper."""
 
     bootstrap: ZookeeperBootstrap
@@ -54,12 +54,12 @@ class Through(Member):
         domain: str = DOMAIN,
         settings: DiscoverySettings | None = None,
         **options: Any,
-    ) -> "Through":
+    ) -> "ZookeeperMember":
         transport = await DiscoveryTransport.open("127.0.0.1:0", domain=domain)
         core = FdpNode(
             transport.address, OutsideEntrance(), settings or DiscoverySettings(), Random(name)
         )
-        member: list[Through] = []
+        member: list[ZookeeperMember] = []
         host: DiscoveryHost[Any, Any] = DiscoveryHost(
             core,
             transport,
@@ -103,7 +103,7 @@ class Through(Member):
 until = Poller(seconds=20).until
 
 
-async def all_know(members: list[Through]) -> None:
+async def all_know(members: list[ZookeeperMember]) -> None:
     names = [member.name for member in members]
     await asyncio.gather(*(member.knows(*names) for member in members))
 
@@ -128,7 +128,8 @@ def test_eight_that_start_at_once_know_each_other_with_all_repair_off(ensemble: 
 
     async def work() -> None:
         members = [
-            await Through.through(ensemble, f"m{number}", settings=NO_REPAIR) for number in range(8)
+            await ZookeeperMember.through(ensemble, f"m{number}", settings=NO_REPAIR)
+            for number in range(8)
         ]
         for member in members:
             member.start()
@@ -145,7 +146,7 @@ def test_eight_that_start_at_once_know_each_other_with_all_repair_off(ensemble: 
         assert incs == list(range(incs[0], incs[0] + 8)), "numbers follow each other"
         await asyncio.gather(*(member.leave() for member in members))
 
-        late = await Through.through(ensemble, "late")
+        late = await ZookeeperMember.through(ensemble, "late")
         late.start()
         await until(lambda: late.core.id is not None, "it got no id")
         assert late.granted[0].members == (), "those that left were told of"
@@ -159,14 +160,14 @@ def test_eight_that_start_at_once_know_each_other_with_all_repair_off(ensemble: 
 def test_the_domain_continues_when_zookeeper_is_killed_and_newcomers_wait(tmp_path: Path) -> None:
     async def work() -> None:
         async with managed_zookeeper(tmp_path / "data", QUICK) as server:
-            ana = await Through.through(server.address, "ana")
-            ben = await Through.through(server.address, "ben")
+            ana = await ZookeeperMember.through(server.address, "ana")
+            ben = await ZookeeperMember.through(server.address, "ben")
             for member in (ana, ben):
                 member.start()
             await all_know([ana, ben])
 
             await asyncio.to_thread(server.kill)
-            new = await Through.through(server.address, "new")
+            new = await ZookeeperMember.through(server.address, "new")
             new.start()
             ana.change("ana's second")
             await ben.knows("ana's second")
@@ -186,7 +187,7 @@ def test_the_domain_continues_when_zookeeper_is_killed_and_newcomers_wait(tmp_pa
             await asyncio.gather(*(each.leave() for each in (ana, ben, new)))
 
             hasty = msgspec.structs.replace(CLIENT, give_up_ns=500 * NS_PER_MS)
-            old = await Through.through(server.address, "old", client=hasty)
+            old = await ZookeeperMember.through(server.address, "old", client=hasty)
             old.start()
             await until(lambda: old.core.id is not None, "it got no id")
             await asyncio.to_thread(server.kill)
@@ -195,7 +196,7 @@ def test_the_domain_continues_when_zookeeper_is_killed_and_newcomers_wait(tmp_pa
             await until(
                 lambda: old.bootstrap.entered == 2, "it does not enter a server that lost all"
             )
-            late = await Through.through(server.address, "late")
+            late = await ZookeeperMember.through(server.address, "late")
             late.start()
             await all_know([old, late])
             assert late.granted[0].inc > old.granted[0].inc > max(incs)
@@ -206,7 +207,7 @@ def test_the_domain_continues_when_zookeeper_is_killed_and_newcomers_wait(tmp_pa
     run(work)
 
 
-async def expire(member: Through) -> None:
+async def expire(member: ZookeeperMember) -> None:
     """End the member's session, as the server does when it hears nothing for too long."""
     kazoo = member.bootstrap.client._kazoo
     lost = member.bootstrap.client.sessions_lost
@@ -228,8 +229,8 @@ def test_a_member_that_loses_its_session_keeps_its_id_and_registers_again(
 ) -> None:
     async def work() -> None:
         options: dict[str, Any] = {"domain": f"expiry {id_space}", "id_space": id_space}
-        ana = await Through.through(ensemble, "ana", **options)
-        ben = await Through.through(ensemble, "ben", **options)
+        ana = await ZookeeperMember.through(ensemble, "ana", **options)
+        ben = await ZookeeperMember.through(ensemble, "ben", **options)
         for member in (ana, ben):
             member.start()
         await all_know([ana, ben])
@@ -238,7 +239,7 @@ def test_a_member_that_loses_its_session_keeps_its_id_and_registers_again(
         await until(lambda: ana.bootstrap.entered == 2, "it is not entered again")
         assert (ana.core.id, ana.core.roster.inc) == before
         assert len(ana.granted) == 1
-        late = await Through.through(ensemble, "late", **options)
+        late = await ZookeeperMember.through(ensemble, "late", **options)
         late.start()
         await all_know([ana, ben, late])
         told = {(each.id, each.inc) for each in late.granted[0].members}
@@ -253,7 +254,7 @@ def test_an_id_that_another_member_took_meanwhile_is_released(ensemble: str) -> 
 
     async def work() -> None:
         options: dict[str, Any] = {"domain": "taken", "id_space": 16, "wish": 3}
-        ana = await Through.through(ensemble, "ana", **options)
+        ana = await ZookeeperMember.through(ensemble, "ana", **options)
         ana.start()
         await until(lambda: ana.core.id == 3, "it did not get what it wished")
         first = ana.granted[0].inc
@@ -282,12 +283,14 @@ def test_an_id_that_another_member_took_meanwhile_is_released(ensemble: str) -> 
 def test_a_small_domain_is_full_until_a_member_leaves(ensemble: str) -> None:
     async def work() -> None:
         options: dict[str, Any] = {"domain": "small/../ü", "id_space": 4}
-        members = [await Through.through(ensemble, f"m{number}", **options) for number in range(4)]
+        members = [
+            await ZookeeperMember.through(ensemble, f"m{number}", **options) for number in range(4)
+        ]
         for member in members:
             member.start()
         await all_know(members)
         assert sorted(member.core.id or 0 for member in members) == [0, 1, 2, 3]
-        fifth = await Through.through(ensemble, "fifth", **options)
+        fifth = await ZookeeperMember.through(ensemble, "fifth", **options)
         fifth.start()
         await until(lambda: fifth.bootstrap.trouble is not None, "five share four ids")
         assert fifth.bootstrap.trouble == "all 4 ids of domain 'small/../ü' are taken"
@@ -296,7 +299,7 @@ def test_a_small_domain_is_full_until_a_member_leaves(ensemble: str) -> None:
         await left.leave()
         await all_know([*members, fifth])
         assert fifth.core.id == freed
-        larger = await Through.through(ensemble, "larger", domain="small/../ü", id_space=2)
+        larger = await ZookeeperMember.through(ensemble, "larger", domain="small/../ü", id_space=2)
         larger.start()
         await until(lambda: larger.bootstrap.trouble is not None, "two sizes in one domain")
         assert "4 ids; expected 1 to 2" in (larger.bootstrap.trouble or "")
@@ -316,7 +319,9 @@ def test_hostile_znodes_are_dropped_and_counted(ensemble: str) -> None:
             bad += ["127.0.0.1:1," + "n" * 400 + ",,,", "[::1:1,n,,,", "127.0.0.1:1,n,,-1,"]
             for name in bad:
                 await client.create(f"{path}/{name}", b"\xff" * 100_000, sequence=True)
-            member = await Through.through(ensemble, "m", domain="hostile", client=ClientSettings())
+            member = await ZookeeperMember.through(
+                ensemble, "m", domain="hostile", client=ClientSettings()
+            )
             # What another process at its address left behind, and one that is not there.
             for address in (member.address, "127.0.0.1:9"):
                 await client.create(f"{path}/{address},old,,,", sequence=True)
@@ -332,7 +337,7 @@ def test_hostile_znodes_are_dropped_and_counted(ensemble: str) -> None:
             for data in (b"", b"[]", b'{"id_space": 0}', b'{"id_space": 1e99}', b"\xff" * 1_000):
                 domain = f"bad data {data[:20]!r}"
                 await client.ensure(f"{domain_path(domain)}/participants", data)
-                member = await Through.through(ensemble, "m", domain=domain)
+                member = await ZookeeperMember.through(ensemble, "m", domain=domain)
                 member.start()
                 await until(lambda m=member: m.bootstrap.trouble, "it told nothing")  # type: ignore[misc]
                 assert "participants" in (member.bootstrap.trouble or "")
@@ -347,14 +352,14 @@ def test_a_member_that_joined_unnoticed_is_found_at_the_next_poll(ensemble: str)
 
     async def work() -> None:
         rare = {"domain": "met", "settings": NO_REPAIR, "times": BootstrapTimes()}
-        ana = await Through.through(ensemble, "ana", **rare)
+        ana = await ZookeeperMember.through(ensemble, "ana", **rare)
         ana.start()
         await until(lambda: ana.core.id is not None, "it got no id")
         async with ZookeeperClient(ensemble) as client:
             path = f"{domain_path('met')}/participants"
             (name,) = await client.children(path)
             await client.delete(f"{path}/{name}")
-        ben = await Through.through(ensemble, "ben", **rare)
+        ben = await ZookeeperMember.through(ensemble, "ben", **rare)
         ben.start()
         await until(lambda: ben.core.id is not None, "it got no id")
         assert ben.granted[0].members == ()
@@ -375,7 +380,7 @@ def test_an_interrupted_registration_ends_with_one_entry_and_one_id(
 
     async def work() -> None:
         domain = f"{trouble} {id_space}"
-        member = await Through.through(ensemble, "m", domain=domain, id_space=id_space)
+        member = await ZookeeperMember.through(ensemble, "m", domain=domain, id_space=id_space)
         create, left = member.bootstrap.client.create, 2 if id_space == 16 else 1
 
         async def troubled(path: str, data: bytes = b"", **how: bool) -> str:
@@ -419,7 +424,7 @@ def test_a_missing_server_is_reported_and_closing_is_quick(is_silent: bool) -> N
     async def work() -> None:
         with socket.create_server(("127.0.0.1", 0)) as silent:
             port = silent.getsockname()[1] if is_silent else 9
-            member = await Through.through(f"127.0.0.1:{port},[::1]:9/folder", "m")
+            member = await ZookeeperMember.through(f"127.0.0.1:{port},[::1]:9/folder", "m")
             member.start()
             await until(lambda: member.bootstrap.trouble is not None, "it told nothing")
             assert f"127.0.0.1:{port}" in (member.bootstrap.trouble or "")

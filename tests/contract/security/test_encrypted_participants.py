@@ -9,7 +9,7 @@ import pytest
 from certificates import Authority
 from discovered import in_a_loop, until
 from loopback import free_members
-from protocol_harness.discovery_net import Place
+from protocol_harness.discovery_net import RecordingPeer
 
 from orderwire import (
     Credentials,
@@ -274,7 +274,7 @@ async def test_discovery_explains_a_refusal(ca, tmp_path, caplog):
         (None, foreign, "has no credentials"),
         (ours, foreign, "not trusted"),
     ):
-        ana, eve = [await Place.open(credentials=own) for own in (server, client)]
+        ana, eve = [await RecordingPeer.open(credentials=own) for own in (server, client)]
         eve.transport.post(ana.address, b"hello")
         await until(lambda: message in caplog.text and eve.transport.last_failure)  # noqa: B023
         assert any(each in eve.transport.last_failure for each in ("certificate", "not use TLS"))

@@ -16,7 +16,7 @@ from click.testing import CliRunner
 from discovered import in_a_loop, until
 from loopback import free_members
 from polling import Poller
-from protocol_harness.discovery_net import Place
+from protocol_harness.discovery_net import RecordingPeer
 
 from orderwire import Credentials, Fifo, LocalProtocolError, Participant, SelectiveTotal, Topic
 from orderwire.aio.net import renewal
@@ -144,7 +144,7 @@ async def test_datagram_keys_do_not_outlive_their_connection(ca, monkeypatch):
 @in_a_loop
 async def test_discovery_ends_a_revoked_connection(ca, caplog, revoked):
     held = {name: member(ca, name) for name in ("client", "server")}
-    client, server = [await Place.open(credentials=own) for own in held.values()]
+    client, server = [await RecordingPeer.open(credentials=own) for own in held.values()]
     try:
         client.post(server, b"before")
         await until(server.messages)

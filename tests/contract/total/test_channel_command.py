@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from total_groups import Told
+from total_groups import DeliveryLog
 from view_cluster import QUICK, Process, start_relay
 
 from orderwire.aio.net.addresses import join_address
@@ -25,7 +25,7 @@ MEMBER = Path(__file__).parents[2] / "support" / "total_member.py"
 CHANNEL = [sys.executable, "-m", "orderwire", "channel", "--listen", "127.0.0.1:0", "--json"]
 
 
-def _told(process: "subprocess.Popen[str]") -> dict[str, object]:
+def _read_json_line(process: "subprocess.Popen[str]") -> dict[str, object]:
     assert process.stdout is not None
     line = json.loads(process.stdout.readline())
     assert isinstance(line, dict)
@@ -39,7 +39,7 @@ def test_three_processes_deliver_in_total_order(loss: str) -> None:
     channel = subprocess.Popen([*CHANNEL, "--loss", loss], stdout=subprocess.PIPE, text=True)
     members: list[subprocess.Popen[str]] = []
     try:
-        where = str(_told(channel)["listen"])
+        where = str(_read_json_line(channel)["listen"])
         members = [
             subprocess.Popen(
                 [sys.executable, str(MEMBER), where, str(me), "3", str(count)],
@@ -48,9 +48,9 @@ def test_three_processes_deliver_in_total_order(loss: str) -> None:
             )
             for me in range(3)
         ]
-        told = Told(3)
+        told = DeliveryLog(3)
         for me, member in enumerate(members):
-            log = _told(member)
+            log = _read_json_line(member)
             for number, to in log["sent"]:  # type: ignore[attr-defined]
                 told.wrote(me, number, to)
             told.received[me] = [(s, n) for s, n in log["received"]]  # type: ignore[attr-defined]
@@ -59,7 +59,7 @@ def test_three_processes_deliver_in_total_order(loss: str) -> None:
         assert logs.service() == "ST"
         assert logs.is_acyclic()
         channel.send_signal(signal.SIGINT)
-        last = _told(channel)
+        last = _read_json_line(channel)
         assert channel.wait(60) == 0
         assert int(str(last["pdus"])) > count
     finally:
@@ -70,10 +70,10 @@ def test_three_processes_deliver_in_total_order(loss: str) -> None:
                 process.stdout.close()
 
 
-def _standing(zookeeper: str, count: int) -> list[str]:
+def _wait_for_relays(zookeeper: str, count: int) -> list[str]:
     """Wait until so many relays stand in the row; return their addresses."""
 
-    async def look() -> list[str]:
+    async def poll_relays() -> list[str]:
         client = ZookeeperClient(zookeeper)
         await client.open()
         relays = f"{group_path('g')}/relays"
@@ -86,7 +86,7 @@ def _standing(zookeeper: str, count: int) -> list[str]:
         finally:
             await client.close()
 
-    return asyncio.run(look())
+    return asyncio.run(poll_relays())
 
 
 @pytest.mark.extended
@@ -98,10 +98,10 @@ def test_a_dead_relay_stays_registered_until_its_session_expires() -> None:
                 start_relay(server.address, "g", "--session-ms", length)
                 for length in ("60000", "1000")
             ]
-            both = _standing(server.address, 2)
+            both = _wait_for_relays(server.address, 2)
             for relay in relays:
                 relay.kill()
-            [left] = _standing(server.address, 1)
+            [left] = _wait_for_relays(server.address, 1)
             assert left == relays[0].told["listen"]
             assert sorted(both) == sorted(str(relay.told["listen"]) for relay in relays)
         finally:
@@ -114,10 +114,10 @@ def test_the_relay_can_exit_at_the_end_of_its_input() -> None:
         [*CHANNEL, "--end-with-input"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     )
     try:
-        _told(channel)
+        _read_json_line(channel)
         assert channel.stdin is not None
         channel.stdin.close()
-        assert _told(channel)["pdus"] == 0
+        assert _read_json_line(channel)["pdus"] == 0
         assert channel.wait(60) == 0
     finally:
         channel.kill()

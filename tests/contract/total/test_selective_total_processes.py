@@ -45,7 +45,7 @@ class Books:
         for process in (*self.members.values(), *self.relays):
             process.end()
 
-    def judge(self, dead: str | None = None) -> None:
+    def check_order(self, dead: str | None = None) -> None:
         """Who have two messages in common have them in one order; a subset got each, and all."""
         names = [*self.members]
         sent = {
@@ -136,7 +136,7 @@ def test_a_participant_dies_and_another_comes(zookeeper: str, tmp_path: Path) ->
         _busy(dora, "ana")
         rest(ana, ben, dora)
         assert ("dora", True) in _changes(ana)
-        books.judge(dead="carl")
+        books.check_order(dead="carl")
 
 
 def test_a_relay_dies_and_the_next_takes_over(zookeeper: str, tmp_path: Path) -> None:
@@ -149,7 +149,7 @@ def test_a_relay_dies_and_the_next_takes_over(zookeeper: str, tmp_path: Path) ->
         _busy(carl, "ben", 300)
         rest(ana, ben, carl)
         assert _changes(ana)[-1][1], "nobody has left"
-        books.judge()
+        books.check_order()
 
 
 def test_a_hung_participant_learns_that_it_was_excluded(zookeeper: str, tmp_path: Path) -> None:
@@ -165,4 +165,4 @@ def test_a_hung_participant_learns_that_it_was_excluded(zookeeper: str, tmp_path
             assert "'carl' was excluded from group 'books'" in carl.events(kind)[0]["why"]
         _busy(ana, "ben")
         rest(ana, ben)
-        books.judge(dead="carl")
+        books.check_order(dead="carl")

@@ -355,14 +355,14 @@ async def test_a_later_member_gets_only_the_durable_part_of_the_backlog(monkeypa
         await until(lambda: len(group.members) == 2)
         await read(self, group)
 
-    def hold_bens_greeting(self, group, source, greeting):
+    def hold_bens_handshake(self, group, source, greeting):
         if (self._place.name, greeting.name) == ("ana", "ben"):
             greetings.append((self, group, source, greeting))
         else:
             greeted_by(self, group, source, greeting)
 
     monkeypatch.setattr(TotalDomain, "_read", read_once_ben_has_joined)
-    monkeypatch.setattr(TotalDomain, "_greeted_by", hold_bens_greeting)
+    monkeypatch.setattr(TotalDomain, "_greeted_by", hold_bens_handshake)
     async with views("group") as zookeeper, Participant("ana") as ana, Participant("ben") as ben:
         order = SelectiveTotal(zookeeper=zookeeper)
         own, writer = ana.reader("book", order=order), ana.writer(Topic("book", order))

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from discovered import in_a_loop
 from loopback import free_members
-from total_groups import Told, fixed_group, run_to_rest
+from total_groups import DeliveryLog, fixed_group, run_until_delivered
 
 from orderwire import LocalProtocolError, TotalGroup, TotalGroupSettings
 from orderwire.aio.net.addresses import join_address
@@ -21,7 +21,7 @@ from orderwire.ordering.total.settings import Delivery
 pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
 
 
-def _check(told: Told) -> None:
+def _check(told: DeliveryLog) -> None:
     logs = told.logs()
     assert logs.service() == "ST"
     assert logs.is_acyclic()
@@ -35,8 +35,8 @@ def test_three_members_deliver_in_total_order(delivery: Delivery, multicast: boo
     async def run() -> None:
         relay = RelaySettings(multicast=("239.77.1.1", _free_port()) if multicast else None)
         async with fixed_group(3, relay, TotalGroupSettings(delivery=delivery)) as (_, groups):
-            told = Told(3)
-            await run_to_rest(groups, told, 100, seed=1)
+            told = DeliveryLog(3)
+            await run_until_delivered(groups, told, 100, seed=1)
             _check(told)
 
     run()
@@ -50,8 +50,8 @@ def test_losses_are_repaired_in_order(repeats: bool) -> None:
         relay = RelaySettings(loss=0.02, seed=5, repeats=repeats)
         settings = TotalGroupSettings(repeats=repeats)
         async with fixed_group(4, relay, settings) as (channel, groups):
-            told = Told(4)
-            await run_to_rest(groups, told, 150, seed=2)
+            told = DeliveryLog(4)
+            await run_until_delivered(groups, told, 150, seed=2)
             _check(told)
             assert channel.counters["lost on purpose"] > 0
             if not repeats:
@@ -68,8 +68,8 @@ async def test_more_than_sixteen_leave_headers_out_and_repair_what_is_lost() -> 
         _,
         groups,
     ):
-        told = Told(18)
-        await run_to_rest(groups, told, 12, seed=2)
+        told = DeliveryLog(18)
+        await run_until_delivered(groups, told, 12, seed=2)
         _check(told)
         assert sum(group.counters().get("header lost", 0) for group in groups) > 0
         assert groups[0].counters()["epoch"] > 0
@@ -79,8 +79,8 @@ async def test_more_than_sixteen_leave_headers_out_and_repair_what_is_lost() -> 
 async def test_a_member_catches_up_after_a_receive_outage() -> None:
     deaf = TotalGroupSettings(outages=(Deaf(from_s=0.1, until_s=0.25),))
     async with fixed_group(3, settings={2: deaf}) as (_, groups):
-        told = Told(3)
-        await run_to_rest(groups, told, 200, seed=3)
+        told = DeliveryLog(3)
+        await run_until_delivered(groups, told, 200, seed=3)
         _check(told)
         assert groups[2].counters()["lost on purpose"] > 0
 
@@ -89,16 +89,16 @@ async def test_a_member_catches_up_after_a_receive_outage() -> None:
 async def test_a_receive_buffer_that_overruns_is_only_loss() -> None:
     small = TotalGroupSettings(receive_bytes=4_608)
     async with fixed_group(3, settings=small) as (_, groups):
-        told = Told(3)
-        await run_to_rest(groups, told, 200, seed=4)
+        told = DeliveryLog(3)
+        await run_until_delivered(groups, told, 200, seed=4)
         _check(told)
 
 
 @in_a_loop
 async def test_invalid_datagrams_change_nothing() -> None:
     async with fixed_group(2) as (channel, groups):
-        told = Told(2)
-        running = asyncio.create_task(run_to_rest(groups, told, 50, seed=6))
+        told = DeliveryLog(2)
+        running = asyncio.create_task(run_until_delivered(groups, told, 50, seed=6))
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as stranger:
             relay = channel.incarnation
             for data in (
@@ -279,8 +279,8 @@ async def test_the_relay_repeats_pdus_after_a_real_loss(monkeypatch: pytest.Monk
 
         monkeypatch.setattr(endpoint, "datagrams", lose_some)
         monkeypatch.setattr(endpoint, "is_impaired", True)  # so that no send bypasses it
-        told = Told(3)
-        await run_to_rest(groups, told, 150, seed=2)
+        told = DeliveryLog(3)
+        await run_until_delivered(groups, told, 150, seed=2)
         _check(told)
         assert endpoint.is_lossy()
         assert sum(group.counters().get("copies", 0) for group in groups) > 0

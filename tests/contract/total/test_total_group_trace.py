@@ -7,7 +7,7 @@ from random import Random
 import pyarrow as pa
 import pytest
 from discovered import in_a_loop
-from total_groups import Told, read_all, run_to_rest, swapped, write_to_subsets
+from total_groups import DeliveryLog, read_all, run_until_delivered, swapped, write_to_subsets
 
 from orderwire import TotalGroup, TotalGroupSettings, Trace
 from orderwire.aio.total.relay import ChannelRelay, RelaySettings
@@ -39,14 +39,14 @@ async def _joined(
 
 
 def test_a_group_that_loses_and_recovers_is_audited_clean(tmp_path: Path) -> None:
-    told = Told(3)
+    told = DeliveryLog(3)
 
     @in_a_loop
     async def run() -> None:
         settings = RelaySettings(loss=0.02, seed=5, repeats=False)
         channel = await ChannelRelay.open(("127.0.0.1", 0), settings)
         groups = await _joined(channel, 3, NO_REPEATS, Trace(run=RUN, path=tmp_path))
-        await run_to_rest(groups, told, 200, seed=1)
+        await run_until_delivered(groups, told, 200, seed=1)
         await asyncio.gather(*(group.close() for group in groups))
         await channel.close()
 
@@ -72,7 +72,7 @@ async def test_one_swap_in_such_a_trace_is_found() -> None:
     channel = await ChannelRelay.open(("127.0.0.1", 0))
     sink = MemorySink()
     groups = await _joined(channel, 3, TotalGroupSettings(), Trace(run=RUN, sink=sink))
-    await run_to_rest(groups, Told(3), 100, seed=2)
+    await run_until_delivered(groups, DeliveryLog(3), 100, seed=2)
     await asyncio.gather(*(group.close() for group in groups))
     await channel.close()
     table = sink.table()
@@ -87,8 +87,8 @@ async def test_a_member_that_leaves_early_has_a_trace_without_an_end_event() -> 
     channel = await ChannelRelay.open(("127.0.0.1", 0))
     sink = MemorySink()
     groups = await _joined(channel, 2, TotalGroupSettings(), Trace(run=RUN, sink=sink))
-    reading = [asyncio.create_task(read_all(group, Told(2))) for group in groups]
-    await write_to_subsets(groups[0], Told(2), 20, Random(3))
+    reading = [asyncio.create_task(read_all(group, DeliveryLog(2))) for group in groups]
+    await write_to_subsets(groups[0], DeliveryLog(2), 20, Random(3))
     await groups[1].close(wait_s=0.0)
     await groups[0].write(b"to who is gone", [1])
     await groups[0].close(wait_s=0.2)
@@ -109,7 +109,7 @@ async def test_a_trace_that_cannot_be_written_stops_no_group() -> None:
     channel = await ChannelRelay.open(("127.0.0.1", 0))
     trace = Trace(run=RUN, sink=_Full(), flush_interval_ms=10)
     groups = await _joined(channel, 2, TotalGroupSettings(), trace)
-    await run_to_rest(groups, Told(2), 50, seed=4)
+    await run_until_delivered(groups, DeliveryLog(2), 50, seed=4)
     for group in groups:
         with pytest.raises(TraceError, match="no space left"):
             await group.close()

@@ -30,7 +30,7 @@ def test_a_member_dies_under_load_and_the_others_continue(zookeeper: str, tmp_pa
         rest(one, other)
         assert one.events("view")[-1]["members"] == other.events("view")[-1]["members"]
         assert len(one.events("view")[-1]["members"]) == 2
-        cluster.judge(dead=(victim,))
+        cluster.check_guarantees(dead=(victim,))
 
 
 def test_a_relay_dies_under_load_and_the_next_takes_over(zookeeper: str, tmp_path: Path) -> None:
@@ -44,7 +44,7 @@ def test_a_relay_dies_under_load_and_the_next_takes_over(zookeeper: str, tmp_pat
         until(lambda: all(member.events("view")[-1]["number"] > before for member in members))
         busy(members[0])
         rest(*members)
-        cluster.judge()
+        cluster.check_guarantees()
 
 
 def test_members_come_and_go(zookeeper: str, tmp_path: Path) -> None:
@@ -55,7 +55,7 @@ def test_members_come_and_go(zookeeper: str, tmp_path: Path) -> None:
         new = cluster.add_member()
         until(lambda: len(new.events("view")) > 0)
         busy(new)
-        other.say("quit")
+        other.send_command("quit")
         until(lambda: len(one.events("view")) == len(new.events("view")) + 1 == 3)
         again = cluster.add_member()
         until(lambda: len(again.events("view")) > 0)
@@ -63,7 +63,7 @@ def test_members_come_and_go(zookeeper: str, tmp_path: Path) -> None:
         assert again.events("entered")[0]["me"] == other.events("entered")[0]["me"]
         busy(again)
         rest(one, new, again)
-        cluster.judge(dead=(other,))
+        cluster.check_guarantees(dead=(other,))
 
 
 def test_a_member_that_hangs_is_excluded_and_stops(zookeeper: str, tmp_path: Path) -> None:
@@ -75,7 +75,7 @@ def test_a_member_that_hangs_is_excluded_and_stops(zookeeper: str, tmp_path: Pat
         until(lambda: len(one.events("view")) == len(other.events("view")) == 2)
         hung.popen.send_signal(signal.SIGCONT)
         busy(one)
-        hung.say("quit")
+        hung.send_command("quit")
         hung.popen.wait(30)
         rest(one, other)
-        cluster.judge(dead=(hung,))
+        cluster.check_guarantees(dead=(hung,))

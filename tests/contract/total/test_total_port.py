@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 from certificates import Authority
 from discovered import in_a_loop, until
-from total_groups import Told, fixed_group, run_to_rest
+from total_groups import DeliveryLog, fixed_group, run_until_delivered
 
 from orderwire import LocalProtocolError, TotalGroup
 from orderwire.aio.net.addresses import join_address
@@ -116,8 +116,8 @@ async def test_only_a_datagram_without_a_copy_is_followed_by_a_probe():
 @in_a_loop
 async def test_a_group_recovers_what_broken_connections_lost():
     async with fixed_group(3) as (relay, groups):
-        told = Told(3)
-        running = asyncio.create_task(run_to_rest(groups, told, 300, seed=1))
+        told = DeliveryLog(3)
+        running = asyncio.create_task(run_until_delivered(groups, told, 300, seed=1))
         for member in (1, 2):
             await until(lambda: len(told.sent[0]) > 20 * member)  # noqa: B023
             relay._endpoint.connections.cut(member)

@@ -49,7 +49,7 @@ class Command:
             order, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
         )
         assert self.popen.stdout is not None
-        self.told = json.loads(self.popen.stdout.readline())
+        self.startup_info = json.loads(self.popen.stdout.readline())
 
     def end(self, number: signal.Signals) -> tuple[int, str]:
         self.popen.send_signal(number)
@@ -61,7 +61,7 @@ class Command:
 def test_command_keeps_its_data_and_leaves_no_process_however_it_ends(tmp_path: Path) -> None:
     data = tmp_path / "zoo keeper ü"
     first = Command("--port", "0", "--data", str(data))
-    address, pid = first.told["listen"], first.told["pid"]
+    address, pid = first.startup_info["listen"], first.startup_info["pid"]
     port = address.rpartition(":")[2]
 
     async def remember() -> None:
@@ -86,7 +86,7 @@ def test_command_keeps_its_data_and_leaves_no_process_however_it_ends(tmp_path: 
     until(lambda: not is_running(pid), "the server outlived the process that started it")
 
     again = Command("--port", port, "--data", str(data))
-    assert again.told["listen"] == address
+    assert again.startup_info["listen"] == address
 
     async def recall() -> bytes:
         async with ZookeeperClient(address) as client:
@@ -94,31 +94,31 @@ def test_command_keeps_its_data_and_leaves_no_process_however_it_ends(tmp_path: 
 
     assert asyncio.run(recall()) == b"it"
     assert again.end(signal.SIGTERM) == (0, "")
-    assert not is_running(again.told["pid"])
+    assert not is_running(again.startup_info["pid"])
     assert (data / "version-2").is_dir()
 
 
 @pytest.mark.extended
 def test_temporary_data_go_with_a_process_that_is_killed() -> None:
     command = Command("--port", "0")
-    data = Path(command.told["data"])
+    data = Path(command.startup_info["data"])
     assert data.is_dir()
     # A closed connection to what it listens on must not keep the port: it is given out again.
-    host, _, port = command.told["listen"].rpartition(":")
+    host, _, port = command.startup_info["listen"].rpartition(":")
     socket.create_connection((host, int(port))).close()
     command.end(signal.SIGKILL)
-    until(lambda: not is_running(command.told["pid"]), "the server outlived its parent")
+    until(lambda: not is_running(command.startup_info["pid"]), "the server outlived its parent")
     until(lambda: not data.exists(), f"{data} is still there")
 
 
 @pytest.mark.extended
 def test_command_reports_an_unexpected_server_exit() -> None:
     command = Command("--port", "0")
-    os.kill(command.told["pid"], signal.SIGKILL)
+    os.kill(command.startup_info["pid"], signal.SIGKILL)
     _, errors = command.popen.communicate(timeout=30)
     assert command.popen.returncode == 1
     assert "ZooKeeper exited unexpectedly" in errors
-    assert not Path(command.told["data"]).exists()
+    assert not Path(command.startup_info["data"]).exists()
 
 
 @pytest.mark.extended
@@ -252,7 +252,7 @@ def test_contradictory_access_options_are_refused(tmp_path: Path) -> None:
 def test_command_sets_the_heap_and_keeps_its_data_private(tmp_path: Path) -> None:
     server = Command("--port=0", f"--data={tmp_path}", "--heap-mib=48")
     try:
-        assert "-Xmx48m" in psutil.Process(server.told["pid"]).cmdline()
+        assert "-Xmx48m" in psutil.Process(server.startup_info["pid"]).cmdline()
         assert (tmp_path / "version-2").stat().st_mode & 0o777 == 0o700
     finally:
         server.end(signal.SIGTERM)

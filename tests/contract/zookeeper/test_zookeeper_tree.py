@@ -86,10 +86,10 @@ class Real:
         """The same callback for the same: what a client does not count twice."""
         return self.watches.setdefault((index, hint), partial(self.hints[index].append, hint))
 
-    def ask(self, index: int, command: Command) -> Any:
-        return self.runner.run(self._ask(index, command))
+    def execute(self, index: int, command: Command) -> Any:
+        return self.runner.run(self._execute(index, command))
 
-    async def _ask(self, index: int, command: Command) -> Any:
+    async def _execute(self, index: int, command: Command) -> Any:
         client = self.clients[index]
         try:
             match command:
@@ -133,11 +133,11 @@ class Real:
         await asyncio.sleep(0.01)  # What kazoo tells of the old one's watches.
         self.hints[index].clear()
 
-    def told(self, expected: list[list[Hint]]) -> list[list[Hint]]:
+    def wait_for_hints(self, expected: list[list[Hint]]) -> list[list[Hint]]:
         """Wait for so many hints, and return those that are there."""
-        return self.runner.run(self._told([len(hints) for hints in expected]))
+        return self.runner.run(self._wait_for_hints([len(hints) for hints in expected]))
 
-    async def _told(self, counts: list[int]) -> list[list[Hint]]:
+    async def _wait_for_hints(self, counts: list[int]) -> list[list[Hint]]:
         for client in self.clients:
             await client.exists("/")  # A session hears of a change before a later answer.
         end = time.monotonic() + 5
@@ -162,7 +162,7 @@ def real() -> Iterator[Real]:
         sessions.close()
 
 
-def alike(answer: Any, owners: dict[int, int]) -> Any:
+def comparable(answer: Any, owners: dict[int, int]) -> Any:
     """What both can say of a znode: not when it was made."""
     if isinstance(answer, Znode):
         return answer.data, answer.version, owners.get(answer.owner, answer.owner)
@@ -185,7 +185,7 @@ def test_model_responds_like_a_real_server(real: Real, drawn: list[Step]) -> Non
         else:
             command = below(root, step)
             numbers = {session: -at - 1 for at, session in enumerate(sessions)}
-            expected = alike(tree.ask(sessions[index], command), numbers)
-            assert alike(real.ask(index, command), real.numbers()) == expected, command
+            expected = comparable(tree.ask(sessions[index], command), numbers)
+            assert comparable(real.execute(index, command), real.numbers()) == expected, command
         hints = [sorted(tree.hints(session)) for session in sessions]
-        assert real.told(hints) == hints, step
+        assert real.wait_for_hints(hints) == hints, step

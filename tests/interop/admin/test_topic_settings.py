@@ -39,7 +39,9 @@ def create(admin, **configs):
 
 def leader(broker, topic):
     with RawClient(broker.address) as raw:
-        found = raw.ask(ApiKey.METADATA, 12, MetadataRequest([MetadataRequestTopic(name=topic)]))
+        found = raw.call_api(
+            ApiKey.METADATA, 12, MetadataRequest([MetadataRequestTopic(name=topic)])
+        )
     [node] = [
         one for one in found.brokers if one.node_id == found.topics[0].partitions[0].leader_id
     ]
@@ -55,7 +57,9 @@ def stored(raw, topic, count):
     """Return the stored batches once they hold this many records."""
     deadline = time.monotonic() + 30
     while True:
-        response = raw.ask_again(ApiKey.FETCH, 10, fetch_request(topic, [(0, 0)]), fetch_errors)
+        response = raw.call_with_retries(
+            ApiKey.FETCH, 10, fetch_request(topic, [(0, 0)]), fetch_errors
+        )
         data = bytes(response.responses[0].partitions[0].records)
         if len(list(read_records(data))) >= count or time.monotonic() > deadline:
             return data
@@ -101,7 +105,7 @@ def test_pipelined_batches_are_converted_in_order(broker, admin, acks):
         for number, value in enumerate(values)
     ]
     with leader(broker, topic) as raw:
-        raw.ask_again(ApiKey.PRODUCE, 9, produce_request(topic, batches[0]), produce_errors)
+        raw.call_with_retries(ApiKey.PRODUCE, 9, produce_request(topic, batches[0]), produce_errors)
         requests = [produce_request(topic, batch, acks) for batch in batches[1:]]
         raw.send(b"".join(raw.frame(ApiKey.PRODUCE, 9, request) for request in requests))
         for _ in requests if acks else ():
@@ -163,7 +167,7 @@ def test_authorized_operations_need_no_authorizer(admin):
 def set_quota(raw, client_id, key, value):
     entity = [quotas.EntityData("client-id", client_id)]
     entry = quotas.EntryData(entity, [quotas.OpData(key, value or 0, remove=value is None)])
-    response = raw.ask(ApiKey.ALTER_CLIENT_QUOTAS, 1, quotas.AlterClientQuotasRequest([entry]))
+    response = raw.call_api(ApiKey.ALTER_CLIENT_QUOTAS, 1, quotas.AlterClientQuotasRequest([entry]))
     assert response.entries[0].error_code == 0
 
 
@@ -175,10 +179,10 @@ def test_exceeding_a_quota_mutes_the_connection(broker, admin, key):
     read = fetch_request(topic, [(0, 0)])
     api, body = (ApiKey.PRODUCE, write) if key.startswith("producer") else (ApiKey.FETCH, read)
     with leader(broker, topic) as raw:
-        raw.ask_again(ApiKey.PRODUCE, 9, write, produce_errors)
+        raw.call_with_retries(ApiKey.PRODUCE, 9, write, produce_errors)
         stored(raw, topic, 1)
         set_quota(raw, topic, key, 10_000)  # a burst of 100,000 bytes, then 0.4 s of debt
-        assert raw.ask(api, 9, body).throttle_time_ms == 0  # another client id
+        assert raw.call_api(api, 9, body).throttle_time_ms == 0  # another client id
         start = time.monotonic()
         raw.send(
             raw.frame(api, 9, body, topic) + raw.frame(ApiKey.METADATA, 9, MetadataRequest([]))

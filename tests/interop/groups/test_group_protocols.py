@@ -251,7 +251,7 @@ def test_offsets_end_with_a_topic_that_is_deleted_while_the_coordinator_is_down(
     cluster.brokers[index].kill()
     with RawClient(cluster.brokers[index - 1].address) as raw:
         deletion = DeleteTopicsRequest(topic_names=[name], timeout_ms=SECONDS * 1_000)
-        assert raw.ask(ApiKey.DELETE_TOPICS, 5, deletion).responses[0].error_code == 0
+        assert raw.call_api(ApiKey.DELETE_TOPICS, 5, deletion).responses[0].error_code == 0
     cluster.restart(index)
     create(address, name, 1)
     with closing(Consumer(client(address, group_id=name))) as consumer:

@@ -28,15 +28,17 @@ from orderwire.cli.main import main
 pytestmark = [pytest.mark.interop, pytest.mark.extended]
 
 
-def ask(address, key, version, body):
+def send_request(address, key, version, body):
     with closing(RawClient(address)) as raw:
-        return raw.ask(key, version, body)
+        return raw.call_api(key, version, body)
 
 
 def coordinator_of(cluster, prefix):
     """Return the index of the broker that coordinates an id with this prefix, or None."""
     for index, broker in enumerate(cluster.brokers):
-        listed = ask(broker.address, ApiKey.LIST_TRANSACTIONS, 1, ListTransactionsRequest())
+        listed = send_request(
+            broker.address, ApiKey.LIST_TRANSACTIONS, 1, ListTransactionsRequest()
+        )
         if any(each.transactional_id.startswith(prefix) for each in listed.transaction_states):
             return index
     return None
@@ -44,7 +46,7 @@ def coordinator_of(cluster, prefix):
 
 def state_of(broker, transactional_id):
     body = DescribeTransactionsRequest([transactional_id])
-    answer = ask(broker.address, ApiKey.DESCRIBE_TRANSACTIONS, 0, body)
+    answer = send_request(broker.address, ApiKey.DESCRIBE_TRANSACTIONS, 0, body)
     return answer.transaction_states[0].transaction_state
 
 
@@ -99,7 +101,7 @@ def test_streams_counts_words_exactly_once_across_a_broker_kill(cluster, tmp_pat
         feed(50)
         assert streams.poll() is None, log.read_text()
         body = ListTransactionsRequest(["Ongoing"])
-        return ask(victim.address, ApiKey.LIST_TRANSACTIONS, 1, body).transaction_states
+        return send_request(victim.address, ApiKey.LIST_TRANSACTIONS, 1, body).transaction_states
 
     try:
         feed(200)
@@ -146,7 +148,9 @@ def test_recovery_keeps_transactions_and_the_tool_aborts_a_hanging_one(tmp_path)
         begin(kept, create(address, "t", 1), b"aborted", 1)
         kept.abort_transaction(SECONDS)
         begin(kept, "t", b"committed", 1)
-        cluster_id = ask(address, ApiKey.DESCRIBE_CLUSTER, 0, DescribeClusterRequest()).cluster_id
+        cluster_id = send_request(
+            address, ApiKey.DESCRIBE_CLUSTER, 0, DescribeClusterRequest()
+        ).cluster_id
         state = data / "topics" / standalone_topic("__transaction_state", cluster_id).topic_id.hex()
         shutil.copytree(state, backup)
         begin(lost, "t", b"hanging", 1)

@@ -96,7 +96,7 @@ def lake(servers, tmp_path_factory):
 
 
 @pytest.fixture
-def ask(spark, lake, monkeypatch):
+def run_causes(spark, lake, monkeypatch):
     monkeypatch.setattr(session, "spark_session", lambda _: nullcontext(spark))
 
     def run(where, *options, status=0):
@@ -109,8 +109,8 @@ def ask(spark, lake, monkeypatch):
     spark.sparkContext.setLogLevel("ERROR")
 
 
-def test_all_continues_recorded_causes_by_inference(ask):
-    result = json.loads(ask("text = 'page'", "--all", "--json"))
+def test_all_continues_recorded_causes_by_inference(run_causes):
+    result = json.loads(run_causes("text = 'page'", "--all", "--json"))
     found = [(each["row"]["text"], each["hops"], each["basis"]) for each in result["causes"]]
     recorded = ["old rota", "earlier page", "alarm", "rota"]
     inferred = ["setting", "old arm", "old frame", "wheels", "arm", "frame"]
@@ -122,9 +122,9 @@ def test_all_continues_recorded_causes_by_inference(ask):
     assert caveats == {"why/map": "no_rows", "why/sonar": "unrecorded", "why/tf": "gap"}
 
 
-def test_the_chain_as_text_and_as_a_page(ask, tmp_path):
+def test_the_chain_as_text_and_as_a_page(run_causes, tmp_path):
     file = tmp_path / "causes.html"
-    text = ask("text = 'page'", f"--html={file}")
+    text = run_causes("text = 'page'", f"--html={file}")
     lines = [line.split() for line in text.partition("\n\n")[0].splitlines()[1:]]
     assert [(line[0], line[2], line[-1]) for line in lines] == [
         ("0", "selected", 'text="page"'),
@@ -142,8 +142,8 @@ def test_the_chain_as_text_and_as_a_page(ask, tmp_path):
         assert {MARKUP, "(not recorded)"} <= set(page.locator(".lane").all_text_contents())
 
 
-def test_mqtt_and_a_bridge_without_a_graph_give_no_basis(ask):
-    result = json.loads(ask("text in ('mqtt', 'old bridge')", "--json"))
+def test_mqtt_and_a_bridge_without_a_graph_give_no_basis(run_causes):
+    result = json.loads(run_causes("text in ('mqtt', 'old bridge')", "--json"))
     assert [each["basis"] for each in result["effects"]] == ["none", "none"]
     assert [each["reason"] for each in result["caveats"]] == ["no_graph", "mqtt"]
     assert (result["causes"], result["summary"]) == ([], "There is no basis for finding causes.")
@@ -159,8 +159,8 @@ def test_mqtt_and_a_bridge_without_a_graph_give_no_basis(ask):
         (["true", "--within=nan"], "the window is nan seconds"),
     ],
 )
-def test_a_mistake_is_named(ask, arguments, error):
-    assert error in ask(*arguments, status=2)
+def test_a_mistake_is_named(run_causes, arguments, error):
+    assert error in run_causes(*arguments, status=2)
 
 
 def test_only_the_files_of_the_window_are_read(spark, tmp_path):

@@ -182,7 +182,7 @@ def log_an_old_record(servers):
     assert producer.flush(60) == 0
 
 
-def drawn(console, lake, **changes):
+def charted_series(console, lake, **changes):
     """Return the series of the guide's link to the Tables page."""
     (link,) = re.findall(r"/#tables\?(\S+)>", GUIDE)
     view = dict(parse_qsl(link)) | {"lake": lake} | changes
@@ -228,8 +228,8 @@ def test_the_plants_two_services(tmp_path, monkeypatch, killed):
         )
         assert (run.returncode, run.stdout) == (0, WATTS), run.stderr
         console = f"http://{ports['8092']}/"
-        assert max(drawn(console, lake)["max"]) == 95
-        series = drawn(console, lake, column="power", device="zigbee2mqtt/plug")
+        assert max(charted_series(console, lake)["max"]) == 95
+        series = charted_series(console, lake, column="power", device="zigbee2mqtt/plug")
         assert (min(series["min"]), max(series["max"]), sum(series["count"])) == (0, 26, 4)
         alerts = {"plant/boiler is at 95 °C.", "zigbee2mqtt/boiler is at 95 °C."}
         wait(up, lambda: alerts <= prometheus.firing())

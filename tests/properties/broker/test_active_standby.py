@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from broker_harness.replication_shapes import drawn_faults, drawn_producers, drawn_settings
+from broker_harness.replication_shapes import random_faults, random_producers, random_settings
 
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import LogConfig, Storage
@@ -34,30 +34,30 @@ def make(
     return ActiveStandby(me, storage, LOG, settings, now)
 
 
-def drawn(seed: int) -> RunSettings:
+def random_standby_run(seed: int) -> RunSettings:
     """One partition's life.  Without waiting for the disk, no power fails."""
     draw = stream(seed, "active-standby")
     count = draw.choice((2, 3, 3, 3, 4, 5))
     flush = draw.choice((Flush.GROUP, Flush.GROUP, Flush.MESSAGE, Flush.NONE))
-    settings = msgspec.structs.replace(drawn_settings(draw, Mode.ACTIVE_STANDBY), flush=flush)
+    settings = msgspec.structs.replace(random_settings(draw, Mode.ACTIVE_STANDBY), flush=flush)
     without = ("power_failures",) if flush is Flush.NONE else ()
-    producers = drawn_producers(draw, Mode.ACTIVE_STANDBY, count)
+    producers = random_producers(draw, Mode.ACTIVE_STANDBY, count)
     return RunSettings(
         world=WorldSettings(replicas=count, producers=producers, consumers=draw.randint(1, 2)),
         replication=settings,
-        faults=drawn_faults(draw, without),
+        faults=random_faults(draw, without),
         acks_one_lost=True,
     )
 
 
-def breaches(outcome: Outcome) -> dict[str, int]:
+def violations(outcome: Outcome) -> dict[str, int]:
     found = by_invariant(outcome.breaches)
     found.pop("I4", None)
     return found
 
 
 def live(seed: int, maker: Any = make) -> tuple[Outcome, Counter[str]]:
-    run = ReplicationRun(maker, drawn(seed), seed)
+    run = ReplicationRun(maker, random_standby_run(seed), seed)
     outcome = run.run()
     return outcome, Counter(type(event).__name__ for _, event in run.world.notes)
 
@@ -66,7 +66,7 @@ def check(seeds: range) -> Counter[str]:
     seen: Counter[str] = Counter()
     for seed in seeds:
         outcome, notes = live(seed)
-        assert not breaches(outcome), f"seed {seed}: {outcome.breaches[:3]}"
+        assert not violations(outcome), f"seed {seed}: {outcome.breaches[:3]}"
         assert outcome.settled_ns is not None, f"seed {seed}: not whole in time"
         assert not outcome.unsent, f"seed {seed}: {outcome.unsent} batches were never answered"
         seen += notes

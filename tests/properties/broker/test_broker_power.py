@@ -34,12 +34,12 @@ class Machine:
     """A broker on disks that forget, and what its clients were told."""
 
     def __init__(self, chance: Random) -> None:
-        self.chance = chance
+        self.rng = chance
         self.files = FaultyStorage()
         self.log = FaultyStorage()
         self.node = Node(SETTINGS, self.files)
         self.topic_id = b""
-        self.told: dict[int, bytes] = {}
+        self.acknowledged: dict[int, bytes] = {}
         """Value by offset of every acknowledged message."""
         self.committed = -1
         self.waiting: list[tuple[int, bytes]] = []
@@ -85,14 +85,14 @@ class Machine:
 
     def group_commit(self) -> None:
         self.node.commit()
-        self.told.update(self.waiting)
+        self.acknowledged.update(self.waiting)
         self.waiting.clear()
         self.committed = max(self.committed, self.waiting_commit)
 
     def power_failure(self) -> None:
-        self.files = self.files.after_crash(self.chance)
-        self.log = self.log.after_crash(self.chance)
-        self.offsets_log = self.offsets_log.after_crash(self.chance)
+        self.files = self.files.after_crash(self.rng)
+        self.log = self.log.after_crash(self.rng)
+        self.offsets_log = self.offsets_log.after_crash(self.rng)
         self.waiting.clear()
         self.waiting_commit = -1
         self.boot()
@@ -107,7 +107,7 @@ class Machine:
             records = list(read_records(bytes(self.node.fetch("t", offset).records)))
             found.update((record.offset, record.value) for record in records)
             offset = records[-1].offset + 1
-        for at, value in self.told.items():
+        for at, value in self.acknowledged.items():
             assert found.get(at) == value, f"acknowledged at {at}, now {found.get(at)!r}"
         shards = self.node.broker.coordinators()
         kept = shards[0].groups.offsets_of("g").get(("t", 0)) if shards else None
@@ -139,7 +139,7 @@ class Hasty(Machine):
 
     def produce(self) -> None:
         super().produce()
-        self.told.update(self.waiting)
+        self.acknowledged.update(self.waiting)
 
 
 def test_acknowledging_before_the_sync_is_detected() -> None:

@@ -147,7 +147,7 @@ class Run:
             replica.sync()
             compact(replica, replica.end_offset, self.now)
 
-    def doom(self):
+    def schedule_crash(self):
         self.storage.disk.crash_at_step = self.storage.disk.steps + self.random.randrange(25)
 
     def restart(self):
@@ -167,7 +167,7 @@ class Run:
         while True:
             self.storage = self.storage.after_crash(self.random)
             if self.random.random() < 0.3:
-                self.doom()
+                self.schedule_crash()
             with suppress(PowerFailure):
                 return self.reopen()
 
@@ -209,7 +209,7 @@ class Run:
             self.copy: self.random.choice([0.5, 5]),
             self.truncate: 0.7,
             self.delete: self.random.choice([0, 0.7]),
-            self.doom: 0.8,
+            self.schedule_crash: 0.8,
             self.restart: 0.3,
         }
         for action in self.random.choices(list(weights), list(weights.values()), k=steps):

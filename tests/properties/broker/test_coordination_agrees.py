@@ -90,7 +90,9 @@ class Both:
                 self.known[broker] = now
             self.reading[broker] = []
 
-    def ask(self, broker: BrokerId, wish: Elect | Resign | ChangeIsr | SetSync | Replace) -> None:
+    def submit(
+        self, broker: BrokerId, wish: Elect | Resign | ChangeIsr | SetSync | Replace
+    ) -> None:
         now = self.known.get(broker)
         if now is None:
             return
@@ -133,12 +135,12 @@ class Both:
         if now is None:
             return
         if now.original is None and now.isr_version % 3 == 2:
-            self.ask(broker, Replace(broker, now.isr_version, now.epoch))
+            self.submit(broker, Replace(broker, now.isr_version, now.epoch))
         elif now.original is None:
-            self.ask(broker, Elect(now.epoch))
+            self.submit(broker, Elect(now.epoch))
         else:
             isr = tuple(sorted({broker, BROKERS[now.isr_version % len(BROKERS)]}))
-            self.ask(broker, ChangeIsr(isr, now.isr_version, now.epoch))
+            self.submit(broker, ChangeIsr(isr, now.isr_version, now.epoch))
 
     def view(self) -> PartitionView:
         """Read at one moment."""
@@ -187,9 +189,9 @@ def run(both: Both, drawn: list[tuple[BrokerId, str, object]]) -> None:
                 both.expire(broker)
             case _, (set() as members, int() as version, int() as epoch):
                 isr = tuple(sorted({*members, broker}))
-                both.ask(broker, ChangeIsr(isr, version, epoch))
+                both.submit(broker, ChangeIsr(isr, version, epoch))
             case _, (Elect() | Resign() | SetSync() | Replace()) as asked:
-                both.ask(broker, asked)
+                both.submit(broker, asked)
         assert both.view() == plain(both.model.view())
     model = both.model
     for path, kept in ((PATHS.sync_start, model.sync_start), (PATHS.sync_end, model.sync_end)):
@@ -217,13 +219,13 @@ def torn(order: tuple[str, ...]) -> None:
         return both.known[broker]
 
     know(one)
-    both.ask(one, Elect(-1))
+    both.submit(one, Elect(-1))
     know(one)
     both.read(reader)
-    both.ask(one, ChangeIsr((one, two), 0, 0))
+    both.submit(one, ChangeIsr((one, two), 0, 0))
     both.expire(one)
     know(two)
-    both.ask(two, Elect(0))
+    both.submit(two, Elect(0))
     both.read(reader)
     both.read(reader)
     assert both.done == 3

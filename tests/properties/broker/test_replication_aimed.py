@@ -9,7 +9,7 @@ from collections import Counter
 
 import pytest
 from broker_harness.replication_cores import CORES
-from broker_harness.replication_shapes import aimed_run, drawn_run, judged
+from broker_harness.replication_shapes import aimed_run, random_run, run_and_check
 
 from orderwire.broker.replication.settings import Mode
 from orderwire.research.sim.replication.moments import KINDS
@@ -22,11 +22,11 @@ MODES = list(Mode)
 NAMES = [mode.value for mode in MODES]
 
 
-def lived(mode: Mode, seeds: range) -> Counter[str]:
+def run_and_count_faults(mode: Mode, seeds: range) -> Counter[str]:
     """Faults of these lives: how many, how many met work, and what."""
     seen: Counter[str] = Counter()
     for seed in seeds:
-        outcome = judged(CORES[mode], aimed_run(seed, mode), seed)
+        outcome = run_and_check(CORES[mode], aimed_run(seed, mode), seed)
         seen["faults"] += len(outcome.faults)
         seen["met"] += outcome.met
         seen["lives"] += outcome.met > 0
@@ -40,7 +40,7 @@ def lived(mode: Mode, seeds: range) -> Counter[str]:
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
 @pytest.mark.parametrize("first", range(0, 9, 3))
 def test_guarantees_hold_under_targeted_faults(mode: Mode, first: int) -> None:
-    seen = lived(mode, range(first, first + 3))
+    seen = run_and_count_faults(mode, range(first, first + 3))
     assert seen["met"] >= 0.7 * seen["faults"], seen  # of three lives; of many it is more
     assert seen["lives"] == 3
 
@@ -48,19 +48,19 @@ def test_guarantees_hold_under_targeted_faults(mode: Mode, first: int) -> None:
 @pytest.mark.parametrize("seed", [41, 264])
 def test_lanes_copy_a_range_once_if_a_slow_link_repeats_the_request(seed: int) -> None:
     mode = Mode.ACTIVE_ACTIVE_LANES
-    judged(CORES[mode], aimed_run(seed, mode), seed)
+    run_and_check(CORES[mode], aimed_run(seed, mode), seed)
 
 
 def test_a_republished_orphan_is_not_mistaken_for_a_deleted_one() -> None:
     """The log's start passes its old one before the new one is committed."""
-    judged(CORES[Mode.ACTIVE_ACTIVE], aimed_run(110, Mode.ACTIVE_ACTIVE), 110)
+    run_and_check(CORES[Mode.ACTIVE_ACTIVE], aimed_run(110, Mode.ACTIVE_ACTIVE), 110)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
 @pytest.mark.parametrize("first", range(0, 300, 50))
 def test_guarantees_hold_under_targeted_faults_in_many_runs(mode: Mode, first: int) -> None:
-    seen = lived(mode, range(first, first + 50))
+    seen = run_and_count_faults(mode, range(first, first + 50))
     assert seen["met"] >= 0.8 * seen["faults"], seen
     assert seen["lives"] == 50
     assert seen.keys() >= set(KINDS)
@@ -117,7 +117,7 @@ def test_faults_at_random_times_rarely_hit_work_in_progress() -> None:
     faults = met = 0
     for seed in range(10):
         mode = MODES[seed % len(MODES)]
-        outcome = judged(CORES[mode], drawn_run(seed, mode), seed)
+        outcome = run_and_check(CORES[mode], random_run(seed, mode), seed)
         faults += len(outcome.faults)
         met += outcome.met
     assert met < 0.4 * faults
@@ -125,6 +125,6 @@ def test_faults_at_random_times_rarely_hit_work_in_progress() -> None:
 
 def test_the_same_seed_targets_the_same_faults() -> None:
     mode = Mode.ACTIVE_ACTIVE
-    first, second = (judged(CORES[mode], aimed_run(3, mode), 3) for _ in range(2))
+    first, second = (run_and_check(CORES[mode], aimed_run(3, mode), 3) for _ in range(2))
     assert first.history == second.history
     assert first.faults == second.faults

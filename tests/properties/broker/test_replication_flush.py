@@ -2,7 +2,7 @@
 
 import pytest
 from broker_harness.replication_cores import CORES
-from broker_harness.replication_shapes import judged
+from broker_harness.replication_shapes import run_and_check
 
 from orderwire.broker.replication.active.member import Member
 from orderwire.broker.replication.settings import Mode, ReplicationSettings
@@ -18,7 +18,9 @@ MODES = [Mode.ACTIVE_ACTIVE, Mode.ACTIVE_ACTIVE_LANES]
 NAMES = [mode.value for mode in MODES]
 
 
-def life(mode: Mode, flush: Flush, *, acks: int, faults: Faults, replicas: int = 3) -> RunSettings:
+def run_settings(
+    mode: Mode, flush: Flush, *, acks: int, faults: Faults, replicas: int = 3
+) -> RunSettings:
     """Rounds are far apart, and nobody has a copy before: only the owner's disk can keep it."""
     lanes = mode is Mode.ACTIVE_ACTIVE_LANES
     return RunSettings(
@@ -54,7 +56,9 @@ def life(mode: Mode, flush: Flush, *, acks: int, faults: Faults, replicas: int =
 @pytest.mark.parametrize("flush", [Flush.GROUP, Flush.MESSAGE], ids=["group", "message"])
 def test_flush_guarantees_survive_power_failures(mode: Mode, acks: int, flush: Flush) -> None:
     for seed in range(2):
-        judged(CORES[mode], life(mode, flush, acks=acks, faults=Faults(power_failures=4)), seed)
+        run_and_check(
+            CORES[mode], run_settings(mode, flush, acks=acks, faults=Faults(power_failures=4)), seed
+        )
 
 
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
@@ -62,7 +66,7 @@ def test_flush_guarantees_survive_power_failures(mode: Mode, acks: int, flush: F
 def test_without_flush_processes_may_end_but_not_machines(mode: Mode, acks: int) -> None:
     faults = Faults(crashes=4, torn_crashes=2, expiries=1, link_breaks=2)
     for seed in range(2):
-        judged(CORES[mode], life(mode, Flush.NONE, acks=acks, faults=faults), seed)
+        run_and_check(CORES[mode], run_settings(mode, Flush.NONE, acks=acks, faults=faults), seed)
 
 
 def test_with_flush_by_message_every_request_has_to_be_synced(
@@ -70,7 +74,9 @@ def test_with_flush_by_message_every_request_has_to_be_synced(
 ) -> None:
     """In lanes others have what acks=1 acknowledges, so that few power failures take it."""
     monkeypatch.setattr(Member, "put_on_disk", lambda self: None)
-    settings = life(Mode.ACTIVE_ACTIVE, Flush.MESSAGE, acks=1, faults=Faults(power_failures=4))
+    settings = run_settings(
+        Mode.ACTIVE_ACTIVE, Flush.MESSAGE, acks=1, faults=Faults(power_failures=4)
+    )
     found = (
         breach.invariant
         for seed in range(8)

@@ -2,7 +2,7 @@
 
 import pytest
 from broker_harness.replication_lanes import lane_replica
-from broker_harness.replication_shapes import drawn_run, judged
+from broker_harness.replication_shapes import random_run, run_and_check
 
 from orderwire.broker.replication.settings import Mode, ReplicationSettings
 from orderwire.kernel import NS_PER_MS
@@ -42,14 +42,14 @@ def under_load(*, acks: int = -1, idempotent: bool = True, replicas: int = 3) ->
 
 @pytest.mark.parametrize("seed", range(12))
 def test_random_runs(seed: int) -> None:
-    judged(lane_replica, drawn_run(seed, LANES), seed)
+    run_and_check(lane_replica, random_run(seed, LANES), seed)
 
 
 @pytest.mark.parametrize("acks", [1, -1])
 @pytest.mark.parametrize("seed", range(2))
 def test_faults_under_load(seed: int, acks: int) -> None:
     settings = under_load(acks=acks, idempotent=acks == -1, replicas=2 + seed)
-    outcome = judged(lane_replica, settings, seed)
+    outcome = run_and_check(lane_replica, settings, seed)
     assert not outcome.refused
     assert outcome.elections > 2
 
@@ -58,11 +58,11 @@ def test_faults_under_load(seed: int, acks: int) -> None:
 @pytest.mark.parametrize("first", range(1000, 1500, 50))
 def test_many_random_runs(first: int) -> None:
     for seed in range(first, first + 50):
-        judged(lane_replica, drawn_run(seed, LANES), seed)
+        run_and_check(lane_replica, random_run(seed, LANES), seed)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(100, 130))
 def test_faults_under_load_with_more_seeds(seed: int) -> None:
-    judged(lane_replica, under_load(replicas=2 + seed % 3), seed)
-    judged(lane_replica, under_load(acks=1, idempotent=False, replicas=2 + seed % 3), seed)
+    run_and_check(lane_replica, under_load(replicas=2 + seed % 3), seed)
+    run_and_check(lane_replica, under_load(acks=1, idempotent=False, replicas=2 + seed % 3), seed)

@@ -8,7 +8,7 @@ not.
 import msgspec
 import pytest
 from broker_harness.replication_cores import CORES
-from broker_harness.replication_shapes import drawn_run, judged
+from broker_harness.replication_shapes import random_run, run_and_check
 
 from orderwire.broker.flush import Flush
 from orderwire.broker.replication.settings import Mode
@@ -32,9 +32,9 @@ MODES = list(Mode)
 NAMES = [mode.value for mode in MODES]
 
 
-def blackouts(seed: int, mode: Mode) -> RunSettings:
+def with_total_power_failures(seed: int, mode: Mode) -> RunSettings:
     """As drawn, with the power failing everywhere one to three times."""
-    drawn = drawn_run(seed, mode, replicas=(2, 3, 3, 4))
+    drawn = random_run(seed, mode, replicas=(2, 3, 3, 4))
     faults = Faults() if seed % 3 == 0 else drawn.faults
     return msgspec.structs.replace(
         drawn,
@@ -54,7 +54,7 @@ def test_a_total_power_failure_is_reported_and_the_partition_continues(
 ) -> None:
     told = 0
     for seed in range(first, first + 5):
-        outcome = judged(CORES[mode], blackouts(seed, mode), seed)
+        outcome = run_and_check(CORES[mode], with_total_power_failures(seed, mode), seed)
         told += sum(isinstance(event, Lost) for event in outcome.history)
     assert told
 
@@ -66,7 +66,7 @@ def test_lanes_whose_files_lost_different_parts_continue(seed: int) -> None:
     48, 152: what a start finds noted of S counts from the first view on.
     """
     mode = Mode.ACTIVE_ACTIVE_LANES
-    judged(CORES[mode], blackouts(seed, mode), seed)
+    run_and_check(CORES[mode], with_total_power_failures(seed, mode), seed)
 
 
 @pytest.mark.slow
@@ -74,7 +74,7 @@ def test_lanes_whose_files_lost_different_parts_continue(seed: int) -> None:
 @pytest.mark.parametrize("first", range(100, 1100, 100))
 def test_many_total_power_failures(mode: Mode, first: int) -> None:
     for seed in range(first, first + 100):
-        judged(CORES[mode], blackouts(seed, mode), seed)
+        run_and_check(CORES[mode], with_total_power_failures(seed, mode), seed)
 
 
 def batch(first: int, epoch: int = 0) -> Batch:

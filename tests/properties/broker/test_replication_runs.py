@@ -6,7 +6,7 @@ links and processes that stand still, slow members, moves of the log's start; 2 
 
 import pytest
 from broker_harness.replication_cores import CORES
-from broker_harness.replication_shapes import drawn_run, judged
+from broker_harness.replication_shapes import random_run, run_and_check
 
 from orderwire.broker.replication.settings import Mode
 
@@ -21,7 +21,7 @@ NAMES = [mode.value for mode in MODES]
 @pytest.mark.parametrize("block", range(4))
 def test_guarantees_hold(mode: Mode, block: int) -> None:
     for seed in range(block * 12, block * 12 + 12):
-        judged(CORES[mode], drawn_run(seed, mode), seed)
+        run_and_check(CORES[mode], random_run(seed, mode), seed)
 
 
 @pytest.mark.slow
@@ -29,4 +29,4 @@ def test_guarantees_hold(mode: Mode, block: int) -> None:
 @pytest.mark.parametrize("block", range(100))
 def test_guarantees_hold_in_ten_thousand_runs(mode: Mode, block: int) -> None:
     for seed in range(1_000 + block * 100, 1_100 + block * 100):
-        judged(CORES[mode], drawn_run(seed, mode), seed)
+        run_and_check(CORES[mode], random_run(seed, mode), seed)

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 from broker_harness.replication_cores import CORES
-from broker_harness.replication_shapes import drawn_run
+from broker_harness.replication_shapes import random_run
 
 from orderwire.broker.replication.settings import Mode
 from orderwire.kernel import NS_PER_MS
@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.paper("S004:5.3"), pytest.mark.default_cases()]
 
 def busy(seed: int, mode: Mode, *, replicas: int = 3, least: int = 1, **faults: int) -> RunSettings:
     """Clients that are still at it when faults come."""
-    drawn = drawn_run(seed, mode, replicas=(replicas,))
+    drawn = random_run(seed, mode, replicas=(replicas,))
     producers = tuple(
         msgspec.structs.replace(each, batches=(1, 2) * 12, in_flight_max=3)
         for each in drawn.world.producers
@@ -64,7 +64,7 @@ class Watched(ReplicationRun):
         self.seen["together"] += any(len(each.flight) > 1 for each in self.world.producers)
 
 
-def lived(mode: Mode, settings: RunSettings, seed: int) -> Watched:
+def run_watched(mode: Mode, settings: RunSettings, seed: int) -> Watched:
     run = Watched(CORES[mode], settings, seed)
     outcome = run.run()
     assert not outcome.breaches, f"seed {seed}: {outcome.breaches[:3]}"
@@ -86,7 +86,7 @@ COPIES = {
 def test_messages_are_lost_in_the_middle_of_a_pull(mode: Mode) -> None:
     lost: Counter[str] = Counter()
     for seed in range(4):
-        lost += lived(mode, busy(seed, mode, link_breaks=25), seed).seen
+        lost += run_watched(mode, busy(seed, mode, link_breaks=25), seed).seen
     assert sum(lost[each] for each in COPIES[mode]), lost
 
 
@@ -96,7 +96,7 @@ def test_a_producer_s_batches_stay_in_order(mode: Mode) -> None:
     together = 0
     for seed in range(3):
         faults = {"client_breaks": 6, "crashes": 2, "expiries": 1}
-        together += lived(mode, busy(seed, mode, **faults), seed).seen["together"]
+        together += run_watched(mode, busy(seed, mode, **faults), seed).seen["together"]
     assert together
 
 
@@ -105,7 +105,7 @@ def test_the_isr_is_below_the_minimum(mode: Mode) -> None:
     few = 0
     for seed in range(3):
         settings = busy(seed, mode, least=3, crashes=3, partings=2)
-        few += lived(mode, settings, seed).seen["too few"]
+        few += run_watched(mode, settings, seed).seen["too few"]
     # Active-standby keeps who is late where nothing could be committed without it.
     assert few or mode is Mode.ACTIVE_STANDBY
 
@@ -114,7 +114,7 @@ def test_the_isr_is_below_the_minimum(mode: Mode) -> None:
 def test_the_log_s_start_moves(mode: Mode) -> None:
     moves = 0
     for seed in range(3):
-        moves += lived(mode, busy(seed, mode, deletions=30, crashes=1), seed).seen["moves"]
+        moves += run_watched(mode, busy(seed, mode, deletions=30, crashes=1), seed).seen["moves"]
     assert moves
 
 
@@ -122,6 +122,6 @@ def test_the_log_s_start_moves(mode: Mode) -> None:
 @pytest.mark.parametrize("replicas", [4, 5])
 def test_more_than_three_replicas(mode: Mode, replicas: int) -> None:
     settings = busy(replicas, mode, replicas=replicas, crashes=3, expiries=2, power_failures=1)
-    run = lived(mode, settings, replicas)
+    run = run_watched(mode, settings, replicas)
     assert len(run.world.brokers) == replicas
     assert run.seen["committed"]

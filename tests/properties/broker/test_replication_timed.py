@@ -17,7 +17,7 @@ from orderwire.verify.replicated.invariants import Judge
 SEEDS = 8
 
 
-def drawn(seed: int, mode: Mode) -> TimedPlan:
+def random_plan(seed: int, mode: Mode) -> TimedPlan:
     draw = stream(seed, f"timed/{mode.value}")
     return TimedPlan(
         mode=mode,
@@ -53,7 +53,7 @@ def drawn(seed: int, mode: Mode) -> TimedPlan:
 @pytest.mark.parametrize("mode", Mode)
 def test_guarantees_hold_in_timed_runs(mode: Mode, seed: int) -> None:
     """[S004:4.5] I1 to I10, judged as it goes and at the end."""
-    plan = drawn(seed, mode)
+    plan = random_plan(seed, mode)
     judges = [Judge() for _ in range(plan.partitions)]
     run = TimedRun(plan, seed, on_event=lambda partition, event: judges[partition].take(event))
     run.run()

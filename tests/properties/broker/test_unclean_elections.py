@@ -5,7 +5,7 @@ its S is lost, and told; all else holds.  [S004:4.8]
 import msgspec
 import pytest
 from broker_harness.replication_cores import CORES
-from broker_harness.replication_shapes import drawn_run, judged
+from broker_harness.replication_shapes import random_run, run_and_check
 
 from orderwire.broker.replication.leadership import Leadership
 from orderwire.broker.replication.settings import Mode
@@ -19,13 +19,13 @@ MODES = list(Mode)
 NAMES = [mode.value for mode in MODES]
 
 
-def ruins(seed: int, mode: Mode) -> RunSettings:
+def with_isr_losses(seed: int, mode: Mode) -> RunSettings:
     """As drawn, with the in-sync set gone one to three times.
 
     Of orphans that several have, whoever comes later finds the name of who was earlier in the log,
     if that is not deleted: then it is there twice.  [0044]
     """
-    drawn = drawn_run(seed, mode, replicas=(2, 3, 3, 4))
+    drawn = random_run(seed, mode, replicas=(2, 3, 3, 4))
     faults = Faults() if seed % 3 == 0 else drawn.faults
     if mode is Mode.ACTIVE_ACTIVE:
         faults = msgspec.structs.replace(faults, deletions=0)
@@ -42,7 +42,7 @@ def ruins(seed: int, mode: Mode) -> RunSettings:
 def test_an_uncleanly_elected_leader_reports_the_loss_and_continues(mode: Mode, first: int) -> None:
     told = 0
     for seed in range(first, first + 5):
-        outcome = judged(CORES[mode], ruins(seed, mode), seed)
+        outcome = run_and_check(CORES[mode], with_isr_losses(seed, mode), seed)
         told += sum(isinstance(event, Lost) and event.unclean for event in outcome.history)
     assert told
 
@@ -52,7 +52,7 @@ def test_an_uncleanly_elected_leader_reports_the_loss_and_continues(mode: Mode, 
 @pytest.mark.parametrize("first", range(100, 500, 100))
 def test_many_unclean_elections(mode: Mode, first: int) -> None:
     for seed in range(first, first + 100):
-        judged(CORES[mode], ruins(seed, mode), seed)
+        run_and_check(CORES[mode], with_isr_losses(seed, mode), seed)
 
 
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
@@ -60,7 +60,7 @@ def test_an_unreported_loss_is_detected(mode: Mode, monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(Leadership, "record_loss", lambda *_: (True, []))
     found: set[str] = set()
     for seed in range(10):
-        outcome = run_replication(CORES[mode], ruins(seed, mode), seed)
+        outcome = run_replication(CORES[mode], with_isr_losses(seed, mode), seed)
         found |= {breach.invariant for breach in outcome.breaches}
     assert "I2" in found
 

@@ -8,7 +8,7 @@ import pyarrow as pa
 import pytest
 from hypothesis import given, note, settings
 from hypothesis import strategies as st
-from protocol_harness.random_domains import nonsense
+from protocol_harness.random_domains import arbitrary_trace
 
 from orderwire.trace.events import Event, EventKind, RunSettings
 from orderwire.trace.schema import events_from_table, table_from_events
@@ -47,7 +47,7 @@ def one_by_one(events: list[Event]) -> list[Event]:
     return events_from_table(lined_up(table, lives_of(starts, "run")))
 
 
-def judged(
+def run_kernels(
     events: list[Event], run: RunSettings, share_events: int
 ) -> tuple[Facts, list[Finding], dict[str, pa.Table], pa.Table]:
     table = table_from_events(events)
@@ -73,20 +73,20 @@ def judged(
 @settings(max_examples=100)
 @given(st.integers(0, 2**32), st.sampled_from([1, 7, 1_000]))
 def test_kernels_agree_with_the_definitions(seed: int, share_events: int) -> None:
-    events, run = nonsense(Random(seed))
+    events, run = arbitrary_trace(Random(seed))
     agree(events, run, share_events)
 
 
 @settings(max_examples=100)
 @given(st.integers(0, 2**32), st.sampled_from([1, 7, 1_000]))
 def test_kernels_agree_where_timelines_stop_and_begin_again(seed: int, share_events: int) -> None:
-    events, run = nonsense(Random(seed), torn=True)
+    events, run = arbitrary_trace(Random(seed), torn=True)
     agree(one_by_one(events), run, share_events)
 
 
 def agree(events: list[Event], run: RunSettings, share_events: int) -> Counter[str]:
     domain = Domain(events, run)
-    facts, found, measured, pairs = judged(events, run, share_events)
+    facts, found, measured, pairs = run_kernels(events, run, share_events)
     for event in events:
         note(str(event))
     assert found == domain.findings()
@@ -131,8 +131,8 @@ def check_traffic(domain: Domain, traffic: pa.Table) -> None:
 def test_random_traces_hold_every_kind_of_fault() -> None:
     kinds: Counter[str] = Counter()
     for seed in range(120):
-        events, run = nonsense(Random(seed))
-        _, found, _, _ = judged(events, run, 7)
+        events, run = arbitrary_trace(Random(seed))
+        _, found, _, _ = run_kernels(events, run, 7)
         kinds.update(finding.kind for finding in found)
     assert set(kinds) == {
         *("missing", "outdated", "ahead", "ghost", "no-id", "not-newer", "shared", "version"),

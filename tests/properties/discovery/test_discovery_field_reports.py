@@ -15,9 +15,9 @@ from protocol_harness.discovery_runs import (
     S,
     by_id,
     domain,
-    drawn_delay,
     exact_within,
     fixed_delay,
+    random_delay,
     sent,
     server_of,
     start_all,
@@ -47,7 +47,7 @@ LAN = (MS // 5, 2 * MS)
 
 
 def settled(count: int, *, id_space: int = 64, wait_s: int = 5, **options: Any) -> DiscoveryWorld:
-    world = domain(id_space=id_space, delay=drawn_delay(count, *LAN), **options)
+    world = domain(id_space=id_space, delay=random_delay(count, *LAN), **options)
     start_all(world, count)
     world.run(wait_s * S)
     assert world.faults_of_views() == []
@@ -62,7 +62,7 @@ def test_a_hundred_and_twenty_eight_start_at_once() -> None:
 
     https://github.com/eProsima/Fast-DDS/issues/5767
     """
-    world = domain(id_space=128, delay=drawn_delay(1, *LAN))
+    world = domain(id_space=128, delay=random_delay(1, *LAN))
     start_all(world, 128)
     found = exact_within(world, 2 * S)
     assert found is not None
@@ -81,7 +81,7 @@ def test_a_full_id_space_refuses_one_more_and_serves_the_others() -> None:
     https://github.com/eProsima/Fast-DDS/issues/6359
     https://github.com/eProsima/Fast-DDS/issues/6383
     """
-    world = domain(id_space=32, delay=drawn_delay(2, *LAN))
+    world = domain(id_space=32, delay=random_delay(2, *LAN))
     heard: list[tuple[str, Any]] = []
     world.listeners.append(lambda _now, who, what: heard.append((who, what)))
     start_all(world, 32)
@@ -117,7 +117,7 @@ def test_a_server_loses_its_table_while_some_join_and_change(
 
     https://github.com/eProsima/Fast-DDS/issues/2534
     """
-    world = domain(seed=seed, id_space=64, delay=drawn_delay(seed, *LAN))
+    world = domain(seed=seed, id_space=64, delay=random_delay(seed, *LAN))
     start_all(world, 10)
     for number in range(10):
         at_ns = 5 * S + number * 100 * MS
@@ -198,7 +198,7 @@ def test_bytes_per_link_at_boot_are_those_of_the_maps(count: int) -> None:
     https://github.com/eclipse-cyclonedds/cyclonedds/issues/2306
     """
     each = 4_000
-    world = domain(id_space=128, delay=drawn_delay(3, *LAN))
+    world = domain(id_space=128, delay=random_delay(3, *LAN))
     start_all(world, count, map_bytes=each)
     assert exact_within(world, 2 * S) is not None
     into: Counter[str] = Counter()
@@ -350,7 +350,7 @@ def test_boots_have_no_outliers() -> None:
     """
     found = []
     for seed in range(100):
-        world = domain(seed=seed, id_space=64, delay=drawn_delay(seed, *LAN))
+        world = domain(seed=seed, id_space=64, delay=random_delay(seed, *LAN))
         start_all(world, 16)
         found.append(exact_within(world, 10 * S, 5 * MS))
     assert None not in found
@@ -375,7 +375,7 @@ def test_a_joiner_that_loses_its_id_takes_another_and_continues(
     monkeypatch.setattr(entrance, "drawn_id", lambda guid, attempt, id_space: attempt % id_space)
     heard: Counter[tuple[int, str]] = Counter()
     for seed in range(3):
-        world = domain(id_space=64, delay=drawn_delay(seed, MS, 100 * MS))
+        world = domain(id_space=64, delay=random_delay(seed, MS, 100 * MS))
         world.seeds = ("s0", "s1")
 
         def listen(_now: int, who: str, what: Any, seed: int = seed) -> None:

@@ -203,7 +203,7 @@ def entrance(kind: str) -> Entrance:
     return OutsideEntrance()
 
 
-def harmless(effects: DiscoveryEffects) -> None:
+def assert_posts_round_trip(effects: DiscoveryEffects) -> None:
     """What a correct participant posts, every correct participant can read."""
     for each in effects:
         if isinstance(each, Post):
@@ -226,20 +226,20 @@ def test_a_participant_survives_any_messages(
     """It raises RemoteProtocolError or nothing, says nothing unreadable, keeps bounded tables."""
     node = FdpNode("me", entrance(kind), DiscoverySettings(), Random(0))
     now = 0
-    harmless(node.submit(Start(map=b"mine"), Instant(now)))
+    assert_posts_round_trip(node.submit(Start(map=b"mine"), Instant(now)))
     if has_id:
         contacts = (Contact(1, "a1", 7), Contact(2, "a2", 8))
-        harmless(node.submit(Granted(0, 50, SPACE, contacts), Instant(now)))
+        assert_posts_round_trip(node.submit(Granted(0, 50, SPACE, contacts), Instant(now)))
     for source, message, wait_ms in told:
         with suppress(RemoteProtocolError):
-            harmless(node.receive(source, message, Instant(now)))
+            assert_posts_round_trip(node.receive(source, message, Instant(now)))
         end = now + ms(wait_ms)
         for _ in range(200):
             due = node.next_deadline()
             if due is None or due > end:
                 break
             now = max(now, due)
-            harmless(node.wake(Instant(now)))
+            assert_posts_round_trip(node.wake(Instant(now)))
         else:
             raise AssertionError(f"awake 200 times within {wait_ms} ms")
         now = end
@@ -249,14 +249,14 @@ def test_a_participant_survives_any_messages(
         assert roster.ring == sorted(roster.ring)
     if leaves:
         try:
-            harmless(node.submit(End(), Instant(now)))
+            assert_posts_round_trip(node.submit(End(), Instant(now)))
         except LocalProtocolError:
             assert node.leaving
         for _ in range(20):
             due = node.next_deadline()
             if due is None:
                 break
-            harmless(node.wake(due))
+            assert_posts_round_trip(node.wake(due))
         assert node.gone
 
 
@@ -269,7 +269,7 @@ def test_a_server_survives_any_messages(told: list[tuple[str, Message]], step_ms
     server = BootstrapServer(BootstrapSettings(id_space=SPACE), Instant(0), epoch=3)
     for at, (source, message) in enumerate(told):
         try:
-            harmless(server.receive(source, message, Instant(at * ms(step_ms))))
+            assert_posts_round_trip(server.receive(source, message, Instant(at * ms(step_ms))))
         except RemoteProtocolError:
             continue
         assert len(server.holders()) <= SPACE

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from random import Random
 
 import pytest
-from protocol_harness.discovery_runs import MS, NO_REPAIR, S, domain, drawn_delay, exact_within
+from protocol_harness.discovery_runs import MS, NO_REPAIR, S, domain, exact_within, random_delay
 
 from orderwire.discovery.settings import Mechanisms
 from orderwire.research.sim.discovery.world import DiscoveryWorld
@@ -25,7 +25,7 @@ def story(lost: Iterable[int] = (), *, mechanisms: Mechanisms | None = None) -> 
     world = domain(
         seed="losses",
         id_space=16,
-        delay=drawn_delay("losses", MS // 5, 2 * MS),
+        delay=random_delay("losses", MS // 5, 2 * MS),
         dropped=lost,
         mechanisms=mechanisms,
     )
@@ -42,7 +42,7 @@ def messages(mechanisms: Mechanisms | None = None) -> int:
     return story(mechanisms=mechanisms).sent
 
 
-def wrong_for_ever(
+def never_converges(
     lost: Iterable[int], mechanisms: Mechanisms | None = None, wait_ns: int = SOON_NS
 ) -> bool:
     return exact_within(story(lost, mechanisms=mechanisms), wait_ns, 100 * MS) is None
@@ -52,25 +52,25 @@ def wrong_for_ever(
 def test_the_loss_of_any_one_message_is_repaired() -> None:
     count = messages()
     assert count > 100
-    assert [lost for lost in range(count) if wrong_for_ever([lost])] == []
+    assert [lost for lost in range(count) if never_converges([lost])] == []
 
 
 @pytest.mark.slow
 def test_the_loss_of_any_two_messages_is_repaired() -> None:
     chance, count = Random("pairs"), messages()
     pairs = [chance.sample(range(count), 2) for _ in range(PAIRS)]
-    assert [pair for pair in pairs if wrong_for_ever(pair)] == []
+    assert [pair for pair in pairs if never_converges(pair)] == []
 
 
 @pytest.mark.slow
 def test_the_loss_of_twenty_messages_is_repaired() -> None:
     chance, count = Random("twenties"), messages()
     many = [chance.sample(range(count), 20) for _ in range(PAIRS // 4)]
-    assert [lost for lost in many if wrong_for_ever(lost, wait_ns=FAILED_NS)] == []
+    assert [lost for lost in many if never_converges(lost, wait_ns=FAILED_NS)] == []
 
 
 @pytest.mark.slow
 def test_with_all_repair_off_some_losses_stay() -> None:
     count = messages(NO_REPAIR)
-    failing = [lost for lost in range(count) if wrong_for_ever([lost], NO_REPAIR)]
+    failing = [lost for lost in range(count) if never_converges([lost], NO_REPAIR)]
     assert 0 < len(failing) < count

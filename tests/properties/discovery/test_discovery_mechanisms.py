@@ -8,10 +8,10 @@ from protocol_harness.discovery_runs import (
     S,
     by_id,
     domain,
-    drawn_delay,
     exact_within,
     fixed_delay,
     off,
+    random_delay,
     sent,
     start_all,
 )
@@ -37,7 +37,7 @@ def settled(
 ) -> DiscoveryWorld:
     """A domain whose participants have known one another for a while."""
     world = domain(
-        seed=seed, id_space=64, delay=drawn_delay(seed, *LAN), mechanisms=mechanisms, **settings
+        seed=seed, id_space=64, delay=random_delay(seed, *LAN), mechanisms=mechanisms, **settings
     )
     start_all(world, count)
     world.run(5 * S)
@@ -126,7 +126,7 @@ def incomplete_boots(*missing: str) -> Iterator[int]:
         world = domain(
             seed=1,
             id_space=16,
-            delay=drawn_delay(1, *LAN),
+            delay=random_delay(1, *LAN),
             mechanisms=off(*missing),
             dropped=dropped,
         )

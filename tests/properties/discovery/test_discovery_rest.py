@@ -1,7 +1,7 @@
 """When all has come to rest, nothing is left beside the views either: contacts, doubts, rings."""
 
 import pytest
-from protocol_harness.discovery_runs import MS, S, domain, drawn_delay
+from protocol_harness.discovery_runs import MS, S, domain, random_delay
 
 from orderwire.kernel import stream
 
@@ -11,7 +11,7 @@ from orderwire.kernel import stream
 def test_nothing_is_left_over_after_faults(seed: int) -> None:
     """Crashes, farewells, restarts at the same address, a partition and the server's loss."""
     chance = stream(seed, "test/rest")
-    world = domain(seed=seed, id_space=16, delay=drawn_delay(seed, MS // 10, 20 * MS))
+    world = domain(seed=seed, id_space=16, delay=random_delay(seed, MS // 10, 20 * MS))
     names = [f"p{number}" for number in range(10)]
     for name in names:
         world.at(chance.randrange(S), lambda who=name: world.start(who, who.encode()))  # type: ignore[misc]

@@ -90,7 +90,7 @@ def rows(members: set[int], size: int) -> dict[str, list[int]]:
     }
 
 
-def drawn(chance: Random) -> tuple[int, list[int]]:
+def random_ring(chance: Random) -> tuple[int, list[int]]:
     size = chance.choice(SIZES)
     many = chance.choice((1, 2, size, size - 1, chance.randint(1, size)))
     return size, chance.sample(range(size), max(1, min(size, many)))
@@ -105,7 +105,7 @@ def passes(kind: str, given_: dict[str, Any], expect: dict[str, Any]) -> bool:
 @pytest.mark.extended
 @given(chance=st.randoms(use_true_random=False))
 def test_rows_are_those_of_the_text(chance: Random) -> None:
-    size, members = drawn(chance)
+    size, members = random_ring(chance)
     before = rows({*members}, size)
     expect: dict[str, Any] = {"rows": before}
     free = sorted({*range(size)} - {*members})
@@ -126,7 +126,7 @@ def test_rows_are_those_of_the_text(chance: Random) -> None:
 def test_trees_reports_and_sizes_are_those_of_the_text(
     chance: Random, policy: str, both_ways: bool
 ) -> None:
-    size, members = drawn(chance)
+    size, members = random_ring(chance)
     here = {*members}
     source = chance.choice(members)
     edges = tree(here, source, size, both_ways, policy)

@@ -107,12 +107,12 @@ class Wrapped:
         return self._seen(self._core.wake(now))
 
 
-class Twice(Wrapped):
+class ReceivesTwice(Wrapped):
     def _taken(self, receive: Callable[..., Effects], *what: Any) -> Effects:
         return receive(*what) + receive(*what)
 
 
-def judged(
+def run_protocol(
     name: str, what: Plan, seed: int = 1, form: type[Wrapped] = Wrapped
 ) -> tuple[Outcome, list[tuple[ProcessId, Any]]]:
     """Run a protocol; return the outcome and all effects, in order."""
@@ -139,13 +139,13 @@ def indications(log: list[tuple[ProcessId, Any]], form: type) -> list[tuple[Proc
 def test_every_pdu_twice_delivers_nothing_twice(name: str) -> None:
     """JGroups JGRP-1458: the sequencer's message came twice."""
     for seed in range(4):
-        judged(name, GENERATORS["mixed"](seed), seed, Twice)
+        run_protocol(name, GENERATORS["mixed"](seed), seed, ReceivesTwice)
 
 
 @pytest.mark.parametrize("name", NAMES)
 def test_a_gap_from_a_departed_member_blocks_no_other(name: str) -> None:
     """JGroups pull request 74: messages of a leaver blocked the delivery queue."""
-    _, log = judged(
+    _, log = run_protocol(
         name,
         plan(
             *[(slot, 2, BOTH) for slot in (0, 1, 2)],
@@ -164,7 +164,7 @@ def test_a_view_has_the_same_position_at_every_member(name: str, generator: str)
     """JGroups JGRP-1495: a message and a view came in different orders."""
     for seed in range(6):
         what = GENERATORS[generator](seed)
-        _, log = judged(name, what, seed)
+        _, log = run_protocol(name, what, seed)
         before: dict[int, dict[ProcessId, set[tuple[int, int]]]] = {}
         had: dict[ProcessId, set[tuple[int, int]]] = {}
         masks: dict[tuple[int, int], int] = {}
@@ -196,7 +196,7 @@ def test_only_the_view_service_changes_the_view(name: str) -> None:
         settings=settings(fail_ns=250 * SLOT_NS),
         outages=(Outage(ProcessId(0), 0, 2_000 * SLOT_NS),),
     )
-    outcome, log = judged(name, what)
+    outcome, log = run_protocol(name, what)
     assert indications(log, Installed) == []
     assert indications(log, Suspected) or name.startswith("totem")
     assert outcome.delivered == 27
@@ -208,7 +208,7 @@ def test_sending_during_a_delivery_does_not_deadlock(name: str) -> None:
     entry = ALGORITHMS[name]
     delivered: list[tuple[ProcessId, int, int]] = []
 
-    def tell(k: ProcessId, indication: Any, now: Instant) -> None:
+    def on_indication(k: ProcessId, indication: Any, now: Instant) -> None:
         if isinstance(indication, Delivered):
             delivered.append((k, indication.source, indication.number))
             if indication.number < 3:
@@ -218,7 +218,7 @@ def test_sending_during_a_delivery_does_not_deadlock(name: str) -> None:
         ChannelSettings(slot_ns=SLOT_NS, loss=0.05),
         3,
         Turn,
-        tell,
+        on_indication,
         lambda *_: None,
         place_form=KeepPlace,
     )
@@ -239,7 +239,7 @@ def test_the_window_is_open_after_many_views(name: str) -> None:
     churn = [change(10 + 150 * i, crash=(2 + i,), join=(3 + i,)) for i in range(8)]
     talk = [(150 * i + j, j % 3 and 1, ALL | 1 << (2 + i)) for i in range(8) for j in range(4)]
     end = [(1_600 + i, 0, BOTH) for i in range(12)]
-    _, log = judged(
+    _, log = run_protocol(
         name,
         plan(*talk, *end, changes=tuple(churn), settings=settings(buffers=256), loss=0.02),
     )
@@ -252,7 +252,7 @@ def test_the_window_is_open_after_many_views(name: str) -> None:
 def test_levels_never_fall_and_naks_are_bounded(seed: int) -> None:
     """corosync 330, 445, 725: endless retransmit lists, marks that never converged."""
     what = GENERATORS["lossy-start"](seed)
-    outcome, log = judged("tachikawa-st", what, seed)
+    outcome, log = run_protocol("tachikawa-st", what, seed)
     levels: dict[ProcessId, tuple[int, ...]] = {}
     naks = 0
     for k, effect in log:
@@ -270,7 +270,7 @@ def test_a_late_token_does_not_end_a_retransmission(name: str) -> None:
     """corosync 622: the token overtook data, and a node was fenced."""
     for seed in range(5):
         what = plan(*[(slot, slot % 3, ALL) for slot in range(30)], loss=0.1, lag_ns=100 * SLOT_NS)
-        assert judged(name, what, seed)[0].delivered == 90
+        assert run_protocol(name, what, seed)[0].delivered == 90
 
 
 @pytest.mark.parametrize("name", NAMES)
@@ -279,12 +279,17 @@ def test_a_departed_destination_does_not_stop_the_others(name: str) -> None:
     entry = ALGORITHMS[name]
     got: list[tuple[ProcessId, int]] = []
 
-    def tell(k: ProcessId, indication: Any, now: Instant) -> None:
+    def on_indication(k: ProcessId, indication: Any, now: Instant) -> None:
         if isinstance(indication, Delivered):
             got.append((k, indication.number))
 
     channel = SerialChannel(
-        ChannelSettings(slot_ns=SLOT_NS), 3, Turn, tell, lambda *_: None, place_form=KeepPlace
+        ChannelSettings(slot_ns=SLOT_NS),
+        3,
+        Turn,
+        on_indication,
+        lambda *_: None,
+        place_form=KeepPlace,
     )
 
     for k in range(3):
@@ -307,7 +312,7 @@ def test_a_departed_destination_does_not_stop_the_others(name: str) -> None:
 @pytest.mark.parametrize("name", NAMES)
 def test_a_new_sequencer_continues_at_the_positions_of_the_streams(name: str) -> None:
     """CorfuDB 1363: the sequencer's successor began at 0 while the streams were ahead."""
-    _, log = judged(
+    _, log = run_protocol(
         name,
         plan(
             *[(4 * i, 1 + i % 2, ALL) for i in range(60)],
@@ -368,7 +373,7 @@ class NoTies(SkeenAgreement):
         return min(self._held.values(), key=lambda held: held.proposal[0])
 
 
-class DeafToDecisions(SkeenAgreement):
+class IgnoresDecisions(SkeenAgreement):
     """A decision does not raise the clock: the next proposal may be below it."""
 
     def _receive_decision(
@@ -386,7 +391,7 @@ class Eager(SkeenAgreement):
         return min(self._held.values(), key=lambda held: (not held.decided, held.proposal))
 
 
-@pytest.mark.parametrize("broken", [NoTies, DeafToDecisions, Eager])
+@pytest.mark.parametrize("broken", [NoTies, IgnoresDecisions, Eager])
 def test_a_broken_agreement_is_caught(broken: Callable[..., SkeenAgreement]) -> None:
     promises = ALGORITHMS["skeen"].promises
     for generator in ("deaf", "mixed"):

@@ -22,7 +22,7 @@ STEP = 50
 """Runs per test."""
 
 
-def former_lives(events: list[Event]) -> list[str]:
+def cross_incarnation_deliveries(events: list[Event]) -> list[str]:
     """Return every delivery of what belongs to another life, from the definition.
 
     A process that has lived before is handed nothing that was sent before its present life began.
@@ -55,7 +55,7 @@ def former_lives(events: list[Event]) -> list[str]:
 def churned(seed: int, scenario: Scenario = CHURN) -> Run:
     run = simulate(scenario, seed)
     assert run.verdict is Verdict.VALID, f"{run.judgement.why()}\n{run.replay_line}"
-    found = former_lives(run.events)
+    found = cross_incarnation_deliveries(run.events)
     assert not found, f"{found[:3]}\n{run.replay_line}"
     return run
 
@@ -113,6 +113,6 @@ def test_datagrams_without_an_incarnation_reach_the_wrong_one() -> None:
     for seed in range(40):
         scenario = drawn(CHURN, seed)
         network = replace(scenario.network, incarnations=False)
-        if former_lives(simulate(replace(scenario, network=network), seed).events):
+        if cross_incarnation_deliveries(simulate(replace(scenario, network=network), seed).events):
             return
     raise AssertionError("the check finds nothing where there must be something")

@@ -117,12 +117,12 @@ CAUGHT = {
     mutants.OwnOrder: ("deaf", (1, 5), "O2"),
     mutants.NoSorting: ("deaf", (1, 4), "O2"),
     mutants.AckPassesHoles: ("deaf", (0, 1), "O3"),
-    mutants.PrintedAcceptance: ("mixed", (0, 1), "O4"),
+    mutants.PublishedAcceptance: ("mixed", (0, 1), "O4"),
     mutants.FlowOnTseq: ("mixed", (0, 1, 2, 3), "O4"),
-    mutants.TellsViewsEarly: ("mixed-crash", (1, 3), "O7"),
+    mutants.IndicatesViewsEarly: ("mixed-crash", (1, 3), "O7"),
     mutants.OneIsEnough: ("deaf", (1,), "O2"),
     mutants.NeverPutAgain: ("deaf", (7,), "O4"),
-    mutants.PassesOnOneWord: ("mixed", (2,), "O2"),
+    mutants.SkipsGapOnOneReport: ("mixed", (2,), "O2"),
 }
 
 

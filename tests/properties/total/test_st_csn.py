@@ -17,7 +17,7 @@ pytestmark = pytest.mark.default_cases()
 ALL = Destinations(0b111)
 
 
-def deaf_at_first(messages: tuple[tuple[int, ProcessId, Destinations], ...]) -> Outcome:
+def run_with_first_slot_lost(messages: tuple[tuple[int, ProcessId, Destinations], ...]) -> Outcome:
     """Run three members, none of whom hears what is put in the first slot."""
     outages = tuple(Outage(ProcessId(k), 0, SLOT_NS + 1) for k in range(3))
     plan = Plan(
@@ -30,14 +30,14 @@ def deaf_at_first(messages: tuple[tuple[int, ProcessId, Destinations], ...]) -> 
 
 @pytest.mark.paper("S003:sec.4.1")
 def test_a_number_that_no_member_received_is_skipped_and_its_message_resent() -> None:
-    outcome = deaf_at_first(((0, ProcessId(0), ALL),))
+    outcome = run_with_first_slot_lost(((0, ProcessId(0), ALL),))
     assert outcome.violations == ()
     assert (outcome.delivered, outcome.again, outcome.recoveries) == (3, 1, 0)
 
 
 @pytest.mark.paper("S003:sec.4.1")
 def test_a_message_that_no_member_received_precedes_the_next_of_its_source() -> None:
-    outcome = deaf_at_first(
+    outcome = run_with_first_slot_lost(
         (
             (0, ProcessId(0), ALL),
             (2 * SLOT_NS, ProcessId(1), ALL),

@@ -31,7 +31,7 @@ def test_declared_guarantees_hold_in_many_runs(name: str, generator: str) -> Non
         assert outcome.violations == (), f"{name}, {generator}, seed {seed}"
 
 
-NOT_PROMISED = {
+NOT_GUARANTEED = {
     "source-sp": ("O2", Promises()),
     "sequencer-pb": ("O3", Promises(bounded=False)),
     "sequencer-bb": ("O3", Promises(bounded=False)),
@@ -40,9 +40,9 @@ NOT_PROMISED = {
 
 
 @pytest.mark.default_cases
-@pytest.mark.parametrize("name", NOT_PROMISED)
+@pytest.mark.parametrize("name", NOT_GUARANTEED)
 def test_undeclared_guarantees_do_not_hold(name: str) -> None:
-    promise, everything = NOT_PROMISED[name]
+    promise, everything = NOT_GUARANTEED[name]
     for seed in range(40):
         outcome = run(GENERATORS["mixed"](seed), seed, algorithm(name).create, promises=everything)
         if any(violation.startswith(promise) for violation in outcome.violations):

@@ -30,23 +30,25 @@ def run(work: Callable[[], Coroutine[Any, Any, None]]) -> None:
     asyncio.run(limited())
 
 
-async def ask(server: BrokerServer, key: int, version: int, body: Any) -> Any:
+async def send_request(server: BrokerServer, key: int, version: int, body: Any) -> Any:
     def work() -> Any:
         with RawClient("{}:{}".format(*server.address)) as client:
-            return client.ask(key, version, body)
+            return client.call_api(key, version, body)
 
     return await asyncio.get_running_loop().run_in_executor(None, work)
 
 
 async def create(server: BrokerServer, replication: int) -> None:
     body = CreateTopicsRequest([CreatableTopic("t", 1, replication)], 10_000)
-    assert (await ask(server, ApiKey.CREATE_TOPICS, 7, body)).topics[0].error_code == 0
+    assert (await send_request(server, ApiKey.CREATE_TOPICS, 7, body)).topics[0].error_code == 0
 
 
 async def produce(server: BrokerServer, data: bytes) -> tuple[int, int]:
     place = [PartitionProduceData(0, batch(data))]
     body = ProduceRequest(None, -1, 15_000, [TopicProduceData("t", partition_data=place)])
-    answer = (await ask(server, ApiKey.PRODUCE, 9, body)).responses[0].partition_responses[0]
+    answer = (
+        (await send_request(server, ApiKey.PRODUCE, 9, body)).responses[0].partition_responses[0]
+    )
     return answer.error_code, answer.base_offset
 
 
@@ -54,7 +56,7 @@ async def fetched(server: BrokerServer, offset: int = 0) -> tuple[int, list[byte
     place = [FetchPartition(0, -1, offset, -1, -1, 1 << 20)]
     topics = [FetchTopic("t", partitions=place)]
     body = FetchRequest(max_wait_ms=200, min_bytes=1, topics=topics)
-    found = (await ask(server, ApiKey.FETCH, 10, body)).responses[0].partitions[0]
+    found = (await send_request(server, ApiKey.FETCH, 10, body)).responses[0].partitions[0]
     records = read_records(bytes(found.records or b""))
     return found.error_code, [bytes(each.value or b"") for each in records if each.offset >= offset]
 
@@ -80,7 +82,7 @@ def flip(path: Path, at: int) -> None:
 until = Poller(seconds=20).until
 
 
-def original_of(servers: list[BrokerServer]) -> BrokerServer | None:
+def leader_server(servers: list[BrokerServer]) -> BrokerServer | None:
     for server in servers:
         found = partition(server)
         if (

@@ -90,12 +90,12 @@ class RawClient:
         assert end == size, f"{size - end} bytes behind the response"
         return body
 
-    def ask(self, key: int, version: int, body: Any) -> Any:
+    def call_api(self, key: int, version: int, body: Any) -> Any:
         """Send one request and return its response."""
         self.send(self.frame(key, version, body))
         return self.response(key, version)
 
-    def ask_again(
+    def call_with_retries(
         self, key: int, version: int, body: Any, errors: Callable[[Any], Iterable[int]]
     ) -> Any:
         """Ask as clients do: again while one of a response's errors is one that passes.
@@ -104,7 +104,7 @@ class RawClient:
         """
         end = time.monotonic() + AGAIN_S
         while True:
-            response = self.ask(key, version, body)
+            response = self.call_api(key, version, body)
             if PASSES.isdisjoint(errors(response)) or time.monotonic() > end:
                 return response
             time.sleep(0.05)

@@ -69,7 +69,7 @@ class Node:
         self.collect()
         return self._token, done
 
-    def ask(self, key: int, version: int, body: Any) -> Any:
+    def call_api(self, key: int, version: int, body: Any) -> Any:
         """Serve one request that must be answered at once, and decode the reply."""
         token, done = self.send(key, version, body)
         if done is Outcome.PARKED:
@@ -105,20 +105,20 @@ class Node:
     def create(self, name: str, partitions: int = 1) -> bytes:
         """Make a topic and return its id."""
         ask = CreateTopicsRequest([CreatableTopic(name, partitions, 1)])
-        made = self.ask(ApiKey.CREATE_TOPICS, 7, ask).topics[0]
+        made = self.call_api(ApiKey.CREATE_TOPICS, 7, ask).topics[0]
         assert made.error_code == 0, made.error_message
         return bytes(made.topic_id)
 
     def produce(self, topic: str, batch: bytes | bytearray | None, index: int = 0) -> Any:
         """Append one batch and return the partition's answer."""
         data = [TopicProduceData(topic, partition_data=[PartitionProduceData(index, batch)])]
-        answer = self.ask(ApiKey.PRODUCE, 9, ProduceRequest(None, -1, 1000, data))
+        answer = self.call_api(ApiKey.PRODUCE, 9, ProduceRequest(None, -1, 1000, data))
         return answer.responses[0].partition_responses[0]
 
     def fetch(self, topic: str, offset: int = 0, index: int = 0, wait_ms: int = 0) -> Any:
         """Read one partition and return its answer."""
         ask = fetch_request(topic, [(index, offset)], wait_ms=wait_ms)
-        return self.ask(ApiKey.FETCH, 12, ask).responses[0].partitions[0]
+        return self.call_api(ApiKey.FETCH, 12, ask).responses[0].partitions[0]
 
 
 def fetch_request(

@@ -32,13 +32,13 @@ class Reassigning:
         self.folder = folder
         self.bootstrap = processes.bootstrap
 
-    def ask(self, key, version, body):
+    def call_api(self, key, version, body):
         address = next(one.address for one in self.processes.brokers if one.is_running)
         with RawClient(address, 60) as client:
-            return client.ask(key, version, body)
+            return client.call_api(key, version, body)
 
     def metadata(self):
-        return self.ask(ApiKey.METADATA, 12, MetadataRequest(topics=None))
+        return self.call_api(ApiKey.METADATA, 12, MetadataRequest(topics=None))
 
     def topic(self, name):
         return next(one for one in self.metadata().topics if one.name == name)
@@ -51,7 +51,7 @@ class Reassigning:
             allow_replication_factor_change=resize,
             topics=[ReassignableTopic(name, [ReassignablePartition(index, target)])],
         )
-        response = self.ask(ApiKey.ALTER_PARTITION_REASSIGNMENTS, 1, request)
+        response = self.call_api(ApiKey.ALTER_PARTITION_REASSIGNMENTS, 1, request)
         return response.responses[0].partitions[0].error_code
 
     def listed(self, name):
@@ -59,7 +59,7 @@ class Reassigning:
         request = ListPartitionReassignmentsRequest(topics=None)
         return [
             (list(one.replicas), list(one.adding_replicas), list(one.removing_replicas))
-            for topic in self.ask(ApiKey.LIST_PARTITION_REASSIGNMENTS, 0, request).topics
+            for topic in self.call_api(ApiKey.LIST_PARTITION_REASSIGNMENTS, 0, request).topics
             for one in topic.partitions
             if topic.name == name
         ]
@@ -94,7 +94,7 @@ class Reassigning:
         value = None if rate is None else str(rate)
         config = AlterableConfig(f"{role}.replication.throttled.rate", int(rate is None), value)
         request = IncrementalAlterConfigsRequest([AlterConfigsResource(4, "", [config])])
-        response = self.ask(ApiKey.INCREMENTAL_ALTER_CONFIGS, 1, request)
+        response = self.call_api(ApiKey.INCREMENTAL_ALTER_CONFIGS, 1, request)
         assert response.responses[0].error_code == ErrorCode.NONE
 
     def start_all(self):

@@ -87,7 +87,7 @@ class ReplicaGroup:
             if other != me:
                 self._do(me, self.at(me).connected(other, self.now))
                 self._do(other, self.at(other).connected(me, self.now))
-        self.look()
+        self.refresh_views()
 
     def crash(self, broker: int, *, known: bool = False) -> None:
         """The process ends, which the others may know; files stay; its session goes at once."""
@@ -105,7 +105,7 @@ class ReplicaGroup:
     def expire(self, broker: int) -> None:
         """ZooKeeper ends its session; it does not hear of it."""
         self.znodes.end_session(self.sessions[BrokerId(broker)])
-        self.look()
+        self.refresh_views()
 
     def break_link(self, a: int, b: int) -> None:
         one, other = BrokerId(a), BrokerId(b)
@@ -121,7 +121,7 @@ class ReplicaGroup:
 
     # ZooKeeper.
 
-    def look(self, *brokers: int) -> None:
+    def refresh_views(self, *brokers: int) -> None:
         """Brokers (all whose session holds) read the view."""
         for each in [BrokerId(one) for one in brokers] or list(self.replicas):
             if self.sessions[each] in self.znodes.sessions and each in self.replicas:
@@ -151,9 +151,9 @@ class ReplicaGroup:
                 case _:
                     self.asked.append((me, effect))
                     if self.znodes.apply(self.sessions[me], effect):
-                        self.look()
+                        self.refresh_views()
                     elif not isinstance(effect, asked.SetSync | asked.Lock | asked.Unlock):
-                        self.look(me)
+                        self.refresh_views(me)
 
     def deliver(self, source: int, to: int) -> msgspec.Struct:
         """Let the next message through."""
@@ -248,10 +248,10 @@ class ReplicaGroup:
             if each.attributes & CONTROL
         ]
 
-    def noted(self, kind: type) -> list[Any]:
+    def events_of(self, kind: type) -> list[Any]:
         return [event for _, event in self.events if isinstance(event, kind)]
 
-    def said(self, kind: type, source: int | None = None) -> list[Any]:
+    def messages_of(self, kind: type, source: int | None = None) -> list[Any]:
         return [
             message
             for a, _, message in self.sent

@@ -30,7 +30,7 @@ MORE_THAN_ONE = 0.45
 """How likely a kind of fault is in a run at all."""
 
 
-def drawn_producers(draw: Random, mode: Mode, replicas: int) -> tuple[ProducerSettings, ...]:
+def random_producers(draw: Random, mode: Mode, replicas: int) -> tuple[ProducerSettings, ...]:
     found: list[ProducerSettings] = []
     for _ in range(draw.randint(1, 3)):
         idempotent = draw.random() < 0.5
@@ -47,7 +47,7 @@ def drawn_producers(draw: Random, mode: Mode, replicas: int) -> tuple[ProducerSe
     return tuple(found)
 
 
-def drawn_settings(draw: Random, mode: Mode) -> ReplicationSettings:
+def random_settings(draw: Random, mode: Mode) -> ReplicationSettings:
     return ReplicationSettings(
         min_insync_replicas=draw.choice([1, 2, 2]),
         sync_interval_ns=draw.choice([10, 50, 200]) * NS_PER_MS,
@@ -71,14 +71,14 @@ def drawn_settings(draw: Random, mode: Mode) -> ReplicationSettings:
     )
 
 
-def drawn_faults(draw: Random, without: Sequence[str] = ()) -> Faults:
+def random_faults(draw: Random, without: Sequence[str] = ()) -> Faults:
     counts = {
         name: draw.randint(1, 4) if draw.random() < MORE_THAN_ONE else 0 for name in ALL_FAULTS
     }
     return Faults(**{name: 0 if name in without else count for name, count in counts.items()})
 
 
-def drawn_run(
+def random_run(
     seed: int,
     mode: Mode,
     *,
@@ -88,10 +88,10 @@ def drawn_run(
     """One partition's life, but for the order of events."""
     draw = stream(seed, f"shape/{mode.value}")
     count = draw.choice(replicas)
-    settings = drawn_settings(draw, mode)
-    producers = drawn_producers(draw, mode, count)
+    settings = random_settings(draw, mode)
+    producers = random_producers(draw, mode, count)
     consumers = draw.randint(1, 2)
-    faults = drawn_faults(draw, without)
+    faults = random_faults(draw, without)
     return RunSettings(
         world=WorldSettings(
             replicas=count,
@@ -117,7 +117,7 @@ def aimed_run(
     faults: Faults | None = None,
 ) -> RunSettings:
     """One partition's life under load, with faults that come in the middle of its work."""
-    drawn = drawn_run(seed, mode, replicas=replicas)
+    drawn = random_run(seed, mode, replicas=replicas)
     draw = stream(seed, f"aim/{mode.value}")
     producers = tuple(
         msgspec.structs.replace(
@@ -149,7 +149,7 @@ def aimed_run(
     )
 
 
-def judged(make_replica: MakeReplica, settings: RunSettings, seed: int) -> Outcome:
+def run_and_check(make_replica: MakeReplica, settings: RunSettings, seed: int) -> Outcome:
     """Run it and require that every invariant holds, and that it becomes whole in time."""
     outcome = run_replication(make_replica, settings, seed)
     said = f"seed {seed}: {outcome.breaches[:3]}"

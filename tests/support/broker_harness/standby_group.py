@@ -89,7 +89,7 @@ class Group:
             effects = self.replicas[BrokerId(to)].receive(BrokerId(source), message, self.now)
             self.do(BrokerId(to), effects)
 
-    def talk(self, among: Iterable[int] | None = None, *, sync: bool = True) -> None:
+    def deliver_all(self, among: Iterable[int] | None = None, *, sync: bool = True) -> None:
         """Let everything arrive, and disks be waited for, until nothing is on its way."""
         who = self.ids if among is None else tuple(BrokerId(each) for each in among)
         moved = True
@@ -198,5 +198,5 @@ def running(count: int = 3, **settings: Any) -> Group:
     group = Group(count, **settings)
     group.link()
     group.elect(0)
-    group.talk()
+    group.deliver_all()
     return group

@@ -52,7 +52,7 @@ class Client:
         self._streams = {}
         self._routes = {}
 
-    async def ask(self, broker, api, version, body):
+    async def call_api(self, broker, api, version, body):
         """Raises OSError if there is no response. `body` may be a dictionary of fields."""
         api = _APIS[api]
         if isinstance(body, dict):
@@ -76,10 +76,10 @@ class Client:
         if to is not None and to not in self._routes:
             if isinstance(to[1], str):
                 key = {"key": to[1], "key_type": int(to[0] == "transaction")}
-                found = await self.ask(broker, "FindCoordinator", 2, key)
+                found = await self.call_api(broker, "FindCoordinator", 2, key)
                 node = -1 if found.error_code else found.node_id
             else:
-                found = await self.ask(
+                found = await self.call_api(
                     broker,
                     "Metadata",
                     9,
@@ -95,7 +95,7 @@ class Client:
     async def attempt(self, to, api, version, body):
         """Return the response, or None after a retriable failure. Raises Refused."""
         with contextlib.suppress(OSError):
-            response = await self.ask(await self.route(to), api, version, body)
+            response = await self.call_api(await self.route(to), api, version, body)
             errors = set(_error_codes(response))
             if not errors:
                 return response
@@ -291,7 +291,7 @@ class Workloads:
                 self.history.append(OffsetStaged(transaction, name, number))
                 await self._end(producer, transaction, ending)
             except Refused as error:
-                self.cluster.note(f"{transaction} failed: {error}")
+                self.cluster.log_event(f"{transaction} failed: {error}")
                 ending = "failed"
                 await producer.initialise(name)
             found = await producer.call(
@@ -323,7 +323,7 @@ class Workloads:
         if commits:
             self.history.append(TransactionStep(transaction, "committed"))
 
-    def _places(self):
+    def _topic_partitions(self):
         return [(topic, each) for topic in self.topics for each in range(workloads.PARTITIONS)]
 
     async def _fetch(self, client, place, position):
@@ -360,7 +360,7 @@ class Workloads:
     async def _tail(self, name):
         client, positions = Client(name, self.cluster), Counter()
         while await self._pause():
-            place = self.rng.choice(self._places())
+            place = self.rng.choice(self._topic_partitions())
             start = positions[place]
             if self.rng.random() < 0.2:
                 start = self.rng.randint(0, start)
@@ -369,7 +369,7 @@ class Workloads:
 
     async def read_all(self):
         client = Client("final", self.cluster)
-        for place in self._places():
+        for place in self._topic_partitions():
             position, records, end = await self._fetch(client, place, 0)
             while position < end:
                 await asyncio.sleep(0.02)

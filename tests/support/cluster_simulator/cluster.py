@@ -91,7 +91,7 @@ class Machine:
     def crash(self, *, power=False):
         if not self.process.alive:
             return
-        self.cluster.note(f"broker {self.number} {'loses power' if power else 'is killed'}")
+        self.cluster.log_event(f"broker {self.number} {'loses power' if power else 'is killed'}")
         self.cluster.loop.kill(self.process)
         if self.files is not None:
             self.files.close()
@@ -167,7 +167,7 @@ class Cluster(logging.Handler):
         self.timeline = []
         loop.set_exception_handler(self._raised)
 
-    def note(self, text):
+    def log_event(self, text):
         self.timeline.append(f"{self.loop.time():08.3f} {text}")
 
     def emit(self, record):
@@ -175,7 +175,7 @@ class Cluster(logging.Handler):
         if process is not OUTSIDE and process.alive:
             text = self.format(record)
             process.machine.log.append(f"t {self.loop.time():012.6f} {record.levelname} {text}\n")
-            self.note(f"    [{process.machine.number}] {text}")
+            self.log_event(f"    [{process.machine.number}] {text}")
             if record.exc_info and not isinstance(record.exc_info[1], PowerFailure):
                 self.errors.append(text)
 

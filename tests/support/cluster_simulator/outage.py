@@ -50,10 +50,10 @@ class Outages(Scenario):
 
     @contextlib.contextmanager
     def zookeeper_down(self):
-        self.cluster.note("ZooKeeper stops")
+        self.cluster.log_event("ZooKeeper stops")
         self.loop.down.add(frozenset([zookeeper.HOST]))
         yield
-        self.cluster.note("ZooKeeper starts")
+        self.cluster.log_event("ZooKeeper starts")
         self.loop.down.discard(frozenset([zookeeper.HOST]))
 
     async def _outages(self):
@@ -75,7 +75,7 @@ class Outages(Scenario):
             if rng.random() < 0.8:
                 others += [each.host for each in cluster.machines if each not in cut]
             links = {frozenset([each.host, other]) for each in cut for other in others}
-            cluster.note(f"down: {sorted(map(sorted, links))}")
+            cluster.log_event(f"down: {sorted(map(sorted, links))}")
             self.loop.down |= links
             if rng.random() < 0.7:  # It was running but unreachable, so sessions have expired.
                 for session, client in list(cluster.zookeeper.clients.items()):
@@ -83,7 +83,7 @@ class Outages(Scenario):
                         cluster.zookeeper.end(session)
             began = self.loop.time()
             await asyncio.sleep(rng.uniform(3, 9))
-            cluster.note("all links are up")
+            cluster.log_event("all links are up")
             self.loop.down -= links
             self.disturbed.append((began - 1, self.loop.time() + 2))
 
@@ -112,7 +112,7 @@ class Outages(Scenario):
 
     async def _check(self, client, broker, kind):
         end, committed, sent = self._end, self._committed, self.loop.time()
-        response = await client.ask(broker, *self._request(kind))
+        response = await client.call_api(broker, *self._request(kind))
         if any(_error_codes(response)):
             if kind == "Fetch" and 1 in _error_codes(response):
                 self._stale(broker, kind, sent, "OFFSET_OUT_OF_RANGE", end)

@@ -119,7 +119,7 @@ class Scenario:
     def _fault(self, fault, machine):
         cluster, rng, process = self.cluster, self.rng, machine.process
         power, links, timers = self.power_fails and rng.random() < 0.7, set(), []
-        cluster.note(f"fault {fault} at broker {machine.number}")
+        cluster.log_event(f"fault {fault} at broker {machine.number}")
         if fault in ("crash", "all"):
             for each in cluster.machines if fault == "all" else [machine]:
                 each.crash(power=power)
@@ -142,10 +142,10 @@ class Scenario:
             others = [zookeeper.HOST, "outside", *(each.host for each in cluster.machines)]
             others.remove(machine.host)
             links = {frozenset([machine.host, each]) for each in others if rng.random() < 0.6}
-            cluster.note(f"down: {sorted(map(sorted, links))}")
+            cluster.log_event(f"down: {sorted(map(sorted, links))}")
         self.loop.down |= links
         yield
-        cluster.note(f"end of {fault} at broker {machine.number}")
+        cluster.log_event(f"end of {fault} at broker {machine.number}")
         self.loop.down -= links
         self.loop.thaw(process)
         cluster.on_lost_marker = None
@@ -172,7 +172,7 @@ class Scenario:
                     "name": place[0],
                     "partitions": [{"partition_index": place[1], "replicas": target}],
                 }
-                self.cluster.note(f"reassign {place} to {target}")
+                self.cluster.log_event(f"reassign {place} to {target}")
                 self.targets[place] = None
                 try:
                     done = await client.attempt(

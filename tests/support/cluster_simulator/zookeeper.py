@@ -36,8 +36,8 @@ class Zookeeper:
                 process = client.process
                 stopped = frozenset([HOST]) in self.loop.down  # a restart renews every session
                 if stopped or (process.alive and process.frozen is None and client.connected()):
-                    client.heard = self.loop.time()
-                elif self.loop.time() - client.heard > client.timeout:
+                    client.last_seen = self.loop.time()
+                elif self.loop.time() - client.last_seen > client.timeout:
                     self.end(session)
 
     def end(self, session):
@@ -69,7 +69,7 @@ class Kazoo:
 
     def __init__(self, server, *, timeout, client_id, **_):
         self.server, self.timeout, self.client_id = server, timeout, client_id
-        self.process, self.heard = PROCESS.get(), server.loop.time()
+        self.process, self.last_seen = PROCESS.get(), server.loop.time()
         self.due = asyncio.Event()
         self._requests = deque()
         self._responses = deque()
@@ -114,7 +114,7 @@ class Kazoo:
             await self._travel()
             if self.client_id is None or not server.tree.lives(self.client_id[0]):
                 self.client_id = server.tree.begin_session(), b"password"
-            session, self.heard = self.client_id[0], server.loop.time()
+            session, self.last_seen = self.client_id[0], server.loop.time()
             server.clients[session] = self
             self._listener(KazooState.CONNECTED)
             while True:

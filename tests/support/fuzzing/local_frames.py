@@ -87,14 +87,14 @@ def _parse(data):
     channel = endpoint._channels[0] = Channel(endpoint, 0, SETTINGS.lifetime_ns)
     channel.join(link, 1_400)
 
-    def tell(indication):
+    def on_indication(indication):
         try:
             if isinstance(indication, Delivered):
                 bursts.messages_of(indication.payload, indication.stamp)
         except RemoteProtocolError as error:
             problems.append(error)
 
-    host = Host(JANG.create(0, SETTINGS), JANG.codec(0, SETTINGS), channel, CLOCK, tell)
+    host = Host(JANG.create(0, SETTINGS), JANG.codec(0, SETTINGS), channel, CLOCK, on_indication)
     links = LocalLinks(
         SimpleNamespace(name_of=lambda _: problems.append("closed") if not link.local else ""),
         {1: link},

@@ -5,7 +5,7 @@ Names as in the `violated_by` fields of the test vectors, where those have one, 
 
 from collections.abc import Iterable
 
-from mutants.broken_twins import ORDER, Twin
+from mutants.broken_twins import ORDER, Mutant
 
 from orderwire.kernel import Effects, Instant, ProcessId, members_of
 from orderwire.kernel.ids import Destinations
@@ -101,7 +101,7 @@ class RoundsUp(ExactDuplicates[PredecessorSetsPdu], YavatkarMcp):
             yield sender, min(-(-stamp // 4) * 4, pdu.stamp - 1)
 
 
-class CoversShorterLives(RodriguesDeadline):
+class CoversShorterLifetimes(RodriguesDeadline):
     """Lets a message stand for all it follows, also for those that live longer."""
 
     def _record(self, sending: Sending, shortfall: int, remote: int) -> None:
@@ -153,14 +153,14 @@ class KnowsNoDeliveries(PrakashRaynalSinghal):
 
 
 OWN = {"own_lifetimes": True}
-BOUNDED_TWINS = (
-    Twin("maxcb-cover-nofloor", CoversWithoutFloor, ORDER, {}),
-    Twin("maxcb-drop-by-stamp", DropsByStamp, ORDER, {"skew_max": 15}),
-    Twin("triangle-h0", TwoHopsWithoutHold, ORDER, {}),
-    Twin("full-rounds-down", RoundsDown, ORDER, {}),
-    Twin("full-rounds-up", RoundsUp, "no-needless-waiting", {}),
-    Twin("rodrigues-covers", CoversShorterLives, ORDER, OWN),
-    Twin("rodrigues-overtakes-unseen", OvertakesUnseen, ORDER, OWN),
-    Twin("rodrigues-waits-past-its-deadline", WaitsPastItsDeadline, "liveness", OWN),
-    Twin("prakash-knows-no-deliveries", KnowsNoDeliveries, "", {}),
+BOUNDED_MUTANTS = (
+    Mutant("maxcb-cover-nofloor", CoversWithoutFloor, ORDER, {}),
+    Mutant("maxcb-drop-by-stamp", DropsByStamp, ORDER, {"skew_max": 15}),
+    Mutant("triangle-h0", TwoHopsWithoutHold, ORDER, {}),
+    Mutant("full-rounds-down", RoundsDown, ORDER, {}),
+    Mutant("full-rounds-up", RoundsUp, "no-needless-waiting", {}),
+    Mutant("rodrigues-covers", CoversShorterLifetimes, ORDER, OWN),
+    Mutant("rodrigues-overtakes-unseen", OvertakesUnseen, ORDER, OWN),
+    Mutant("rodrigues-waits-past-its-deadline", WaitsPastItsDeadline, "liveness", OWN),
+    Mutant("prakash-knows-no-deliveries", KnowsNoDeliveries, "", {}),
 )

@@ -258,7 +258,7 @@ class CoversNothing(JangDeltaReference):
 
 
 @dataclass(frozen=True)
-class Twin:
+class Mutant:
     """A twin and the schedules on which it goes wrong."""
 
     name: str
@@ -274,27 +274,27 @@ class Twin:
 
 
 ORDER = "causal-order"
-TWINS = (
-    Twin("jang-printed-literal+stamp-rule", ForgetsDelivered, ORDER, {}),
-    Twin("jang-printed-literal", PrintedLiteral, ORDER, {}),
-    Twin("jang-printed-one-object", ClockStamps, ORDER, {}),
-    Twin("jang-printed-one-object-late", ClockStamps, "liveness", {}),
-    Twin("jang-eliminates-first", EliminatesFirst, ORDER, {}),
-    Twin("jang-eps0", IgnoresEpsilon, ORDER, {"skew_max": 15}),
-    Twin("jang-wait-nonstrict", WaitsNonStrictly, ORDER, {}),
-    Twin("jang-fifo-shortcut", FifoShortcut, ORDER, {"fifo_channels": True}),
-    Twin("jang-arrival-order", DrainsInArrivalOrder, ORDER, {"granularities": (2, 5)}),
-    Twin("jang-drop-by-stamp", DropsByStamp, ORDER, {"skew_max": 15}),
-    Twin("jang-drop-by-stamp-exactly", DropsByStampExactly, ORDER, {"skew_max": 15}),
-    Twin("jang-delivers-late", DeliversLate, "liveness", {}),
-    Twin("jang-drops-late-waiters", DropsLateWaiters, "liveness", {"granularities": (2, 5)}),
-    Twin("jang-merges-discarded", MergesDiscarded, "no-needless-waiting", {"skew_max": 15}),
-    Twin("jang-unites", UnitesEqualStamps, "", {}),
-    Twin("jang-piggybacks-first", PiggybacksFirst, "", {}),
-    Twin("jang-covers-nothing", CoversNothing, "", {}),
-    Twin("jang-keeps-receiver", KeepsReceiver, "", {}),
-    Twin("jang-keeps-expired-newest", KeepsExpiredNewest, "", {}),
-    Twin("jang-keeps-none-empty", KeepsNoneEmpty, "", {"lifetime": False}),
+MUTANTS = (
+    Mutant("jang-printed-literal+stamp-rule", ForgetsDelivered, ORDER, {}),
+    Mutant("jang-printed-literal", PrintedLiteral, ORDER, {}),
+    Mutant("jang-printed-one-object", ClockStamps, ORDER, {}),
+    Mutant("jang-printed-one-object-late", ClockStamps, "liveness", {}),
+    Mutant("jang-eliminates-first", EliminatesFirst, ORDER, {}),
+    Mutant("jang-eps0", IgnoresEpsilon, ORDER, {"skew_max": 15}),
+    Mutant("jang-wait-nonstrict", WaitsNonStrictly, ORDER, {}),
+    Mutant("jang-fifo-shortcut", FifoShortcut, ORDER, {"fifo_channels": True}),
+    Mutant("jang-arrival-order", DrainsInArrivalOrder, ORDER, {"granularities": (2, 5)}),
+    Mutant("jang-drop-by-stamp", DropsByStamp, ORDER, {"skew_max": 15}),
+    Mutant("jang-drop-by-stamp-exactly", DropsByStampExactly, ORDER, {"skew_max": 15}),
+    Mutant("jang-delivers-late", DeliversLate, "liveness", {}),
+    Mutant("jang-drops-late-waiters", DropsLateWaiters, "liveness", {"granularities": (2, 5)}),
+    Mutant("jang-merges-discarded", MergesDiscarded, "no-needless-waiting", {"skew_max": 15}),
+    Mutant("jang-unites", UnitesEqualStamps, "", {}),
+    Mutant("jang-piggybacks-first", PiggybacksFirst, "", {}),
+    Mutant("jang-covers-nothing", CoversNothing, "", {}),
+    Mutant("jang-keeps-receiver", KeepsReceiver, "", {}),
+    Mutant("jang-keeps-expired-newest", KeepsExpiredNewest, "", {}),
+    Mutant("jang-keeps-none-empty", KeepsNoneEmpty, "", {"lifetime": False}),
 )
 
 LET_THROUGH_BY_STAMP = Schedule(

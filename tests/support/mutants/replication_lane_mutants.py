@@ -27,7 +27,9 @@ _open_lane = ActiveActiveLanes.open_lane
 _add = WaitingRequests.add
 
 
-def _follow_anybody(self: LaneMember, source: BrokerId, epoch: int, now: Instant) -> Effects | None:
+def _follow_any_leader(
+    self: LaneMember, source: BrokerId, epoch: int, now: Instant
+) -> Effects | None:
     if self._replica.leader is not None:
         return None
     self._following = source
@@ -40,14 +42,14 @@ def _add_hastily(self: WaitingRequests, request: Waiting) -> None:
     _add(self, request)
 
 
-def _order_anew(self: LaneLeader, now: Instant) -> Effects:
+def _reorder_uncommitted(self: LaneLeader, now: Instant) -> Effects:
     replica = self._replica
     last = self._store.back_to(replica.high_watermark, now // NS_PER_MS)
     replica.waiting.reverted(last.end_of(self._me))
     return _take_over(self, now)
 
 
-def _open_anew(self: ActiveActiveLanes) -> None:
+def _open_with_empty_lane(self: ActiveActiveLanes) -> None:
     if not self.is_open and self.in_sync:
         lane = self.store.lane
         while lane._segments:
@@ -63,26 +65,28 @@ def _all_of_the_log(self: ActiveActiveLanes) -> int:
     return self.store.log.end_offset
 
 
-def _nowhere(self: ActiveActiveLanes, high_watermark: int) -> None:
+def _ignore_committed(self: ActiveActiveLanes, high_watermark: int) -> None:
     """What is committed does not matter."""
 
 
 MUTANTS: dict[str, list[tuple[type, str, Any]]] = {
     # [R2] Messages of lower epochs count.
-    "unfenced": [(LaneMember, "_follow", _follow_anybody)],
+    "unfenced": [(LaneMember, "_follow", _follow_any_leader)],
     # [R6] acks=all is answered as acks=1 is.
     "acks-all-at-order": [(WaitingRequests, "add", _add_hastily)],
     # [R6] Whatever is in the log is served.
-    "reads-ahead": [(ActiveActiveLanes, "high_watermark", property(_all_of_the_log, _nowhere))],
+    "reads-ahead": [
+        (ActiveActiveLanes, "high_watermark", property(_all_of_the_log, _ignore_committed))
+    ],
     # [R7] Whom it asks matters little: what is committed every member has, and so the new original.
     # But it has to keep to that.  A new original orders anew what it does not know to be committed.
-    "cut-ignored": [(LaneLeader, "_take_over", _order_anew)],
+    "cut-ignored": [(LaneLeader, "_take_over", _reorder_uncommitted)],
     # [R5] Done is answered before anything is on disk.
     "done-before-sync": [
         (LaneStore, "begin_sync", _nothing_to_sync),
     ],
     # [R8] Whoever comes back begins with an empty lane.
-    "own-lane-dropped": [(ActiveActiveLanes, "open_lane", _open_anew)],
+    "own-lane-dropped": [(ActiveActiveLanes, "open_lane", _open_with_empty_lane)],
     # [I5] What is ordered already is ordered again.
     "duplicates-ordered": [(SequenceJudge, "judge", lambda *_, **__: None)],
 }
@@ -96,7 +100,7 @@ RULES = {
     "own-lane-dropped": "R8",
     "duplicates-ordered": "I5",
 }
-BREACHES = {
+EXPECTED_VIOLATIONS = {
     # Commits are ordered by ZooKeeper's compare-and-set of the in-sync set and by Done from
     # everybody in it: without fencing nothing that was promised breaks, as the model said; what
     # shows is that lower epochs are written, and replicas that never come together.
@@ -153,4 +157,4 @@ def caught(name: str, draws: int = DRAWS, enough: int | None = None) -> Caught:
         with mutated(name):
             return run_replication(lane_replica, lane_run(seed, name), seed)
 
-    return caught_in(live, BREACHES[name], range(draws), enough=enough)
+    return caught_in(live, EXPECTED_VIOLATIONS[name], range(draws), enough=enough)

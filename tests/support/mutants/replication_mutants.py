@@ -37,7 +37,7 @@ class Unfenced(ActiveActiveReplica):
         return False
 
 
-class _FaithlessMember(Member):
+class _PromiseIgnoringMember(Member):
     def promised(self, base: int) -> bool:
         return False
 
@@ -55,11 +55,13 @@ class Undrained(ActiveActiveReplica):
         return _HurriedRounds(original, now)
 
 
-class Faithless(Undrained):
+class IgnoresPromises(Undrained):
     """R3: stores what a round has closed."""
 
     def make_member(self) -> Member:
-        return _FaithlessMember(self.files, self.leadership, self.links, self.settings, self.out)
+        return _PromiseIgnoringMember(
+            self.files, self.leadership, self.links, self.settings, self.out
+        )
 
 
 class ReadsAhead(ActiveActiveReplica):
@@ -85,16 +87,16 @@ class Early(ActiveActiveReplica):
         )
 
 
-class _LonelyRounds(Rounds):
+class _LeaderOnlyRounds(Rounds):
     def closers(self) -> tuple[BrokerId, ...]:
         return self.leadership.isr if self.leader.active else (self.leadership.me,)
 
 
-class Lonely(ActiveActiveReplica):
+class RecoversFromOwnLog(ActiveActiveReplica):
     """R7: recovers from what it has itself."""
 
     def make_rounds(self, original: Leader, now: Instant) -> Rounds:
-        return _LonelyRounds(original, now)
+        return _LeaderOnlyRounds(original, now)
 
 
 class _HastyMember(Member):
@@ -134,7 +136,7 @@ class Mutant(NamedTuple):
     coordination: Coordination = Coordination.RPC
 
 
-def made_by(kind: type[ActiveActiveReplica]) -> MakeReplica:
+def replica_factory(kind: type[ActiveActiveReplica]) -> MakeReplica:
     def make(
         me: BrokerId, storage: FaultyStorage, settings: ReplicationSettings, now: Instant
     ) -> ActiveActiveReplica:
@@ -146,22 +148,24 @@ def made_by(kind: type[ActiveActiveReplica]) -> MakeReplica:
 MUTANTS = {
     "fencing": Mutant(
         "R2",
-        made_by(Unfenced),
+        replica_factory(Unfenced),
         frozenset({"I1", "I2", "I3", "I5", "I7"}),
         Draws({"expiries": 3, "pauses": 3}),
     ),
     "promise": Mutant(
         "R3",
-        made_by(Faithless),
+        replica_factory(IgnoresPromises),
         frozenset({"I1", "I2", "I3", "I4", "I5", "I8"}),
         Draws({"expiries": 1, "slow_spans": 6}, ("produce", "round"), 20),
         Coordination.ZOOKEEPER,
     ),
-    "high watermark": Mutant("R6", made_by(ReadsAhead), frozenset({"I3"}), Draws({"crashes": 2})),
-    "answer at commit": Mutant("4.4", made_by(Early), frozenset({"I1"}), Draws({})),
+    "high watermark": Mutant(
+        "R6", replica_factory(ReadsAhead), frozenset({"I3"}), Draws({"crashes": 2})
+    ),
+    "answer at commit": Mutant("4.4", replica_factory(Early), frozenset({"I1"}), Draws({})),
     "collect": Mutant(
         "R7",
-        made_by(Lonely),
+        replica_factory(RecoversFromOwnLog),
         frozenset({"I1", "I2", "I3"}),
         Draws({"crashes": 3, "expiries": 2}),
     ),
@@ -171,7 +175,9 @@ MUTANTS = {
         frozenset({"I4", "I8"}),
         Draws({"crashes": 4, "pauses": 4, "partings": 4}),
     ),
-    "disk": Mutant("R5", made_by(NotSynced), frozenset({"I1", "I2"}), Draws({"power_failures": 4})),
+    "disk": Mutant(
+        "R5", replica_factory(NotSynced), frozenset({"I1", "I2"}), Draws({"power_failures": 4})
+    ),
 }
 
 

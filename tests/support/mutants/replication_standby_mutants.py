@@ -46,7 +46,7 @@ def _take_hastily(self: Following, source: BrokerId, message: Records, now: Inst
     return [*_take(self, source, message, now), Tell(source, self._stored())]
 
 
-def _led_by_anybody(
+def _follow_any_leader(
     self: ActiveStandby, source: BrokerId, message: ToFollower, now: Instant
 ) -> Effects:
     effects: Effects = []
@@ -59,14 +59,16 @@ def _led_by_anybody(
     return effects + self._following.led(source, message, now)
 
 
-def _deaf(self: ActiveStandby, source: BrokerId, message: Any, now: Instant) -> Effects:
+def _ignore_announced_epoch(
+    self: ActiveStandby, source: BrokerId, message: Any, now: Instant
+) -> Effects:
     """Who makes itself known says which epoch it knows: that would depose a zombie, too."""
     if isinstance(message, Here) and self._term is not None:
         message = Here(self._term.epoch)
     return _receive(self, source, message, now)
 
 
-class Twin(NamedTuple):
+class StandbyMutant(NamedTuple):
     """A protocol without one rule."""
 
     rule: str
@@ -76,35 +78,38 @@ class Twin(NamedTuple):
     draws: Draws
 
 
-TWINS = {
-    "fencing": Twin(
+STANDBY_MUTANTS = {
+    "fencing": StandbyMutant(
         "R2",
-        [(ActiveStandby, "_on_leader_message", _led_by_anybody), (ActiveStandby, "receive", _deaf)],
+        [
+            (ActiveStandby, "_on_leader_message", _follow_any_leader),
+            (ActiveStandby, "receive", _ignore_announced_epoch),
+        ],
         frozenset({"I1", "I2", "I3", "I7", "I8"}),
         Draws({"splits": 6}, ("produce",)),
     ),
-    "high watermark": Twin(
+    "high watermark": StandbyMutant(
         "R6",
         [(ActiveStandby, "high_watermark", property(lambda self: self.log.end_offset))],
         frozenset({"I3"}),
         Draws({"crashes": 2}),
     ),
-    "answer at commit": Twin(
+    "answer at commit": StandbyMutant(
         "4.4", [(ActiveStandby, "produce", _answer_at_once)], frozenset({"I1"}), Draws({})
     ),
-    "every member has it": Twin(
+    "every member has it": StandbyMutant(
         "R6",
         [(Term, "lowest_ack", lambda self, members, mine: mine)],
         frozenset({"I1", "I2", "I3"}),
         Draws({"crashes": 3, "expiries": 3, "splits": 2}, ("copy", "round"), 3),
     ),
-    "cut back": Twin(
+    "cut back": StandbyMutant(
         "R7",
         [(Following, "begin", _keep_the_tail)],
         frozenset({"I1", "I2", "I3", "I8"}),
         Draws({"crashes": 3, "expiries": 3, "splits": 3}, ("copy", "election"), 3),
     ),
-    "disk": Twin(
+    "disk": StandbyMutant(
         "R5",
         [
             (LocalLog, "durable_end", property(lambda self: self.log.end_offset)),
@@ -120,12 +125,12 @@ TWINS = {
 def without(name: str) -> Iterator[None]:
     """While this lasts, every replica lacks the rule."""
     with ExitStack() as patches:
-        for each in TWINS[name].patches:
+        for each in STANDBY_MUTANTS[name].patches:
             patches.enter_context(mock.patch.object(*each))
         yield
 
 
-def twin_run(seed: int, twin: Twin) -> RunSettings:
+def standby_mutant_run(seed: int, twin: StandbyMutant) -> RunSettings:
     """A drawn partition of three, with what brings a twin to light."""
     drawn = aimed_run(seed, Mode.ACTIVE_STANDBY, replicas=(3,))
     replication = msgspec.structs.replace(
@@ -145,10 +150,10 @@ def twin_run(seed: int, twin: Twin) -> RunSettings:
 
 def caught(name: str, draws: int = DRAWS, enough: int | None = None) -> Caught:
     """In how many of these draws it is found out that the rule is missing."""
-    twin = TWINS[name]
+    twin = STANDBY_MUTANTS[name]
 
     def live(seed: int) -> Outcome:
         with without(name):
-            return run_replication(active_standby, twin_run(seed, twin), seed)
+            return run_replication(active_standby, standby_mutant_run(seed, twin), seed)
 
     return caught_in(live, twin.breaks, range(draws), enough=enough)

@@ -93,7 +93,7 @@ class _Refuses(Receipt):
         return pseq > expected
 
 
-class PrintedAcceptance(TachikawaST):
+class PublishedAcceptance(TachikawaST):
     """A PDU for others is accepted only right behind the last one accepted."""
 
     RECEIPT = _Refuses
@@ -142,7 +142,7 @@ class Hasty(TachikawaST):
         self._confirmed = True
 
 
-class TellsViewsEarly(TachikawaST):
+class IndicatesViewsEarly(TachikawaST):
     """A view is told when it is installed, whatever of the one before is still to be handed out."""
 
     def _tell_views(self, effects: Effects, next_view: int | None = None) -> None:
@@ -165,7 +165,7 @@ class NeverPutAgain(StCsn):
         pass
 
 
-class PassesOnOneWord(StCsn):
+class SkipsGapOnOneReport(StCsn):
     """A gap holds nothing for me when the sender of the next PDU says so of itself."""
 
     def _pass_over(self) -> bool:

@@ -26,7 +26,7 @@ def in_virtual_time(work: Callable[[], Coroutine[Any, Any, None]]) -> None:
 until = Poller(seconds=60, interval_s=0.001, interval_max_s=0.25).until
 
 
-class Place:
+class RecordingPeer:
     """A transport, what came to it, and which addresses it was told are unreachable."""
 
     def __init__(self, transport: DiscoveryTransport) -> None:
@@ -45,7 +45,7 @@ class Place:
         domain: str = DOMAIN,
         credentials: Credentials | None = None,
         **limits: Any,
-    ) -> "Place":
+    ) -> "RecordingPeer":
         return cls(
             await DiscoveryTransport.open(
                 address,
@@ -66,7 +66,7 @@ class Place:
     def messages(self) -> list[bytes]:
         return [data for _, data in self.got]
 
-    def post(self, to: "Place | str", data: bytes, *, urgent: bool = False) -> None:
+    def post(self, to: "RecordingPeer | str", data: bytes, *, urgent: bool = False) -> None:
         address = to if isinstance(to, str) else to.address
         self.transport.post(address, data, urgent=urgent)
 
@@ -79,10 +79,10 @@ class RawPeer:
         self._frames = FrameReader(1 << 20)
 
     @classmethod
-    async def call(cls, place: Place, **options: Any) -> "RawPeer":
+    async def call(cls, place: RecordingPeer, **options: Any) -> "RawPeer":
         return cls(*await asyncio.open_connection(*split_address(place.address), **options))
 
-    def hello(self, place: Place, *, port: int = 1, **changes: Any) -> bytes:
+    def hello(self, place: RecordingPeer, *, port: int = 1, **changes: Any) -> bytes:
         """A right hello to this place, but for the changes."""
         values: dict[str, Any] = {
             "version": VERSION,

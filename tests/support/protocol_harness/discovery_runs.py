@@ -23,7 +23,7 @@ NO_REPAIR = off("ae", "pull", "server_sync", "heartbeats", "detect", "arq", "rer
 """The boot alone, without anything that would repair it."""
 
 
-def drawn_delay(seed: int | str, low_ns: int, high_ns: int) -> Delay:
+def random_delay(seed: int | str, low_ns: int, high_ns: int) -> Delay:
     """Delays drawn for each message."""
     chance: Random = stream(seed, "test/delays")
     return lambda _source, _to: chance.randint(low_ns, high_ns)

@@ -16,7 +16,7 @@ def mask_bytes(mask: int) -> bytes:
     return mask.to_bytes((mask.bit_length() + 7) // 8, "little")
 
 
-class DrawnGroup:
+class RandomGroup:
     """A group in which one order is drawn, and everybody keeps to it."""
 
     def __init__(
@@ -27,7 +27,7 @@ class DrawnGroup:
         `changes`: the share of steps that change the view.
         """
         self.changes = changes
-        self.chance = chance
+        self.rng = chance
         self.lag = [chance.randint(0, lag_max) if lag_max else 0 for _ in range(MEMBERS_MAX)]
         self.run_id = run_id
         self.founders = chance.randint(1, 4)
@@ -44,8 +44,8 @@ class DrawnGroup:
         for process in range(self.founders):
             self.begin(process)
         for _ in range(messages):
-            self.now += self.chance.randint(0, 3)
-            if self.chance.random() < self.changes:
+            self.now += self.rng.randint(0, 3)
+            if self.rng.random() < self.changes:
                 self.change()
             elif self.members:
                 self.message()
@@ -85,7 +85,7 @@ class DrawnGroup:
 
     def change(self) -> None:
         """A new view: somebody crashes, is told that it is out, or joins; or nothing of it."""
-        chance = self.chance
+        chance = self.rng
         old = self.members
         out = [p for p in members_of(old) if chance.random() < 0.2]
         new = [p for p in range(MEMBERS_MAX) if p not in self.events and chance.random() < 0.3]
@@ -111,7 +111,7 @@ class DrawnGroup:
         return last.kind is EventKind.INSTALL and not mask >> process & 1
 
     def message(self) -> None:
-        chance = self.chance
+        chance = self.rng
         present = list(members_of(self.members))
         source = chance.choice(present)
         self.now = max(self.now, self.reached(source))

@@ -16,7 +16,7 @@ from orderwire.verify.oracles.history import History, rebuild
 from orderwire.verify.verdict import Check, Verdict
 
 
-def judge(schedule: Schedule, replayed: Replayed) -> dict[str, Check]:
+def run_checks(schedule: Schedule, replayed: Replayed) -> dict[str, Check]:
     """Every check of a run; a delivery may be late by less than one timer period."""
     history = rebuild(replayed.events)
     slack = schedule.timer_granularity - 1
@@ -35,7 +35,7 @@ def broken(schedule: Schedule, replayed: Replayed) -> dict[str, str]:
     """The checks that reject a run, with the first reason."""
     return {
         check.id: check.violations[0].why
-        for check in judge(schedule, replayed).values()
+        for check in run_checks(schedule, replayed).values()
         if check.verdict is Verdict.INVALID
     }
 

@@ -21,7 +21,7 @@ from orderwire.trace import MemorySink
 NAMES = ("ana", "ben", "carl", "dora")
 
 
-class Told(msgspec.Struct):
+class GroupResult(msgspec.Struct):
     """What one order gave its readers."""
 
     held_ms: list[float]
@@ -43,7 +43,7 @@ def converse(
     gap_ms: float = 4.0,
     sink: MemorySink | None = None,
     real_time: bool = False,
-) -> dict[str, Told]:
+) -> dict[str, GroupResult]:
     """Let every member multicast so often in every order; return what came of it, by algorithm."""
     if real_time:
         return asyncio.run(_converse(orders, impairment, messages, gap_ms, sink, None))
@@ -60,12 +60,12 @@ async def _converse(
     gap_ms: float,
     sink: MemorySink | None,
     loop: VirtualLoop | None,
-) -> dict[str, Told]:
+) -> dict[str, GroupResult]:
     clock = GroupClock()
     if loop is not None:
         clock = GroupClock(wall_ns=lambda: loop.now_ns, monotonic_ns=lambda: loop.now_ns)
     addresses = free_members(*NAMES)
-    told = {order.algorithm: Told([], [], 0) for order in orders}
+    told = {order.algorithm: GroupResult([], [], 0) for order in orders}
     async with AsyncExitStack() as stack:
         members = [
             await stack.enter_async_context(
@@ -96,13 +96,13 @@ async def _converse(
         if loop is not None:
             loop.settling = False
 
-        async def speak(index: int) -> None:
+        async def publish(index: int) -> None:
             chance = Random(f"{impairment.seed}/{index}")
             for number in range(messages):
                 await asyncio.sleep(chance.uniform(0.0, 2.0 * gap_ms) / 1e3)
                 writers[index].write(b"%d" % number)
 
-        await asyncio.gather(*(speak(index) for index in range(len(writers))))
+        await asyncio.gather(*(publish(index) for index in range(len(writers))))
         await asyncio.sleep(1.0)
         for order in orders:
             told[order.algorithm].counters = [each.counters_of(order) for each in members]

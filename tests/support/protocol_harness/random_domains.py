@@ -23,7 +23,7 @@ INCARNATIONS = (1, 2, 2**63)
 MESSAGES = ("JOIN", "JOIN_ACK", "UPDATE")
 
 
-def nonsense(
+def arbitrary_trace(
     chance: Random, run_id: str = "run", *, torn: bool = False
 ) -> tuple[list[Event], RunSettings]:
     """Return a trace in which anything may follow anything, with many ties in time.

@@ -21,7 +21,7 @@ class RandomRun:
     """Processes that deliver whatever comes at once, over a network that does as it likes."""
 
     def __init__(self, chance: Random, run_id: str = RUN, *, own_lifetimes: bool = False) -> None:
-        self.chance = chance
+        self.rng = chance
         self.own_lifetimes = own_lifetimes
         """Some messages have one of their own; some copies that were overtaken are discarded."""
         self.run_id = run_id
@@ -55,7 +55,7 @@ class RandomRun:
         for process in range(self.settings.members):
             self.add(process, EventKind.START, 0, detail=detail)
         for _ in range(messages):
-            self.later(self.chance.randint(0, 120), self.chance.randrange(self.settings.members))
+            self.later(self.rng.randint(0, 120), self.rng.randrange(self.settings.members))
         now = 0
         while self.agenda:
             now, _, process, copy = heapq.heappop(self.agenda)
@@ -87,7 +87,7 @@ class RandomRun:
         )
 
     def send(self, process: int, now: int) -> None:
-        chance, members = self.chance, self.settings.members
+        chance, members = self.rng, self.settings.members
         to = {chance.randrange(members) for _ in range(chance.randint(1, members))}
         stamp = max(now, self.stamps[process] + 1)
         self.stamps[process] = stamp
@@ -120,9 +120,9 @@ class RandomRun:
 
     def own_lifetime(self) -> int | None:
         longest = self.settings.lifetime_ns
-        if not self.own_lifetimes or self.chance.random() < 0.5:
+        if not self.own_lifetimes or self.rng.random() < 0.5:
             return None
-        return self.chance.randint(1, longest or 60)
+        return self.rng.randint(1, longest or 60)
 
     def arrive(self, process: int, now: int, copy: tuple[int, int, int, set[int]]) -> None:
         source, number, stamp, _ = copy
@@ -137,7 +137,7 @@ class RandomRun:
             own = self.lives[source, number]
             if own is not None and stamp + own < now:
                 reason = "expired"
-            elif (source, number) in self.told[process] and self.chance.random() < 0.7:
+            elif (source, number) in self.told[process] and self.rng.random() < 0.7:
                 reason = "overtaken"
         kind = EventKind.DISCARD if reason else EventKind.DELIVER
         if not reason:

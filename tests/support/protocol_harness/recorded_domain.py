@@ -56,7 +56,7 @@ class RecordedDomain(DiscoveryWorld):
                 protocol="fdp-literal" if literal else "fdp", fail_ns=settings.fail_ns
             ),
         )
-        self.listeners.append(self._note)
+        self.listeners.append(self._on_indication)
 
     def finish(self) -> tuple[list[Event], RunSettings]:
         """End all timelines; return the trace and the run's settings."""
@@ -105,7 +105,7 @@ class RecordedDomain(DiscoveryWorld):
             recorder.posted(self.world.now_ns, message, len(encode(message)))
         super()._send(source, to, message)
 
-    def _note(self, now: int, address: Address, indication: Any) -> None:
+    def _on_indication(self, now: int, address: Address, indication: Any) -> None:
         if address != SERVER:
             self.recorders[address].told(now, indication)
 

@@ -27,12 +27,12 @@ class Network:
         self.sent: list[tuple[int, int, bytes]] = []
         """Instant, sender, datagram: all that was ever sent."""
         self.ends: dict[int, End] = {}
-        self._under_way: list[tuple[int, int, int, bytes]] = []
+        self._in_flight: list[tuple[int, int, int, bytes]] = []
         self._order = itertools.count()
 
     def send(self, source: int, to: int, data: bytes) -> None:
         for delay in self.fate(source, len(self.sent), data):
-            heapq.heappush(self._under_way, (self.now + delay, next(self._order), to, data))
+            heapq.heappush(self._in_flight, (self.now + delay, next(self._order), to, data))
         self.sent.append((self.now, source, data))
 
     def run(self, until: int) -> None:
@@ -44,11 +44,11 @@ class Network:
                 if (at := end.link.next_due(Instant(self.now))) is not None
             ]
             timer = min(due, default=None)
-            if self._under_way and (timer is None or self._under_way[0][0] <= timer[0]):
-                at, _, to, data = self._under_way[0]
+            if self._in_flight and (timer is None or self._in_flight[0][0] <= timer[0]):
+                at, _, to, data = self._in_flight[0]
                 if at > until:
                     break
-                heapq.heappop(self._under_way)
+                heapq.heappop(self._in_flight)
                 self.now = max(self.now, at)
                 self.ends[to].receive(data)
             elif timer is not None and timer[0] <= until:

@@ -39,7 +39,7 @@ def tables_of(page: str) -> dict[str, list[dict[str, str]]]:
     }
 
 
-def assert_replicas_as_told(page: str, told: dict[str, object]) -> None:
+def assert_replicas_match_json(page: str, told: dict[str, object]) -> None:
     """The page has the numbers of the demo's JSON."""
     tables = tables_of(page)
     places, checks = told["places"], told["audit"]["checks"]  # type: ignore[index]

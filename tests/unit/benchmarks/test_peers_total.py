@@ -30,7 +30,7 @@ def start(me: int, folder: Path) -> subprocess.Popen[str]:
     )
 
 
-def say(node: subprocess.Popen[str], text: str) -> None:
+def send_line(node: subprocess.Popen[str], text: str) -> None:
     assert node.stdin is not None
     node.stdin.write(text + "\n")
     node.stdin.flush()
@@ -41,12 +41,12 @@ def test_a_flood_gives_all_members_everything_in_total_order(tmp_path: Path) -> 
     try:
         for said, heard in ((None, "ready"), (str(time.monotonic_ns()), "done")):
             for node in nodes if said is not None else ():
-                say(node, str(said))
+                send_line(node, str(said))
             for node in nodes:
                 assert node.stdout is not None
                 assert node.stdout.readline().strip() == heard
         for node in nodes:
-            say(node, "end")
+            send_line(node, "end")
         assert [node.wait(30) for node in nodes] == [0] * MEMBERS
     finally:
         for node in nodes:

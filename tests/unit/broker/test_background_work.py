@@ -62,7 +62,7 @@ def test_only_the_recovering_partition_waits(recovering):
     node, threads = recovering
     assert node.produce("quick", batch()).base_offset == 1
     asked = MetadataRequest([MetadataRequestTopic(name=name) for name in ("slow", "quick")])
-    topics = node.ask(ApiKey.METADATA, 9, asked).topics
+    topics = node.call_api(ApiKey.METADATA, 9, asked).topics
     assert [each.partitions[0].leader_id < 0 for each in topics] == [True, False]
     assert node.fetch("slow").error_code == ErrorCode.NOT_LEADER_OR_FOLLOWER
     assert node.produce("slow", batch(producer=(8, 0, 0))).error_code
@@ -197,7 +197,7 @@ def test_a_fetch_verifies_a_bounded_number_of_batches(monkeypatch):
         node.produce("t", batch(), index)
     node.commit()
     asked = fetch_request("t", [(index, 0) for index in range(4)], wait_ms=500, min_bytes=10_000)
-    found = node.ask(ApiKey.FETCH, 12, asked).responses[0].partitions
+    found = node.call_api(ApiKey.FETCH, 12, asked).responses[0].partitions
     assert [len(each.records) // len(batch()) for each in found] == [3, 3, 0, 0]
 
 

@@ -59,7 +59,7 @@ def values(log):
 def limit(node, topic, size):
     entry = alter.AlterableConfig("retention.bytes", 0, str(size))
     request = alter.IncrementalAlterConfigsRequest([alter.AlterConfigsResource(2, topic, [entry])])
-    assert node.ask(ApiKey.INCREMENTAL_ALTER_CONFIGS, 1, request).responses[0].error_code == 0
+    assert node.call_api(ApiKey.INCREMENTAL_ALTER_CONFIGS, 1, request).responses[0].error_code == 0
 
 
 def test_a_lower_size_limit_frees_the_active_segment_at_once_and_keeps_the_newest_records():
@@ -91,7 +91,7 @@ def test_deleted_records_leave_the_disk_if_they_are_worth_a_copy(before, kept):
     asked = delete_records.DeleteRecordsTopic(
         "t", [delete_records.DeleteRecordsPartition(0, before)]
     )
-    node.ask(ApiKey.DELETE_RECORDS, 2, delete_records.DeleteRecordsRequest([asked], 1_000))
+    node.call_api(ApiKey.DELETE_RECORDS, 2, delete_records.DeleteRecordsRequest([asked], 1_000))
     run(node, 2)
     assert stored_bytes(node) // len(value(0)) == kept
     write(node, "t", 1)

@@ -119,7 +119,7 @@ def test_a_disk_fault_under_a_deleted_topic_does_not_end_the_broker() -> None:
     job.run = fail  # type: ignore[method-assign]
     with pytest.raises(StorageError):
         commit.run()
-    deleted = node.ask(ApiKey.DELETE_TOPICS, 6, DeleteTopicsRequest([DeleteTopicState("t")]))
+    deleted = node.call_api(ApiKey.DELETE_TOPICS, 6, DeleteTopicsRequest([DeleteTopicState("t")]))
     assert deleted.responses[0].error_code == ErrorCode.NONE
     commit.run()
     node.broker.committed(commit, node.now)
@@ -128,7 +128,7 @@ def test_a_disk_fault_under_a_deleted_topic_does_not_end_the_broker() -> None:
 def commit_offset(node: Node, offset: int, topic: str = "t") -> int:
     place = [OffsetCommitRequestPartition(0, offset, 0, "m")]
     ask = OffsetCommitRequest("g", topics=[OffsetCommitRequestTopic(topic, place)])
-    answer = node.ask(ApiKey.OFFSET_COMMIT, 8, ask)
+    answer = node.call_api(ApiKey.OFFSET_COMMIT, 8, ask)
     return int(answer.topics[0].partitions[0].error_code)
 
 
@@ -141,13 +141,13 @@ def test_offsets_and_topics_survive_a_restart_in_memory_of_the_disk() -> None:
     node.commit()
     again = Node(SAFE, node.files, node.logs)
     assert again.broker.cluster_id == node.broker.cluster_id
-    described = again.ask(ApiKey.METADATA, 12, MetadataRequest(None)).topics
+    described = again.call_api(ApiKey.METADATA, 12, MetadataRequest(None)).topics
     assert [(one.name, bytes(one.topic_id), len(one.partitions)) for one in described[1:]] == [
         ("t", topic_id, 2)
     ]
     assert values(again.fetch("t")) == [b"a", b"b"]
     groups = [OffsetFetchRequestGroup("g", topics=None)]
-    found = again.ask(ApiKey.OFFSET_FETCH, 8, OffsetFetchRequest(groups=groups)).groups[0]
+    found = again.call_api(ApiKey.OFFSET_FETCH, 8, OffsetFetchRequest(groups=groups)).groups[0]
     assert found.topics[0].partitions[0].committed_offset == 1
     assert found.topics[0].partitions[0].metadata == "m"
 
@@ -185,7 +185,7 @@ def test_idempotent_retries_of_five_requests_get_the_first_offsets() -> None:
     """The answers to five requests in flight are lost; all are sent again."""
     node = Node(FAST)
     node.create("t")
-    producer = node.ask(ApiKey.INIT_PRODUCER_ID, 4, InitProducerIdRequest(None)).producer_id
+    producer = node.call_api(ApiKey.INIT_PRODUCER_ID, 4, InitProducerIdRequest(None)).producer_id
     sent = [batch(b"%d" % n, producer=(producer, 0, n)) for n in range(5)]
     first = [node.produce("t", bytearray(each)).base_offset for each in sent]
     retried = [node.produce("t", bytearray(each)) for each in sent]
@@ -232,7 +232,7 @@ def test_producer_ids_are_never_allocated_twice() -> None:
     ],
 )
 def test_produce_requests_without_partitions_are_answered(body: Any, error: None) -> None:
-    assert Node(FAST).ask(ApiKey.PRODUCE, 9, body).responses == []
+    assert Node(FAST).call_api(ApiKey.PRODUCE, 9, body).responses == []
 
 
 def test_produce_refusals() -> None:
@@ -257,7 +257,7 @@ def test_produce_refusals() -> None:
         (2, "tx", ErrorCode.INVALID_REQUIRED_ACKS),
     ):
         data = [TopicProduceData("t", partition_data=[PartitionProduceData(0, batch(b"x"))])]
-        answer = node.ask(ApiKey.PRODUCE, 9, ProduceRequest(transaction, acks, 0, data))
+        answer = node.call_api(ApiKey.PRODUCE, 9, ProduceRequest(transaction, acks, 0, data))
         assert answer.responses[0].partition_responses[0].error_code == error
     assert values(node.fetch("t")) == []
 
@@ -280,10 +280,10 @@ def test_topics_are_named_by_id_from_version_13_on() -> None:
     unknown = bytes(15) + b"\x09"
     for one, error in ((topic_id, 0), (unknown, ErrorCode.UNKNOWN_TOPIC_ID)):
         data = [TopicProduceData("", one, [PartitionProduceData(0, batch(b"x"))])]
-        answer = node.ask(ApiKey.PRODUCE, 13, ProduceRequest(None, -1, 0, data))
+        answer = node.call_api(ApiKey.PRODUCE, 13, ProduceRequest(None, -1, 0, data))
         assert answer.responses[0].partition_responses[0].error_code == error
         ask = FetchRequest(topics=[FetchTopic("", one, [FetchPartition(0, -1, 0, -1, -1, 100)])])
-        fetched = node.ask(ApiKey.FETCH, 17, ask).responses[0]
+        fetched = node.call_api(ApiKey.FETCH, 17, ask).responses[0]
         assert bytes(fetched.topic_id) == one
         assert fetched.partitions[0].error_code == error
 
@@ -297,7 +297,7 @@ def test_recreated_topic_is_another_one() -> None:
     token, parked = node.send(ApiKey.FETCH, 12, fetch_request("t", [(0, 2)], wait_ms=10_000))
     assert parked is Outcome.PARKED
     assert (
-        node.ask(ApiKey.DELETE_TOPICS, 5, DeleteTopicsRequest(topic_names=["t"]))
+        node.call_api(ApiKey.DELETE_TOPICS, 5, DeleteTopicsRequest(topic_names=["t"]))
         .responses[0]
         .error_code
         == ErrorCode.NONE
@@ -308,14 +308,15 @@ def test_recreated_topic_is_another_one() -> None:
     assert node.create("t") != old_id
     assert node.fetch("t", 2).error_code == ErrorCode.OFFSET_OUT_OF_RANGE
     ask = FetchRequest(topics=[FetchTopic("", old_id, [FetchPartition(0, -1, 0, -1, -1, 100)])])
-    by_id = node.ask(ApiKey.FETCH, 13, ask).responses[0].partitions[0]
+    by_id = node.call_api(ApiKey.FETCH, 13, ask).responses[0].partitions[0]
     assert by_id.error_code == ErrorCode.UNKNOWN_TOPIC_ID
     groups = [OffsetFetchRequestGroup("g", topics=None)]
     assert (
-        node.ask(ApiKey.OFFSET_FETCH, 8, OffsetFetchRequest(groups=groups)).groups[0].topics == []
+        node.call_api(ApiKey.OFFSET_FETCH, 8, OffsetFetchRequest(groups=groups)).groups[0].topics
+        == []
     )
     by_unknown = DeleteTopicsRequest([DeleteTopicState(topic_id=old_id)])
-    assert node.ask(ApiKey.DELETE_TOPICS, 6, by_unknown).responses[0].error_code == (
+    assert node.call_api(ApiKey.DELETE_TOPICS, 6, by_unknown).responses[0].error_code == (
         ErrorCode.UNKNOWN_TOPIC_ID
     )
 
@@ -356,7 +357,7 @@ def test_fetch_bounds_bytes_but_the_first_batch_is_whole() -> None:
         node.produce("t", batch(bytes(1_000)), index)
     asked = [FetchPartition(index, -1, 0, -1, -1, 10) for index in range(3)]
     ask = FetchRequest(max_bytes=10, topics=[FetchTopic("t", partitions=asked)])
-    got = node.ask(ApiKey.FETCH, 12, ask).responses[0].partitions
+    got = node.call_api(ApiKey.FETCH, 12, ask).responses[0].partitions
     assert [len(values(one)) for one in got] == [1, 0, 0]
 
 
@@ -366,7 +367,7 @@ def test_isolation_levels_differ_in_the_list_of_aborted_transactions_only() -> N
     node.produce("t", batch(b"a"))
     for level, aborted in ((0, None), (1, [])):
         topics = [FetchTopic("t", partitions=[FetchPartition(0, -1, 0, -1, -1, 1000)])]
-        got = node.ask(ApiKey.FETCH, 12, FetchRequest(isolation_level=level, topics=topics))
+        got = node.call_api(ApiKey.FETCH, 12, FetchRequest(isolation_level=level, topics=topics))
         assert got.responses[0].partitions[0].aborted_transactions == aborted
         assert values(got.responses[0].partitions[0]) == [b"a"]
 
@@ -376,13 +377,13 @@ def test_leader_epochs_are_checked() -> None:
     node.create("t")
     node.produce("t", batch(b"a"))
     topics = [FetchTopic("t", partitions=[FetchPartition(0, 5, 0, -1, -1, 1000)])]
-    got = node.ask(ApiKey.FETCH, 12, FetchRequest(topics=topics)).responses[0].partitions[0]
+    got = node.call_api(ApiKey.FETCH, 12, FetchRequest(topics=topics)).responses[0].partitions[0]
     assert got.error_code == ErrorCode.UNKNOWN_LEADER_EPOCH
     for epoch, expected in ((0, (0, 1)), (3, (-1, -1))):
         ask = OffsetForLeaderEpochRequest(
             -1, [OffsetForLeaderTopic("t", [OffsetForLeaderPartition(0, -1, epoch)])]
         )
-        end = node.ask(ApiKey.OFFSET_FOR_LEADER_EPOCH, 4, ask).topics[0].partitions[0]
+        end = node.call_api(ApiKey.OFFSET_FOR_LEADER_EPOCH, 4, ask).topics[0].partitions[0]
         assert (end.leader_epoch, end.end_offset) == expected
 
 
@@ -393,13 +394,13 @@ def test_metadata_names_all_none_or_some(version: int) -> None:
     node.create("a")
     node.create("b")
     everything = MetadataRequest([] if version == 0 else None)
-    answer = node.ask(ApiKey.METADATA, version, everything)
+    answer = node.call_api(ApiKey.METADATA, version, everything)
     assert [topic.name for topic in answer.topics] == ["a", "b"]
     assert [(one.node_id, one.host, one.port) for one in answer.brokers] == [(1, "here", 9092)]
     if version:
-        assert node.ask(ApiKey.METADATA, version, MetadataRequest([])).topics == []
+        assert node.call_api(ApiKey.METADATA, version, MetadataRequest([])).topics == []
     one = MetadataRequest([MetadataRequestTopic(name="missing")])
-    assert node.ask(ApiKey.METADATA, version, one).topics[0].error_code == (
+    assert node.call_api(ApiKey.METADATA, version, one).topics[0].error_code == (
         ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
     )
 
@@ -407,12 +408,14 @@ def test_metadata_names_all_none_or_some(version: int) -> None:
 def test_metadata_creates_missing_topics_only_when_both_sides_want_it() -> None:
     node = Node(BrokerSettings(flush=Flush.NONE))
     wanted = [MetadataRequestTopic(name="new")]
-    no = node.ask(ApiKey.METADATA, 12, MetadataRequest(wanted, allow_auto_topic_creation=False))
+    no = node.call_api(
+        ApiKey.METADATA, 12, MetadataRequest(wanted, allow_auto_topic_creation=False)
+    )
     assert no.topics[0].error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
-    yes = node.ask(ApiKey.METADATA, 12, MetadataRequest(wanted))
+    yes = node.call_api(ApiKey.METADATA, 12, MetadataRequest(wanted))
     assert yes.topics[0].error_code == ErrorCode.NONE
     bad = [MetadataRequestTopic(name="no/slash")]
-    assert node.ask(ApiKey.METADATA, 12, MetadataRequest(bad)).topics[0].error_code == (
+    assert node.call_api(ApiKey.METADATA, 12, MetadataRequest(bad)).topics[0].error_code == (
         ErrorCode.INVALID_TOPIC_EXCEPTION
     )
     assert node.produce("by-produce", batch(b"x")).error_code == ErrorCode.NONE
@@ -468,17 +471,17 @@ def test_topics_that_may_and_may_not_be_created(topic: CreatableTopic, error: Er
     node = Node(FAST)
     node.create("there")
     node.create("with.dots")
-    dry = node.ask(ApiKey.CREATE_TOPICS, 7, CreateTopicsRequest([topic], validate_only=True))
+    dry = node.call_api(ApiKey.CREATE_TOPICS, 7, CreateTopicsRequest([topic], validate_only=True))
     assert dry.topics[0].error_code == error
     assert node.broker.topics.get("ok") is None
-    made = node.ask(ApiKey.CREATE_TOPICS, 7, CreateTopicsRequest([topic]))
+    made = node.call_api(ApiKey.CREATE_TOPICS, 7, CreateTopicsRequest([topic]))
     assert made.topics[0].error_code == error
     assert (node.broker.topics.get("ok") is not None) == (error is ErrorCode.NONE)
 
 
 def test_one_request_must_not_name_a_topic_twice() -> None:
     twice = CreateTopicsRequest([CreatableTopic("t", 1, 1), CreatableTopic("t", 2, 1)])
-    made = Node(FAST).ask(ApiKey.CREATE_TOPICS, 7, twice).topics
+    made = Node(FAST).call_api(ApiKey.CREATE_TOPICS, 7, twice).topics
     assert {topic.error_code for topic in made} == {ErrorCode.INVALID_REQUEST}
 
 
@@ -487,7 +490,7 @@ def test_partitions_only_grow() -> None:
     node.create("t", 2)
     for count, error in ((2, 37), (1, 37), (4, 0)):
         ask = CreatePartitionsRequest([CreatePartitionsTopic("t", count, None)])
-        assert node.ask(ApiKey.CREATE_PARTITIONS, 3, ask).results[0].error_code == error
+        assert node.call_api(ApiKey.CREATE_PARTITIONS, 3, ask).results[0].error_code == error
     assert node.produce("t", batch(b"x"), 3).error_code == 0
 
 
@@ -498,7 +501,7 @@ def test_changed_configuration_reaches_the_log() -> None:
     def change(name: str, operation: int, value: str | None) -> int:
         resource = AlterConfigsResource(2, "t", [AlterableConfig(name, operation, value)])
         ask = IncrementalAlterConfigsRequest([resource])
-        return int(node.ask(ApiKey.INCREMENTAL_ALTER_CONFIGS, 1, ask).responses[0].error_code)
+        return int(node.call_api(ApiKey.INCREMENTAL_ALTER_CONFIGS, 1, ask).responses[0].error_code)
 
     assert change("max.message.bytes", 0, "100") == 0
     assert node.produce("t", batch(bytes(200))).error_code == ErrorCode.MESSAGE_TOO_LARGE
@@ -517,7 +520,7 @@ def test_changed_configuration_reaches_the_log() -> None:
         DescribeConfigsResource(9, "x", None),
     ]
     ask = DescribeConfigsRequest(resources, include_synonyms=True, include_documentation=True)
-    topic, broker, missing, unknown = node.ask(ApiKey.DESCRIBE_CONFIGS, 4, ask).results
+    topic, broker, missing, unknown = node.call_api(ApiKey.DESCRIBE_CONFIGS, 4, ask).results
     assert [(one.name, one.value) for one in topic.configs] == [("retention.ms", "604800000")]
     assert "orderwire.flush" in {one.name for one in broker.configs}
     assert missing.error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
@@ -527,7 +530,7 @@ def test_changed_configuration_reaches_the_log() -> None:
 def test_a_standalone_broker_coordinates_every_group() -> None:
     node = Node(FAST)
     groups = FindCoordinatorRequest("", 0, ["g", "h"])
-    named = node.ask(ApiKey.FIND_COORDINATOR, 4, groups).coordinators
+    named = node.call_api(ApiKey.FIND_COORDINATOR, 4, groups).coordinators
     assert [(one.key, one.node_id, one.port) for one in named] == [("g", 1, 9092), ("h", 1, 9092)]
 
 

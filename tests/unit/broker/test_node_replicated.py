@@ -464,7 +464,7 @@ def test_only_a_confirmed_leader_reports_the_log_end_offset() -> None:
     world.replica.fill(3)
     told: list[int | Refused] = []
 
-    def asked(question: Question = Question.END, topic_id: bytes = ID) -> Any:
+    def query(question: Question = Question.END, topic_id: bytes = ID) -> Any:
         assert world.broker.replicas is not None
         world.broker.replicas.questions.answer(question, topic_id, 0, 0, told.append, world.now)
         world.learn()
@@ -473,14 +473,14 @@ def test_only_a_confirmed_leader_reports_the_log_end_offset() -> None:
         last = told.pop()
         return last.error if isinstance(last, Refused) else last
 
-    assert asked() == 3
-    assert asked(Question.START) == 0
-    assert asked(topic_id=bytes(16)) is ErrorCode.NOT_LEADER_OR_FOLLOWER
+    assert query() == 3
+    assert query(Question.START) == 0
+    assert query(topic_id=bytes(16)) is ErrorCode.NOT_LEADER_OR_FOLLOWER
     world.cluster.sure = False
-    assert asked() is ErrorCode.NOT_LEADER_OR_FOLLOWER
+    assert query() is ErrorCode.NOT_LEADER_OR_FOLLOWER
     world.cluster.sure = True
     world.replica.takes_produce = False
-    assert asked() is ErrorCode.NOT_LEADER_OR_FOLLOWER
+    assert query() is ErrorCode.NOT_LEADER_OR_FOLLOWER
 
 
 def test_the_leader_knows_where_the_log_ends() -> None:
@@ -601,7 +601,7 @@ def test_an_epoch_ends_at_the_log_end_even_above_the_high_watermark(mode: str) -
 def test_no_client_is_sent_to_a_killed_broker_whose_session_is_still_open(mode: str) -> None:
     world = World(mode, original=1)
 
-    def told(*ended: int) -> tuple[int, int]:
+    def advertised_leader(*ended: int) -> tuple[int, int]:
         world.cluster.ended = {BrokerId(one) for one in ended}
         done = world.send(ApiKey.METADATA, 9, MetadataRequest(None))[1]
         found = decode(ApiKey.METADATA, 9, done).topics[0].partitions[0]
@@ -609,13 +609,13 @@ def test_no_client_is_sent_to_a_killed_broker_whose_session_is_still_open(mode: 
 
     nobody = (-1, ErrorCode.LEADER_NOT_AVAILABLE)
     if mode != "active-active-lanes":
-        assert told() == told(2) == (1, ErrorCode.NONE)
-        assert told(1) == nobody
+        assert advertised_leader() == advertised_leader(2) == (1, ErrorCode.NONE)
+        assert advertised_leader(1) == nobody
         return
-    leader, _ = told()
-    other, _ = told(leader)
+    leader, _ = advertised_leader()
+    other, _ = advertised_leader(leader)
     assert other not in (leader, -1)
-    assert told(0, 1, 2) == nobody
+    assert advertised_leader(0, 1, 2) == nobody
 
 
 def test_a_missing_topic_is_created_once() -> None:
@@ -646,7 +646,7 @@ class Groups(World):
         body = OffsetCommitRequest(group, topics=[OffsetCommitRequestTopic(GROUPS_TOPIC, place)])
         return self.send(ApiKey.OFFSET_COMMIT, 8, body)[0]
 
-    def ask(self, *groups: str) -> tuple[int, Any]:
+    def fetch_offsets(self, *groups: str) -> tuple[int, Any]:
         asked = [OffsetFetchRequestGroup(group, topics=None) for group in groups or ("g",)]
         body = OffsetFetchRequest(groups=asked)
         return self.send(ApiKey.OFFSET_FETCH, 8, body)
@@ -671,7 +671,7 @@ class Groups(World):
 
     def known(self, *groups: str) -> list[int]:
         """Each group's committed offset; −1: there is none."""
-        found = decode(ApiKey.OFFSET_FETCH, 8, self.ask(*groups)[1]).groups
+        found = decode(ApiKey.OFFSET_FETCH, 8, self.fetch_offsets(*groups)[1]).groups
         return [one.topics[0].partitions[0].committed_offset if one.topics else -1 for one in found]
 
     @staticmethod
@@ -693,14 +693,14 @@ def test_groups_are_reloaded_after_too_few_replicas_were_in_sync() -> None:
     world.tell(Answer(world.replica.asked[-1][0], refusal))
     answer = decode(ApiKey.OFFSET_COMMIT, 8, world.late[token])
     assert answer.topics[0].partitions[0].error_code == ErrorCode.NOT_COORDINATOR
-    assert world.committed(world.ask()[1]) == -ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
+    assert world.committed(world.fetch_offsets()[1]) == -ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
     deadline = world.broker.next_deadline()
     assert deadline <= world.now + RELOAD_NS
     world.wait(RELOAD_NS)
-    assert world.committed(world.ask()[1]) == 10
+    assert world.committed(world.fetch_offsets()[1]) == 10
     token = world.commit(30)
     world.keep()
-    assert world.committed(world.ask()[1]) == 30
+    assert world.committed(world.fetch_offsets()[1]) == 30
 
 
 def test_sync_group_gets_a_response_if_the_group_cannot_be_persisted() -> None:
@@ -732,7 +732,7 @@ def test_sync_group_gets_a_response_if_the_group_cannot_be_persisted() -> None:
 def test_an_offset_is_returned_only_once_it_is_replicated() -> None:
     world = Groups()
     world.commit(10)
-    token, done = world.ask()
+    token, done = world.fetch_offsets()
     assert done is Outcome.PENDING
     assert token not in world.late
     world.keep()
@@ -744,9 +744,9 @@ def test_a_possibly_deposed_coordinator_refuses_requests() -> None:
     world.commit(10)
     world.keep()
     world.cluster.sure = False
-    assert world.committed(world.ask()[1]) == -ErrorCode.NOT_COORDINATOR
+    assert world.committed(world.fetch_offsets()[1]) == -ErrorCode.NOT_COORDINATOR
     world.cluster.sure = True
-    assert world.committed(world.ask()[1]) == 10
+    assert world.committed(world.fetch_offsets()[1]) == 10
 
 
 def test_clients_cannot_modify_the_offsets_topic() -> None:
@@ -826,12 +826,12 @@ def test_immutable_replication_settings_cannot_be_altered(name: str, value: str 
     assert not world.cluster.changed
 
 
-def forget_until(world: World, before: int) -> tuple[int, Any]:
+def delete_before(world: World, before: int) -> tuple[int, Any]:
     place = [DeleteRecordsTopic("t", [DeleteRecordsPartition(0, before)])]
     return world.send(ApiKey.DELETE_RECORDS, 2, DeleteRecordsRequest(place, 1_000))
 
 
-def forgotten(done: Any) -> tuple[int, int]:
+def deletion_result(done: Any) -> tuple[int, int]:
     place = decode(ApiKey.DELETE_RECORDS, 2, done).topics[0].partitions[0]
     return place.error_code, place.low_watermark
 
@@ -840,30 +840,30 @@ def test_records_are_deleted_durably_at_the_leader_and_its_followers() -> None:
     world = World()
     world.replica.fill(4)
     world.tell(Advance(3))
-    assert forgotten(forget_until(world, 4)[1]) == (ErrorCode.OFFSET_OUT_OF_RANGE, -1)
+    assert deletion_result(delete_before(world, 4)[1]) == (ErrorCode.OFFSET_OUT_OF_RANGE, -1)
     assert world.replica.starts == []
-    token, done = forget_until(world, 2)
+    token, done = delete_before(world, 2)
     assert done is Outcome.PARKED
     assert world.replica.starts == [2]
     again = PartitionLog.open(world.replica.storage, LogConfig(), 0)
     assert again.start_offset == 2, "what is answered survives"
     assert world.cluster.answer(Question.START, 2) == [1, 2]
     world.take()
-    assert forgotten(world.late[token]) == (0, 2)
-    token, done = forget_until(world, 1)
+    assert deletion_result(world.late[token]) == (0, 2)
+    token, done = delete_before(world, 1)
     assert world.replica.starts == [2], "nothing has moved"
     assert world.cluster.answer(Question.START, 2) == [1, 2]
     world.take()
-    assert forgotten(world.late[token]) == (0, 2)
+    assert deletion_result(world.late[token]) == (0, 2)
     world.cluster.alive = [BrokerId(0)]
-    assert forgotten(forget_until(world, -1)[1]) == (0, 3), "nobody else lives"
+    assert deletion_result(delete_before(world, -1)[1]) == (0, 3), "nobody else lives"
 
 
 def test_delete_records_completes_when_the_last_member_confirms_it() -> None:
     world = World()
     world.replica.fill(4)
     world.tell(Advance(3))
-    token, _ = forget_until(world, 2)
+    token, _ = delete_before(world, 2)
     first, second = world.cluster.asks
     first[-1](2)
     second[-1](1)
@@ -877,12 +877,12 @@ def test_delete_records_completes_when_the_last_member_confirms_it() -> None:
     world.cluster.alive = [BrokerId(0), BrokerId(1)]
     world.cluster.answer(Question.START, _GONE)
     world.take()
-    assert forgotten(world.late[token]) == (0, 2), "who has died is not waited for"
-    token, _ = forget_until(world, 3)
+    assert deletion_result(world.late[token]) == (0, 2), "who has died is not waited for"
+    token, _ = delete_before(world, 3)
     world.replica.view = msgspec.structs.replace(world.cluster.of, original=BrokerId(1))
     world.cluster.answer(Question.START, 2)
     world.wait(ASK_AGAIN_NS)
-    assert forgotten(world.late[token]) == (ErrorCode.NOT_LEADER_OR_FOLLOWER, -1)
+    assert deletion_result(world.late[token]) == (ErrorCode.NOT_LEADER_OR_FOLLOWER, -1)
 
 
 _GONE = Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "out of reach")
@@ -893,7 +893,7 @@ def test_only_the_leader_deletes_records(mode: str) -> None:
     world = World(mode, original=1)
     world.replica.fill(4)
     world.tell(Advance(3))
-    assert forgotten(forget_until(world, 2)[1]) == (ErrorCode.NOT_LEADER_OR_FOLLOWER, -1)
+    assert deletion_result(delete_before(world, 2)[1]) == (ErrorCode.NOT_LEADER_OR_FOLLOWER, -1)
     assert world.replica.log.start_offset == 0
     assert not world.cluster.asks
 
@@ -903,21 +903,21 @@ def test_with_lanes_delete_records_is_forwarded_to_the_leader() -> None:
     world.replica.takes_produce = True
     world.replica.fill(4)
     world.tell(Advance(3))
-    token, done = forget_until(world, 2)
+    token, done = delete_before(world, 2)
     assert done is Outcome.PARKED
     assert world.cluster.asks[0][:4] == (1, Question.DELETE_RECORDS, 0, 2)
     assert world.replica.log.start_offset == 0
     world.cluster.answer(Question.DELETE_RECORDS, 2)
     world.take()
-    assert forgotten(world.late[token]) == (0, 2)
+    assert deletion_result(world.late[token]) == (0, 2)
     assert world.replica.log.start_offset == 2, "the client reads here"
-    token, _ = forget_until(world, 3)
+    token, _ = delete_before(world, 3)
     refused = Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "not any more")
     world.cluster.answer(Question.DELETE_RECORDS, refused)
     world.take()
-    assert forgotten(world.late[token]) == (ErrorCode.NOT_LEADER_OR_FOLLOWER, -1)
+    assert deletion_result(world.late[token]) == (ErrorCode.NOT_LEADER_OR_FOLLOWER, -1)
     world.replica.view = msgspec.structs.replace(world.cluster.of, original=None)
-    assert forgotten(forget_until(world, 3)[1]) == (ErrorCode.NOT_LEADER_OR_FOLLOWER, -1)
+    assert deletion_result(delete_before(world, 3)[1]) == (ErrorCode.NOT_LEADER_OR_FOLLOWER, -1)
 
 
 def test_retention_propagates_the_new_start_offset_at_once() -> None:
@@ -968,7 +968,7 @@ def test_offsets_of_several_shards_are_returned_once_all_are_replicated() -> Non
     world = Groups(partitions=2)
     world.commit(5, "a")
     world.commit(6, "d")
-    token, done = world.ask("a", "d")
+    token, done = world.fetch_offsets("a", "d")
     assert done is Outcome.PENDING
     world.keep(0)
     assert token not in world.late
@@ -1228,7 +1228,7 @@ def test_an_election_that_cannot_be_held_is_refused() -> None:
     assert held(world.late[token]) == [(0, ErrorCode.REQUEST_TIMED_OUT)]
 
 
-def bereft(*isr: int) -> World:
+def leaderless_world(*isr: int) -> World:
     """Nobody is original; we are not in sync, or blank."""
     world = World(original=1)
     members = tuple(BrokerId(each) for each in isr)
@@ -1251,7 +1251,7 @@ def logs(world: World, broker: int, epoch: int | Refused, end: int | Refused) ->
 
 
 def test_an_unclean_election_chooses_the_latest_log() -> None:
-    world = bereft(0, 2)
+    world = leaderless_world(0, 2)
     world.replica.fill(5)  # of epoch 3, copied since its disk was lost
     world.cluster.alive = [BrokerId(0), BrokerId(1)]
     token, done = elect(world, 0, kind=1)
@@ -1269,13 +1269,13 @@ def test_an_unclean_election_chooses_the_latest_log() -> None:
     world.broker.replicas.viewed(ID, 0, view, world.now)
     world.take()
     assert held(world.late[token]) == [(0, 0)]
-    world = bereft(2)
+    world = leaderless_world(2)
     world.replica.fill(5)
     world.cluster.alive = [BrokerId(0), BrokerId(1)]
     elect(world, 0, kind=1)
     logs(world, 1, 3, 6)
     assert world.cluster.replaced == [Replace(BrokerId(1), 5, 3)]
-    world = bereft(2)
+    world = leaderless_world(2)
     world.cluster.alive = [BrokerId(0), BrokerId(1)]
     elect(world, 0, kind=1, everything=True)
     logs(world, 1, Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "out of reach"), 0)
@@ -1289,7 +1289,7 @@ def test_an_unclean_election_does_not_pass_over_a_log_that_is_opening() -> None:
     for question in (Question.EPOCH, Question.LOG_END):
         starting.broker.replicas.questions.answer(question, ID, 0, 0, responses.append, 0)
 
-    restored = bereft(0)
+    restored = leaderless_world(0)
     restored.replica.fill(5)
     restored.cluster.alive = [BrokerId(0), BrokerId(1)]
     token, _ = elect(restored, 0, kind=1)
@@ -1314,7 +1314,7 @@ def test_an_unclean_election_waits_for_the_log_of_the_broker_that_holds_it() -> 
 
 def test_an_unclean_election_prefers_the_higher_watermark_of_equal_logs() -> None:
     """The winner reports a possible loss from its own high watermark on."""
-    holder, peer = bereft(2), bereft(2)
+    holder, peer = leaderless_world(2), leaderless_world(2)
     for world, high_watermark in ((holder, 2), (peer, 5)):
         world.replica.fill(5)
         world.replica.high_watermark = high_watermark
@@ -1333,7 +1333,7 @@ def test_no_unclean_election_replaces_a_replica_that_may_be_complete() -> None:
     ]
     assert held(elect(world, 0, kind=1, everything=True)[1]) == []
     none = ErrorCode.ELIGIBLE_LEADERS_NOT_AVAILABLE
-    world = bereft(2)
+    world = leaderless_world(2)
     world.cluster.alive = []
     assert held(elect(world, 0, kind=1)[1]) == [(0, none)]
     for epoch, error in (
@@ -1341,13 +1341,13 @@ def test_no_unclean_election_replaces_a_replica_that_may_be_complete() -> None:
         (-1, ErrorCode.ELECTION_NOT_NEEDED),
         (Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "out of reach"), none),
     ):
-        world = bereft(1)
+        world = leaderless_world(1)
         world.cluster.alive = [BrokerId(0), BrokerId(1)]
         token, _ = elect(world, 0, kind=1)
         logs(world, 1, epoch, 9)
         assert held(world.late[token]) == [(0, error)], epoch
         assert not world.cluster.replaced
-    world = bereft(1)
+    world = leaderless_world(1)
     world.cluster.alive = [BrokerId(0), BrokerId(1)]
     elect(world, 0, kind=1)
     logs(world, 1, -2, 0)
@@ -1374,7 +1374,7 @@ def test_brokers_report_their_log_end_and_whether_the_log_is_complete(epoch: int
 
 @pytest.mark.parametrize("allowed", ["true", "false"])
 def test_a_topic_setting_enables_automatic_unclean_elections(allowed: str) -> None:
-    world = bereft(2)
+    world = leaderless_world(2)
     world.cluster.alive = [BrokerId(0)]
     configs = {"orderwire.mode": "active-active", "unclean.leader.election.enable": allowed}
     world.broker.topic_changed(Topic("t", ID, 1, configs, (ALL,)), world.now)

@@ -34,7 +34,7 @@ CLIENT = Client("10.0.0.1", "here", 9092)
 VERSIONS = (OLDEST, 5, 7, 8, 9, 12, NEWEST)
 
 
-class Twin:
+class ComparedBroker:
     """A broker with one topic that serves runs, or not."""
 
     def __init__(self, *, runs: bool, settings: BrokerSettings = FAST) -> None:
@@ -99,15 +99,18 @@ class Twin:
         return {name: bytes(file.content) for name, file in self.log.disk.files.items()}
 
 
-def twins(settings: BrokerSettings = FAST) -> tuple[Twin, Twin]:
-    together, alone = Twin(runs=True, settings=settings), Twin(runs=False, settings=settings)
+def broker_pair(settings: BrokerSettings = FAST) -> tuple[ComparedBroker, ComparedBroker]:
+    together, alone = (
+        ComparedBroker(runs=True, settings=settings),
+        ComparedBroker(runs=False, settings=settings),
+    )
     alone.topic_id = together.topic_id
     return together, alone
 
 
-def check(frames: list[bytes]) -> Twin:
+def check(frames: list[bytes]) -> ComparedBroker:
     """Both serve the same frames the same way."""
-    together, alone = twins()
+    together, alone = broker_pair()
     assert together.serve(frames) == alone.serve(frames)
     assert together.stored() == alone.stored()
     for twin in (together, alone):
@@ -120,7 +123,7 @@ def check(frames: list[bytes]) -> Twin:
 @pytest.mark.parametrize("version", VERSIONS)
 def test_a_run_is_stored_and_answered_as_its_requests_would_be(version: int) -> None:
     chance = Random(version)
-    twin = Twin(runs=True)
+    twin = ComparedBroker(runs=True)
     sizes = [chance.choice((0, 1, 40, 60, 61, 62, 63, 100, 300)) for _ in range(60)]
     frames = [
         twin.frame(version, 7 * number, batch(*[chance.randbytes(size)] * chance.randint(1, 3)))
@@ -130,7 +133,7 @@ def test_a_run_is_stored_and_answered_as_its_requests_would_be(version: int) -> 
 
 
 def test_equal_requests_are_one_run_but_for_the_first_of_a_log() -> None:
-    twin = Twin(runs=True)
+    twin = ComparedBroker(runs=True)
     frames = [twin.frame(7, number, batch(b"x" * 100)) for number in range(64)]
     assert check(frames).together == [63]
 
@@ -139,13 +142,13 @@ def test_equal_requests_are_one_run_but_for_the_first_of_a_log() -> None:
 @pytest.mark.parametrize("version", VERSIONS)
 def test_flips_end_a_run_and_change_nothing_else(version: int) -> None:
     chance = Random(f"flips/{version}")
-    twin = Twin(runs=True)
+    twin = ComparedBroker(runs=True)
     ordinary = [twin.frame(version, number, batch(b"x" * 100)) for number in range(3)]
     for _ in range(100):
         broken = bytearray(ordinary[1])
         # Beyond length, key, version and correlation id: those decide what is served at all.
         broken[chance.randrange(12, len(broken))] ^= 1 << chance.randrange(8)
-        together, alone = twins()
+        together, alone = broker_pair()
         results = []
         for each in (together, alone):
             try:
@@ -158,7 +161,7 @@ def test_flips_end_a_run_and_change_nothing_else(version: int) -> None:
 
 
 def test_other_partitions_versions_and_clients_end_a_run() -> None:
-    twin = Twin(runs=True)
+    twin = ComparedBroker(runs=True)
     one = twin.frame(9, 1, batch(b"x"))
     frames = [one] * 4 + [twin.frame(9, 1, batch(b"x"), 1)] * 3 + [twin.frame(8, 1, batch(b"x"))]
     frames += [one.replace(b"cli", b"two")] * 2 + [one]
@@ -166,7 +169,7 @@ def test_other_partitions_versions_and_clients_end_a_run() -> None:
 
 
 def test_idempotent_producers_are_checked_one_by_one() -> None:
-    twin = Twin(runs=True)
+    twin = ComparedBroker(runs=True)
 
     def sent(producer: int, epoch: int, sequence: int) -> bytes:
         return twin.frame(9, sequence, batch(b"a", b"b", producer=(producer, epoch, sequence)))
@@ -187,7 +190,7 @@ def test_idempotent_producers_are_checked_one_by_one() -> None:
 
 
 def test_a_segment_is_closed_between_two_requests_of_a_run() -> None:
-    together, alone = twins()
+    together, alone = broker_pair()
     frames = [together.frame(7, number, batch(b"x" * 100)) for number in range(20)]
     for twin in (together, alone):
         partition = twin.node.broker.partition("t", 0)
@@ -199,7 +202,7 @@ def test_a_segment_is_closed_between_two_requests_of_a_run() -> None:
 
 
 def test_a_full_disk_is_reported_to_every_affected_client() -> None:
-    together, alone = twins()
+    together, alone = broker_pair()
     frames = [together.frame(7, number, batch(b"x" * 100)) for number in range(10)]
     for twin in (together, alone):
         twin.serve(frames[:1])
@@ -216,7 +219,7 @@ def test_the_fast_paths_admit_only_an_existing_partition_without_special_rules()
         ("compressed", CreatableTopicConfig("compression.type", "gzip")),
     ):
         request = CreateTopicsRequest([CreatableTopic(name, 1, 1, configs=[config])])
-        assert node.ask(ApiKey.CREATE_TOPICS, 7, request).topics[0].error_code == 0
+        assert node.call_api(ApiKey.CREATE_TOPICS, 7, request).topics[0].error_code == 0
 
     def admits(version: int, topic: bytes, index: int = 0) -> bool:
         return fast_path_partition(node.broker, CLIENT, version, topic, index) is not None
@@ -230,7 +233,7 @@ def test_the_fast_paths_admit_only_an_existing_partition_without_special_rules()
 
 
 def test_a_topic_that_is_gone_ends_the_run() -> None:
-    twin = Twin(runs=True)
+    twin = ComparedBroker(runs=True)
     frames = [twin.frame(7, number, batch(b"x")) for number in range(4)]
     twin.serve(frames)
     shape = twin.node.broker.shape(memoryview(bytearray(frames[0]))[4:])
@@ -244,7 +247,7 @@ def test_a_topic_that_is_gone_ends_the_run() -> None:
 
 
 def test_a_run_ends_at_its_limits_and_at_a_request_that_is_not_all_there() -> None:
-    twin = Twin(runs=True)
+    twin = ComparedBroker(runs=True)
     frames = [twin.frame(9, number, batch(b"x" * 200)) for number in range(5)]
     twin.serve(frames[:1])
     whole = b"".join(frames)
@@ -258,13 +261,13 @@ def test_a_run_ends_at_its_limits_and_at_a_request_that_is_not_all_there() -> No
 
 
 def test_with_a_sync_for_every_message_there_are_no_runs() -> None:
-    twin = Twin(runs=True, settings=EACH)
+    twin = ComparedBroker(runs=True, settings=EACH)
     twin.serve([twin.frame(7, number, batch(b"x")) for number in range(4)])
     assert twin.together == []
 
 
 def test_a_consumer_that_waits_is_woken_by_a_run() -> None:
-    twin = Twin(runs=True)
+    twin = ComparedBroker(runs=True)
     frames = [twin.frame(7, number, batch(b"x")) for number in range(4)]
     twin.serve(frames[:1])
     ask = fetch_request("t", [(0, 1)], wait_ms=1_000)
@@ -278,7 +281,7 @@ def test_a_consumer_that_waits_is_woken_by_a_run() -> None:
 
 def test_a_run_ends_at_a_keyless_record_of_a_compacted_topic() -> None:
     topics = TopicSettings(configs={"cleanup.policy": "compact"})
-    twin = Twin(runs=True, settings=BrokerSettings(flush=Flush.NONE, topics=topics))
+    twin = ComparedBroker(runs=True, settings=BrokerSettings(flush=Flush.NONE, topics=topics))
     batches = [keyed("a=1"), keyed("b=1"), batch(b"v1"), keyed("c=1")]
     twin.serve([twin.frame(9, number, each) for number, each in enumerate(batches)])
     assert twin.together == [1, 1]  # the first batch of a log is served alone

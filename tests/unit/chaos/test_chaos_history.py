@@ -25,7 +25,7 @@ from orderwire.verify.replicated.merge import Noted
 TOPIC_ID = "00" * 16
 
 
-def lives(folder: Path, batches: list[tuple[str, int]]) -> list[Life]:
+def broker_logs(folder: Path, batches: list[tuple[str, int]]) -> list[Life]:
     """Three brokers with these messages, each in a batch under its producer's epoch."""
     data = b""
     for offset, (name, epoch) in enumerate(batches):
@@ -51,7 +51,7 @@ def broken(folder: Path, batches: list[tuple[str, int]], sent: list[Sent]) -> di
         "t",
         TOPIC_ID,
         1,
-        lives(folder, batches),
+        broker_logs(folder, batches),
         {0: (0, 1, 2)},
         sent,
         [Moved("c", 0, 0, len(read), read)],
@@ -61,12 +61,12 @@ def broken(folder: Path, batches: list[tuple[str, int]], sent: list[Sent]) -> di
     return by_invariant(judge(told[0]))
 
 
-def heard(name: str, offset: int, *, error: str = "", partition: int = 0) -> Sent:
+def completed_send(name: str, offset: int, *, error: str = "", partition: int = 0) -> Sent:
     session = f"p0.1.{partition}.0"
     return Sent(name, partition, session, -1, 1.0, answered_s=2.0, offset=offset, error=error)
 
 
-GIVEN_UP = heard("p0-9", -1, error="_MSG_TIMED_OUT", partition=1)
+TIMED_OUT = completed_send("p0-9", -1, error="_MSG_TIMED_OUT", partition=1)
 COPIED = [("p0-0", 0), ("p0-1", 0), ("p0-0", 1), ("p0-1", 1), ("p0-2", 1)]
 """What a client leaves that had no answer for two messages when another one's time was over."""
 
@@ -75,25 +75,29 @@ COPIED = [("p0-0", 0), ("p0-1", 0), ("p0-0", 1), ("p0-1", 1), ("p0-2", 1)]
 def test_duplicates_after_a_client_abandons_a_send_are_excused(
     tmp_path: Path, acknowledged: int
 ) -> None:
-    sent = [heard("p0-0", acknowledged), heard("p0-1", acknowledged + 1), heard("p0-2", 4)]
-    assert broken(tmp_path, COPIED, [*sent, GIVEN_UP]) == {}
+    sent = [
+        completed_send("p0-0", acknowledged),
+        completed_send("p0-1", acknowledged + 1),
+        completed_send("p0-2", 4),
+    ]
+    assert broken(tmp_path, COPIED, [*sent, TIMED_OUT]) == {}
 
 
 def test_duplicates_without_a_client_failure_are_violations(tmp_path: Path) -> None:
-    sent = [heard("p0-0", 2), heard("p0-1", 3), heard("p0-2", 4)]
+    sent = [completed_send("p0-0", 2), completed_send("p0-1", 3), completed_send("p0-2", 4)]
     assert broken(tmp_path, COPIED, sent) == {"I1": 2, "I5": 2}
 
 
 def test_a_duplicate_in_the_same_producer_epoch_is_a_violation(tmp_path: Path) -> None:
     batches = [("p0-0", 0), ("p0-1", 0), ("p0-0", 0)]
-    sent = [heard("p0-0", 2), heard("p0-1", 1)]
-    assert broken(tmp_path, batches, [*sent, GIVEN_UP]) == {"I1": 1, "I5": 1}
+    sent = [completed_send("p0-0", 2), completed_send("p0-1", 1)]
+    assert broken(tmp_path, batches, [*sent, TIMED_OUT]) == {"I1": 1, "I5": 1}
 
 
 def test_duplicates_out_of_order_are_violations(tmp_path: Path) -> None:
     batches = [("p0-0", 0), ("p0-1", 0), ("p0-1", 1), ("p0-0", 1)]
-    sent = [heard("p0-0", 0), heard("p0-1", 1)]
-    assert broken(tmp_path, batches, [*sent, GIVEN_UP]) == {"I9": 1}
+    sent = [completed_send("p0-0", 0), completed_send("p0-1", 1)]
+    assert broken(tmp_path, batches, [*sent, TIMED_OUT]) == {"I9": 1}
 
 
 @pytest.mark.parametrize(("again", "told"), [(True, {}), (False, {"I1": 1, "I5": 1})])
@@ -101,7 +105,7 @@ def test_a_message_marked_as_retried_may_appear_twice(
     tmp_path: Path, again: bool, told: dict[str, int]
 ) -> None:
     batches = [("p2-0", 0), ("p2-1", 0), ("p2-0", 0)]
-    sent = [heard("p2-0", 2), heard("p2-1", 1)]
+    sent = [completed_send("p2-0", 2), completed_send("p2-1", 1)]
     sent[0].sent_again = again
     assert broken(tmp_path, batches, sent) == told
 
@@ -135,12 +139,12 @@ def test_a_producer_with_one_incarnation_needs_no_incarnation_number(tmp_path: P
 
 def test_the_history_that_brokers_wrote_agrees_with_their_files(tmp_path: Path) -> None:
     sent = [
-        *(heard(name, at) for at, name in enumerate(["p0-0", "p0-1"])),
-        heard("p0-2", 4),
-        GIVEN_UP,
+        *(completed_send(name, at) for at, name in enumerate(["p0-0", "p0-1"])),
+        completed_send("p0-2", 4),
+        TIMED_OUT,
     ]
     read = tuple((offset, name) for offset, (name, _) in enumerate(COPIED))
-    left = lives(tmp_path, COPIED)
+    left = broker_logs(tmp_path, COPIED)
     data = next(partition_folder(left[0].folder, TOPIC_ID, 0).glob("*.log")).read_bytes()
     batches = tuple(batch for _, _, batch, _ in batches_of(data))
     written = {

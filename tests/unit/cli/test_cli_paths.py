@@ -23,7 +23,7 @@ def run(line: str) -> Result:
     return CliRunner().invoke(main, line.split())
 
 
-def precious(name: str) -> Path:
+def existing_file(name: str) -> Path:
     path = Path(name)
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text("mine")
@@ -85,14 +85,14 @@ def test_commands_refuse_remote_urls(line: str, tmp_path: Path) -> None:
     ],
 )
 def test_existing_output_is_kept(line: str, file: str) -> None:
-    path = precious(file)
+    path = existing_file(file)
     result = run(line)
     assert (result.exit_code, path.read_text()) == (2, "mine")
     assert "already exists" in result.stderr
 
 
 def test_a_recording_is_replaced_on_request_and_only_after_joining() -> None:
-    path = precious("my talk.arrow")
+    path = existing_file("my talk.arrow")
     address = free_members("a")["a"]
     line = (
         f"record {path.absolute().as_uri()} --me=a --member=a={address} --seconds=.01 --overwrite"

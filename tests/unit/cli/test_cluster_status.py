@@ -5,7 +5,7 @@ from typing import Any
 from orderwire.cli.cluster import lines
 
 
-def said(broker: int, high: int, **more: Any) -> dict[str, Any]:
+def broker_status(broker: int, high: int, **more: Any) -> dict[str, Any]:
     place = {
         "topic": "t",
         "partition": 0,
@@ -24,7 +24,13 @@ def said(broker: int, high: int, **more: Any) -> dict[str, Any]:
 
 
 def test_a_partition_is_shown_as_its_leader_reports_it() -> None:
-    head, row = lines([said(0, 90), said(1, 100, sync_end=120, rounds=7, sealed=3), said(2, 40)])
+    head, row = lines(
+        [
+            broker_status(0, 90),
+            broker_status(1, 100, sync_end=120, rounds=7, sealed=3),
+            broker_status(2, 40),
+        ]
+    )
     assert " ".join(row.split()) == "t 0 active-active 4 1 0,1 99 120 0:10 1:0 2:60 7 3 6 0,1,2"
     for word in (
         "EPOCH",
@@ -40,5 +46,7 @@ def test_a_partition_is_shown_as_its_leader_reports_it() -> None:
 
 
 def test_a_leaderless_partition_is_shown_from_the_most_current_replica() -> None:
-    _, row = lines([said(0, 90, original=None, epoch=3), said(2, 40, original=None)])
+    _, row = lines(
+        [broker_status(0, 90, original=None, epoch=3), broker_status(2, 40, original=None)]
+    )
     assert row.split()[3:6] == ["4", "-", "0,1"]

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from broker_harness.replication_histories import broken, history
-from web_harness.report_tables import assert_replicas_as_told, tables_of
+from web_harness.report_tables import assert_replicas_match_json, tables_of
 
 from orderwire.demo.replicas import (
     FoundReplicas,
@@ -20,7 +20,7 @@ from orderwire.verify.replicated.audit import HistoryReport, audit_table
 from orderwire.verify.replicated.history import table_of
 
 
-def said(epoch: int, original: int | None, taken: int, sent: int) -> dict[str, Any]:
+def partition_status(epoch: int, original: int | None, taken: int, sent: int) -> dict[str, Any]:
     return {
         "epoch": epoch,
         "original": original,
@@ -32,8 +32,12 @@ def said(epoch: int, original: int | None, taken: int, sent: int) -> dict[str, A
 
 def found(*, equal: bool = True) -> FoundReplicas:
     places = {
-        ("text", 0): {0: said(3, 2, 0, 100), 1: said(3, 2, 700, 0), 2: said(2, 0, 5, 11)},
-        ("trace", 1): {broker: said(1, broker, 0, 0) for broker in range(3)},
+        ("text", 0): {
+            0: partition_status(3, 2, 0, 100),
+            1: partition_status(3, 2, 700, 0),
+            2: partition_status(2, 0, 5, 11),
+        },
+        ("trace", 1): {broker: partition_status(1, broker, 0, 0) for broker in range(3)},
     }
     before = {("text", 0): {0: (1_300, 23)}}
     return FoundReplicas(
@@ -75,7 +79,7 @@ def test_the_page_agrees_with_the_json(tmp_path: Path, invariant: str | None) ->
         footer="",
     )
     page = path.read_text()
-    assert_replicas_as_told(page, told)
+    assert_replicas_match_json(page, told)
     rows = tables_of(page)["Replication and failover"]
     assert [rows[0][f"written at {broker}"] for broker in range(3)] == ["65%", "35%", "0%"]
     assert rows[0]["failover s"] == "0.42"

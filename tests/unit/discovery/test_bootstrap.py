@@ -36,7 +36,9 @@ def server(id_space: int = 4, *, epoch: int = 5, at: int = 0, **options: Any) ->
     )
 
 
-def ask(core: BootstrapServer, message: Message, at: int = 0, source: str = "") -> Message | None:
+def send_request(
+    core: BootstrapServer, message: Message, at: int = 0, source: str = ""
+) -> Message | None:
     """What the server answers; it answers to where the message came from."""
     source = source or getattr(message, "addr", "somebody")
     effects = core.receive(source, message, Instant(at))
@@ -50,14 +52,14 @@ def ask(core: BootstrapServer, message: Message, at: int = 0, source: str = "") 
 
 
 def granted(core: BootstrapServer, guid: str, at: int = 0, **fields: Any) -> IdReply:
-    answer = ask(core, RequestId(guid, **({"addr": f"at {guid}"} | fields)), at)
+    answer = send_request(core, RequestId(guid, **({"addr": f"at {guid}"} | fields)), at)
     assert isinstance(answer, IdReply)
     return answer
 
 
 def renew(core: BootstrapServer, reply: IdReply, at: int, **changes: Any) -> Message | None:
     fields = {"id": reply.id, "guid": reply.guid, "inc": reply.inc, "addr": f"at {reply.guid}"}
-    return ask(core, Renew(**fields | changes), at)
+    return send_request(core, Renew(**fields | changes), at)
 
 
 def test_the_same_guid_gets_the_same_id_and_incarnation() -> None:
@@ -91,7 +93,7 @@ def test_a_full_response_has_the_time_until_a_lease_ends() -> None:
     core = server(2)
     granted(core, "a")
     granted(core, "b", ms(1_000))
-    assert ask(core, RequestId("c", "at c"), ms(2_000)) == Full("c", 7_000, limit=2)
+    assert send_request(core, RequestId("c", "at c"), ms(2_000)) == Full("c", 7_000, limit=2)
     reply = granted(core, "c", LEASE + 1)
     assert reply.id == 0
     assert [each.addr for each in reply.members] == ["at b"]
@@ -100,9 +102,9 @@ def test_a_full_response_has_the_time_until_a_lease_ends() -> None:
 def test_a_lease_lasts_to_its_end_and_not_beyond() -> None:
     core = server(1)
     reply = granted(core, "a")
-    assert isinstance(ask(core, RequestId("b", "at b"), LEASE), Full)
+    assert isinstance(send_request(core, RequestId("b", "at b"), LEASE), Full)
     assert isinstance(renew(core, reply, LEASE), RenewOk)
-    assert isinstance(ask(core, RequestId("b", "at b"), 2 * LEASE), Full)
+    assert isinstance(send_request(core, RequestId("b", "at b"), 2 * LEASE), Full)
     taken = granted(core, "b", 2 * LEASE + 1)
     assert (taken.id, taken.inc > reply.inc) == (reply.id, True)
     assert renew(core, reply, 2 * LEASE + 2) == RenewNo(reply.id, reply.inc)
@@ -111,10 +113,10 @@ def test_a_lease_lasts_to_its_end_and_not_beyond() -> None:
 def test_a_release_frees_at_once_but_only_the_holders() -> None:
     core = server(1)
     reply = granted(core, "a")
-    assert ask(core, Release(reply.id, "b", reply.inc)) is None
-    assert ask(core, Release(reply.id, "a", reply.inc + 1)) is None
-    assert isinstance(ask(core, RequestId("b", "at b")), Full)
-    assert ask(core, Release(reply.id, "a", reply.inc)) is None
+    assert send_request(core, Release(reply.id, "b", reply.inc)) is None
+    assert send_request(core, Release(reply.id, "a", reply.inc + 1)) is None
+    assert isinstance(send_request(core, RequestId("b", "at b")), Full)
+    assert send_request(core, Release(reply.id, "a", reply.inc)) is None
     assert granted(core, "b").id == reply.id
 
 
@@ -150,7 +152,7 @@ def test_without_its_table_it_listens_for_one_lease_first() -> None:
     old = server(4, epoch=5)
     known = granted(old, "a")
     core = server(4, epoch=5, recovering=True)
-    assert ask(core, RequestId("b", "at b"), ms(1)) == Full("b", 8_999, True)
+    assert send_request(core, RequestId("b", "at b"), ms(1)) == Full("b", 8_999, True)
     answer = renew(core, known, ms(3_000))
     assert answer == RenewOk(known.id, known.inc, ())
     assert core.epoch == 6
@@ -203,9 +205,9 @@ def test_an_incarnation_too_large_for_a_successor_is_refused(inc: int) -> None:
     """Whatever is issued after it must be larger and still fit."""
     core = server()
     with pytest.raises(RemoteProtocolError):
-        ask(core, Renew(0, "x", inc, "there"))
+        send_request(core, Renew(0, "x", inc, "there"))
     with pytest.raises(RemoteProtocolError):
-        ask(core, RequestId("x", "there", inc))
+        send_request(core, RequestId("x", "there", inc))
     assert granted(core, "a").inc >> EPOCH_SHIFT == 5
 
 
@@ -216,7 +218,7 @@ def test_an_id_is_reused_only_after_all_others(id_space: int) -> None:
     given = []
     for life in range(3 * id_space):
         reply = granted(core, f"g{life}", life)
-        ask(core, Release(reply.id, reply.guid, reply.inc), life)
+        send_request(core, Release(reply.id, reply.guid, reply.inc), life)
         given.append(reply.id)
     for start in range(2 * id_space):
         assert sorted(given[start : start + id_space]) == list(range(id_space))
@@ -226,7 +228,7 @@ def test_an_id_is_reused_when_all_others_are_held() -> None:
     core = server(8)
     replies = [granted(core, guid) for guid in "abcdefgh"]
     for at in range(100):
-        ask(core, Release(replies[3].id, replies[3].guid, replies[3].inc), at)
+        send_request(core, Release(replies[3].id, replies[3].guid, replies[3].inc), at)
         again = granted(core, "d", at)
         assert again.id == replies[3].id
         replies[3] = again
@@ -236,7 +238,7 @@ def test_preferred_ids_do_not_change_the_free_ids() -> None:
     core = server(8)
     for at in range(1_000):
         reply = granted(core, "a", at, wish=5)
-        ask(core, Release(reply.id, "a", reply.inc), at)
+        send_request(core, Release(reply.id, "a", reply.inc), at)
     assert sorted(granted(core, guid, ms(1)).id for guid in "abcdefgh") == list(range(8))
 
 
@@ -247,7 +249,7 @@ def test_a_repeated_request_renews_the_lease_at_its_new_address() -> None:
     again = granted(core, "a", ms(8_000), addr="elsewhere")
     assert (again.id, again.inc) == (first.id, first.inc)
     assert core.holders()[first.id].addr == "elsewhere"
-    assert isinstance(ask(core, RequestId("b", "at b"), ms(16_000)), Full)
+    assert isinstance(send_request(core, RequestId("b", "at b"), ms(16_000)), Full)
     assert isinstance(renew(core, first, ms(17_000), addr="elsewhere"), RenewOk)
 
 
@@ -260,7 +262,7 @@ def test_new_incarnations_exceed_every_incarnation_seen() -> None:
         Release(3, "a", later),
     ):
         core = server(8, epoch=5)
-        first = ask(core, show)
+        first = send_request(core, show)
         if isinstance(first, IdReply):
             assert first.inc > later
         assert core.epoch == 10
@@ -293,8 +295,8 @@ def test_an_address_always_has_only_one_holder() -> None:
     older, newer = (Renew(at, f"g{at}", (1 << EPOCH_SHIFT) + at, "here") for at in (1, 2))
     for first, second in ((older, newer), (newer, older)):
         core = server(8, recovering=True)
-        ask(core, first)
-        answer = ask(core, second)
+        send_request(core, first)
+        answer = send_request(core, second)
         assert core.holders().keys() == {2}
         assert isinstance(answer, RenewOk) is (second is newer)
 
@@ -320,7 +322,7 @@ def test_a_list_that_waits_behind_many_others_is_not_sent_again() -> None:
     for at in range(2_000):
         granted(core, f"g{at}", addr=f"a{at}")
     assert granted(core, "g0", ms(1_000), addr="a0").members  # Sent among the first.
-    assert ask(core, RequestId("g1999", "a1999"), ms(1_000)) is None
+    assert send_request(core, RequestId("g1999", "a1999"), ms(1_000)) is None
     assert core.holders()[1_999].until_ns == ms(1_000) + LEASE  # It is there all the same.
     assert granted(core, "g1998", ms(1_000), addr="elsewhere").id == 1_998
     assert granted(core, "g1999", ms(8_000), addr="a1999").id == 1_999

@@ -257,16 +257,16 @@ def test_updates_that_cannot_be_rerouted_any_more_are_forgotten() -> None:
     limit = 1_000_000
     driven = Driven(5, 9, 12, recent_bytes_max=limit)
 
-    def tell(seq: int, now: Instant, size: int) -> None:
+    def broadcast_update(seq: int, now: Instant, size: int) -> None:
         driven.core.own(Update(0, 0, ROW, seq, 1, 0, UP, 1, bytes(size)), now)
 
     for seq in range(1, 100):
-        tell(seq, ms(500 * seq), 10)
+        broadcast_update(seq, ms(500 * seq), 10)
     assert {key[2] for key in driven.core._recent} == {97, 98, 99}
     for seq in range(100, 200):
-        tell(seq, ms(500 * 99), limit // 8)
+        broadcast_update(seq, ms(500 * 99), limit // 8)
     assert 5 <= len(driven.core._recent) <= 8
-    tell(200, ms(500 * 99), limit)
+    broadcast_update(200, ms(500 * 99), limit)
     assert not driven.core._recent
     assert driven.core._recent_bytes == 0
 

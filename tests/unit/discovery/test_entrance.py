@@ -41,7 +41,7 @@ T0 = Instant(0)
 OTHER = Contact(7, "a7", 3)
 
 
-def nobody() -> Roster:
+def empty_roster() -> Roster:
     return Roster(SETTINGS, "me")
 
 
@@ -103,19 +103,19 @@ def test_a_server_that_refuses_is_retried_soon() -> None:
 def test_a_response_for_this_guid_is_accepted_once() -> None:
     entrance = leased()
     reply = IdReply("g", 5, 9, 16, (OTHER,))
-    assert entrance.receive("server", reply, T0, nobody()) == []
+    assert entrance.receive("server", reply, T0, empty_roster()) == []
     entrance.ask(0, T0)
-    assert entrance.receive("server", IdReply("h", 5, 9, 16, ()), T0, nobody()) == []
-    assert entrance.receive("server", reply, T0, nobody()) == [Granted(5, 9, 16, (OTHER,))]
+    assert entrance.receive("server", IdReply("h", 5, 9, 16, ()), T0, empty_roster()) == []
+    assert entrance.receive("server", reply, T0, empty_roster()) == [Granted(5, 9, 16, (OTHER,))]
     entrance.adopted(5, 9, T0)
-    assert entrance.receive("server", reply, T0, nobody()) == []
+    assert entrance.receive("server", reply, T0, empty_roster()) == []
 
 
 def test_an_id_space_of_sixty_four_bits_is_written_as_zero() -> None:
     entrance = leased()
     entrance.ask(0, T0)
     reply = IdReply("g", ID_SPACE_MAX - 1, 9, 0, ())
-    (granted,) = entrance.receive("server", reply, T0, nobody())
+    (granted,) = entrance.receive("server", reply, T0, empty_roster())
     assert granted == Granted(ID_SPACE_MAX - 1, 9, ID_SPACE_MAX, ())
 
 
@@ -123,10 +123,10 @@ def test_an_id_space_of_sixty_four_bits_is_written_as_zero() -> None:
 def test_a_full_domain_is_reported_and_retried_within_bounds(retry_ms: int, wait_ms: int) -> None:
     entrance = leased()
     entrance.ask(0, T0)
-    said = entrance.receive("server", Full("g", retry_ms, True), T0, nobody())
+    said = entrance.receive("server", Full("g", retry_ms, True), T0, empty_roster())
     assert said == [Indicate(Refused(retry_ms, True))]
     assert entrance.next_deadline() == ms(wait_ms)
-    assert entrance.receive("server", Full("h", 1), T0, nobody()) == []
+    assert entrance.receive("server", Full("h", 1), T0, empty_roster()) == []
 
 
 def test_the_lease_is_renewed_each_third_and_released() -> None:
@@ -150,11 +150,11 @@ def test_only_valid_responses_from_the_server_are_accepted() -> None:
     entrance = leased()
     entrance.ask(0, T0)
     with pytest.raises(RemoteProtocolError, match="not the server"):
-        entrance.receive("a7", IdReply("g", 5, 9, 16, ()), T0, nobody())
+        entrance.receive("a7", IdReply("g", 5, 9, 16, ()), T0, empty_roster())
     with pytest.raises(RemoteProtocolError, match="id 16 in an id space of 16"):
-        entrance.receive("server", IdReply("g", 16, 9, 16, ()), T0, nobody())
+        entrance.receive("server", IdReply("g", 16, 9, 16, ()), T0, empty_roster())
     with pytest.raises(RemoteProtocolError, match="not for a participant"):
-        entrance.receive("server", RequestId("g", "me"), T0, nobody())
+        entrance.receive("server", RequestId("g", "me"), T0, empty_roster())
     assert entrance.unreachable("server", T0) == []
 
 
@@ -212,9 +212,9 @@ def test_the_first_welcome_gives_the_id_and_later_ones_contacts() -> None:
     entrance = seeded()
     hello = sent(entrance.ask(0, T0))[0][1]
     welcome = Members(hello.id, hello.inc, (OTHER,))
-    assert entrance.receive("s1", Members(hello.id, hello.inc + 1, ()), T0, nobody()) == []
+    assert entrance.receive("s1", Members(hello.id, hello.inc + 1, ()), T0, empty_roster()) == []
     assert not entrance.met_seed
-    (granted,) = entrance.receive("s1", welcome, T0, nobody())
+    (granted,) = entrance.receive("s1", welcome, T0, empty_roster())
     assert entrance.met_seed
     assert granted == Granted(hello.id, hello.inc, ID_SPACE_MAX, (OTHER,))
     entrance.adopted(hello.id, hello.inc, T0)
@@ -225,9 +225,9 @@ def test_the_first_welcome_gives_the_id_and_later_ones_contacts() -> None:
 def test_a_taken_id_makes_it_try_the_next_at_once() -> None:
     entrance = seeded()
     hello = sent(entrance.ask(0, T0))[0][1]
-    again = sent(entrance.receive("s1", Taken(hello.id, hello.inc), T0, nobody()))
+    again = sent(entrance.receive("s1", Taken(hello.id, hello.inc), T0, empty_roster()))
     assert {message.id for _, message in again} == {drawn_id("g", 1, ID_SPACE_MAX)}
-    assert entrance.receive("s2", Taken(hello.id, hello.inc), T0, nobody()) == []
+    assert entrance.receive("s2", Taken(hello.id, hello.inc), T0, empty_roster()) == []
 
 
 def test_finding_no_free_id_is_reported_and_retried_later() -> None:
@@ -235,7 +235,9 @@ def test_finding_no_free_id_is_reported_and_retried_later() -> None:
     entrance.ask(0, T0)
     refused = None
     for attempt in range(1_000):
-        said = entrance.receive("s1", Taken(drawn_id("g", attempt, 2), entrance._inc), T0, nobody())
+        said = entrance.receive(
+            "s1", Taken(drawn_id("g", attempt, 2), entrance._inc), T0, empty_roster()
+        )
         refused = said
     assert refused == [Indicate(Refused(9_000, False, 2))]
     assert entrance.next_deadline() == ms(9_000)
@@ -270,14 +272,14 @@ def test_an_id_that_another_has_is_taken(identity: int) -> None:
 
 
 def test_a_seed_without_an_id_does_not_respond_yet() -> None:
-    assert seeded("s1").receive("n1", Hello(20, 60, "n1"), T0, nobody()) == []
+    assert seeded("s1").receive("n1", Hello(20, 60, "n1"), T0, empty_roster()) == []
 
 
 def test_seeds_refuse_invalid_input() -> None:
     with pytest.raises(RemoteProtocolError, match="id 9 in an id space of 8"):
         seeded("s1", id_space=8).receive("n", Hello(9, 1, "n"), T0, member(3))
     with pytest.raises(RemoteProtocolError, match="needs a bootstrap server"):
-        seeded().receive("s1", RenewNo(1, 1), T0, nobody())
+        seeded().receive("s1", RenewNo(1, 1), T0, empty_roster())
     for count in (0, SEEDS_MAX + 1):
         with pytest.raises(ValueError, match="seeds"):
             SeedEntrance("g", "me", ("s",) * count, SETTINGS, Random(0), started_ms=1)
@@ -293,7 +295,7 @@ def test_ids_from_outside_are_wanted_and_everything_else_refused() -> None:
     assert (entrance.release(T0), entrance.wake(T0), entrance.next_deadline()) == ([], [], None)
     assert entrance.unreachable("a", T0) == []
     with pytest.raises(RemoteProtocolError, match="assigned externally"):
-        entrance.receive("a", RenewNo(1, 1), T0, nobody())
+        entrance.receive("a", RenewNo(1, 1), T0, empty_roster())
 
 
 def test_a_restart_after_the_clock_stepped_back_supersedes_its_predecessor() -> None:
@@ -302,7 +304,7 @@ def test_a_restart_after_the_clock_stepped_back_supersedes_its_predecessor() -> 
     said = newcomer.ask(0, T0)
     while sent(said):
         ((_, reply),) = sent(seed.receive("n1", sent(said)[0][1], T0, roster))
-        said = newcomer.receive("s1", reply, T0, nobody())
+        said = newcomer.receive("s1", reply, T0, empty_roster())
     (granted,) = said
     assert isinstance(granted, Granted)
     assert [each.id for each in roster.all_contacts() if each.addr == "n1"] == [granted.id]

@@ -82,7 +82,7 @@ def posts(effects: DiscoveryEffects, kind: type[T]) -> list[tuple[str, T]]:
     ]
 
 
-def told(effects: DiscoveryEffects) -> list[Any]:
+def indications(effects: DiscoveryEffects) -> list[Any]:
     return [each.indication for each in effects if isinstance(each, Indicate)]
 
 
@@ -157,9 +157,9 @@ class Driven:
 
 def test_an_id_is_wanted_at_the_start_and_the_join_names_all_members() -> None:
     node = FdpNode("me", OutsideEntrance(), DiscoverySettings(both_ways_bytes_max=0), Random(0))
-    assert told(node.submit(Start(map=b"mine"), T0)) == [IdWanted(0)]
+    assert indications(node.submit(Start(map=b"mine"), T0)) == [IdWanted(0)]
     effects = node.submit(Granted(ME, INC, SPACE, contacts(5, 9, 12, 1)), T0)
-    assert told(effects) == [Joined(ME, INC)]
+    assert indications(effects) == [Joined(ME, INC)]
     copies = {join.to: join for _, join in posts(effects, Join)}
     assert {to: join.hi for to, join in copies.items()} == {5: 8, 9: 0, 1: 2} or {
         to: join.hi for to, join in copies.items()
@@ -175,7 +175,7 @@ def test_messages_before_the_id_are_buffered_and_answered_later() -> None:
     assert driven.node.receive("a5", join_of(5), T0) == []
     effects = driven.grant(5)
     assert [to for to, _ in posts(effects, JoinAck)] == ["a5"]
-    assert [each.id for each in told(effects) if isinstance(each, Learnt)] == [5]
+    assert [each.id for each in indications(effects) if isinstance(each, Learnt)] == [5]
 
 
 def test_early_messages_are_bounded_in_number() -> None:
@@ -394,10 +394,10 @@ def update_of(source: int, base: int, ver: int, *, hb: int = 9) -> Update:
 def test_an_update_applies_to_its_base_only() -> None:
     """[R12] … otherwise the MAP is asked for where the change came from."""
     driven = Driven.joined(5, 9)
-    (learnt,) = told(driven.node.receive("a5", update_of(5, 1, 2), T0))
+    (learnt,) = indications(driven.node.receive("a5", update_of(5, 1, 2), T0))
     assert (learnt.ver, learnt.map) == (2, MapRecord(2, b"map 5", (b"d",)))
-    assert told(driven.node.receive("a5", update_of(5, 1, 2), T0)) == []
-    assert told(driven.node.receive("a5", update_of(5, 3, 4), T0)) == []
+    assert indications(driven.node.receive("a5", update_of(5, 1, 2), T0)) == []
+    assert indications(driven.node.receive("a5", update_of(5, 3, 4), T0)) == []
     pulls = posts(driven.wake_at(0), Pull)
     assert pulls == [("a5", Pull(5, ME, (Have(5, 45, 2),)))]
 
@@ -406,7 +406,7 @@ def test_a_late_update_after_the_goodbye_changes_nothing() -> None:
     """[D7]"""
     driven = Driven.joined(5)
     goodbye = Leave(ME, 5, row(5, hb=3, status=Status.LEFT), 8, 1, ME, UP)
-    assert told(driven.node.receive("a5", goodbye, T0)) == [Ended(5, 45, True)]
+    assert indications(driven.node.receive("a5", goodbye, T0)) == [Ended(5, 45, True)]
     driven.node.receive("a5", update_of(5, 1, 2), T0)
     driven.node.receive("a9", Sync(ME, 9, (row(9), row(5, hb=50))), T0)
     assert driven.node.live().keys() == set()
@@ -542,7 +542,7 @@ def test_lists_of_participants_fit_a_message() -> None:
 def test_a_map_dropped_for_lack_of_space_is_requested_once_there_is_space() -> None:
     """It is counted and not asked for again and again; who has it is there all the same."""
     driven = Driven.joined(5, 9, know=False, maps_bytes_max=6)
-    (learnt,) = told(driven.node.receive("a5", Maps(ME, 5, (carried(5), carried(9))), T0))
+    (learnt,) = indications(driven.node.receive("a5", Maps(ME, 5, (carried(5), carried(9))), T0))
     assert (learnt.id, driven.node.dropped["MAPs"]) == (5, 1)
     assert driven.node.roster.ring == [5, 9]
     sync = Sync(ME, 9, (row(9, has_map=True),))
@@ -552,7 +552,7 @@ def test_a_map_dropped_for_lack_of_space_is_requested_once_there_is_space() -> N
     driven.node.receive("a5", goodbye, T0)
     ((_, reply),) = posts(driven.node.receive("a9", sync, T0), SyncReply)
     assert [have.id for have in reply.want] == [9]
-    (learnt,) = told(driven.node.receive("a9", Maps(ME, 9, (carried(9),)), T0))
+    (learnt,) = indications(driven.node.receive("a9", Maps(ME, 9, (carried(9),)), T0))
     assert (learnt.id, driven.node.dropped["MAPs"]) == (9, 1)
 
 
@@ -687,11 +687,11 @@ def test_a_newer_incarnation_takes_the_id(by: str) -> None:
     else:
         message = join_of(8, members=(Contact(ME, "other", INC + 1),))
     effects = driven.node.receive("a5", message, T0)
-    assert IdWanted(INC) in told(effects)
+    assert IdWanted(INC) in indications(effects)
     assert driven.node.id is None
     assert driven.node.receive("a5", join_of(9), T0) == []
     again = driven.node.submit(Granted(7, INC + 2, SPACE, contacts(5)), T0)
-    assert Joined(7, INC + 2) in told(again)
+    assert Joined(7, INC + 2) in indications(again)
     assert driven.node.id == 7
     assert {have.id for _, join in posts(again, Join) for have in join.have} >= {5}
 
@@ -745,7 +745,7 @@ def test_a_leaving_member_exits_when_its_goodbye_is_acknowledged() -> None:
     ((_, leave),) = posts(driven.node.submit(End(), T0), Leave)
     assert leave.row.status is Status.LEFT
     ack = LeaveAck(ME, 5, ME, INC, leave.seq, UP)
-    assert told(driven.node.receive("a5", ack, T0)) == [Gone()]
+    assert indications(driven.node.receive("a5", ack, T0)) == [Gone()]
     assert driven.node.next_deadline() is None
     assert driven.node.receive("a5", join_of(8), T0) == []
 
@@ -759,14 +759,14 @@ def test_a_leaving_member_waits_for_what_it_relays_and_at_most_two_seconds() -> 
         driven.node.receive(f"a{each.to}", LeaveAck(ME, each.to, ME, INC, each.seq, UP), T0)
     assert not driven.node.gone
     assert driven.node.roster.me == ME
-    assert Gone() in told(driven.wake_at(ms(2_000)))
+    assert Gone() in indications(driven.wake_at(ms(2_000)))
 
 
 def test_a_member_without_peers_or_an_id_leaves_at_once() -> None:
     alone = Driven()
     alone.grant()
-    assert Gone() in told(alone.node.submit(End(), T0))
-    assert told(Driven().node.submit(End(), T0)) == [Gone()]
+    assert Gone() in indications(alone.node.submit(End(), T0))
+    assert indications(Driven().node.submit(End(), T0)) == [Gone()]
 
 
 def test_a_leaving_member_always_reports_its_status_as_left() -> None:

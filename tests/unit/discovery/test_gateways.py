@@ -35,7 +35,7 @@ def endpoint(key: int, kind: EndpointKind, topic: str) -> EndpointData:
     return EndpointData(key, kind, topic, "T")
 
 
-def drawn(chance: Random, count: int) -> list[EndpointData]:
+def random_endpoints(chance: Random, count: int) -> list[EndpointData]:
     return [
         endpoint(key, chance.choice((READER, WRITER)), chance.choice("abcdefgh"))
         for key in range(count)
@@ -136,21 +136,21 @@ def test_a_connected_gateway_overrides_a_departed_one() -> None:
     data = encode_map(Map.of(ParticipantData("x"), [endpoint(1, READER, "a")]))
     keys = [("bone", identity, 1) for identity in (1, 2)]
 
-    def tell(key: tuple[str, int, int], *ids: int) -> None:
+    def put_entries(key: tuple[str, int, int], *ids: int) -> None:
         entries = tuple(Detail(identity, 1, 1, 0, data) for identity in ids)
         holdings.put(key, "east", Held(1, Wanted(), entries, ms(1_000)))
 
     def known() -> list[int]:
         return [each.id for each in holdings.report(interests, ms(2_000))[0]]
 
-    tell(keys[0], 7, 8)
-    tell(keys[1], 8)
+    put_entries(keys[0], 7, 8)
+    put_entries(keys[1], 8)
     assert known() == [7, 8]
     holdings.end(keys[0], ms(1_500))
     assert known() == [8]
     holdings.end(keys[1], ms(1_500))
     assert known() == [8]  # nobody stands: by age
-    tell(keys[0], 9)
+    put_entries(keys[0], 9)
     assert known() == [8, 9]
     holdings.stand(keys[0])
     assert known() == [9]
@@ -177,7 +177,7 @@ def populated(
     chance = stream(seed, "population")
     for domain in backbones:
         for number in range(size):
-            world.begin(f"{domain}{number}", drawn(chance, 3))
+            world.begin(f"{domain}{number}", random_endpoints(chance, 3))
     return world
 
 
@@ -401,9 +401,9 @@ def churned(seed: int) -> tuple[DomainsWorld, int]:
         address = chance.choice(sorted(world.own))
         what = chance.choice(("tell", "tell", "tell", "die", "go", "begin"))
         if what == "tell":
-            world.tell(address, drawn(chance, chance.randrange(5)))
+            world.tell(address, random_endpoints(chance, chance.randrange(5)))
         elif what == "begin" and dead:
-            world.begin(dead.pop(0), drawn(chance, 3))
+            world.begin(dead.pop(0), random_endpoints(chance, 3))
         elif what in ("die", "go") and _may_end(world, address, size):
             (world.die if what == "die" else world.go)(address)
             dead.append(address)

@@ -39,7 +39,7 @@ READER, WRITER = EndpointKind
 ANA = ParticipantData("guid-1", "ana")
 
 
-def meant(reader: str, writer: str) -> bool:
+def pattern_matches(reader: str, writer: str) -> bool:
     return Pattern(reader).matches(writer)
 
 
@@ -128,7 +128,7 @@ TOPICS = ["a", "b", "a/b", "a/c", "b/c"]
 READS = [*TOPICS, "*", "a/*", "**"]
 
 
-def drawn_endpoints(chance: Random, count: int) -> list[EndpointData]:
+def random_endpoints(chance: Random, count: int) -> list[EndpointData]:
     endpoints = []
     for key in range(count):
         kind = chance.choice((READER, WRITER))
@@ -144,7 +144,9 @@ def matching(mine: list[EndpointData], theirs: list[EndpointData]) -> list[Endpo
         for each in theirs
         if any(
             each.kind is not own.kind
-            and meant(*((own.topic, each.topic) if own.kind is READER else (each.topic, own.topic)))
+            and pattern_matches(
+                *((own.topic, each.topic) if own.kind is READER else (each.topic, own.topic))
+            )
             for own in mine
         )
     ]
@@ -152,11 +154,11 @@ def matching(mine: list[EndpointData], theirs: list[EndpointData]) -> list[Endpo
 
 @given(chance=st.randoms(use_true_random=False), count=st.integers(0, 6))
 def test_exactly_the_matching_endpoints_are_requested(chance: Random, count: int) -> None:
-    mine, theirs = drawn_endpoints(chance, count), drawn_endpoints(chance, 5)
-    interests = Interests(mine, meant)
+    mine, theirs = random_endpoints(chance, count), random_endpoints(chance, 5)
+    interests = Interests(mine, pattern_matches)
     wanted = interests.wanted(summary_of(1, theirs))
     expected = matching(mine, theirs)
-    assert Offer(theirs, meant).matching(wanted) == expected
+    assert Offer(theirs, pattern_matches).matching(wanted) == expected
     assert [each for each in theirs if interests.is_match(each.kind, each.topic)] == expected
     assert bool(wanted) or not expected
 
@@ -181,7 +183,7 @@ def ask_of(effects: list[Any]) -> Ask:
     return post.message
 
 
-def told(asking: Asking, ver: int, inc: int = 2) -> Source:
+def learn_summary(asking: Asking, ver: int, inc: int = 2) -> Source:
     """Participant 5 tells a summary of this version."""
     record = MapRecord(ver, encode_summary(Summary(ver, 1, b"")))
     return asking.learn(Learnt(5, inc, ver, "there", record, 0))
@@ -190,7 +192,7 @@ def told(asking: Asking, ver: int, inc: int = 2) -> Source:
 def test_requests_are_retried_with_backoff() -> None:
     asking = Asking(ms(1_000))
     wanted = Wanted(frozenset({7}), ("a/*",))
-    five = told(asking, 3)
+    five = learn_summary(asking, 3)
     first = ask_of(asking.want(five, 1, wanted, Instant(0)))
     assert (first.to, first.inc, first.frm, first.patterns) == (5, 2, 1, ("a/*",))
     assert asking.want(five, 1, wanted, ms(1)) == []
@@ -220,9 +222,9 @@ def test_requests_are_retried_with_backoff() -> None:
 def test_a_new_incarnation_gets_a_new_request() -> None:
     asking = Asking(ms(1_000))
     wanted = Wanted(frozenset({7}))
-    ask_of(asking.want(told(asking, 3), 1, wanted, Instant(0)))
-    assert told(asking, 4) is asking.sources[5]
-    reborn = told(asking, 1, inc=3)
+    ask_of(asking.want(learn_summary(asking, 3), 1, wanted, Instant(0)))
+    assert learn_summary(asking, 4) is asking.sources[5]
+    reborn = learn_summary(asking, 1, inc=3)
     assert asking.next_deadline() is None
     assert ask_of(asking.want(reborn, 1, wanted, ms(1))).inc == 3
 
@@ -230,7 +232,7 @@ def test_a_new_incarnation_gets_a_new_request() -> None:
 def test_an_outdated_response_is_kept_and_the_request_retried() -> None:
     asking = Asking(ms(1_000))
     wanted = Wanted(frozenset({7}))
-    five = told(asking, 3)
+    five = learn_summary(asking, 3)
     first = ask_of(asking.want(five, 1, wanted, Instant(0)))
     assert asking.answered("there", Details(1, 5, 2, first.number, 2, ()), ms(1)) is five
     assert five.held is not None
@@ -269,7 +271,7 @@ class Domain:
 
     def start(self, address: str, endpoints: list[EndpointData]) -> None:
         def node(*of: Any) -> InterestNode:
-            return InterestNode(*of, matches=meant)
+            return InterestNode(*of, matches=pattern_matches)
 
         data = self.map(address, endpoints)
         self.world.start(address, data, node=cast("Callable[..., Any]", node))
@@ -297,7 +299,7 @@ class Domain:
             }
             assert found == {other: each for other, each in expected.items() if each}
 
-    def told_last(self, address: str) -> dict[str, list[EndpointData]]:
+    def last_reported(self, address: str) -> dict[str, list[EndpointData]]:
         """What a participant was told of each other one, last."""
         last: dict[str, list[EndpointData]] = {}
         for to, told in self.told:
@@ -312,16 +314,16 @@ class Domain:
 def test_each_member_gets_the_details_of_exactly_what_matches(chance: Random, count: int) -> None:
     domain = Domain(chance.getrandbits(32))
     for number in range(count):
-        domain.start(f"p{number}", drawn_endpoints(chance, chance.randrange(6)))
+        domain.start(f"p{number}", random_endpoints(chance, chance.randrange(6)))
     domain.world.run(ms(3_000))
     domain.check()
     for number in range(count):
         if chance.random() < 0.5:
-            domain.change(f"p{number}", drawn_endpoints(chance, chance.randrange(6)))
+            domain.change(f"p{number}", random_endpoints(chance, chance.randrange(6)))
     domain.world.run(ms(6_000))
     domain.check()
     for number in range(count):
-        last = domain.told_last(f"p{number}")
+        last = domain.last_reported(f"p{number}")
         details = domain.node(f"p{number}").details().values()
         assert {each.participant.guid: list(each.endpoints) for each in details} == {
             guid: endpoints for guid, endpoints in last.items() if endpoints
@@ -333,13 +335,13 @@ def test_details_converge_despite_loss_crashes_and_departures(seed: int) -> None
     chance = stream(seed, "test")
     domain = Domain(seed, loss_ratio=0.1)
     for number in range(6):
-        domain.start(f"p{number}", drawn_endpoints(chance, 4))
+        domain.start(f"p{number}", random_endpoints(chance, 4))
     domain.world.run(ms(4_000))
     domain.world.crash("p1", silent=True)
     domain.world.leave("p2")
-    domain.change("p3", drawn_endpoints(chance, 4))
+    domain.change("p3", random_endpoints(chance, 4))
     domain.world.run(ms(8_000))
-    domain.start("p1", drawn_endpoints(chance, 4))
+    domain.start("p1", random_endpoints(chance, 4))
     domain.world.run(ms(30_000))
     assert "p2" not in domain.world.processes
     domain.check()
@@ -354,8 +356,8 @@ def test_endpoints_that_match_nothing_are_not_sent() -> None:
     listed = {(to, told.summary.participant.guid) for to, told in domain.told
               if isinstance(told, Listed)}  # fmt: skip
     assert ("cyd", "ana") in listed
-    assert domain.told_last("cyd") == {}
-    assert domain.told_last("ben") == {"ana": [endpoint(1, WRITER, "a")]}
+    assert domain.last_reported("cyd") == {}
+    assert domain.last_reported("ben") == {"ana": [endpoint(1, WRITER, "a")]}
     asks = [each for each in domain.world.posted if isinstance(each.message, Ask)]
     assert {(each.source, each.to) for each in asks} == {("ana", "ben"), ("ben", "ana")}
     sent = b"".join(encode(each.message) for each in domain.world.posted)
@@ -369,8 +371,8 @@ def test_a_peer_that_no_longer_matches_is_reported_without_endpoints() -> None:
     domain.world.run(ms(1_000))
     domain.change("ben", [])
     domain.world.run(ms(2_000))
-    assert domain.told_last("ben") == {"ana": []}
-    assert domain.told_last("ana") == {"ben": []}
+    assert domain.last_reported("ben") == {"ana": []}
+    assert domain.last_reported("ana") == {"ben": []}
     domain.check()
 
 
@@ -381,7 +383,7 @@ def test_a_malformed_summary_affects_no_other_participant() -> None:
     domain.world.start("eve", b"noise")
     domain.world.run(ms(2_000))
     assert domain.node("ana").malformed == 1
-    assert domain.told_last("ana") == {"ben": [endpoint(1, READER, "a")]}
+    assert domain.last_reported("ana") == {"ben": [endpoint(1, READER, "a")]}
     eve = domain.world.processes["eve"].core.id  # type: ignore[attr-defined]
     ana = domain.node("ana")
     assert ana.receive("eve", Details(0, eve, 1, 1, 1, ()), ms(2_000)) == []
@@ -395,17 +397,17 @@ def churned(seed: int) -> Domain:
     chance = stream(seed, "churn")
     domain = Domain(seed, loss_ratio=chance.choice((0.0, 0.02, 0.1)))
     for number in range(chance.randrange(3, 9)):
-        domain.start(f"p{number}", drawn_endpoints(chance, chance.randrange(6)))
+        domain.start(f"p{number}", random_endpoints(chance, chance.randrange(6)))
     for step in range(chance.randrange(5, 20)):
         domain.world.run(ms(1_000 * step + chance.randrange(1_000)))
         there = [each for each in domain.own if each in domain.world.processes]
         address = chance.choice(sorted(domain.own))
         what = chance.choice(("change", "change", "crash", "leave"))
         if address not in there:
-            domain.start(address, drawn_endpoints(chance, 4))
+            domain.start(address, random_endpoints(chance, 4))
         elif what == "change" or len(there) < 3:
             if not domain.node(address).fdp.leaving:
-                domain.change(address, drawn_endpoints(chance, chance.randrange(6)))
+                domain.change(address, random_endpoints(chance, chance.randrange(6)))
         elif what == "crash":
             domain.world.crash(address, silent=chance.random() < 0.5)
         elif not domain.node(address).fdp.leaving:

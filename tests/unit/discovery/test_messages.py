@@ -37,15 +37,15 @@ from orderwire.discovery.messages import (
 from orderwire.discovery.ring import UP
 from orderwire.kernel import RemoteProtocolError
 
-_CHANCE = Random(1)
+_RNG = Random(1)
 REAL_ROWS = tuple(
     Row(
         at * 4,
-        (1_764_337_000 + at % 3) << 32 | _CHANCE.getrandbits(30),
-        _CHANCE.randrange(1, 5),
-        _CHANCE.randrange(3_000, 9_000),
-        _CHANCE.randrange(6_000),
-        f"192.168.10.{_CHANCE.randrange(256)}:{_CHANCE.randrange(32_768, 61_000)}",
+        (1_764_337_000 + at % 3) << 32 | _RNG.getrandbits(30),
+        _RNG.randrange(1, 5),
+        _RNG.randrange(3_000, 9_000),
+        _RNG.randrange(6_000),
+        f"192.168.10.{_RNG.randrange(256)}:{_RNG.randrange(32_768, 61_000)}",
         Status.LIVE,
         True,
     )

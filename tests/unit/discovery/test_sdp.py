@@ -83,7 +83,7 @@ class Wire:
         self.cores = cores
         self.drop = drop
         self.log: list[tuple[int, int, int | None, Any]] = []
-        self.told: list[tuple[int, int, Any]] = []
+        self.indications: list[tuple[int, int, Any]] = []
         self.queue: list[tuple[int, int, int, int, Any]] = []
         self.now = 0
         for core in range(len(cores)):
@@ -94,7 +94,7 @@ class Wire:
         for effect in effects:
             match effect:
                 case Indicate(indication):
-                    self.told.append((self.now, me, indication))
+                    self.indications.append((self.now, me, indication))
                 case Send(to, pdu):
                     self.send(me, [to], pdu)
                 case Broadcast(pdu):
@@ -134,7 +134,7 @@ class Wire:
     def learned(self, me: int) -> set[tuple[int, int]]:
         return {
             (what.participant, what.number)
-            for _, who, what in self.told
+            for _, who, what in self.indications
             if who == me and isinstance(what, Learned)
         }
 

@@ -21,7 +21,7 @@ class Mesh:
 
     def __init__(self) -> None:
         self.nodes: dict[str, MeshNode] = {}
-        self.told: list[tuple[str, object]] = []
+        self.indications: list[tuple[str, object]] = []
         self.posts: list[tuple[str, Post]] = []
         self.held: list[tuple[str, Post]] | None = None
 
@@ -30,7 +30,7 @@ class Mesh:
         while todo:
             source, effect = todo.pop(0)
             if isinstance(effect, Indicate):
-                self.told.append((source, effect.indication))
+                self.indications.append((source, effect.indication))
                 continue
             self.posts.append((source, effect))
             if self.held is not None:
@@ -96,7 +96,7 @@ def test_a_change_reaches_all_and_a_lost_one_is_fetched_on_the_next_heartbeat() 
     assert due is not None
     mesh.apply("a", node.wake(due), due)
     assert {view["a"] for name, view in mesh.views().items() if name != "a"} == {b"a3"}
-    assert ("b", Learnt(0, 1, 3, "a", node.own.told, 1)) in mesh.told
+    assert ("b", Learnt(0, 1, 3, "a", node.own.told, 1)) in mesh.indications
 
 
 def test_a_leaving_member_exits_when_all_have_acknowledged() -> None:
@@ -104,8 +104,8 @@ def test_a_leaving_member_exits_when_all_have_acknowledged() -> None:
     for name in "abc":
         mesh.begin(name)
     mesh.apply("a", mesh.nodes["a"].submit(End(), NOW))
-    assert ("a", Gone()) in mesh.told
-    assert {name for name, said in mesh.told if said == Ended(0, 1, True)} == {"b", "c"}
+    assert ("a", Gone()) in mesh.indications
+    assert {name for name, said in mesh.indications if said == Ended(0, 1, True)} == {"b", "c"}
     assert mesh.nodes["a"].next_deadline() is None
     assert mesh.nodes["a"].receive("b", mesh.nodes["b"]._maps(0), NOW) == []
 
@@ -116,7 +116,7 @@ def test_an_unresponsive_member_expires_after_the_failure_timeout() -> None:
         mesh.begin(name)
     node, mesh.held = mesh.nodes["b"], []
     now = NOW
-    while ("b", Ended(0, 1, False)) not in mesh.told:
+    while ("b", Ended(0, 1, False)) not in mesh.indications:
         due = node.next_deadline()
         assert due is not None
         assert due < ms(9_000)
@@ -145,7 +145,7 @@ def test_a_newer_incarnation_takes_the_id() -> None:
     node = mesh.nodes["b"]
     other = Row(1, 99, 1, 1, 0, "c", has_map=True)
     mesh.apply("b", node.receive("a", Heartbeat(1, 0, other, 1, 1, 1, UP), NOW))
-    assert ("b", IdWanted(2)) in mesh.told
+    assert ("b", IdWanted(2)) in mesh.indications
     assert node.id is None
     mesh.apply("b", node.submit(Granted(5, 100, 16, (Contact(0, "a", 1),)), NOW))
     assert mesh.nodes["a"].roster.ring == [5]

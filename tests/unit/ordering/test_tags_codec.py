@@ -37,7 +37,7 @@ from orderwire.research.baselines.causal.tags_codec import (
 
 ME = ProcessId(0)
 AGES = (1, 2, 100, 5_000, 70_000, 3_000_000, 20_000_000)
-RIVALS = (
+BASELINES = (
     "raynal-schiper-toueg",
     "prakash-raynal-singhal",
     "kshemkalyani-singhal",
@@ -241,7 +241,7 @@ def test_the_tag_of_a_reply_and_its_published_size(
     assert ALGORITHMS[name].printed_bytes(copy_2, SETTINGS) == printed
 
 
-@pytest.mark.parametrize("name", RIVALS)
+@pytest.mark.parametrize("name", BASELINES)
 def test_expired_dependencies_are_not_sent(name: str) -> None:
     """At stamp + Δ it still is, one tick later not; the next message says nothing any more."""
     for now, is_there in ((120, True), (121, False)):
@@ -251,7 +251,7 @@ def test_expired_dependencies_are_not_sent(name: str) -> None:
         assert 10 not in stamps_of(pdu)
 
 
-@pytest.mark.parametrize("name", RIVALS)
+@pytest.mark.parametrize("name", BASELINES)
 def test_a_message_to_oneself_creates_no_dependency(name: str) -> None:
     core = ALGORITHMS[name].create(ProcessId(0), SETTINGS)
     core.submit(Multicast(b"", destinations([0])), Instant(1))

@@ -32,7 +32,7 @@ from orderwire.trace import BackgroundSink, MemorySink
 NAMES = ("ana", "ben", "carl")
 
 
-class Wanting:
+class StubReader:
     """A reader as the matching sees it."""
 
     def __init__(self, pattern: str, domain_key: str = "fifo") -> None:
@@ -53,13 +53,13 @@ class Network:
     """Matchings that exchange control messages, in order between each two."""
 
     def __init__(self, count: int) -> None:
-        self.under_way: deque[tuple[ProcessId, ProcessId, bytes]] = deque()
+        self.in_flight: deque[tuple[ProcessId, ProcessId, bytes]] = deque()
         self.members = [self._member(ProcessId(me), count) for me in range(count)]
 
     def _member(self, me: ProcessId, count: int) -> Matching:
         names = NAMES[:count]
         return Matching(
-            me, names, " ".join(names), lambda to, data: self.under_way.append((me, to, data))
+            me, names, " ".join(names), lambda to, data: self.in_flight.append((me, to, data))
         )
 
     def connect(self, a: int, b: int) -> None:
@@ -69,18 +69,18 @@ class Network:
     def disconnect(self, a: int, b: int) -> None:
         self.members[a].disconnected(ProcessId(b))
         self.members[b].disconnected(ProcessId(a))
-        self.under_way = deque(
-            message for message in self.under_way if {message[0], message[1]} != {a, b}
+        self.in_flight = deque(
+            message for message in self.in_flight if {message[0], message[1]} != {a, b}
         )
 
     def settle(self) -> None:
-        while self.under_way:
+        while self.in_flight:
             self.step()
 
     def step(self) -> None:
         """Bring one message."""
-        if self.under_way:
-            source, to, data = self.under_way.popleft()
+        if self.in_flight:
+            source, to, data = self.in_flight.popleft()
             self.members[to].control(source, data)
 
 
@@ -90,7 +90,11 @@ def test_a_reader_elsewhere_becomes_a_destination() -> None:
     for a, b in ((0, 1), (0, 2), (1, 2)):
         network.connect(a, b)
     outlet = ana.declare("chat/room", "fifo")
-    ben_reader, second, carl_reader = Wanting("chat/*"), Wanting("**"), Wanting("chat/room")
+    ben_reader, second, carl_reader = (
+        StubReader("chat/*"),
+        StubReader("**"),
+        StubReader("chat/room"),
+    )
     ben.add_reader(ben_reader)
     ben.add_reader(second)
     carl.add_reader(carl_reader)
@@ -111,42 +115,42 @@ def test_a_reader_elsewhere_becomes_a_destination() -> None:
     assert ben.routes["fifo"][ProcessId(0)] == {}
 
 
-SEATS = SelectiveTotal().key
+TOTAL_KEY = SelectiveTotal().key
 
 
-def _with_seats() -> tuple[Network, Outlet]:
+def _in_one_view() -> tuple[Network, Outlet]:
     """Return Ana, who writes, Ben, who reads, and Ana's outlet; both have seats."""
     network = Network(2)
     ana, ben = network.members
     network.connect(0, 1)
     for each in (ana, ben):
-        each.seat(SEATS, frozenset((ProcessId(0), ProcessId(1))))
-    outlet = ana.declare("a", SEATS)
-    ben.add_reader(Wanting("a", SEATS))
+        each.seat(TOTAL_KEY, frozenset((ProcessId(0), ProcessId(1))))
+    outlet = ana.declare("a", TOTAL_KEY)
+    ben.add_reader(StubReader("a", TOTAL_KEY))
     network.settle()
     assert outlet.destinations == 0b10
     return network, outlet
 
 
 def test_only_members_of_the_view_match() -> None:
-    network, outlet = _with_seats()
+    network, outlet = _in_one_view()
     ana, ben = network.members
-    reader = Wanting("*", SEATS)
+    reader = StubReader("*", TOTAL_KEY)
     ben.add_reader(reader)
     assert ben.matches_of(reader) == [(0, "a")]
-    ana.seat(SEATS, frozenset())
-    ben.seat(SEATS, frozenset())
+    ana.seat(TOTAL_KEY, frozenset())
+    ben.seat(TOTAL_KEY, frozenset())
     assert (outlet.destinations, outlet.matched) == (0, 0)
     assert ben.matches_of(reader) == []
-    assert ana.declare("b", SEATS).destinations == 0
+    assert ana.declare("b", TOTAL_KEY).destinations == 0
     other = ana.declare("a", "fifo")
-    ben.add_reader(Wanting("a"))
+    ben.add_reader(StubReader("a"))
     network.settle()
     assert other.destinations == 0b10, "other domains have no seats"
 
 
 def test_a_view_member_is_a_destination_while_its_stream_is_broken() -> None:
-    network, outlet = _with_seats()
+    network, outlet = _in_one_view()
     network.disconnect(0, 1)
     assert outlet.destinations == 0b10
     network.members[0].forget(ProcessId(1))
@@ -156,7 +160,7 @@ def test_a_view_member_is_a_destination_while_its_stream_is_broken() -> None:
 def test_all_total_order_subscriptions_are_resent_after_a_broken_stream() -> None:
     """Its reader was closed meanwhile, or it is a new life that has none.  Decision 0037."""
     for new_life in (False, True):
-        network, outlet = _with_seats()
+        network, outlet = _in_one_view()
         network.disconnect(0, 1)
         if new_life:
             network.members[1] = network._member(ProcessId(1), 2)
@@ -173,7 +177,7 @@ def test_the_readers_of_withdrawn_topics_are_kept_for_a_while(monkeypatch) -> No
     network = Network(2)
     ana, ben = network.members
     network.connect(0, 1)
-    first, second = Wanting("**"), Wanting("t/1")
+    first, second = StubReader("**"), StubReader("t/1")
     ben.add_reader(first)
     ben.add_reader(second)
     for number in range(101):
@@ -200,7 +204,7 @@ def test_another_order_does_not_match_but_is_named() -> None:
     ana, ben = network.members
     network.connect(0, 1)
     outlet = ana.declare("chat", "causal")
-    reader = Wanting("chat", "fifo")
+    reader = StubReader("chat", "fifo")
     ben.add_reader(reader)
     network.settle()
     assert outlet.matched == 0
@@ -266,7 +270,7 @@ def test_after_any_changes_the_destinations_are_the_members_with_readers(
             case "withdraw" if outlets:
                 ana.withdraw(outlets.pop(argument % len(outlets)))
             case "read":
-                readers.append(Wanting(argument))
+                readers.append(StubReader(argument))
                 ben.add_reader(readers[-1])
             case "unread" if readers:
                 ben.remove_reader(readers.pop(argument % len(readers)))
@@ -324,17 +328,17 @@ def test_messages_about_unknown_topics_change_nothing() -> None:
     network = Network(2)
     ana, ben = network.members
     network.connect(0, 1)
-    outlet, reader = ana.declare("a", "fifo"), Wanting("b")
+    outlet, reader = ana.declare("a", "fifo"), StubReader("b")
     ana.add_reader(reader)
     ben.declare("b", "fifo")
-    ben.add_reader(Wanting("a"))
+    ben.add_reader(StubReader("a"))
     network.settle()
     ana.control(ProcessId(1), encode(Want(7, 3)))
     ana.control(ProcessId(1), encode(Withdraw(7)))
     assert (outlet.destinations, outlet.matched) == (0b10, 1)
     assert ana.matches_of(reader) == [(1, "b")]
     assert ana.routes["fifo"][ProcessId(1)] == {0: ("b", (reader,), None)}
-    assert not network.under_way
+    assert not network.in_flight
 
 
 def test_ids_follow_the_names() -> None:

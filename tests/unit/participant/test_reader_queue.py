@@ -38,7 +38,7 @@ class ManualClock:
         return GroupClock(wall_ns=lambda: self.ns, monotonic_ns=lambda: self.ns)
 
 
-def alone(test: Callable[[Participant, ManualClock], Awaitable[None]]) -> None:
+def run_with_one_member(test: Callable[[Participant, ManualClock], Awaitable[None]]) -> None:
     """Run a test with a participant that is the only member."""
 
     async def run() -> None:
@@ -75,7 +75,7 @@ def test_a_sample_identifies_its_source() -> None:
         assert reader.read_nowait() is None
         assert (reader.pending, reader.counters.handed_over) == (0, 2)
 
-    alone(test)
+    run_with_one_member(test)
 
 
 def test_a_sample_that_expires_in_the_queue_is_never_returned() -> None:
@@ -95,7 +95,7 @@ def test_a_sample_that_expires_in_the_queue_is_never_returned() -> None:
         time.ns = sample.stamp + 250 * MS
         assert (sample.data, sample.dropped_before) == (b"exact", 0)
 
-    alone(test)
+    run_with_one_member(test)
 
 
 def test_unread_samples_expire_by_their_own_lifetime_and_do_not_block_drain() -> None:
@@ -118,7 +118,7 @@ def test_unread_samples_expire_by_their_own_lifetime_and_do_not_block_drain() ->
         await asyncio.wait_for(drained, 20)
         assert (reader.pending, reader.counters.expired) == (0, 2)
 
-    alone(test)
+    run_with_one_member(test)
 
 
 @pytest.mark.parametrize(("limit", "in_one_turn"), [(100, 1), (11, 6)])
@@ -139,7 +139,7 @@ def test_a_reader_whose_queue_fills_up_handles_more_per_loop_iteration(
         await me.drain()
         assert len(seen) == 6
 
-    alone(test)
+    run_with_one_member(test)
 
 
 def test_data_written_at_once_are_read_one_by_one() -> None:
@@ -158,7 +158,7 @@ def test_data_written_at_once_are_read_one_by_one() -> None:
         assert (me.counters.written, me.counters.payload_bytes) == (2, 15)
         assert (me.counters.delivered, reader.counters.delivered) == (2, 4)
 
-    alone(test)
+    run_with_one_member(test)
 
 
 def test_data_written_at_once_outlive_their_lifetime_one_by_one() -> None:
@@ -171,7 +171,7 @@ def test_data_written_at_once_outlive_their_lifetime_one_by_one() -> None:
         assert reader.read_nowait() is None
         assert reader.counters.expired == 1
 
-    alone(test)
+    run_with_one_member(test)
 
 
 def test_write_many_refuses_the_same_input_as_write() -> None:
@@ -194,7 +194,7 @@ def test_write_many_refuses_the_same_input_as_write() -> None:
         with pytest.raises(LocalProtocolError, match="closed"):
             writer.write_many([b"late"])
 
-    alone(test)
+    run_with_one_member(test)
 
 
 def test_a_topic_encodes_and_decodes_what_is_written_at_once() -> None:
@@ -206,7 +206,7 @@ def test_a_topic_encodes_and_decodes_what_is_written_at_once() -> None:
         await me.drain()
         assert seen == ["one", "two"]
 
-    alone(test)
+    run_with_one_member(test)
 
 
 @pytest.mark.parametrize("at_once", [False, True])
@@ -233,7 +233,7 @@ def test_a_full_queue_follows_its_policy(
         assert (reader.counters.dropped, samples[0].dropped_before) == (7, 7)
         assert reader.counters.delivered == 10
 
-    alone(test)
+    run_with_one_member(test)
     assert "queue of 3 samples is full" in caplog.text
 
 
@@ -254,7 +254,7 @@ def test_iteration_ends_when_the_reader_is_closed() -> None:
         with pytest.raises(LocalProtocolError, match="is closed"):
             await task
 
-    alone(test)
+    run_with_one_member(test)
 
 
 def test_one_reader_has_one_consumer() -> None:
@@ -268,7 +268,7 @@ def test_one_reader_has_one_consumer() -> None:
             await me.reader(ROOM).read(timeout_s=0.001)
         task.cancel()
 
-    alone(test)
+    run_with_one_member(test)
 
 
 def test_a_callback_gets_all_in_order_and_may_write() -> None:
@@ -290,7 +290,7 @@ def test_a_callback_gets_all_in_order_and_may_write() -> None:
         assert seen[:200] == [b"%d" % number for number in range(200)]
         assert seen[200:] == [b"re %d" % number for number in range(200)]
 
-    alone(test)
+    run_with_one_member(test)
 
 
 def test_a_raising_callback_is_reported_and_counted_and_stops_nothing(
@@ -318,7 +318,7 @@ def test_a_raising_callback_is_reported_and_counted_and_stops_nothing(
         assert [reader.counters.failed for reader in readers] == [2, 2, 2, 2]
         assert sorted(told) == [("no good", b"1")] * 2 + [("no good", b"2")] * 2
 
-    alone(test)
+    run_with_one_member(test)
     assert caplog.text.count("callback of the reader of 'chat/room' failed") == 4
 
 
@@ -348,7 +348,7 @@ def test_a_blocking_callback_in_a_thread_leaves_the_loop_free() -> None:
         assert seen == [0, 15, 16, 17, 18, 19]
         assert slow.pending == 0
 
-    alone(test)
+    run_with_one_member(test)
 
 
 def test_a_slow_coroutine_lets_the_queue_grow_to_its_limit() -> None:
@@ -373,7 +373,7 @@ def test_a_slow_coroutine_lets_the_queue_grow_to_its_limit() -> None:
         await me.drain()
         assert (seen, reader.counters.dropped) == ([0, 4, 5], 3)
 
-    alone(test)
+    run_with_one_member(test)
 
 
 def test_typed_topics_encode_and_decode(caplog: pytest.LogCaptureFixture) -> None:
@@ -389,7 +389,7 @@ def test_typed_topics_encode_and_decode(caplog: pytest.LogCaptureFixture) -> Non
         assert (sample.data, sample.dropped_before, typed.counters.undecodable) == (18, 1, 1)
         assert (await raw.read()).data == b"17"
 
-    alone(test)
+    run_with_one_member(test)
     assert "cannot decode 9 bytes of topic 'n'" in caplog.text
 
 
@@ -413,7 +413,7 @@ def test_invalid_reader_options_are_refused(settings: dict[str, Any], sentence: 
         with pytest.raises(LocalProtocolError, match=sentence):
             me.reader(**settings)
 
-    alone(test)
+    run_with_one_member(test)
 
 
 def test_a_reader_with_a_callback_is_not_iterated() -> None:
@@ -425,7 +425,7 @@ def test_a_reader_with_a_callback_is_not_iterated() -> None:
         with pytest.raises(LocalProtocolError, match="omit callback= to read or iterate"):
             reader.read_nowait()
 
-    alone(test)
+    run_with_one_member(test)
 
 
 def test_own_writes_can_be_left_out() -> None:
@@ -437,7 +437,7 @@ def test_own_writes_can_be_left_out() -> None:
         assert (others.pending, all_of_them.pending) == (0, 1)
         assert (others.matched, all_of_them.matched) == (0, 1)
 
-    alone(test)
+    run_with_one_member(test)
 
 
 @pytest.mark.parametrize(
@@ -456,7 +456,7 @@ def test_data_that_cannot_be_sent_are_refused(data: Any, sentence: str) -> None:
             writer.write(data)
         assert me.counters.written == 0
 
-    alone(test)
+    run_with_one_member(test)
 
 
 def test_use_outside_of_async_with_is_refused() -> None:

@@ -52,7 +52,7 @@ def _logs(swapped: bool) -> dict[str, list[Handed]]:
     return {"ana": every, "ben": list(every), "carl": half, "nobody": []}
 
 
-def _slanted(figure: Figure) -> int:
+def _count_slanted_lines(figure: Figure) -> int:
     """How many of the lines that join two readers are not upright."""
     lines = [list(line.get_xdata()) for line in figure.axes[1].lines]
     return sum(len(xs) == 2 and xs[0] != xs[1] for xs in lines)
@@ -66,7 +66,7 @@ def test_figure_has_a_row_for_each_and_marks_the_kill_and_the_pause(tmp_path: Pa
     assert [text.get_text() for text in figure.axes[0].texts] == ["killed"]
     assert [3.5, 3.5] in [list(line.get_xdata()) for line in figure.axes[0].lines]
     assert [3.5, 3.5] in [list(line.get_xdata()) for line in figure.axes[1].lines]
-    assert _slanted(figure) == 0
+    assert _count_slanted_lines(figure) == 0
     svg, png = save(figure, tmp_path, "order")
     assert png.read_bytes()[:4] == b"\x89PNG"
     again = order_figure(_logs(swapped=False), 3.5, "killed")
@@ -74,7 +74,7 @@ def test_figure_has_a_row_for_each_and_marks_the_kill_and_the_pause(tmp_path: Pa
 
 
 def test_figure_shows_two_that_disagree() -> None:
-    assert _slanted(order_figure(_logs(swapped=True))) == 2
+    assert _count_slanted_lines(order_figure(_logs(swapped=True))) == 2
 
 
 def test_an_empty_figure_is_drawn() -> None:

@@ -24,7 +24,7 @@ BIG = 2**64 - 1
 SETTINGS = RunSettings(algorithm=NO_ORDER, members=2, discovery=DiscoveryRun(fail_ns=5))
 
 
-def tell(line: DiscoveryTimeline) -> None:
+def record_events(line: DiscoveryTimeline) -> None:
     line.boot(1)
     line.post(2, "REQUEST_ID", 40)
     line.adopt(3, peer_id=BIG, incarnation=2**63, version=1)
@@ -40,7 +40,7 @@ def test_a_timeline_fills_the_columns() -> None:
     events: list[Event] = []
     line = DiscoveryTimeline("r", 1, events.append)
     line.start(SETTINGS, 0)
-    tell(line)
+    record_events(line)
     line.gone(10, process=0)
     line.end(11)
     assert [event.position for event in events] == list(range(12))
@@ -65,14 +65,14 @@ def test_a_timeline_on_a_tracer_shares_its_positions(batch_events: int) -> None:
     sink = MemorySink()
     tracer = Tracer("r", 1, sink, SETTINGS, 0, batch_events=batch_events)
     line = DiscoveryTimeline.on(tracer)
-    tell(line)
+    record_events(line)
     tracer.deliver(10, 0, 0, 1, 1, 1, 1)
     line.boot(11)
     tracer.close(12)
     events: list[Event] = []
     alone = DiscoveryTimeline("r", 1, events.append)
     alone.start(SETTINGS, 0)
-    tell(alone)
+    record_events(alone)
     found = events_from_table(sink.table())
     assert found[:10] == events
     assert [event.position for event in found] == list(range(13))

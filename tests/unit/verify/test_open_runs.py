@@ -46,17 +46,17 @@ def delivered(source: int, number: int = 0) -> tuple[EventKind, dict[str, object
     return EventKind.DELIVER, {"source": source, "number": number, "stamp_ns": source}
 
 
-def judged(events: list[Event]) -> RunReport:
+def run_audit(events: list[Event]) -> RunReport:
     return audit(TableSource(table_from_events(events)))[0].runs[0]
 
 
 def test_ids_that_never_appear_are_not_awaited() -> None:
     events = [*timeline(3, sent(3, [200])), *timeline(200, delivered(3))]
-    report = judged(events)
+    report = run_audit(events)
     assert (report.verdict, report.incomplete) == (Verdict.VALID, [])
     closed = msgspec.json.encode(msgspec.structs.replace(RUN, open=msgspec.UNSET)).decode()
     told = [msgspec.structs.replace(e, detail=closed) if e.detail else e for e in events]
-    report = judged(told)
+    report = run_audit(told)
     assert report.verdict is Verdict.UNKNOWN
     assert len(report.incomplete) == 254
 
@@ -67,13 +67,13 @@ def test_ids_that_never_appear_are_not_awaited() -> None:
     ids=["sent to", "heard of"],
 )
 def test_a_member_without_a_trace_makes_the_verdict_unknown(appears: list[Event]) -> None:
-    report = judged([*appears, *timeline(200, delivered(3))])
+    report = run_audit([*appears, *timeline(200, delivered(3))])
     assert (report.verdict, report.incomplete) == (Verdict.UNKNOWN, [9])
 
 
 def test_a_killed_member_is_no_gap_when_it_is_reported_gone() -> None:
     events = [*timeline(3, sent(3, [200]), sent(3, [200], 1)), *timeline(200, delivered(3))[:-1]]
-    report = judged(events)
+    report = run_audit(events)
     assert (report.verdict, report.incomplete) == (Verdict.UNKNOWN, [200])
     end = events[3]
     assert end.kind is EventKind.END
@@ -81,7 +81,7 @@ def test_a_killed_member_is_no_gap_when_it_is_reported_gone() -> None:
         event(3, 3, EventKind.GONE, 900, source=200),
         msgspec.structs.replace(end, position=4),
     ]
-    report = judged(events)
+    report = run_audit(events)
     assert (report.verdict, report.incomplete) == (Verdict.VALID, [])
     assert report.accounting["crashed"] == 1
     assert report.discovery is None

@@ -29,7 +29,7 @@ def event(process: int, position: int, kind: EventKind, time_ns: int, **more: ob
     )
 
 
-def sound() -> Events:
+def valid_events() -> Events:
     """Process 0 sends two messages to process 1."""
     detail = msgspec.json.encode(SETTINGS).decode()
     first = {"source": 0, "number": 0, "stamp_ns": 10}
@@ -64,7 +64,7 @@ def found(events: Events) -> list[tuple[str, int, int]]:
 
 
 def test_a_sound_trace_is_valid() -> None:
-    report, rows = audit(TableSource(table_from_events(sound())))
+    report, rows = audit(TableSource(table_from_events(valid_events())))
     assert rows.num_rows == 0
     assert report.verdict is Verdict.VALID
     assert report.runs[0].accounting["written"] == report.runs[0].accounting["delivered"] == 2
@@ -88,34 +88,34 @@ def test_a_sound_trace_is_valid() -> None:
 def test_damage_is_named(
     damage: Callable[[Events], Events], expected: list[tuple[str, int, int]]
 ) -> None:
-    assert found(damage(sound())) == expected
+    assert found(damage(valid_events())) == expected
 
 
 def test_two_events_of_one_name_that_differ_are_a_conflict() -> None:
-    events = sound()
+    events = valid_events()
     events.append(msgspec.structs.replace(events[2], stamp_ns=21))
     assert ("conflict", 0, 2) in found(events)
 
 
 def test_a_repeated_event_is_no_violation() -> None:
-    events = sound()
+    events = valid_events()
     assert found([*events, events[5]]) == []
 
 
 def test_other_settings_of_one_process_are_a_violation() -> None:
     other = msgspec.json.encode(RunSettings(algorithm="fifo", members=3)).decode()
-    assert found(change(4, detail=other)(sound())) == [("settings", 1, 0)]
+    assert found(change(4, detail=other)(valid_events())) == [("settings", 1, 0)]
 
 
 def test_a_process_without_an_end_leaves_every_check_unknown() -> None:
-    report, rows = audit(TableSource(table_from_events(sound()[:-1])))
+    report, rows = audit(TableSource(table_from_events(valid_events()[:-1])))
     assert rows.num_rows == 0
     assert {check.verdict for check in report.checks} == {Verdict.UNKNOWN}
     assert report.runs[0].incomplete == [1]
 
 
 def test_a_run_with_nothing_to_check_is_unknown() -> None:
-    events = [e for e in sound() if e.kind in (EventKind.START, EventKind.END)]
+    events = [e for e in valid_events() if e.kind in (EventKind.START, EventKind.END)]
     events = [msgspec.structs.replace(e, position=min(e.position, 1)) for e in events]
     report, _ = audit(TableSource(table_from_events(events)))
     verdicts = {check.id: check.verdict for check in report.checks}
@@ -124,7 +124,7 @@ def test_a_run_with_nothing_to_check_is_unknown() -> None:
 
 
 def test_timelines_continue_from_their_saved_positions() -> None:
-    columns = columns_of(table_from_events(sound()[2:4]))
+    columns = columns_of(table_from_events(valid_events()[2:4]))
     heads = {0: Head(position=2, number=1, time_ns=10)}
     assert timelines("r", columns, 2, heads).num_rows == 0
     assert timelines("r", columns, 2).num_rows > 0
@@ -133,7 +133,7 @@ def test_timelines_continue_from_their_saved_positions() -> None:
 
 
 def test_a_run_without_settings_is_audited_all_the_same() -> None:
-    events = [e for e in sound() if e.kind is not EventKind.START]
+    events = [e for e in valid_events() if e.kind is not EventKind.START]
     report, rows = audit(TableSource(table_from_events(events)), AuditOptions())
     assert report.runs[0].settings is None
     assert report.verdict is Verdict.UNKNOWN

@@ -42,7 +42,7 @@ SELDOM = [
 ]
 
 
-class Nobody:
+class StubDriver:
     process_ended = None
 
 
@@ -51,7 +51,7 @@ def test_frequent_events_are_logged_at_debug_level(
     event: Event, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG)
-    driver: Any = Nobody()
+    driver: Any = StubDriver()
     host = ClusterHost(BrokerId(0), driver, "life", Codec({}))
     host.carry_out(Topic("t", bytes(16), 1), 0, Note(event))
     (record,) = caplog.records

@@ -87,7 +87,7 @@ def test_a_high_watermark_update_waits_for_the_next_records_or_a_timer():
         )
         link.send = sent.put_nowait
 
-        def tell(*messages):
+        def send_all(*messages):
             for index, message in messages:
                 links.tell(1, kind, topic, index, message)
             return [sent.get_nowait() for _ in range(sent.qsize())]
@@ -95,16 +95,16 @@ def test_a_high_watermark_update_waits_for_the_next_records_or_a_timer():
         def frames(index, *messages):
             return [message_frame(kind, topic, index, each) for each in messages]
 
-        assert tell((0, update), (1, update), (0, records)) == frames(0, records)
+        assert send_all((0, update), (1, update), (0, records)) == frames(0, records)
         assert [await sent.get()] == frames(1, update)
-        assert tell((0, update), (0, Lead(2, 1))) == frames(0, update, Lead(2, 1))
-        assert tell((0, update)) == []
+        assert send_all((0, update), (0, Lead(2, 1))) == frames(0, update, Lead(2, 1))
+        assert send_all((0, update)) == []
         links.ask(1, FrameKind.ASK, Ask(1, 2, topic, 0, 0))
-        assert tell()[:-1] == frames(0, update)
+        assert send_all()[:-1] == frames(0, update)
         commit, next_round = Commit(1, 5, 5, 0, False), (Copied(1, b"x"), SyncClose(1, 2, 0, 5, 6))
-        assert tell((0, commit), *((0, each) for each in next_round)) == frames(0, *next_round)
+        assert send_all((0, commit), *((0, each) for each in next_round)) == frames(0, *next_round)
         assert not link.deferred
-        assert tell((0, commit)) == []
+        assert send_all((0, commit)) == []
         assert [await sent.get()] == frames(0, commit)
 
     asyncio.run(work())

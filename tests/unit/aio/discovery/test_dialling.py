@@ -18,14 +18,14 @@ class Link:
         self.session = Session()
         self.has_candidates = False
         self.failures: list[str] = []
-        self.gave_up_at = -1.0
+        self.failed_at = -1.0
 
     def attempt_failed(self, why: str) -> None:
         self.failures.append(why)
 
     def give_up(self, why: str) -> None:
         self.session.end()
-        self.gave_up_at = asyncio.get_running_loop().time()
+        self.failed_at = asyncio.get_running_loop().time()
 
 
 def dialler(
@@ -61,9 +61,9 @@ def test_further_attempts_start_in_parallel_with_the_first() -> None:
         calls, link = Calls(), Link("a")
         made = dialler(calls)
         made.dial(link, link.session)
-        await until(lambda: link.gave_up_at >= 0)
+        await until(lambda: link.failed_at >= 0)
         assert calls.at == [("a", 0), ("a", 0.1), ("a", pytest.approx(0.3, abs=1e-3))]
-        assert link.gave_up_at == pytest.approx(3.0, abs=0.3)
+        assert link.failed_at == pytest.approx(3.0, abs=0.3)
         await until(lambda: made.half_open == 0)
 
     in_virtual_time(work)
@@ -81,7 +81,7 @@ def test_a_slow_peer_that_accepted_is_not_redialled_and_gets_more_time() -> None
         made.dial(link, link.session)
         await asyncio.sleep(10)
         assert len(calls.at) == 1
-        assert link.gave_up_at == -1
+        assert link.failed_at == -1
         await made.close()
 
     in_virtual_time(work)
@@ -93,8 +93,8 @@ def test_black_holes_are_dialled_in_parallel() -> None:
         made = dialler(hang)
         for link in links:
             made.dial(link, link.session)
-        await until(lambda: all(link.gave_up_at >= 0 for link in links))
-        assert max(link.gave_up_at for link in links) < 3.5
+        await until(lambda: all(link.failed_at >= 0 for link in links))
+        assert max(link.failed_at for link in links) < 3.5
         await made.close()
 
     in_virtual_time(work)
@@ -116,7 +116,7 @@ def test_a_refusal_is_reported_and_no_further_attempt_is_made_once_the_session_e
         assert not link.session.busy
         link.session.end()
         await asyncio.sleep(5)
-        assert (calls, link.gave_up_at) == (1, -1)
+        assert (calls, link.failed_at) == (1, -1)
 
     in_virtual_time(work)
 
@@ -196,10 +196,10 @@ def test_an_attempt_fails_at_once_if_the_queue_is_full() -> None:
         for link in links:
             made.dial(link, link.session)
         assert made.waiting == 2
-        await until(lambda: links[3].gave_up_at >= 0)
-        assert links[3].gave_up_at == 0
-        await until(lambda: links[2].gave_up_at >= 0)  # Those that wait have their turn.
-        assert links[2].gave_up_at == pytest.approx(9, abs=1)
+        await until(lambda: links[3].failed_at >= 0)
+        assert links[3].failed_at == 0
+        await until(lambda: links[2].failed_at >= 0)  # Those that wait have their turn.
+        assert links[2].failed_at == pytest.approx(9, abs=1)
         await made.close()
 
     in_virtual_time(work)

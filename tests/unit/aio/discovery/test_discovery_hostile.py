@@ -7,7 +7,7 @@ from random import Random
 from typing import Any
 
 import pytest
-from protocol_harness.discovery_net import Place, RawPeer, in_virtual_time, until
+from protocol_harness.discovery_net import RawPeer, RecordingPeer, in_virtual_time, until
 
 from orderwire.aio.discovery.faults import Fault
 from orderwire.aio.discovery.frames import HELLO_BYTES_MAX, FrameKind, frame
@@ -19,9 +19,9 @@ pytestmark = pytest.mark.network
 LOOPBACK = "127.0.0.1"
 
 
-async def still_works(place: Place) -> None:
+async def still_works(place: RecordingPeer) -> None:
     """A correct peer reaches this place."""
-    peer = await Place.open()
+    peer = await RecordingPeer.open()
     before = len(place.got)
     peer.post(place, b"fine")
     await until(lambda: len(place.got) == before + 1)
@@ -43,7 +43,7 @@ def test_a_hello_that_is_not_for_us_gets_at_most_a_reason(changes: dict[str, Any
     fault = Fault.MALFORMED if "version" in changes else Fault.STRANGER
 
     async def work() -> None:
-        place = await Place.open()
+        place = await RecordingPeer.open()
         peer = await RawPeer.call(place)
         peer.send(peer.hello(place, **changes))
         rest = await peer.rest()
@@ -61,7 +61,7 @@ def test_a_hello_that_is_not_for_us_gets_at_most_a_reason(changes: dict[str, Any
 
 def test_a_peer_that_claims_our_address_is_refused() -> None:
     async def work() -> None:
-        place = await Place.open()
+        place = await RecordingPeer.open()
         peer = await RawPeer.call(place)
         peer.send(peer.hello(place, address=place.address))
         assert await peer.rest() == b""
@@ -75,7 +75,7 @@ def test_a_peer_that_claims_our_address_is_refused() -> None:
 
 def test_a_connection_without_a_hello_times_out() -> None:
     async def work() -> None:
-        place = await Place.open(hello_ns=2 * NS_PER_S)
+        place = await RecordingPeer.open(hello_ns=2 * NS_PER_S)
         peer = await RawPeer.call(place)
         assert await peer.rest() == b""
         assert 2 <= asyncio.get_running_loop().time() < 4
@@ -89,7 +89,7 @@ def test_a_connection_without_a_hello_times_out() -> None:
 
 def test_a_connection_that_is_never_chosen_after_hello_times_out() -> None:
     async def work() -> None:
-        place = await Place.open(hello_ns=2 * NS_PER_S)
+        place = await RecordingPeer.open(hello_ns=2 * NS_PER_S)
         peer = await RawPeer.call(place)
         peer.send(peer.hello(place, address="127.0.0.1:1"))
         assert (await peer.frame())[0] is FrameKind.HELLO
@@ -105,7 +105,7 @@ def test_a_connection_that_is_never_chosen_after_hello_times_out() -> None:
 @pytest.mark.parametrize("seed", range(5))
 def test_random_bytes(seed: int) -> None:
     async def work() -> None:
-        place = await Place.open()
+        place = await RecordingPeer.open()
         peer = await RawPeer.call(place)
         peer.send(Random(seed).randbytes(10_000))
         assert await peer.rest() == b""
@@ -118,7 +118,7 @@ def test_random_bytes(seed: int) -> None:
     in_virtual_time(work)
 
 
-async def chosen(place: Place) -> RawPeer:
+async def chosen(place: RecordingPeer) -> RawPeer:
     """A raw peer with a connection that carries messages; it has the smallest address."""
     peer = await RawPeer.call(place)
     peer.send(peer.hello(place, address="127.0.0.1:1"))
@@ -144,7 +144,7 @@ def test_a_peer_that_breaks_the_rules_is_cut_off(data: bytes) -> None:
     fault = Fault.OVERSIZED if b"\xff" in data else Fault.MALFORMED
 
     async def work() -> None:
-        place = await Place.open()
+        place = await RecordingPeer.open()
         peer = await chosen(place)
         # So much that BYE is not answered at once.
         place.transport._links["127.0.0.1:1"].outgoing.add(bytes(16 << 20))
@@ -163,7 +163,7 @@ def test_a_peer_that_breaks_the_rules_is_cut_off(data: bytes) -> None:
 @pytest.mark.parametrize("chooses", [False, True])
 def test_a_message_before_the_connection_is_chosen_is_refused(chooses: bool) -> None:
     async def work() -> None:
-        place = await Place.open()
+        place = await RecordingPeer.open()
         peer = await RawPeer.call(place)
         peer.send(peer.hello(place, address="127.0.0.1:1") + frame(FrameKind.MESSAGE, b"m"))
         await peer.rest()
@@ -177,7 +177,7 @@ def test_a_message_before_the_connection_is_chosen_is_refused(chooses: bool) -> 
 
 def test_a_message_that_does_not_end_is_cut_off_in_time() -> None:
     async def work() -> None:
-        place = await Place.open(frame_ns=2 * NS_PER_S)
+        place = await RecordingPeer.open(frame_ns=2 * NS_PER_S)
         peer = await chosen(place)
         peer.send(frame(FrameKind.FIRST, b"\x00\x00\x01\x00" + bytes(1_000)))
         await until(lambda: place.transport.held_bytes == 1_000)
@@ -193,7 +193,7 @@ def test_a_message_that_does_not_end_is_cut_off_in_time() -> None:
 
 def test_a_frame_that_comes_byte_by_byte_is_cut_off_in_time() -> None:
     async def work() -> None:
-        place = await Place.open(frame_ns=2 * NS_PER_S)
+        place = await RecordingPeer.open(frame_ns=2 * NS_PER_S)
         peer = await chosen(place)
         begun = asyncio.get_running_loop().time()
         while not place.unreachable:
@@ -210,7 +210,7 @@ def test_a_frame_that_comes_byte_by_byte_is_cut_off_in_time() -> None:
 
 def test_a_long_message_that_arrives_steadily_is_waited_for() -> None:
     async def work() -> None:
-        place = await Place.open(frame_ns=2 * NS_PER_S, frame_bytes_per_s_min=1_000)
+        place = await RecordingPeer.open(frame_ns=2 * NS_PER_S, frame_bytes_per_s_min=1_000)
         peer = await chosen(place)
         size = 20_000
         peer.send(frame(FrameKind.FIRST, size.to_bytes(4, "little") + bytes(2_000)))
@@ -226,7 +226,7 @@ def test_a_long_message_that_arrives_steadily_is_waited_for() -> None:
 
 def test_unfinished_messages_of_all_together_are_bounded() -> None:
     async def work() -> None:
-        place = await Place.open(held_bytes_max=100_000)
+        place = await RecordingPeer.open(held_bytes_max=100_000)
         peer = await chosen(place)
         whole = frame(FrameKind.FIRST, b"\x00\x00\x10\x00" + bytes(60_000))
         peer.send(whole + frame(FrameKind.NEXT, bytes(60_000)))
@@ -242,7 +242,7 @@ def test_unfinished_messages_of_all_together_are_bounded() -> None:
 
 def test_the_oldest_connections_without_a_hello_are_evicted() -> None:
     async def work() -> None:
-        place = await Place.open(unknown_max=5)
+        place = await RecordingPeer.open(unknown_max=5)
         silent = [await RawPeer.call(place) for _ in range(20)]
         await until(lambda: place.refused == 15)
         assert place.transport.faults == {Fault.SILENT: 15}
@@ -257,7 +257,7 @@ def test_the_oldest_connections_without_a_hello_are_evicted() -> None:
 
 def test_simultaneous_connections_are_counted_once_each() -> None:
     async def work() -> None:
-        place = await Place.open(unknown_max=5)
+        place = await RecordingPeer.open(unknown_max=5)
         where = split_address(place.address)
         silent = [socket.create_connection(where) for _ in range(20)]
         await until(lambda: place.refused >= 15)
@@ -275,8 +275,8 @@ def test_simultaneous_connections_are_counted_once_each() -> None:
 
 def test_connections_beyond_the_handshake_limit_are_served_if_they_send_hello() -> None:
     async def work() -> None:
-        place = await Place.open(unknown_max=3)
-        peers = [await Place.open() for _ in range(20)]
+        place = await RecordingPeer.open(unknown_max=3)
+        peers = [await RecordingPeer.open() for _ in range(20)]
         for peer in peers:
             peer.post(place, b"m")
         await until(lambda: len(place.got) == 20)
@@ -289,7 +289,7 @@ def test_connections_beyond_the_handshake_limit_are_served_if_they_send_hello() 
 
 def test_the_number_of_connections_is_limited() -> None:
     async def work() -> None:
-        place = await Place.open(inbound_max=3)
+        place = await RecordingPeer.open(inbound_max=3)
         silent = [await RawPeer.call(place) for _ in range(5)]
         await until(lambda: place.refused == 2)
         assert place.transport.faults == {Fault.TOO_MANY: 2}
@@ -307,7 +307,7 @@ def test_sources_beyond_the_limit_are_counted_together(monkeypatch: pytest.Monke
     monkeypatch.setattr("orderwire.aio.discovery.listener._KEYS_MAX", 2)
 
     async def work() -> None:
-        place = await Place.open()
+        place = await RecordingPeer.open()
         for number in range(1, 5):
             peer = await RawPeer.call(place, local_addr=(f"127.0.0.{number}", 0))
             peer.send(b"no hello at all")
@@ -322,7 +322,7 @@ def test_sources_beyond_the_limit_are_counted_together(monkeypatch: pytest.Monke
 
 def test_a_peer_with_a_malformed_handshake_is_unreachable() -> None:
     async def work() -> None:
-        place = await Place.open()
+        place = await RecordingPeer.open()
 
         async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
@@ -342,7 +342,7 @@ def test_a_peer_with_a_malformed_handshake_is_unreachable() -> None:
 
 def test_a_peer_that_accepts_but_never_responds_is_unreachable_after_one_timeout() -> None:
     async def work() -> None:
-        place = await Place.open(hello_ns=5 * NS_PER_S)
+        place = await RecordingPeer.open(hello_ns=5 * NS_PER_S)
         with socket.create_server((LOOPBACK, 0)) as silent:
             host, port = silent.getsockname()
             place.post(f"{host}:{port}", b"m")

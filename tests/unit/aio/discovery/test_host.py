@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from protocol_harness.discovery_net import DOMAIN, Place, in_virtual_time, until
+from protocol_harness.discovery_net import DOMAIN, RecordingPeer, in_virtual_time, until
 
 from orderwire.aio.discovery.host import DiscoveryHost, is_urgent
 from orderwire.aio.discovery.transport import DiscoveryTransport
@@ -33,7 +33,7 @@ class Echo:
     """Answers even numbers with the next one; asks again every 20 ms until answered."""
 
     def __init__(self) -> None:
-        self.asked: tuple[str, int] | None = None
+        self.request: tuple[str, int] | None = None
         self.due: Instant | None = None
         self.times: list[int] = []
 
@@ -41,8 +41,8 @@ class Echo:
         self.times.append(now)
         if isinstance(command, Broken):
             return [Indicate(command)]
-        self.asked = command.to, command.number
-        return self._ask(now)
+        self.request = command.to, command.number
+        return self._send_request(now)
 
     def receive(self, source: str, message: Tell, now: Instant) -> DiscoveryEffects:
         self.times.append(now)
@@ -57,12 +57,12 @@ class Echo:
         assert self.due is not None
         assert now >= self.due
         self.times.append(now)
-        return self._ask(now)
+        return self._send_request(now)
 
-    def _ask(self, now: Instant) -> DiscoveryEffects:
-        assert self.asked is not None
+    def _send_request(self, now: Instant) -> DiscoveryEffects:
+        assert self.request is not None
         self.due = Instant(now + ms(20))
-        to, number = self.asked
+        to, number = self.request
         return [Indicate("asked"), Post(to, Tell(number))]
 
     def next_deadline(self) -> Instant | None:
@@ -109,7 +109,7 @@ def test_a_request_gets_a_response_and_an_indication() -> None:
 def test_the_core_is_woken_when_it_is_due_and_its_time_never_goes_back() -> None:
     async def work() -> None:
         told: list[Any] = []
-        asker, mute = await host(told.append), await Place.open()
+        asker, mute = await host(told.append), await RecordingPeer.open()
         core = asker._core
         assert isinstance(core, Echo)
         asker.submit(Talk(mute.address, 4))
@@ -124,7 +124,7 @@ def test_the_core_is_woken_when_it_is_due_and_its_time_never_goes_back() -> None
 def test_an_address_that_fails_becomes_a_command() -> None:
     async def work() -> None:
         told: list[Any] = []
-        asker, gone = await host(told.append), await Place.open()
+        asker, gone = await host(told.append), await RecordingPeer.open()
         await gone.transport.close()
         asker.submit(Talk(gone.address, 4))
         await until(lambda: Broken(gone.address) in told)
@@ -136,7 +136,7 @@ def test_an_address_that_fails_becomes_a_command() -> None:
 def test_an_invalid_message_is_dropped_and_counted() -> None:
     async def work() -> None:
         told: list[Any] = []
-        receiver, peer = await host(told.append), await Place.open()
+        receiver, peer = await host(told.append), await RecordingPeer.open()
         for data in (b"\xff", b'{"type":"Tell","number":-1}', b'{"type":"Tell","number":1}'):
             peer.post(receiver.address, data)
         await until(lambda: told == [1])
@@ -151,15 +151,15 @@ def test_an_invalid_message_is_dropped_and_counted() -> None:
 def test_commands_from_a_callback_follow_the_effects_being_applied() -> None:
     async def work() -> None:
         told: list[Any] = []
-        peer = await Place.open()
+        peer = await RecordingPeer.open()
 
-        def tell(indication: Any) -> None:
+        def on_indication(indication: Any) -> None:
             told.append(indication)
             if len(told) == 1:
                 asker.submit(Talk(peer.address, 8))
                 raise ValueError("the application's bug")
 
-        asker = await host(tell)
+        asker = await host(on_indication)
         failures: list[dict[str, Any]] = []
         asker._loop.set_exception_handler(lambda _, context: failures.append(context))
         asker.submit(Talk(peer.address, 6))

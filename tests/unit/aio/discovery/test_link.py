@@ -5,7 +5,7 @@ import struct
 
 import msgspec
 import pytest
-from protocol_harness.discovery_net import DOMAIN, Place, RawPeer, in_virtual_time, until
+from protocol_harness.discovery_net import DOMAIN, RawPeer, RecordingPeer, in_virtual_time, until
 
 from orderwire.aio.discovery.frames import FrameKind, Hello, frame
 
@@ -20,7 +20,9 @@ BYE = frame(FrameKind.BYE)
 BYE_ACK = frame(FrameKind.BYE_ACK)
 
 
-async def call(place: Place, *, turn: int = 1, nonce: int = 5, acks: bool = False) -> RawPeer:
+async def call(
+    place: RecordingPeer, *, turn: int = 1, nonce: int = 5, acks: bool = False
+) -> RawPeer:
     peer = await RawPeer.call(place)
     peer.send(peer.hello(place, port=PORT, turn=turn, nonce=nonce, acknowledges_bye=acks))
     return peer
@@ -30,7 +32,7 @@ async def chosen(peer: RawPeer) -> None:
     assert [(await peer.frame())[0] for _ in range(2)] == [FrameKind.HELLO, FrameKind.CHOSEN]
 
 
-async def close(place: Place, *peers: RawPeer) -> None:
+async def close(place: RecordingPeer, *peers: RawPeer) -> None:
     for peer in peers:
         await peer.close()
     await until(lambda: place.transport.open_sockets == 0)
@@ -39,7 +41,7 @@ async def close(place: Place, *peers: RawPeer) -> None:
 
 def test_a_second_connection_of_the_same_attempt_is_closed_silently() -> None:
     async def work() -> None:
-        place = await Place.open()
+        place = await RecordingPeer.open()
         first = await call(place)
         await chosen(first)
         second = await call(place)
@@ -57,7 +59,7 @@ def test_a_later_attempt_or_process_replaces_the_connection_and_gets_whole_messa
     change: dict[str, int],
 ) -> None:
     async def work() -> None:
-        place = await Place.open()
+        place = await RecordingPeer.open()
         first = await call(place)
         await chosen(first)
         long = bytes(8 << 20)
@@ -80,7 +82,7 @@ def test_a_later_attempt_or_process_replaces_the_connection_and_gets_whole_messa
 
 def test_a_connection_of_an_older_attempt_is_closed() -> None:
     async def work() -> None:
-        place = await Place.open()
+        place = await RecordingPeer.open()
         first = await call(place, turn=2)
         await chosen(first)
         second = await call(place, turn=1)
@@ -93,7 +95,7 @@ def test_a_connection_of_an_older_attempt_is_closed() -> None:
 
 def test_messages_of_a_closing_connection_precede_those_of_the_next() -> None:
     async def work() -> None:
-        place = await Place.open()
+        place = await RecordingPeer.open()
         first = await call(place)
         await chosen(first)
         (link,) = place.transport._links.values()
@@ -114,7 +116,7 @@ def test_a_late_connection_of_the_same_attempt_is_not_kept_for_after_bye() -> No
     """The peer closed it on CHOSEN, so messages sent on it would be lost."""
 
     async def work() -> None:
-        place = await Place.open()
+        place = await RecordingPeer.open()
         first = await call(place)
         await chosen(first)
         place.transport._links[PEER].leave()
@@ -131,7 +133,7 @@ def test_a_connection_is_not_closed_inside_resume_writing() -> None:
     """asyncio would then report its loss twice, and log an AttributeError."""
 
     async def work() -> None:
-        place = await Place.open()
+        place = await RecordingPeer.open()
         peer = await call(place)
         await chosen(peer)
         stream = place.transport._links[PEER].chosen
@@ -151,7 +153,7 @@ def test_a_connection_is_not_closed_inside_resume_writing() -> None:
 
 def test_a_peer_that_disconnects_after_bye_with_unread_messages_is_unreachable() -> None:
     async def work() -> None:
-        place = await Place.open()
+        place = await RecordingPeer.open()
         peer = await call(place)
         await chosen(peer)
         place.post(PEER, bytes(16 << 20))
@@ -168,7 +170,7 @@ def test_a_peer_that_disconnects_after_bye_with_unread_messages_is_unreachable()
 
 def test_a_disconnection_after_a_completed_bye_is_not_reported() -> None:
     async def work() -> None:
-        place = await Place.open()
+        place = await RecordingPeer.open()
         peer = await call(place)
         await chosen(peer)
         peer.send(BYE)
@@ -190,7 +192,7 @@ def test_a_break_after_bye_is_reported_only_with_unconfirmed_messages(
     posts: bool, last_frames: bytes, reports: int
 ) -> None:
     async def work() -> None:
-        place = await Place.open()
+        place = await RecordingPeer.open()
         peer = await call(place, acks=True)
         await chosen(peer)
         if posts:
@@ -208,7 +210,7 @@ def test_a_break_after_bye_is_reported_only_with_unconfirmed_messages(
 @pytest.mark.parametrize("last_frame", [FrameKind.BYE, FrameKind.END])
 def test_a_peer_that_never_acknowledges_bye_is_reported_once(last_frame: FrameKind) -> None:
     async def work() -> None:
-        place = await Place.open()
+        place = await RecordingPeer.open()
         peer = await call(place, acks=True)
         await chosen(peer)
         place.post(PEER, b"m")
@@ -223,7 +225,7 @@ def test_a_peer_that_never_acknowledges_bye_is_reported_once(last_frame: FrameKi
 
 def test_a_peer_of_an_older_release_neither_gets_nor_owes_an_acknowledgement() -> None:
     async def work() -> None:
-        place = await Place.open()
+        place = await RecordingPeer.open()
         peer = await RawPeer.call(place)
         fields = [1, DOMAIN, PEER, place.address, 5, 1]
         peer.send(frame(FrameKind.HELLO, b"OWD1" + msgspec.msgpack.encode(fields)))
@@ -245,7 +247,7 @@ def test_a_peer_of_an_older_release_neither_gets_nor_owes_an_acknowledgement() -
 )
 def test_an_unexpected_acknowledgement_is_refused(acks: bool, leaves: bool, count: int) -> None:
     async def work() -> None:
-        place = await Place.open()
+        place = await RecordingPeer.open()
         peer = await call(place, acks=acks)
         await chosen(peer)
         if leaves:
@@ -261,15 +263,15 @@ def test_an_unexpected_acknowledgement_is_refused(acks: bool, leaves: bool, coun
 
 def test_each_reconnection_has_a_higher_attempt_number() -> None:
     async def work() -> None:
-        place = await Place.open()
+        place = await RecordingPeer.open()
         turns = []
 
-        async def hear(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        async def read_hello(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             length, _ = struct.unpack("<HB", await reader.readexactly(3))
             turns.append(Hello.decode(await reader.readexactly(length)).turn)
             writer.transport.abort()
 
-        server = await asyncio.start_server(hear, "127.0.0.1", 0)
+        server = await asyncio.start_server(read_hello, "127.0.0.1", 0)
         host, port = server.sockets[0].getsockname()
         for count in range(1, 4):
             place.post(f"{host}:{port}", b"m")
@@ -284,7 +286,7 @@ def test_each_reconnection_has_a_higher_attempt_number() -> None:
 
 def test_the_larger_side_may_not_choose() -> None:
     async def work() -> None:
-        place = await Place.open()
+        place = await RecordingPeer.open()
         peer = await call(place)
         peer.send(frame(FrameKind.CHOSEN))
         await until(lambda: place.refused == 1)

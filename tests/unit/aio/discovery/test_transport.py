@@ -4,7 +4,7 @@ import asyncio
 from random import Random
 
 import pytest
-from protocol_harness.discovery_net import DOMAIN, Place, RawPeer, in_virtual_time, until
+from protocol_harness.discovery_net import DOMAIN, RawPeer, RecordingPeer, in_virtual_time, until
 
 from orderwire.aio.discovery.frames import CONTENT_BYTES_MAX, FrameKind, Hello, frame
 from orderwire.aio.discovery.transport import DiscoveryTransport
@@ -13,14 +13,14 @@ from orderwire.kernel import NS_PER_MS, NS_PER_S, LocalProtocolError
 pytestmark = pytest.mark.network
 
 
-async def pair(**limits: int) -> tuple[Place, Place]:
+async def pair(**limits: int) -> tuple[RecordingPeer, RecordingPeer]:
     """Two places, the one with the smaller address first: it chooses connections."""
-    places = [await Place.open(**limits) for _ in range(2)]
+    places = [await RecordingPeer.open(**limits) for _ in range(2)]
     first, second = sorted(places, key=lambda place: place.address)
     return first, second
 
 
-async def close(*places: Place) -> None:
+async def close(*places: RecordingPeer) -> None:
     await asyncio.gather(*(place.transport.close() for place in places))
 
 
@@ -104,7 +104,7 @@ def test_an_address_that_refuses_is_unreachable_at_once_and_once() -> None:
 @pytest.mark.parametrize("address", ["nobody", "evil.example:1", "127.0.0.1:0", "127.0.0.1:x"])
 def test_an_invalid_address_is_unreachable(address: str) -> None:
     async def work() -> None:
-        place = await Place.open()
+        place = await RecordingPeer.open()
         place.post(address, b"m")
         await until(lambda: place.unreachable == [address])
         await close(place)
@@ -114,7 +114,7 @@ def test_an_invalid_address_is_unreachable(address: str) -> None:
 
 def test_our_own_address_is_unreachable() -> None:
     async def work() -> None:
-        place = await Place.open()
+        place = await RecordingPeer.open()
         place.post(place, b"m")
         assert place.unreachable == []
         await until(lambda: place.unreachable == [place.address])
@@ -159,7 +159,7 @@ def test_messages_of_a_replacement_process_arrive_at_once(
             assert stream._transport is not None
             stream._transport.pause_reading()
         await old.transport._listener.close()
-        new = await Place.open(old.address)
+        new = await RecordingPeer.open(old.address)
         new.post(other, b"new")
         await until(lambda: len(other.got) == 2, seconds=1)
         assert other.got[1] == (old.address, b"new")
@@ -239,7 +239,7 @@ def test_a_reset_after_both_sides_sent_bye_is_reported(who: int, sender_leaves_t
 def test_closing_flushes_posted_messages_even_to_unconnected_peers() -> None:
     async def work() -> None:
         first, second = await pair()
-        third = await Place.open()
+        third = await RecordingPeer.open()
         first.post(second, b"m")
         await until(lambda: len(second.got) == 1)
         first.post(second, bytes(4 << 20))
@@ -276,8 +276,8 @@ def test_a_closed_peer_is_unreachable_at_once_and_its_queue_is_dropped(who: int)
 
 def test_send_queues_are_bounded_and_drop_the_oldest_first() -> None:
     async def work() -> None:
-        first = await Place.open(waiting_bytes_max=30, waiting_total_bytes_max=50)
-        second, third = await Place.open(), await Place.open()
+        first = await RecordingPeer.open(waiting_bytes_max=30, waiting_total_bytes_max=50)
+        second, third = await RecordingPeer.open(), await RecordingPeer.open()
         for number in range(5):
             first.post(second, b"%010d" % number)
         assert first.transport.dropped == {second.address: 2}
@@ -294,7 +294,7 @@ def test_send_queues_are_bounded_and_drop_the_oldest_first() -> None:
 
 def test_a_message_longer_than_any_receiver_takes_is_refused() -> None:
     async def work() -> None:
-        place = await Place.open(message_bytes_max=1_000)
+        place = await RecordingPeer.open(message_bytes_max=1_000)
         with pytest.raises(LocalProtocolError, match="1001 bytes"):
             place.post("127.0.0.1:1", bytes(1_001))
         await close(place)
@@ -304,7 +304,7 @@ def test_a_message_longer_than_any_receiver_takes_is_refused() -> None:
 
 def test_a_peer_that_reads_nothing_is_unreachable() -> None:
     async def work() -> None:
-        place = await Place.open(stuck_ns=5 * NS_PER_S)
+        place = await RecordingPeer.open(stuck_ns=5 * NS_PER_S)
         peer = await RawPeer.call(place)
         smallest = "127.0.0.1:1"  # It chooses, being smaller.
         peer.send(peer.hello(place, address=smallest))
@@ -345,20 +345,22 @@ def test_broken_connections_cause_no_duplicate_and_every_loss_is_reported(seed: 
 
     async def work() -> None:
         chance = Random(seed)
-        places = [await Place.open(attempt_ns=NS_PER_MS) for _ in range(3)]
+        places = [await RecordingPeer.open(attempt_ns=NS_PER_MS) for _ in range(3)]
         posted: dict[tuple[str, str], int] = {}
         told: dict[tuple[str, str], int] = {}
         """How many had been posted when the sender was last told that there was a failure."""
 
         is_ending = False
 
-        def note(place: Place, address: str) -> None:
+        def on_unreachable(place: RecordingPeer, address: str) -> None:
             told[place.address, address] = posted.get((place.address, address), 0)
             if is_ending:  # an earlier reset may take the last message with it
                 place.post(address, b"0end")
 
         for place in places:
-            place.transport._unreachable = lambda address, place=place: note(place, address)
+            place.transport._unreachable = lambda address, place=place: on_unreachable(
+                place, address
+            )
         for _ in range(300):
             sender, receiver = chance.sample(places, 2)
             for _ in range(chance.randrange(4)):
@@ -383,7 +385,7 @@ def test_broken_connections_cause_no_duplicate_and_every_loss_is_reported(seed: 
                 if sender is not receiver:
                     sender.post(receiver, b"0end")
 
-        def ended(place: Place) -> set[str]:
+        def ended(place: RecordingPeer) -> set[str]:
             return {source for source, data in place.got if data == b"0end"}
 
         await until(lambda: all(len(ended(place)) == 2 for place in places))

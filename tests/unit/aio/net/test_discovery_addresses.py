@@ -4,7 +4,7 @@ import asyncio
 import socket
 
 import pytest
-from protocol_harness.discovery_net import Place, in_virtual_time, until
+from protocol_harness.discovery_net import RecordingPeer, in_virtual_time, until
 
 from orderwire.aio.net.addresses import join_address, resolved, split_address
 from orderwire.kernel import LocalProtocolError
@@ -45,7 +45,7 @@ def has_ipv6() -> bool:
 @pytest.mark.skipif(not has_ipv6(), reason="this machine has no IPv6 loopback")
 def test_messages_over_ipv6() -> None:
     async def work() -> None:
-        places = [await Place.open("[::1]:0") for _ in range(2)]
+        places = [await RecordingPeer.open("[::1]:0") for _ in range(2)]
         places[0].post(places[1], b"m")
         await until(lambda: places[1].got == [(places[0].address, b"m")])
         assert places[0].address.startswith("[::1]:")
@@ -57,7 +57,7 @@ def test_messages_over_ipv6() -> None:
 @pytest.mark.network
 def test_a_listen_host_name_is_resolved() -> None:
     async def work() -> None:
-        place = await Place.open("localhost:0")
+        place = await RecordingPeer.open("localhost:0")
         assert place.address.startswith("127.0.0.1:")
         await place.transport.close()
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from certificates import Authority
-from protocol_harness.discovery_net import Place, RawPeer, in_virtual_time, until
+from protocol_harness.discovery_net import RawPeer, RecordingPeer, in_virtual_time, until
 
 from orderwire.aio.discovery.faults import Fault
 from orderwire.aio.discovery.transport import DiscoveryTransport
@@ -21,7 +21,8 @@ def test_members_exchange_messages(tmp_path: Path) -> None:
 
     async def work() -> None:
         places = [
-            await Place.open(credentials=authority.credentials(name)) for name in ("ana", "bo")
+            await RecordingPeer.open(credentials=authority.credentials(name))
+            for name in ("ana", "bo")
         ]
         for sender, receiver in (places, places[::-1]):
             sender.post(receiver, b"m")
@@ -57,7 +58,7 @@ def test_outsiders_learn_nothing(tmp_path: Path, outsider: str) -> None:
         context.maximum_version = ssl.TLSVersion.TLSv1_2
 
     async def work() -> None:
-        place = await Place.open(credentials=authority.credentials("ana"))
+        place = await RecordingPeer.open(credentials=authority.credentials("ana"))
         try:
             peer = await RawPeer.call(place, ssl=context)
             peer.send(peer.hello(place))
@@ -79,8 +80,8 @@ def test_a_member_sends_nothing_to_an_outsider_that_it_connects_to(tmp_path: Pat
     authority, other = Authority(tmp_path, "domain"), Authority(tmp_path, "other")
 
     async def work() -> None:
-        member = await Place.open(credentials=authority.credentials("ana"))
-        outsider = await Place.open(credentials=other.credentials("eve"))
+        member = await RecordingPeer.open(credentials=authority.credentials("ana"))
+        outsider = await RecordingPeer.open(credentials=other.credentials("eve"))
         member.post(outsider, b"secret")
         await until(lambda: member.unreachable == [outsider.address])
         assert not outsider.got
@@ -94,7 +95,7 @@ def test_a_stalled_handshake_times_out(tmp_path: Path) -> None:
     authority = Authority(tmp_path, "domain")
 
     async def work() -> None:
-        place = await Place.open(
+        place = await RecordingPeer.open(
             credentials=authority.credentials("ana"), hello_ns=2 * NS_PER_S, unknown_max=5
         )
         silent = [await RawPeer.call(place) for _ in range(8)]
@@ -113,7 +114,7 @@ def test_failed_handshakes_free_their_slots(tmp_path: Path) -> None:
 
     async def work() -> None:
         places = [
-            await Place.open(credentials=authority.credentials(name), inbound_max=2)
+            await RecordingPeer.open(credentials=authority.credentials(name), inbound_max=2)
             for name in ("ana", "bo")
         ]
         for number in range(4):

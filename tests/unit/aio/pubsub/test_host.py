@@ -107,7 +107,7 @@ class Pair:
 
     def __init__(self, members: Any, lifetime_ns: int | None = None) -> None:
         self.cores = [Echo(), Echo()]
-        self.told: list[list[Any]] = [[], []]
+        self.indications: list[list[Any]] = [[], []]
         self.recorded: list[list[Input]] = [[], []]
         self.channels = [each.channel(1, lifetime_ns) for each in members]
         self.hosts: list[Host[Any, str, Any]] = [
@@ -121,7 +121,7 @@ class Pair:
                 record=recorded.append,
             )
             for core, channel, member, told, recorded in zip(
-                self.cores, self.channels, members, self.told, self.recorded, strict=True
+                self.cores, self.channels, members, self.indications, self.recorded, strict=True
             )
         ]
 
@@ -132,17 +132,19 @@ def test_effects_are_applied_in_order_and_inputs_recorded() -> None:
             pair = Pair(members)
             pair.hosts[0].submit(Say("hello"))
             pair.hosts[0].submit(Say("again", via=Via.STREAM))
-            assert pair.told[0] == [
+            assert pair.indications[0] == [
                 "before hello", "after hello", "before again", "after again",
             ]  # fmt: skip
-            await until(lambda: len(pair.told[1]) == 4, "all PDUs are there")
-            texts = [text for _, text, _ in pair.told[1]]
+            await until(lambda: len(pair.indications[1]) == 4, "all PDUs are there")
+            texts = [text for _, text, _ in pair.indications[1]]
             assert sorted(texts) == ["again", "all again", "all hello", "hello"]
             assert texts.index("hello") < texts.index("all hello") < texts.index("all again")
             kinds = [type(each) for each in pair.recorded[0]]
             assert kinds == [Submitted, Submitted]
             assert [type(each) for each in pair.recorded[1]] == [Received] * 4
-            assert [each.now for each in pair.recorded[1]] == [now for *_, now in pair.told[1]]
+            assert [each.now for each in pair.recorded[1]] == [
+                now for *_, now in pair.indications[1]
+            ]
 
     run(test())
 
@@ -170,19 +172,19 @@ def test_a_command_from_a_callback_follows_the_effects_being_applied() -> None:
             pair = Pair(members)
             told: list[str] = []
 
-            def tell(indication: str) -> None:
+            def on_indication(indication: str) -> None:
                 told.append(indication)
                 if indication == "before first":
                     host.submit(Say("second"))
 
             pair.hosts[0].close()
             host: Host[Any, str, str] = Host(
-                Echo(), Codec(), pair.channels[0], members[0].clock, tell, lost=Gone
+                Echo(), Codec(), pair.channels[0], members[0].clock, on_indication, lost=Gone
             )
             host.submit(Say("first"))
             assert told == ["before first", "after first", "before second", "after second"]
-            await until(lambda: len(pair.told[1]) == 4, "all PDUs are there")
-            texts = [text for _, text, _ in pair.told[1]]
+            await until(lambda: len(pair.indications[1]) == 4, "all PDUs are there")
+            texts = [text for _, text, _ in pair.indications[1]]
             assert texts == ["first", "all first", "second", "all second"]
 
     run(test())
@@ -195,13 +197,13 @@ def test_a_lifetime_is_that_of_what_the_command_sends_alone() -> None:
         async with endpoints(2) as members:
             channel = members[0].channel(1, ms(60_000))
 
-            def tell(indication: str) -> None:
+            def on_indication(indication: str) -> None:
                 if indication == "before first":
                     host.submit(Say("second"))
                     host.submit(Say("third"), lifetime_ns=ms(30_000))
 
             host: Host[Any, str, str] = Host(
-                Echo(), Codec(), channel, members[0].clock, tell, lost=Gone
+                Echo(), Codec(), channel, members[0].clock, on_indication, lost=Gone
             )
             host.submit(Say("first"), lifetime_ns=ms(20_000))
             flight = members[0].link(B).lanes[1].outbound.sent_packets
@@ -218,8 +220,8 @@ def test_peer_errors_are_counted_and_caller_errors_raised() -> None:
             pair = Pair(members)
             for text in ("garbage", "refused", "fine"):
                 pair.channels[0].send(B, text.encode())
-            await until(lambda: bool(pair.told[1]), "the good one is there")
-            assert [text for _, text, _ in pair.told[1]] == ["fine"]
+            await until(lambda: bool(pair.indications[1]), "the good one is there")
+            assert [text for _, text, _ in pair.indications[1]] == ["fine"]
             assert pair.hosts[1].malformed == {A: 2}
             with pytest.raises(LocalProtocolError, match="nonsense"):
                 pair.hosts[0].submit(Say("nonsense"))
@@ -251,7 +253,7 @@ def test_a_loss_on_the_link_becomes_a_command() -> None:
             pair.hosts[0].submit(Say("unheard"))
             # The two datagrams have different deadlines, so they may expire separately.
             reports = [Gone(0, 0, 1)], [Gone(0, 0, 0), Gone(0, 1, 1)]
-            await until(lambda: pair.told[1] in reports, "both losses were reported")
+            await until(lambda: pair.indications[1] in reports, "both losses were reported")
 
     run(test())
 
@@ -290,7 +292,7 @@ def test_nothing_is_delivered_before_it_arrived() -> None:
     run(test())
 
 
-class FirstCopyHeldUp:
+class FirstMessageDelayed:
     """Nothing of the first copy comes through for a while; all else does."""
 
     def __init__(self, loop: VirtualLoop, until_ns: int) -> None:
@@ -308,14 +310,14 @@ def test_fifo_without_a_lifetime_waits_as_long_as_the_link_repairs() -> None:
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         loop = runner.get_loop()
         assert isinstance(loop, VirtualLoop)
-        assert runner.run(_held_up(loop, ms(20_000))) == [b"first", b"second"]
+        assert runner.run(_run_with_delayed_message(loop, ms(20_000))) == [b"first", b"second"]
 
 
-async def _held_up(loop: VirtualLoop, until_ns: int) -> list[bytes]:
+async def _run_with_delayed_message(loop: VirtualLoop, until_ns: int) -> list[bytes]:
     clock = GroupClock(wall_ns=lambda: loop.now_ns, monotonic_ns=lambda: loop.now_ns)
     members = [
         await Endpoint.open(
-            me, {me: ("127.0.0.1", 0)}, clock=clock, impairment=FirstCopyHeldUp(loop, until_ns)
+            me, {me: ("127.0.0.1", 0)}, clock=clock, impairment=FirstMessageDelayed(loop, until_ns)
         )
         for me in (A, B)
     ]

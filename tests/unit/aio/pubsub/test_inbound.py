@@ -142,7 +142,7 @@ def test_a_gone_frame_declares_only_missing_messages_lost(chance: Random) -> Non
     assert left == missing - told
 
 
-def noted(deadline_ns: int) -> Inbound:
+def inbound_with_notice(deadline_ns: int) -> Inbound:
     """Copies 0 to 2 are missing, and there is a notice of 1."""
     inbound = Inbound()
     received(inbound, 3, 1, NOW + deadline_ns)
@@ -153,7 +153,7 @@ def noted(deadline_ns: int) -> Inbound:
 
 
 def test_a_notice_replaces_its_message_once_a_repair_would_be_late() -> None:
-    inbound = noted(ms(10))
+    inbound = inbound_with_notice(ms(10))
     hopeless = NOW + ms(10) - FAST + 1
     inbound.gaps[0].nack_at = NOW + ms(50)
     assert inbound.next_due(FAST) == hopeless
@@ -165,16 +165,16 @@ def test_a_notice_replaces_its_message_once_a_repair_would_be_late() -> None:
 
 
 def test_no_notice_replaces_a_message_that_may_merely_be_overtaken() -> None:
-    inbound = noted(FAST // 2)  # too late to ask from the beginning
+    inbound = inbound_with_notice(FAST // 2)  # too late to ask from the beginning
     assert inbound.substitute_notices(Instant(NOW + REORDER_WINDOW_NS - 1), FAST) == ([], [])
     assert inbound.substitute_notices(Instant(NOW + REORDER_WINDOW_NS), FAST)[1] == [b"one"]
-    inbound = noted(FAST // 2)
+    inbound = inbound_with_notice(FAST // 2)
     inbound.reordered_at = NOW
     assert inbound.substitute_notices(Instant(NOW + ms(9)), FAST) == ([], [])
 
 
 def test_no_notice_replaces_a_message_whose_repair_may_be_in_flight() -> None:
-    inbound = noted(ms(10))
+    inbound = inbound_with_notice(ms(10))
     asked = Instant(NOW + ms(9))
     assert inbound.missing(asked, RTT, FAST)[1] == 3
     assert inbound.substitute_notices(Instant(asked + RTT), FAST) == ([], [])
@@ -182,7 +182,7 @@ def test_no_notice_replaces_a_message_whose_repair_may_be_in_flight() -> None:
 
 
 def test_a_notice_is_forgotten_with_its_gap_and_they_are_bounded() -> None:
-    inbound = noted(ms(10))
+    inbound = inbound_with_notice(ms(10))
     received(inbound, 1, 1)
     assert inbound.substitute_notices(Instant(NOW + ms(10)), FAST) == ([], [])
     assert not inbound.notices

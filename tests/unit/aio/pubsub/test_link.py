@@ -24,7 +24,9 @@ def is_first_data(data: bytes) -> bool:
     return kind == Kind.DATA and count > 0
 
 
-def talk(network: Network, sender: End, messages: int, pause_ns: int = us(500)) -> list[bytes]:
+def send_messages(
+    network: Network, sender: End, messages: int, pause_ns: int = us(500)
+) -> list[bytes]:
     """Send messages one after another, two a datagram."""
     sent = []
     for index in range(0, messages, 2):
@@ -50,7 +52,7 @@ def check(sender: End, receiver: End, sent: list[bytes]) -> None:
 
 def test_without_loss_nothing_is_nacked_or_retransmitted() -> None:
     network, sender, receiver = pair(lambda *_: (DELAY,))
-    sent = talk(network, sender, 200)
+    sent = send_messages(network, sender, 200)
     network.run(network.now + ms(2_000))
     assert receiver.got == sent
     check(sender, receiver, sent)
@@ -78,7 +80,7 @@ def test_a_path_that_reorders_causes_few_needless_nacks() -> None:
     network, sender, receiver = pair(lambda _, at, __: (DELAY + us(700) * (at % 10 == 5),))
     receiver.link.ping(Instant(network.now))
     network.run(network.now + ms(5))
-    sent = talk(network, sender, 400)
+    sent = send_messages(network, sender, 400)
     network.run(network.now + ms(500))
     assert sorted(receiver.got, key=int) == sent != receiver.got
     assert sender.lane.counters.retransmitted <= 2
@@ -95,7 +97,7 @@ def test_whichever_datagram_is_lost_all_arrive(lifetime_ns: int | None) -> None:
             lambda _source, at, _data, dropped=dropped: () if at == dropped else (DELAY,),
             lifetime_ns,
         )
-        sent = talk(network, sender, 20)
+        sent = send_messages(network, sender, 20)
         network.run(network.now + ms(300))
         assert sorted(receiver.got, key=int) == sent, f"datagram {dropped} lost"
         check(sender, receiver, sent)
@@ -117,7 +119,7 @@ def test_with_a_fifth_lost_and_time_enough_all_arrive(seed: int, lifetime_ns: in
         return delays * 2 if chance.random() < 0.1 else delays
 
     network, sender, receiver = pair(fate, lifetime_ns)
-    sent = talk(network, sender, 400)
+    sent = send_messages(network, sender, 400)
     network.run(network.now + ms(3_000))
     assert sorted(receiver.got, key=int) == sent
     check(sender, receiver, sent)
@@ -136,7 +138,7 @@ def test_every_message_is_received_once_or_reported_lost(chance: Random, lifetim
         return [round(chance.random() * ms(slowest)) for _ in range(chance.choice([1, 1, 1, 2]))]
 
     network, sender, receiver = pair(fate, ms(lifetime_ms))
-    sent = talk(network, sender, 30, us(300))
+    sent = send_messages(network, sender, 30, us(300))
     network.fate = lambda *_: (us(100),)  # healed: what was lost at the tail is told
     network.run(network.now + ms(20_000))
     check(sender, receiver, sent)
@@ -144,7 +146,7 @@ def test_every_message_is_received_once_or_reported_lost(chance: Random, lifetim
 
 def test_a_blackout_is_reported_as_loss_once_it_ends() -> None:
     network, sender, receiver = pair(lambda *_: (), ms(20))
-    sent = talk(network, sender, 10)
+    sent = send_messages(network, sender, 10)
     network.run(network.now + ms(50))
     assert receiver.lost == []
     network.fate = lambda *_: (DELAY,)
@@ -155,7 +157,7 @@ def test_a_blackout_is_reported_as_loss_once_it_ends() -> None:
 
 def test_heartbeats_for_expired_messages_stop() -> None:
     network, sender, _ = pair(lambda *_: (), ms(20))
-    talk(network, sender, 10)
+    send_messages(network, sender, 10)
     network.run(network.now + ms(60_000))
     assert sender.lane.counters.heartbeats <= HEARTBEATS_AFTER_EXPIRY_MAX + 12
     assert sender.link.next_due(Instant(network.now)) is None
@@ -184,7 +186,7 @@ def test_nothing_is_nacked_or_retransmitted_after_its_deadline(lifetime_ms: int)
         return (DELAY,)
 
     network.fate = fate
-    sent = talk(network, sender, 20, us(100))
+    sent = send_messages(network, sender, 20, us(100))
     network.run(network.now + ms(1_000))
     check(sender, receiver, sent)
     latest = max(deadlines.values())
@@ -240,7 +242,7 @@ def test_the_repair_of_a_copy_ends_at_its_own_deadline() -> None:
 def test_gaps_are_reported_by_the_sender_when_it_has_dropped_them() -> None:
     """A peer that comes late learns at once what is gone, whatever the lifetime."""
     network, sender, receiver = pair(lambda *_: (), ms(10))
-    talk(network, sender, 10)
+    send_messages(network, sender, 10)
     network.run(network.now + ms(30))
     network.fate = lambda *_: (DELAY,)
     sender.lifetime_ns = None  # the next has no deadline: the gap before it has none either
@@ -253,7 +255,7 @@ def test_gaps_are_reported_by_the_sender_when_it_has_dropped_them() -> None:
 
 def test_a_restarted_peer_starts_a_new_session() -> None:
     network, sender, receiver = pair(lambda *_: (DELAY,))
-    talk(network, sender, 10)
+    send_messages(network, sender, 10)
     network.run(network.now + ms(100))
     fresh = End(network, 0, 1, None, session=2)
     meet(fresh, receiver)
@@ -285,7 +287,7 @@ def test_the_open_gaps_of_a_restarted_peer_are_lost_at_once() -> None:
 def test_a_restarted_receiver_gets_and_misses_nothing_of_its_predecessors() -> None:
     """Copies settled, under way and waiting when it ended are neither handed over nor lost."""
     network, sender, receiver = pair(lambda *_: (DELAY,))
-    talk(network, sender, 10)
+    send_messages(network, sender, 10)
     network.run(network.now + ms(100))
     sender.send(b"under way")
     network.run(network.now + DELAY // 2)
@@ -340,7 +342,7 @@ def test_a_peer_is_unresponsive_only_after_enough_unanswered_pings() -> None:
 @pytest.mark.parametrize("lifetime_ms", [20, 500])
 def test_an_unresponsive_peer_is_not_awaited_beyond_the_lifetime(lifetime_ms: int) -> None:
     network, sender, _ = pair(lambda *_: (DELAY,), ms(lifetime_ms))
-    talk(network, sender, 4)
+    send_messages(network, sender, 4)
     sender.link.ping(Instant(network.now))
     network.run(network.now + ms(10))
     network.fate = lambda *_: ()
@@ -366,7 +368,7 @@ def test_loss_shrinks_the_window_but_not_below_its_floor() -> None:
     chance = Random(1)
     network, sender, receiver = pair(lambda *_: () if chance.random() < 0.3 else (DELAY,))
     before = sender.link.window
-    sent = talk(network, sender, 400, us(100))
+    sent = send_messages(network, sender, 400, us(100))
     network.run(network.now + ms(3_000))
     assert len(receiver.got) == len(sent)
     assert WINDOW_BYTES_MIN <= sender.link.window < before

@@ -56,7 +56,7 @@ class Kept:
     def close(self) -> None:
         pass
 
-    def told(self) -> dict[str, list[Event]]:
+    def events_by_writer(self) -> dict[str, list[Event]]:
         """By writer, of all partitions together."""
         found: dict[str, list[Event]] = {}
         for _, rows in by_partition(pa.Table.from_batches(self.batches, history_schema())):
@@ -72,7 +72,7 @@ class Nowhere:
         return None
 
 
-def made(folder: Path, life: str) -> ClusterHistory:
+def make_history(folder: Path, life: str) -> ClusterHistory:
     return ClusterHistory(HistoryOptions(), folder, ME, life)
 
 
@@ -88,7 +88,7 @@ def published(history: ClusterHistory, kept: Kept) -> None:
 def test_history_has_the_events_that_the_checker_needs_and_omits_its_own_topic(
     tmp_path: Path,
 ) -> None:
-    history = made(tmp_path, "a")
+    history = make_history(tmp_path, "a")
     history.noted("t", 0, Elected(4))
     history.noted("t", 0, Deposed(4, "asked to"))
     history.noted("t", 0, Republished(3, 9, False))
@@ -97,33 +97,33 @@ def test_history_has_the_events_that_the_checker_needs_and_omits_its_own_topic(
     history.noted(GROUPS_TOPIC, 0, Elected(1))
     kept = Kept()
     published(history, kept)
-    assert kept.told() == {"2/a": [ToldElected(4, ME), ToldRepublished(9)]}
+    assert kept.events_by_writer() == {"2/a": [ToldElected(4, ME), ToldRepublished(9)]}
     assert (tmp_path / SPOOL).read_bytes() == b""
 
 
 def test_commits_of_a_compacted_topic_are_reported_missing_once(tmp_path: Path) -> None:
-    history, kept = made(tmp_path, "a"), Kept()
+    history, kept = make_history(tmp_path, "a"), Kept()
     log = SimpleNamespace(config=LogConfig(cleanup_policy="compact"))
     partition = SimpleNamespace(topic="t", index=0, log=log)
     history.advanced(partition, 1)
     history.advanced(partition, 2)
     published(history, kept)
-    assert kept.told() == {"2/a": [Missing("the batches of a compacted topic", 0)]}
+    assert kept.events_by_writer() == {"2/a": [Missing("the batches of a compacted topic", 0)]}
 
 
 def test_a_killed_process_leaves_its_rows_to_the_next(tmp_path: Path) -> None:
-    history = made(tmp_path, "a")
+    history = make_history(tmp_path, "a")
     history.noted("t", 0, Elected(4))
     history.flush()
     history.noted("t", 0, Elected(5))
     history.flush()
     with (tmp_path / SPOOL).open("ab") as spool:
         spool.write(b"\0\0\0\x50torn")
-    after = made(tmp_path, "b")
+    after = make_history(tmp_path, "b")
     after.noted("t", 0, Elected(6))
     kept = Kept()
     published(after, kept)
-    assert kept.told() == {
+    assert kept.events_by_writer() == {
         "2/a": [ToldElected(4, ME), ToldElected(5, ME)],
         "2/b": [ToldElected(6, ME)],
     }
@@ -133,19 +133,21 @@ def test_rows_beyond_the_bound_are_counted_and_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cluster_history, "ROWS_MAX", 3)
-    history = made(tmp_path, "a")
+    history = make_history(tmp_path, "a")
     for epoch in range(10):
         history.noted("t", 0, Elected(epoch))
     kept = Kept()
 
     async def run() -> None:
         history.publish(Nowhere(), "run", lambda: kept)
-        while not any(isinstance(each, Missing) for of in kept.told().values() for each in of):
+        while not any(
+            isinstance(each, Missing) for of in kept.events_by_writer().values() for each in of
+        ):
             await asyncio.sleep(0.01)
         history.close()
 
     asyncio.run(asyncio.wait_for(run(), SECONDS_MAX))
-    *first, missing = kept.told()["2/a"]
+    *first, missing = kept.events_by_writer()["2/a"]
     assert first == [ToldElected(epoch, ME) for epoch in range(3)]
     assert isinstance(missing, Missing)
     assert missing.rows == 7
@@ -155,7 +157,7 @@ def test_rows_beyond_the_bound_are_counted_and_reported(
 def test_a_failed_append_is_retried_and_then_reported(
     tmp_path: Path, fails: int, lost: bool
 ) -> None:
-    history = made(tmp_path, "a")
+    history = make_history(tmp_path, "a")
     history.noted("t", 0, Elected(4))
     kept = Kept(fails)
 
@@ -166,12 +168,12 @@ def test_a_failed_append_is_retried_and_then_reported(
         history.close()
 
     asyncio.run(asyncio.wait_for(run(), SECONDS_MAX))
-    told = kept.told()["2/a"]
+    told = kept.events_by_writer()["2/a"]
     assert [type(each) for each in told] == [Missing if lost else ToldElected]
 
 
 def test_a_full_disk_neither_raises_nor_tears_the_spool(tmp_path: Path) -> None:
-    history = made(tmp_path, "a")
+    history = make_history(tmp_path, "a")
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (10, limits[1]))
     try:

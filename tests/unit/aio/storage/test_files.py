@@ -10,7 +10,7 @@ from orderwire.kernel import OrderwireError
 HERE, GONE = "0a" * 16, "0b" * 16
 
 
-def made(folder: Path, *names: str) -> BrokerFiles:
+def make_files(folder: Path, *names: str) -> BrokerFiles:
     files = BrokerFiles(folder)
     for name in names:
         (folder / "topics" / name / "0").mkdir(parents=True)
@@ -22,10 +22,10 @@ def left(folder: Path) -> set[str]:
 
 
 def test_directories_of_topics_that_the_cluster_has_deleted_are_removed(tmp_path: Path) -> None:
-    files = made(tmp_path)
+    files = make_files(tmp_path)
     assert files.set_strays_aside(set(), "one") == []
     files.close()
-    files = made(tmp_path, HERE, GONE, "notes")
+    files = make_files(tmp_path, HERE, GONE, "notes")
     aside = files.set_strays_aside({HERE}, "one", [GONE])
     assert [path.name for path in aside] == [f"{GONE}.deleted"]
     for path in aside:
@@ -35,7 +35,7 @@ def test_directories_of_topics_that_the_cluster_has_deleted_are_removed(tmp_path
 
 
 def test_a_crash_while_removing_deleted_topics_leaves_no_directory(tmp_path: Path) -> None:
-    files = made(tmp_path, GONE)
+    files = make_files(tmp_path, GONE)
     files.set_strays_aside({GONE}, "one")
     assert files.set_strays_aside(set(), "one", [GONE])
     files.close()
@@ -44,7 +44,7 @@ def test_a_crash_while_removing_deleted_topics_leaves_no_directory(tmp_path: Pat
 
 
 def test_a_topic_without_a_deletion_record_is_kept(tmp_path: Path) -> None:
-    files = made(tmp_path, HERE)
+    files = make_files(tmp_path, HERE)
     assert files.set_strays_aside({HERE}, "one") == []
     for cluster in ("one", "another", "another"):
         assert files.set_strays_aside(set(), cluster) == []
@@ -64,7 +64,7 @@ def test_a_topic_without_a_deletion_record_is_kept(tmp_path: Path) -> None:
 def test_a_standalone_broker_refuses_logs_it_cannot_name(
     tmp_path: Path, record: bytes | None, message: str
 ) -> None:
-    made(tmp_path, HERE).close()
+    make_files(tmp_path, HERE).close()
     (tmp_path / "topics" / HERE / "0" / f"{0:020}.log").write_bytes(b"records")
     if record is not None:
         (tmp_path / "cluster.json").write_bytes(record)

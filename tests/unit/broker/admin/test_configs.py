@@ -38,12 +38,12 @@ def alter(node, configs, kind=TOPIC, name="t", operation=SET, validate_only=Fals
     edits = [incremental.AlterableConfig(key, operation, value) for key, value in configs.items()]
     resources = [incremental.AlterConfigsResource(kind, name, edits)]
     request = incremental.IncrementalAlterConfigsRequest(resources, validate_only)
-    return node.ask(ApiKey.INCREMENTAL_ALTER_CONFIGS, 1, request).responses[0].error_code
+    return node.call_api(ApiKey.INCREMENTAL_ALTER_CONFIGS, 1, request).responses[0].error_code
 
 
 def values(node, key):
     resources = [describe.DescribeConfigsResource(TOPIC, "t", [key])]
-    response = node.ask(
+    response = node.call_api(
         ApiKey.DESCRIBE_CONFIGS, 4, describe.DescribeConfigsRequest(resources, True)
     )
     return [(each.value, each.source) for each in response.results[0].configs[0].synonyms]

@@ -48,7 +48,7 @@ def set_quota(node, entity, key=PRODUCE, value=100):
         [alter.EntityData(*each) for each in entity], [alter.OpData(key, value)]
     )
     request = alter.AlterClientQuotasRequest([entry])
-    return node.ask(ApiKey.ALTER_CLIENT_QUOTAS, 1, request).entries[0].error_code
+    return node.call_api(ApiKey.ALTER_CLIENT_QUOTAS, 1, request).entries[0].error_code
 
 
 @pytest.mark.parametrize("first", range(len(PRECEDENCE)))
@@ -85,9 +85,9 @@ def test_a_consumer_in_debt_gets_no_records_on_a_new_connection():
     node.create("t")
     assert set_quota(node, [("client-id", "c")], FETCH) == 0
     meter(node.broker.quotas, client_id="c", key=ApiKey.FETCH).traffic.charge(1_100, START)
-    assert node.ask(ApiKey.FETCH, 12, fetch_request("t", [(0, 0)])).responses == []
+    assert node.call_api(ApiKey.FETCH, 12, fetch_request("t", [(0, 0)])).responses == []
     node.advance(NS_PER_S)
-    assert len(node.ask(ApiKey.FETCH, 12, fetch_request("t", [(0, 0)])).responses) == 1
+    assert len(node.call_api(ApiKey.FETCH, 12, fetch_request("t", [(0, 0)])).responses) == 1
 
 
 @pytest.mark.parametrize(
@@ -114,7 +114,7 @@ def test_topic_partitions_come_in_pages():
         node.create(name, partitions)
     while cursor is not None or not seen:
         request = pages.DescribeTopicPartitionsRequest([], 2, cursor)
-        page = node.ask(ApiKey.DESCRIBE_TOPIC_PARTITIONS, 0, request)
+        page = node.call_api(ApiKey.DESCRIBE_TOPIC_PARTITIONS, 0, request)
         seen.append([f"{t.name}{p.partition_index}" for t in page.topics for p in t.partitions])
         cursor = page.next_cursor
     assert seen == [["a0", "a1"], ["b0", "b1"], ["b2", "c0"]]
@@ -128,15 +128,21 @@ def test_admin_apis_check_acls(allowed):
         SecuritySettings(authorize=True, allow_without_acl=allowed), b"", Random(0)
     )
     directories = [move.AlterReplicaLogDir("", [move.AlterReplicaLogDirTopic("t", [0])])]
-    moved = node.ask(ApiKey.ALTER_REPLICA_LOG_DIRS, 2, move.AlterReplicaLogDirsRequest(directories))
+    moved = node.call_api(
+        ApiKey.ALTER_REPLICA_LOG_DIRS, 2, move.AlterReplicaLogDirsRequest(directories)
+    )
     resources = [legacy.AlterConfigsResource(4, ""), legacy.AlterConfigsResource(2, "t")]
-    altered = node.ask(ApiKey.ALTER_CONFIGS, 2, legacy.AlterConfigsRequest(resources)).responses
-    listed = node.ask(ApiKey.DESCRIBE_TOPIC_PARTITIONS, 0, pages.DescribeTopicPartitionsRequest())
+    altered = node.call_api(
+        ApiKey.ALTER_CONFIGS, 2, legacy.AlterConfigsRequest(resources)
+    ).responses
+    listed = node.call_api(
+        ApiKey.DESCRIBE_TOPIC_PARTITIONS, 0, pages.DescribeTopicPartitionsRequest()
+    )
     errors = {
         set_quota(node, [("user", "a")]),
-        node.ask(ApiKey.DESCRIBE_CLIENT_QUOTAS, 1, DescribeClientQuotasRequest()).error_code,
-        node.ask(ApiKey.DESCRIBE_LOG_DIRS, 4, DescribeLogDirsRequest(None)).error_code,
-        node.ask(ApiKey.LIST_CONFIG_RESOURCES, 1, ListConfigResourcesRequest()).error_code,
+        node.call_api(ApiKey.DESCRIBE_CLIENT_QUOTAS, 1, DescribeClientQuotasRequest()).error_code,
+        node.call_api(ApiKey.DESCRIBE_LOG_DIRS, 4, DescribeLogDirsRequest(None)).error_code,
+        node.call_api(ApiKey.LIST_CONFIG_RESOURCES, 1, ListConfigResourcesRequest()).error_code,
         moved.results[0].partitions[0].error_code,
         altered[0].error_code,
     }

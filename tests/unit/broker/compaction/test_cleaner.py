@@ -54,7 +54,7 @@ class Topic:
     def configure(self, **config):
         changes = [AlterableConfig(k.replace("_", "."), 0, str(v)) for k, v in config.items()]
         request = IncrementalAlterConfigsRequest([AlterConfigsResource(2, "t", changes)])
-        (response,) = self.node.ask(ApiKey.INCREMENTAL_ALTER_CONFIGS, 1, request).responses
+        (response,) = self.node.call_api(ApiKey.INCREMENTAL_ALTER_CONFIGS, 1, request).responses
         assert response.error_code == 0, response.error_message
 
     def write(self, *batches):
@@ -184,14 +184,14 @@ def test_a_topic_is_deleted_while_the_worker_runs(steps):
     topic = Topic()
     topic.write("a=1", "a=2", "end=1")
 
-    def aside(job, then, now):
+    def run_job(job, then, now):
         nonlocal steps
         steps -= 1
         if steps == 0:
             topic.broker.topic_gone(topic.broker.topics.get("t").topic_id, now)
         then(job(), now)
 
-    topic.broker.aside = aside
+    topic.broker.aside = run_job
     topic.node.advance(3 * NS_PER_S)
     assert steps == 0
     assert topic.broker.cleaner.status()["failures"] == 0

@@ -61,7 +61,7 @@ class Group(ReplicaGroup):
         self.pass_time(5_000)
         assert broker in self.znodes.view().isr
         assert len(set(self.watermarks())) == 1
-        assert not self.noted(Orphaned)
+        assert not self.events_of(Orphaned)
         return table(visible(self.at(broker).log))
 
 
@@ -127,7 +127,7 @@ def test_a_former_leader_does_not_bring_back_its_uncommitted_value(mode):
     group.start(leader)
     group.pass_time(5_000)
     assert leader in group.znodes.view().isr
-    assert not group.noted(Republished)
+    assert not group.events_of(Republished)
     for replica in group.replicas.values():
         assert [value for _, value in table(visible(replica.log)).values()] == ["2"]
 
@@ -149,7 +149,7 @@ def elect_uncleanly(group, broker):
     group.start(broker)
     view = group.znodes.view()
     assert group.znodes.replace(Replace(broker, view.version, view.epoch))
-    group.look()
+    group.refresh_views()
     group.pass_time(5_000)
     assert group.original == broker
 

@@ -41,8 +41,8 @@ class World:
         self.topic_id = self.node.create("t", 4)
         self.node.produce("t", build_batch([Record(b"")] * 7))
 
-    def ask(self, key, version, body):
-        return self.node.ask(key, version, body)
+    def call_api(self, key, version, body):
+        return self.node.call_api(key, version, body)
 
     def restart(self):
         node = self.node
@@ -51,29 +51,31 @@ class World:
 
     def describe(self):
         request = ConsumerGroupDescribeRequest(["g"], include_authorized_operations=True)
-        return self.ask(ApiKey.CONSUMER_GROUP_DESCRIBE, 1, request).groups[0]
+        return self.call_api(ApiKey.CONSUMER_GROUP_DESCRIBE, 1, request).groups[0]
 
     def listed(self, **filters):
-        found = self.ask(ApiKey.LIST_GROUPS, 5, ListGroupsRequest(**filters)).groups
+        found = self.call_api(ApiKey.LIST_GROUPS, 5, ListGroupsRequest(**filters)).groups
         return [(each.group_type, each.group_state) for each in found]
 
     def commit(self, member_id, epoch):
         partitions = [offset_commit.OffsetCommitRequestPartition(0, 7, -1, "")]
         topics = [offset_commit.OffsetCommitRequestTopic("t", partitions)]
         request = offset_commit.OffsetCommitRequest("g", epoch, member_id, topics=topics)
-        return self.ask(ApiKey.OFFSET_COMMIT, 9, request).topics[0].partitions[0].error_code
+        return self.call_api(ApiKey.OFFSET_COMMIT, 9, request).topics[0].partitions[0].error_code
 
     def fetch(self, member_id=None, epoch=-1):
         topics = [offset_fetch.OffsetFetchRequestTopics("t", [0])]
         group = offset_fetch.OffsetFetchRequestGroup("g", member_id, epoch, topics)
         request = offset_fetch.OffsetFetchRequest(groups=[group])
-        (found,) = self.ask(ApiKey.OFFSET_FETCH, 9, request).groups
+        (found,) = self.call_api(ApiKey.OFFSET_FETCH, 9, request).groups
         return -found.error_code or found.topics[0].partitions[0].committed_offset
 
     def delete_offset(self):
         partitions = [offset_delete.OffsetDeleteRequestPartition(0)]
         topics = [offset_delete.OffsetDeleteRequestTopic("t", partitions)]
-        done = self.ask(ApiKey.OFFSET_DELETE, 0, offset_delete.OffsetDeleteRequest("g", topics))
+        done = self.call_api(
+            ApiKey.OFFSET_DELETE, 0, offset_delete.OffsetDeleteRequest("g", topics)
+        )
         return done.error_code or done.topics[0].partitions[0].error_code
 
 
@@ -94,7 +96,7 @@ class Member:
         }
         fields |= (self.fields if full or not self.epoch else {}) | changes
         request = ConsumerGroupHeartbeatRequest(**fields)
-        return self.world.ask(ApiKey.CONSUMER_GROUP_HEARTBEAT, 1, request)
+        return self.world.call_api(ApiKey.CONSUMER_GROUP_HEARTBEAT, 1, request)
 
     def beat(self, **changes):
         response = self.send(**changes)
@@ -117,7 +119,7 @@ class Classic:
 
     def beat(self):
         request = HeartbeatRequest("g", self.epoch, self.member_id)
-        error = self.world.ask(ApiKey.HEARTBEAT, 4, request).error_code
+        error = self.world.call_api(ApiKey.HEARTBEAT, 4, request).error_code
         return self.join() if error else error
 
     def join(self):
@@ -128,7 +130,9 @@ class Classic:
             "g", 30_000, 20_000, self.member_id, self.instance_id, self.protocol_type,
             [JoinGroupRequestProtocol("sticky", metadata)],
         )  # fmt: skip
-        joined = self.world.ask(ApiKey.JOIN_GROUP, 3 if self.instance_id is None else 5, request)
+        joined = self.world.call_api(
+            ApiKey.JOIN_GROUP, 3 if self.instance_id is None else 5, request
+        )
         if joined.error_code:
             return joined.error_code
         self.member_id, self.epoch = joined.member_id, joined.generation_id
@@ -138,7 +142,7 @@ class Classic:
         data = bytes(2) + embedded.encode_consumer_protocol_assignment(assignment, 0)
         given = [SyncGroupRequestAssignment(self.member_id, data)] * self.leads
         request = SyncGroupRequest("g", self.epoch, self.member_id, assignments=given)
-        synced = self.world.ask(ApiKey.SYNC_GROUP, 3, request)
+        synced = self.world.call_api(ApiKey.SYNC_GROUP, 3, request)
         if synced.error_code == ErrorCode.REBALANCE_IN_PROGRESS:
             return self.join()
         received, _ = embedded.decode_consumer_protocol_assignment(synced.assignment, 2, 0)
@@ -254,11 +258,11 @@ def test_topics_are_created_grown_and_deleted(world, subscription):
     assert (settle(a, b), a.epoch) == ([2, 2], epoch)
     world.node.create("u", 2)
     assert settle(a, b) == [3, 3]
-    world.ask(
+    world.call_api(
         ApiKey.CREATE_PARTITIONS, 3, CreatePartitionsRequest([CreatePartitionsTopic("u", 6, None)])
     )
     assert settle(a, b) == [5, 5]
-    world.ask(ApiKey.DELETE_TOPICS, 6, DeleteTopicsRequest([DeleteTopicState("t")]))
+    world.call_api(ApiKey.DELETE_TOPICS, 6, DeleteTopicsRequest([DeleteTopicState("t")]))
     assert settle(a, b) == [3, 3]
 
 
@@ -317,7 +321,9 @@ def test_acls(world):
     assert world.describe().error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED
     assert settle(a) == [4]
     assert (secret, 0) not in a.owned
-    classic = world.ask(ApiKey.DESCRIBE_GROUPS, 5, DescribeGroupsRequest(["g"], True)).groups[0]
+    classic = world.call_api(ApiKey.DESCRIBE_GROUPS, 5, DescribeGroupsRequest(["g"], True)).groups[
+        0
+    ]
     for described in (classic, world.describe()):
         permitted = {each for each in Operation if described.authorized_operations >> each & 1}
         assert permitted & {Operation.READ, Operation.DELETE} == {Operation.READ}
@@ -353,7 +359,7 @@ def test_a_running_group_migrates_in_both_directions(world):
     assert (new.beat(), new.owned) == (ErrorCode.NONE, set())
     assert settle(old, new) == [2, 2]
     assert [member.member_type for member in world.describe().members] == [0, 1]
-    described = world.ask(ApiKey.DESCRIBE_GROUPS, 5, DescribeGroupsRequest(["g"])).groups[0]
+    described = world.call_api(ApiKey.DESCRIBE_GROUPS, 5, DescribeGroupsRequest(["g"])).groups[0]
     assert (described.group_state, len(described.members)) == ("Stable", 2)
     assert world.commit(old.member_id, old.epoch - 1) == ErrorCode.ILLEGAL_GENERATION
     assert Classic(world, "connect").join() == ErrorCode.INCONSISTENT_GROUP_PROTOCOL
@@ -429,6 +435,6 @@ def test_an_empty_instance_id_is_not_taken_over_by_a_dynamic_member(world):
 def test_a_name_that_older_responses_cannot_hold_is_refused(world, field):
     name = "é" * 16_384
     response = Member(world, "a").send(**{field: [name] if field.endswith("names") else name})
-    world.ask(ApiKey.LIST_GROUPS, 2, ListGroupsRequest())
-    world.ask(ApiKey.DESCRIBE_GROUPS, 4, DescribeGroupsRequest(["g"]))
+    world.call_api(ApiKey.LIST_GROUPS, 2, ListGroupsRequest())
+    world.call_api(ApiKey.DESCRIBE_GROUPS, 4, DescribeGroupsRequest(["g"]))
     assert response.error_code == ErrorCode.INVALID_REQUEST

@@ -74,7 +74,7 @@ def restart(node, power_failure=None):
 def commit(node, offset, group="g"):
     partitions = [offset_commit.OffsetCommitRequestPartition(0, offset, -1, "m")]
     topics = [offset_commit.OffsetCommitRequestTopic("t", partitions)]
-    done = node.ask(
+    done = node.call_api(
         ApiKey.OFFSET_COMMIT, 8, offset_commit.OffsetCommitRequest(group, topics=topics)
     )
     return done.topics[0].partitions[0].error_code
@@ -83,7 +83,7 @@ def commit(node, offset, group="g"):
 def fetch(node, group="g", *, stable=False):
     topics = [offset_fetch.OffsetFetchRequestTopic("t", [0])]
     request = offset_fetch.OffsetFetchRequest(group, topics, require_stable=stable)
-    (found,) = node.ask(ApiKey.OFFSET_FETCH, 7, request).topics[0].partitions
+    (found,) = node.call_api(ApiKey.OFFSET_FETCH, 7, request).topics[0].partitions
     return -found.error_code or found.committed_offset
 
 
@@ -106,7 +106,7 @@ def test_stored_offsets_with_topic_ids_decode():
 def test_clients_read_kafkas_records_and_cannot_write_any():
     node, _ = start()
     commit(node, 7)
-    node.ask(ApiKey.DELETE_GROUPS, 2, DeleteGroupsRequest(["g"]))
+    node.call_api(ApiKey.DELETE_GROUPS, 2, DeleteGroupsRequest(["g"]))
     node.commit()
     key = b"\0\1\0\1g\0\1t\0\0\0\0"
     value = b"\0\4" + (7).to_bytes(8) + b"\xff" * 4 + b"\2m" + (START // NS_PER_MS).to_bytes(8)
@@ -161,7 +161,7 @@ def test_metadata_marks_the_topic_as_internal_and_resolves_ids_as_java_sends_the
     node, _ = start()
     commit(node, 7)
     asked = [MetadataRequestTopic(each.topic_id, "") for each in node.broker.topics]
-    found = node.ask(ApiKey.METADATA, 12, MetadataRequest(asked)).topics
+    found = node.call_api(ApiKey.METADATA, 12, MetadataRequest(asked)).topics
     assert [(each.name, each.is_internal) for each in found] == [(GROUPS_TOPIC, True), ("t", False)]
 
 
@@ -173,7 +173,7 @@ def test_a_released_journal_is_imported_once_even_if_the_disk_is_full_at_first()
     disk.disk.room_bytes = 100
     node = restart(node)
     assert (fetch(node), journal.exists) == (-ErrorCode.COORDINATOR_LOAD_IN_PROGRESS, True)
-    listed = node.ask(ApiKey.LIST_GROUPS, 4, ListGroupsRequest())
+    listed = node.call_api(ApiKey.LIST_GROUPS, 4, ListGroupsRequest())
     assert listed.error_code == ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
     disk.disk.room_bytes = None
     node.advance(internal_topics.RELOAD_NS)

@@ -48,7 +48,7 @@ class Broker(Node):
             self.advance(0)
             self.commit()
 
-    def ask(self, key, version, body):
+    def call_api(self, key, version, body):
         token, done = self.send(key, version, body)
         self.settle()
         return decode(key, version, done if isinstance(done, Reply) else self.late.pop(token))
@@ -72,24 +72,28 @@ class Broker(Node):
         partitions = [offset_commit.OffsetCommitRequestPartition(0, offset)]
         topics = [offset_commit.OffsetCommitRequestTopic("t", partitions=partitions)]
         request = offset_commit.OffsetCommitRequest(group, topics=topics)
-        assert not self.ask(ApiKey.OFFSET_COMMIT, 8, request).topics[0].partitions[0].error_code
+        assert (
+            not self.call_api(ApiKey.OFFSET_COMMIT, 8, request).topics[0].partitions[0].error_code
+        )
 
     def offset(self, group):
         topics = [offset_fetch.OffsetFetchRequestTopic("t", [0])]
-        found = self.ask(ApiKey.OFFSET_FETCH, 7, offset_fetch.OffsetFetchRequest(group, topics))
+        found = self.call_api(
+            ApiKey.OFFSET_FETCH, 7, offset_fetch.OffsetFetchRequest(group, topics)
+        )
         if found.error_code:
             return ErrorCode(found.error_code).name
         return found.topics[0].partitions[0].committed_offset
 
     def init(self, key="x"):
-        found = self.ask(ApiKey.INIT_PRODUCER_ID, 4, InitProducerIdRequest(key, 10_000))
+        found = self.call_api(ApiKey.INIT_PRODUCER_ID, 4, InitProducerIdRequest(key, 10_000))
         assert not found.error_code
         return found.producer_id, found.producer_epoch
 
     def write(self, producer, index, sequence=0):
         topics = [adding.AddPartitionsToTxnTopic("t", [index])]
         added = adding.AddPartitionsToTxnRequest("x", *producer, topics)
-        self.ask(ApiKey.ADD_PARTITIONS_TO_TXN, 3, added)
+        self.call_api(ApiKey.ADD_PARTITIONS_TO_TXN, 3, added)
         batch = build_batch(
             [Record(b"v", timestamp=self.now // NS_PER_MS)],
             attributes=TRANSACTIONAL,
@@ -98,11 +102,11 @@ class Broker(Node):
             base_sequence=sequence,
         )
         data = produce.TopicProduceData("t", b"", [produce.PartitionProduceData(index, batch)])
-        found = self.ask(ApiKey.PRODUCE, 9, produce.ProduceRequest("x", -1, 1_000, [data]))
+        found = self.call_api(ApiKey.PRODUCE, 9, produce.ProduceRequest("x", -1, 1_000, [data]))
         return found.responses[0].partition_responses[0].base_offset
 
     def commits(self, producer):
-        return not self.ask(ApiKey.END_TXN, 3, EndTxnRequest("x", *producer, True)).error_code
+        return not self.call_api(ApiKey.END_TXN, 3, EndTxnRequest("x", *producer, True)).error_code
 
     def is_visible(self, index, offset):
         log = self.log("t", index)

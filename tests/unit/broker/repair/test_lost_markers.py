@@ -38,7 +38,7 @@ def serve(storage):
 def offset_at(node, timestamp):
     asked = [list_offsets.ListOffsetsPartition(0, -1, timestamp)]
     request = list_offsets.ListOffsetsRequest(-1, 1, [list_offsets.ListOffsetsTopic("t", asked)])
-    return node.ask(ApiKey.LIST_OFFSETS, 7, request).topics[0].partitions[0]
+    return node.call_api(ApiKey.LIST_OFFSETS, 7, request).topics[0].partitions[0]
 
 
 def consume(node):
@@ -46,7 +46,7 @@ def consume(node):
     found, refused, offset = set(), set(), 0
     while offset < offset_at(node, -1).offset:
         request = replace(fetch_request("t", [(0, offset)]), isolation_level=1)
-        (response,) = node.ask(ApiKey.FETCH, 12, request).responses[0].partitions
+        (response,) = node.call_api(ApiKey.FETCH, 12, request).responses[0].partitions
         if response.error_code == ErrorCode.KAFKA_STORAGE_ERROR:
             node.advance(1)
         elif response.error_code == ErrorCode.CORRUPT_MESSAGE:

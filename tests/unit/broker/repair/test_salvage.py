@@ -81,7 +81,7 @@ def check(log: PartitionLog, lost: set[int]) -> None:
     assert log.append(batch(b"%08d" % END), 9, NOW_MS) == Appended(END, END)
 
 
-def places(folder: Path) -> Iterator[tuple[Path, range, set[int]]]:
+def batch_locations(folder: Path) -> Iterator[tuple[Path, range, set[int]]]:
     """Yield the file, the positions and the offsets of each batch."""
     for path in sorted(folder.glob("*.log")):
         for at, header in walk(path.read_bytes()):
@@ -111,7 +111,7 @@ def folder(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
 @pytest.mark.extended
 def test_a_flipped_bit_in_any_byte_costs_exactly_its_batch(folder: Path) -> None:
     chance = Random(1)
-    for path, positions, offsets in places(folder):
+    for path, positions, offsets in batch_locations(folder):
         for at in positions if min(offsets) in (0, 10, END - 2) else chance.sample(positions, 8):
             storage = in_memory(folder)
             storage.files[path.name].content[at] ^= 1 << chance.randrange(8)
@@ -119,7 +119,7 @@ def test_a_flipped_bit_in_any_byte_costs_exactly_its_batch(folder: Path) -> None
 
 
 def test_a_shortened_segment_costs_its_tail_and_no_offset_is_reused(folder: Path) -> None:
-    everything = list(places(folder))
+    everything = list(batch_locations(folder))
     for path, positions, _ in everything:
         for size in (positions.start, positions.start + 30, positions.stop - 1):
             storage = in_memory(folder)
@@ -134,7 +134,7 @@ def test_missing_segments_cost_only_their_offsets(folder: Path) -> None:
         storage = in_memory(folder)
         for path in gone:
             storage.remove(path.name)
-        lost = [offsets for path, _, offsets in places(folder) if path in gone]
+        lost = [offsets for path, _, offsets in batch_locations(folder) if path in gone]
         check(repaired(storage), set().union(*lost))
 
 
@@ -170,7 +170,7 @@ def test_an_epoch_history_without_its_last_rows_costs_no_record(folder: Path) ->
 
 
 def test_several_faults_at_once(folder: Path) -> None:
-    everything = list(places(folder))
+    everything = list(batch_locations(folder))
     for seed in range(40):
         chance, storage, lost = Random(seed), in_memory(folder), set()
         for path, positions, offsets in chance.sample(everything, 4):
@@ -181,7 +181,7 @@ def test_several_faults_at_once(folder: Path) -> None:
 
 
 def test_a_flipped_offset_after_a_corrupt_batch_does_not_move_records(folder: Path) -> None:
-    (path, before, lost), (_, last, also) = list(places(folder))[-2:]
+    (path, before, lost), (_, last, also) = list(batch_locations(folder))[-2:]
     for at in last[:8]:
         storage = in_memory(folder)
         storage.files[path.name].content[before[9]] ^= 1
@@ -246,7 +246,7 @@ def test_a_power_failure_at_any_step_of_a_repair_loses_nothing_more() -> None:
 
 
 def test_a_copied_placeholder_stays_a_hole_even_without_the_list(folder: Path) -> None:
-    path, positions, offsets = list(places(folder))[5]
+    path, positions, offsets = list(batch_locations(folder))[5]
     flip(path, positions[-1])
     source, storage = repaired(DiskStorage(folder)), MemoryStorage()
     copy = PartitionLog.open(storage, CONFIG, NOW_MS)
@@ -261,7 +261,7 @@ def test_a_copied_placeholder_stays_a_hole_even_without_the_list(folder: Path) -
 
 
 def test_consumers_pass_a_loss_once_it_is_accepted_or_deleted(folder: Path) -> None:
-    path, positions, _ = list(places(folder))[1]
+    path, positions, _ = list(batch_locations(folder))[1]
     flip(path, positions[-1])
     log = repaired(DiskStorage(folder))
     assert not log.is_readable
@@ -288,7 +288,7 @@ def test_a_repair_that_would_fill_the_disk_waits_and_changes_no_segment(folder: 
 
 
 def test_a_producer_continues_after_its_lost_last_batch(folder: Path) -> None:
-    path, positions, _ = list(places(folder))[-1]
+    path, positions, _ = list(batch_locations(folder))[-1]
     flip(path, positions[-1])
     repaired(DiskStorage(folder)).close()
     log = repaired(DiskStorage(folder))

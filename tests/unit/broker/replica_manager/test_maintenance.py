@@ -53,19 +53,19 @@ class Held:
         self.replica: Any = SimpleNamespace(view=view)
 
 
-class Handing:
+class TransferRecorder:
     def __init__(self) -> None:
-        self.asked: list[Any] = []
+        self.requested: list[Any] = []
 
     def hand_over(self, partition: Any, now: Instant) -> None:
-        self.asked.append(partition)
+        self.requested.append(partition)
 
 
 def test_a_preferred_leader_that_stays_in_sync_gets_its_partition_back() -> None:
     here, there = BrokerId(0), BrokerId(2)
     view = PartitionView(3, here, (here, there), 1, (here, there), there)
     partition = Held(view)
-    questions = Handing()
+    questions = TransferRecorder()
     reached = [True]
     broker: Any = SimpleNamespace(
         topics=[],
@@ -84,7 +84,7 @@ def test_a_preferred_leader_that_stays_in_sync_gets_its_partition_back() -> None
         now = Instant(NOW + seconds * NS_PER_S)
         while (due := upkeep.next_deadline()) is not None and due <= now:
             upkeep.wake(due)
-        return len(questions.asked)
+        return len(questions.requested)
 
     assert after(19) == 0, "it has only just been in sync"
     assert after(22) == 1

@@ -34,12 +34,12 @@ def early(log: PartitionLog) -> Callable[..., bool]:
     assert first == (7, 0, 0)
     memory.refused(TOPIC, 0, first)
 
-    def ask(records: bytearray, index: int = 0, now: int = 0) -> bool:
+    def is_too_early(records: bytearray, index: int = 0, now: int = 0) -> bool:
         who = memory.batch_of(records)
         assert who is not None
         return memory.is_too_early(TOPIC, index, who, log, Instant(now))
 
-    return ask
+    return is_too_early
 
 
 def test_a_later_batch_waits_for_the_refused_one(early: Callable[..., bool]) -> None:

@@ -125,7 +125,7 @@ def test_the_winner_keeps_the_records_above_its_own_high_watermark(mode):
         group.start(each)
     view = group.znodes.view()
     assert group.znodes.replace(Replace(winner, view.version, view.epoch))
-    group.look()
+    group.refresh_views()
     group.pass_time(9_000)
     assert group.log(winner) == group.log(informed) == committed
     assert group.watermarks() == [1, 1]

@@ -14,7 +14,7 @@ ALL = (FIRST, ME, THIRD)
 NOW = Instant(1_700_000_000_000_000_000)
 
 
-def office(reached: set[BrokerId]) -> Office:
+def make_leadership(reached: set[BrokerId]) -> Office:
     kept = Kept(MemoryStorage())
     kept.settle()
     return Office(ME, NS_PER_S, kept, reached.__contains__)
@@ -26,7 +26,7 @@ def view(epoch: int = 4, original: BrokerId | None = None, **changes: object) ->
 
 
 def test_the_preferred_leader_has_precedence_for_a_limited_time() -> None:
-    me = office({FIRST, THIRD})
+    me = make_leadership({FIRST, THIRD})
     assert me.viewed(view(original=THIRD), NOW) == []
     assert me.viewed(view(), NOW) == []
     assert me.next_deadline() == NOW + PRECEDENCE_NS
@@ -41,12 +41,12 @@ def test_the_preferred_leader_has_precedence_for_a_limited_time() -> None:
 
 def test_an_ineligible_preferred_leader_is_not_waited_for() -> None:
     for change in ({"isr": (ME, THIRD)}, {"preferred": None}, {"preferred": ME}):
-        me = office({FIRST, THIRD})
+        me = make_leadership({FIRST, THIRD})
         me.viewed(view(original=THIRD), NOW)
         assert me.viewed(view(**change), NOW) == [Elect(4)], change
-    me = office({THIRD})
+    me = make_leadership({THIRD})
     assert me.viewed(view(), NOW) == [Elect(4)], "nobody reaches it"
-    me = office({FIRST})
+    me = make_leadership({FIRST})
     me.viewed(view(original=FIRST), NOW)
     assert me.viewed(view(), NOW) == [Elect(4)], "it is the one that has just gone"
     assert me.viewed(view(version=8), NOW) == [Elect(4)]
@@ -54,7 +54,7 @@ def test_an_ineligible_preferred_leader_is_not_waited_for() -> None:
 
 def test_a_leader_transfers_leadership_only_to_a_reachable_member() -> None:
     reached = {FIRST}
-    me = office(reached)
+    me = make_leadership(reached)
     me.viewed(view(), Instant(NOW - NS_PER_S))
     me.wake(NOW)
     me.viewed(view(5, ME), NOW)
@@ -98,10 +98,10 @@ def test_an_unclean_election_accepts_an_empty_replica_which_reports_the_loss() -
 def test_a_log_that_is_of_a_later_epoch_has_taken_a_loss_into_account() -> None:
     """A power failure took the note, and must not take what was made durable after it."""
     log = PartitionLog.open(MemoryStorage(), LogConfig(), 0)
-    me = office(set())
+    me = make_leadership(set())
     me.viewed(view(losses=(Loss(3, 5, 9),)), NOW)
     log.epochs.begin(3, 0)
     assert me.floor(8, log) is None
-    me = office(set())
+    me = make_leadership(set())
     me.viewed(view(losses=(Loss(3, 5, 9), Loss(4, 6, 9))), NOW)
     assert me.floor(8, log) == 6, "it has not heard of the later one"

@@ -55,7 +55,7 @@ def test_a_standby_partition_applies_a_new_min_isr() -> None:
 def test_a_standby_leader_applies_a_new_timeout() -> None:
     group = running(3, min_insync_replicas=2, round_timeout_ns=60 * NS_PER_S)
     group.send(0, b"a")
-    group.talk([0, 1])
+    group.deliver_all([0, 1])
     original = group.replicas[BrokerId(0)]
     configure(group, round_timeout_ns=100 * NS_PER_MS)
     due = original.next_deadline()

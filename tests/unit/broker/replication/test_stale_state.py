@@ -22,11 +22,11 @@ FIRST = BrokerId(0)
 def with_lagging_replica() -> Group:
     group = running(flush=Flush.GROUP)
     group.send(0, b"old")
-    group.talk()
+    group.deliver_all()
     group.cut(0, 2)
     group.shrink(0, 1)
     group.send(0, b"new")
-    group.talk()
+    group.deliver_all()
     assert group.high(1) == 2
     return group
 
@@ -36,11 +36,11 @@ def test_a_leader_elected_from_a_stale_isr_steps_down() -> None:
     group.shrink(0, 1, 2)
     group.elect(2)
     group.link((0, 2))
-    group.talk()
+    group.deliver_all()
     assert group.values(0) == group.values(1) == [b"old", b"new"]
     assert (2, Resign(1)) in group.asked
     group.elect(1)
-    group.talk()
+    group.deliver_all()
     assert group.values(2) == [b"old", b"new"]
 
 
@@ -48,7 +48,7 @@ def test_a_follower_outside_a_stale_isr_keeps_its_committed_records() -> None:
     group = with_lagging_replica()
     group.shrink(2, seen_by=[1, 2])
     group.elect(2, to=[1, 2])
-    group.talk()
+    group.deliver_all()
     assert group.values(1) == [b"old", b"new"]
     assert "cluster recover" in str(group.notes)
 

@@ -87,7 +87,7 @@ def test_the_fast_path_for_consecutive_produce_requests_needs_write(granted):
 def test_deleting_records_needs_delete(granted):
     node = node_granting(granted)
     request = DeleteRecordsRequest([DeleteRecordsTopic("t", [DeleteRecordsPartition(0, 1)])], 1_000)
-    (result,) = node.ask(ApiKey.DELETE_RECORDS, 2, request).topics[0].partitions
+    (result,) = node.call_api(ApiKey.DELETE_RECORDS, 2, request).topics[0].partitions
     log = node.broker.partition("t", 0).log
     if granted is Operation.DELETE:
         assert (result.error_code, log.start_offset) == (0, 1)
@@ -99,7 +99,7 @@ def test_deleting_records_needs_delete(granted):
 def test_deleting_a_topic_needs_delete(granted):
     node = node_granting(granted)
     request = DeleteTopicsRequest([DeleteTopicState("t")])
-    (result,) = node.ask(ApiKey.DELETE_TOPICS, 6, request).responses
+    (result,) = node.call_api(ApiKey.DELETE_TOPICS, 6, request).responses
     exists = node.broker.topics.get("t") is not None
     if granted is Operation.DELETE:
         assert (result.error_code, exists) == (0, False)

@@ -34,7 +34,7 @@ class Line(Node):
         self.version, self.sequences, self.offsets = version, {}, {}
         if files is None:
             self.create("t", 3)
-            found = self.ask(ApiKey.INIT_PRODUCER_ID, 4, InitProducerIdRequest("x", 10_000))
+            found = self.call_api(ApiKey.INIT_PRODUCER_ID, 4, InitProducerIdRequest("x", 10_000))
             self.producer = found.producer_id, found.producer_epoch
         self.settle()
 
@@ -43,7 +43,7 @@ class Line(Node):
             self.advance(0)
             self.commit()
 
-    def ask(self, key, version, body):
+    def call_api(self, key, version, body):
         token, done = self.send(key, version, body)
         self.settle()
         return decode(key, version, done if isinstance(done, Reply) else self.late.pop(token))
@@ -54,7 +54,7 @@ class Line(Node):
     def add(self, *indexes):
         topics = [adding.AddPartitionsToTxnTopic("t", list(indexes))]
         request = adding.AddPartitionsToTxnRequest("x", *self.producer, topics)
-        self.ask(ApiKey.ADD_PARTITIONS_TO_TXN, 3, request)
+        self.call_api(ApiKey.ADD_PARTITIONS_TO_TXN, 3, request)
 
     def write(self, *indexes):
         """Write to these partitions, and remember the offsets."""
@@ -73,7 +73,7 @@ class Line(Node):
             )
             data = produce.TopicProduceData("t", b"", [produce.PartitionProduceData(index, batch)])
             request = produce.ProduceRequest("x", -1, 1_000, [data])
-            found = self.ask(ApiKey.PRODUCE, 9 if self.version == 1 else 12, request)
+            found = self.call_api(ApiKey.PRODUCE, 9 if self.version == 1 else 12, request)
             self.offsets[index] = found.responses[0].partition_responses[0].base_offset
             assert self.offsets[index] >= 0
 
@@ -82,7 +82,7 @@ class Line(Node):
         request = EndTxnRequest("x", *self.producer, commit)
         version, send = 3 if self.version == 1 else 5, MarkerWriter.send
         if reaching is None:
-            found = self.ask(ApiKey.END_TXN, version, request)
+            found = self.call_api(ApiKey.END_TXN, version, request)
             if self.version == 2:
                 self.producer = found.producer_id, found.producer_epoch
             return
@@ -113,7 +113,7 @@ class Line(Node):
 
     def _outcome(self, index, offset):
         request = replace(fetch_request("t", [(index, offset)]), isolation_level=1)
-        found = self.ask(ApiKey.FETCH, 12, request).responses[0].partitions[0]
+        found = self.call_api(ApiKey.FETCH, 12, request).responses[0].partitions[0]
         if found.error_code:
             return ErrorCode(found.error_code).name
         assert found.last_stable_offset == found.high_watermark
@@ -156,26 +156,28 @@ def test_the_marker_of_an_earlier_transaction_commits_nothing(step_s, outcome):
     line.now -= step_s * NS_PER_S
     line.write(1)
     line.add(0)
-    line.ask(ApiKey.INIT_PRODUCER_ID, 4, InitProducerIdRequest("other", 10_000))
+    line.call_api(ApiKey.INIT_PRODUCER_ID, 4, InitProducerIdRequest("other", 10_000))
     assert line.restarted(1).outcomes() == [outcome]
 
 
 def test_a_groups_offsets_are_not_committed_without_the_records():
     line = Line()
     line.write(0)
-    line.ask(ApiKey.ADD_OFFSETS_TO_TXN, 3, AddOffsetsToTxnRequest("x", *line.producer, "g"))
+    line.call_api(ApiKey.ADD_OFFSETS_TO_TXN, 3, AddOffsetsToTxnRequest("x", *line.producer, "g"))
     topics = [
         pending.TxnOffsetCommitRequestTopic(
             "t", partitions=[pending.TxnOffsetCommitRequestPartition(0, 7)]
         )
     ]
     request = pending.TxnOffsetCommitRequest("x", "g", *line.producer, topics=topics)
-    assert not line.ask(ApiKey.TXN_OFFSET_COMMIT, 3, request).topics[0].partitions[0].error_code
+    assert (
+        not line.call_api(ApiKey.TXN_OFFSET_COMMIT, 3, request).topics[0].partitions[0].error_code
+    )
     line.end(commit=True, reaching=[])
     request = offset_fetch.OffsetFetchRequest("g", [offset_fetch.OffsetFetchRequestTopic("t", [0])])
     for lost, outcome, offset in [(0, "committed", 7), (1, "aborted", -1)]:
         after = line.restarted(lost)
-        found = after.ask(ApiKey.OFFSET_FETCH, 7, request).topics[0].partitions[0]
+        found = after.call_api(ApiKey.OFFSET_FETCH, 7, request).topics[0].partitions[0]
         assert (after.outcomes(), found.committed_offset) == ([outcome], offset)
 
 

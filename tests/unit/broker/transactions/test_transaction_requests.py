@@ -74,7 +74,7 @@ class Session:
                     raise PowerFailure
                 step()
 
-    def ask(self, key, version, body):
+    def call_api(self, key, version, body):
         token, done = self.node.send(key, version, body)
         self.settle()
         return decode(key, version, done if isinstance(done, Reply) else self.node.late.pop(token))
@@ -86,12 +86,14 @@ class Session:
         self.settle()
 
     def init(self):
-        return self.ask(ApiKey.INIT_PRODUCER_ID, 4, InitProducerIdRequest("x", 10_000))
+        return self.call_api(ApiKey.INIT_PRODUCER_ID, 4, InitProducerIdRequest("x", 10_000))
 
     def add(self, *indexes, topic="t"):
         topics = [adding.AddPartitionsToTxnTopic(topic, indexes)]
         body = adding.AddPartitionsToTxnRequest("x", *self.producer, topics)
-        (result,) = self.ask(ApiKey.ADD_PARTITIONS_TO_TXN, 3, body).results_by_topic_v3_and_below
+        (result,) = self.call_api(
+            ApiKey.ADD_PARTITIONS_TO_TXN, 3, body
+        ).results_by_topic_v3_and_below
         return [each.partition_error_code for each in result.results_by_partition]
 
     def write_request(self, index, sequence=0, transactional_id="x"):
@@ -106,12 +108,12 @@ class Session:
         return produce.ProduceRequest(transactional_id, -1, 1_000, [data])
 
     def write(self, *arguments):
-        answer = self.ask(ApiKey.PRODUCE, 9, self.write_request(*arguments))
+        answer = self.call_api(ApiKey.PRODUCE, 9, self.write_request(*arguments))
         return answer.responses[0].partition_responses[0].error_code
 
     def end(self, commit, version=3):
         body = EndTxnRequest("x", *self.producer, commit)
-        return self.ask(ApiKey.END_TXN, version, body).error_code
+        return self.call_api(ApiKey.END_TXN, version, body).error_code
 
     def abort_by_marker(self, epoch=0, commit=False, coordinator=0):
         topics = [write_txn_markers.WritableTxnMarkerTopic("t", [0])]
@@ -119,13 +121,13 @@ class Session:
             self.producer[0], epoch, commit, topics, coordinator
         )
         body = write_txn_markers.WriteTxnMarkersRequest([marker])
-        (result,) = self.ask(ApiKey.WRITE_TXN_MARKERS, 1, body).markers
+        (result,) = self.call_api(ApiKey.WRITE_TXN_MARKERS, 1, body).markers
         return result.topics[0].partitions[0].error_code
 
     def outcome(self, index):
         """What a read_committed consumer learns of the partition's only transaction."""
         body = replace(fetch_request("t", [(index, 0)]), isolation_level=1)
-        (found,) = self.node.ask(ApiKey.FETCH, 12, body).responses[0].partitions
+        (found,) = self.node.call_api(ApiKey.FETCH, 12, body).responses[0].partitions
         if found.last_stable_offset < found.high_watermark:
             assert not found.records
             return "open"
@@ -136,12 +138,12 @@ class EpochSession(Session):
     """A producer of `transaction.version` 2."""
 
     def write(self, *arguments):
-        answer = self.ask(ApiKey.PRODUCE, 12, self.write_request(*arguments))
+        answer = self.call_api(ApiKey.PRODUCE, 12, self.write_request(*arguments))
         return answer.responses[0].partition_responses[0].error_code
 
     def end(self, commit, producer=None):
         body = EndTxnRequest("x", *(producer or self.producer), commit)
-        answer = self.ask(ApiKey.END_TXN, 5, body)
+        answer = self.call_api(ApiKey.END_TXN, 5, body)
         if not answer.error_code:
             self.producer = answer.producer_id, answer.producer_epoch
         return answer.error_code
@@ -280,7 +282,7 @@ def test_transactions_are_listed_by_state_producer_and_duration():
     session.node.advance(2 * NS_PER_S)
 
     def listed(*filters):
-        answer = session.ask(ApiKey.LIST_TRANSACTIONS, 1, ListTransactionsRequest(*filters))
+        answer = session.call_api(ApiKey.LIST_TRANSACTIONS, 1, ListTransactionsRequest(*filters))
         return [each.transactional_id for each in answer.transaction_states]
 
     assert listed() == listed(["Ongoing"], [session.producer[0]], 1_000) == ["x"]
@@ -298,19 +300,19 @@ def test_every_request_checks_its_acl():
 
     def add_offsets():
         body = AddOffsetsToTxnRequest("x", *session.producer, "g")
-        return session.ask(ApiKey.ADD_OFFSETS_TO_TXN, 3, body).error_code
+        return session.call_api(ApiKey.ADD_OFFSETS_TO_TXN, 3, body).error_code
 
     def describe():
         body = DescribeTransactionsRequest(["x"])
-        return session.ask(ApiKey.DESCRIBE_TRANSACTIONS, 0, body).transaction_states[0]
+        return session.call_api(ApiKey.DESCRIBE_TRANSACTIONS, 0, body).transaction_states[0]
 
     allow(ResourceType.TOPIC, "t")
-    found = session.ask(ApiKey.FIND_COORDINATOR, 3, FindCoordinatorRequest("x", 1))
+    found = session.call_api(ApiKey.FIND_COORDINATOR, 3, FindCoordinatorRequest("x", 1))
     assert found.error_code == session.init().error_code == describe().error_code == denied
     assert session.add(0) == [denied]
     assert session.write(0, 1) == add_offsets() == session.end(commit=True) == denied
     assert session.write(0, 1, None) == denied
-    listed = session.ask(ApiKey.LIST_TRANSACTIONS, 1, ListTransactionsRequest())
+    listed = session.call_api(ApiKey.LIST_TRANSACTIONS, 1, ListTransactionsRequest())
     assert not listed.transaction_states
     assert session.abort_by_marker() == ErrorCode.CLUSTER_AUTHORIZATION_FAILED
 
@@ -319,7 +321,7 @@ def test_every_request_checks_its_acl():
     assert add_offsets() == ErrorCode.GROUP_AUTHORIZATION_FAILED
     assert (describe().transaction_state, describe().topics) == ("Ongoing", [])
     body = describe_producers.DescribeProducersRequest([describe_producers.TopicRequest("t", [0])])
-    (topic,) = session.ask(ApiKey.DESCRIBE_PRODUCERS, 0, body).topics
+    (topic,) = session.call_api(ApiKey.DESCRIBE_PRODUCERS, 0, body).topics
     assert topic.partitions[0].error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED
     assert session.end(commit=True) == ErrorCode.NONE
 
@@ -369,7 +371,9 @@ def test_a_snapshot_keeps_an_open_transaction(monkeypatch):
     monkeypatch.setattr("orderwire.broker.internal_topics.SNAPSHOT_FROM_BYTES", 1_000)
     session = opened()
     for number in range(30):
-        session.ask(ApiKey.INIT_PRODUCER_ID, 4, InitProducerIdRequest(f"id-{number % 3}", 1_000))
+        session.call_api(
+            ApiKey.INIT_PRODUCER_ID, 4, InitProducerIdRequest(f"id-{number % 3}", 1_000)
+        )
     assert session.node.broker.partition("__transaction_state", 0).log.start_offset > 2
     session.restart(0)
     assert session.end(commit=True) == ErrorCode.NONE
@@ -388,7 +392,7 @@ def test_each_transaction_of_version_2_has_its_own_epoch(commit):
     assert session.outcome(0) == ("committed" if commit else "aborted")
     assert session.write(0) == ErrorCode.NONE
     assert session.end(commit, first) == ErrorCode.PRODUCER_FENCED
-    (topic,) = session.ask(ApiKey.PRODUCE, 12, late_write).responses
+    (topic,) = session.call_api(ApiKey.PRODUCE, 12, late_write).responses
     assert topic.partition_responses[0].error_code == ErrorCode.INVALID_PRODUCER_EPOCH
     assert session.node.broker.partition("t", 0).log.last_stable_offset(3) == 2
     assert session.node.broker.partition("t", 1).log.end_offset == 0
@@ -399,7 +403,7 @@ def test_aborting_an_empty_transaction_fences_a_write_in_flight():
     late_write = session.write_request(0)
     assert session.end(commit=True) == ErrorCode.INVALID_TXN_STATE
     assert session.end(commit=False) == ErrorCode.NONE
-    session.ask(ApiKey.PRODUCE, 12, late_write)
+    session.call_api(ApiKey.PRODUCE, 12, late_write)
     assert session.node.broker.partition("t", 0).log.end_offset == 0
     assert session.node.broker.transactions.open_count == 0
 

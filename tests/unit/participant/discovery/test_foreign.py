@@ -16,7 +16,7 @@ from orderwire.participant.discovery.peers import Offers, address_of, entrance_t
 READER, WRITER = EndpointKind
 
 
-def whole(*endpoints: tuple[EndpointKind, str], data: str | None = None) -> Map:
+def make_map(*endpoints: tuple[EndpointKind, str], data: str | None = None) -> Map:
     addresses = () if data is None else (("data", data),)
     listed = [EndpointData(key, kind, topic) for key, (kind, topic) in enumerate(endpoints)]
     return Map.of(ParticipantData("guid", "far", addresses), listed)
@@ -27,7 +27,7 @@ def entry(of: Map, *, inc: int = 1, ver: int = 1, identity: int = 7) -> ForeignD
 
 
 def offers(*endpoints: tuple[EndpointKind, str]) -> Offers:
-    return Offers(whole(*endpoints).endpoints)
+    return Offers(make_map(*endpoints).endpoints)
 
 
 def test_topics_are_shared_in_both_directions() -> None:
@@ -59,20 +59,20 @@ def test_a_peers_invalid_pattern_matches_nothing() -> None:
 def test_an_entry_specifies_how_to_join_its_domain(way: str, entrance: dict[str, str]) -> None:
     data = with_entrance(ParticipantData("guid", "far"), way)
     known = Foreigners()
-    known.tell("one", (entry(Map.of(data, whole((READER, "a")).endpoints)),))
+    known.tell("one", (entry(Map.of(data, make_map((READER, "a")).endpoints)),))
     (peer,) = known.peers.values()
     assert peer.entrance == entrance
     assert with_entrance(data, "x" * 513) == data
 
 
 def test_an_address_is_a_number_and_a_port() -> None:
-    assert address_of(whole()) is None
-    assert address_of(whole(data="10.0.0.1:7")) == ("10.0.0.1", 7)
+    assert address_of(make_map()) is None
+    assert address_of(make_map(data="10.0.0.1:7")) == ("10.0.0.1", 7)
 
 
 def test_gateway_entries_are_merged_and_removed_with_the_last_gateway() -> None:
     known = Foreigners()
-    old, new = entry(whole((READER, "a"))), entry(whole((READER, "b")), ver=2)
+    old, new = entry(make_map((READER, "a"))), entry(make_map((READER, "b")), ver=2)
     known.tell("one", (old,))
     assert [each.name for each in known.peers.values()] == ["far"]
     known.tell("two", (new,))
@@ -83,7 +83,7 @@ def test_gateway_entries_are_merged_and_removed_with_the_last_gateway() -> None:
     (peer,) = known.peers.values()
     assert [each.topic for each in peer.map.endpoints] == ["a"]
     known.tell("nobody", ())
-    known.tell("one", (entry(whole((READER, "a")), identity=8),))
+    known.tell("one", (entry(make_map((READER, "a")), identity=8),))
     assert list(known.peers) == [("east", 8)]
     known.tell("one", ())
     assert known.peers == {}
@@ -93,14 +93,14 @@ def test_gateway_entries_are_merged_and_removed_with_the_last_gateway() -> None:
     "data",
     [
         b"noise",
-        encode_map(whole((READER, "a"), data="host:1")),
-        encode_map(whole((READER, "a"), data="10.0.0.1:0")),
-        encode_map(whole((READER, "a//*"))),
+        encode_map(make_map((READER, "a"), data="host:1")),
+        encode_map(make_map((READER, "a"), data="10.0.0.1:0")),
+        encode_map(make_map((READER, "a//*"))),
     ],
 )
 def test_a_malformed_entry_is_counted_and_skipped(data: bytes) -> None:
     known = Foreigners()
-    good = entry(whole((READER, "a")), identity=1)
+    good = entry(make_map((READER, "a")), identity=1)
     known.tell("one", (good, ForeignData("east", 2, 1, 1, data)))
     assert list(known.peers) == [("east", 1)]
     assert known.malformed == 1
@@ -113,12 +113,12 @@ def in_a_loop(test: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], Non
 until = Poller(seconds=300, interval_s=0.002).until
 
 
-async def _asked_who_is_reachable() -> None:
+async def _probe_reachability() -> None:
     listener = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0)
     port = listener.sockets[0].getsockname()[1]
     known = Foreigners()
     known.call_from("127.0.0.1")
-    known.tell("one", (entry(whole((READER, "a"), data=f"127.0.0.1:{port}")),))
+    known.tell("one", (entry(make_map((READER, "a"), data=f"127.0.0.1:{port}")),))
     (peer,) = known.peers.values()
     await asyncio.sleep(0.01)
     assert peer.reachable is None  # it shares nothing with us
@@ -127,10 +127,10 @@ async def _asked_who_is_reachable() -> None:
     listener.close()
     await listener.wait_closed()
     # A new entry at the same address is not called anew at once; another life at another one is.
-    known.tell("one", (entry(whole((READER, "*"), data=f"127.0.0.1:{port}"), ver=2),))
+    known.tell("one", (entry(make_map((READER, "*"), data=f"127.0.0.1:{port}"), ver=2),))
     (peer,) = known.peers.values()
     assert peer.reachable is True
-    known.tell("one", (entry(whole((READER, "a"), data=f"127.0.0.1:{port}"), inc=2),))
+    known.tell("one", (entry(make_map((READER, "a"), data=f"127.0.0.1:{port}"), inc=2),))
     (peer,) = known.peers.values()
     assert peer.reachable is None
     await until(lambda: peer.reachable is False)
@@ -139,4 +139,4 @@ async def _asked_who_is_reachable() -> None:
     known.close()
 
 
-test_a_peer_that_shares_a_topic_is_probed = in_a_loop(_asked_who_is_reachable)
+test_a_peer_that_shares_a_topic_is_probed = in_a_loop(_probe_reachability)

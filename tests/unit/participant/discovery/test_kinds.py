@@ -16,7 +16,7 @@ SUMMARY = MapRecord(1, encode_summary(summary_of(1, (), participant=ANA)))
 DOMAINS = MapRecord(1, encode_summary(summary_of(1, (), domain="east")))
 
 
-def judged(
+def mode_errors(
     *met: tuple[int, MapRecord], mine: tuple[int, ...], gone: int = -1, interest_only: bool = True
 ) -> list[str]:
     """Return what is said of us when these, whose ids are their incarnations, have been met."""
@@ -40,18 +40,18 @@ def judged(
 
 
 def test_a_member_fails_if_an_older_one_has_the_other_mode() -> None:
-    (why,) = judged((5, WHOLE), (6, WHOLE), mine=(7,))
+    (why,) = mode_errors((5, WHOLE), (6, WHOLE), mine=(7,))
     assert why == (
         "'me' has interest_only=True, but participant 5 has False: all members must use the same "
         "value, which the oldest member determines"
     )
-    assert judged((5, SUMMARY), mine=(7,), interest_only=False) != []
+    assert mode_errors((5, SUMMARY), mine=(7,), interest_only=False) != []
 
 
 def test_a_member_stays_if_the_oldest_has_its_own_mode() -> None:
-    assert judged((5, WHOLE), mine=(7, 4)) == []
-    assert judged((5, WHOLE), mine=(4,)) == []
-    assert judged((5, WHOLE), mine=(7, 8), gone=5) == []
+    assert mode_errors((5, WHOLE), mine=(7, 4)) == []
+    assert mode_errors((5, WHOLE), mine=(4,)) == []
+    assert mode_errors((5, WHOLE), mine=(7, 8), gone=5) == []
 
 
 def test_records_without_a_conflicting_mode_are_ignored() -> None:

@@ -15,7 +15,7 @@ LEVELS = ("a", "b", "cc")
 PATTERNS = ("*", "**", "a/*", "a/**", "*/b", "**/cc", "a/*/cc", "b/**/a")
 
 
-def drawn(chance: Random, count: int, separator: str = "/") -> list[EndpointData]:
+def random_endpoints(chance: Random, count: int, separator: str = "/") -> list[EndpointData]:
     rows = []
     for key in range(count):
         kind = chance.choice(list(EndpointKind))
@@ -36,20 +36,22 @@ def test_partial_decoding_finds_the_same_shared_topics_as_full_decoding(seed: in
     chance = Random(seed)
     separator = chance.choice(("/", "/", "_"))
     old, new = (
-        Map.of(ParticipantData("g", name), drawn(chance, chance.randint(0, 6), separator))
+        Map.of(
+            ParticipantData("g", name), random_endpoints(chance, chance.randint(0, 6), separator)
+        )
         for name in ("old", "new")
     )
     record = MapRecord(1, encode_map(old))
     if chance.random() < 0.5:
         record = record.with_delta(2, encode_delta(difference(old, new)))
-    own = Offers(drawn(chance, chance.randint(0, 4), separator))
+    own = Offers(random_endpoints(chance, chance.randint(0, 4), separator))
     read, whole = peer_of(record, own), decode(record)
     everything = Offers(whole.endpoints)
     assert read.name == whole.participant.name
     assert read.map == whole
     assert read.offers.meets(own) == everything.meets(own)
     assert read.offers.shared_with(own) == everything.shared_with(own)
-    later = Offers(drawn(chance, 3, separator))
+    later = Offers(random_endpoints(chance, 3, separator))
     assert read.offers_to(later).shared_with(later) == everything.shared_with(later)
 
 

@@ -31,7 +31,7 @@ def greeting(participant: int) -> Greeting:
     return Greeting(ProcessId(participant), f"p{participant}", b"")
 
 
-def seated(*participants: int) -> tuple[Seats, list[Member]]:
+def view_of(*participants: int) -> tuple[Seats, list[Member]]:
     """Return seats in which member k is the k-th of these participants."""
     seats, members = Seats(), [member(at) for at, _ in enumerate(participants)]
     seats.install(members)
@@ -42,7 +42,7 @@ def seated(*participants: int) -> tuple[Seats, list[Member]]:
 
 
 def test_participants_are_written_to_under_their_members_numbers() -> None:
-    seats, members = seated(7, 3, 5)
+    seats, members = view_of(7, 3, 5)
     assert seats.participants == {3, 5, 7}
     assert seats.names == ["p3", "p5", "p7"]
     assert seats.mask(1 << 3 | 1 << 7, 1, members) == 0b011
@@ -64,7 +64,7 @@ def test_a_member_is_a_destination_only_after_the_handshake() -> None:
 
 
 def test_a_departed_member_is_removed_from_the_view() -> None:
-    seats, members = seated(7, 3)
+    seats, members = view_of(7, 3)
     assert [seat.name for seat in seats.install(members[:1])] == ["p3"]
     assert seats.participants == {7}
     assert seats.at(ProcessId(1)) is None
@@ -72,14 +72,14 @@ def test_a_departed_member_is_removed_from_the_view() -> None:
 
 def test_a_view_that_is_not_read_yet_takes_destinations_away() -> None:
     """The number of who has departed may be another's by now."""
-    seats, members = seated(7, 3)
+    seats, members = view_of(7, 3)
     assert seats.mask(1 << 3, 1, members) == 0b10
     assert seats.mask(1 << 3, 2, [members[0], member(1, incarnation=2)]) == 0
     assert seats.mask(1 << 3, 3, members) == 0b10
 
 
 def test_a_participant_that_starts_again_is_its_newest_member() -> None:
-    seats, members = seated(7, 3)
+    seats, members = view_of(7, 3)
     again = member(2)
     seats.install([*members, again])
     seats.greet(ProcessId(2), greeting(3))
@@ -90,7 +90,7 @@ def test_a_participant_that_starts_again_is_its_newest_member() -> None:
 
 
 def test_a_second_handshake_changes_nothing() -> None:
-    seats, _ = seated(7, 3)
+    seats, _ = view_of(7, 3)
     assert seats.greet(ProcessId(1), greeting(3)) is None
     assert seats.greet(ProcessId(5), greeting(3)) is None, "no member"
 

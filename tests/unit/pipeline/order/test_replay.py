@@ -16,7 +16,7 @@ from orderwire.pipeline.order.parts import LocalParts
 from orderwire.pipeline.order.replay import Box, Replay, State
 
 
-def alone(rows):
+def in_one_task(rows):
     return in_order(tasks.replay_positions(rows.to_batches(50)))
 
 
@@ -38,7 +38,7 @@ def test_any_traffic_is_in_the_order_of_a_merge(seeds, monkeypatch):
         fetching(monkeypatch, rng.choice([1, 3, 16, 8_192]))
         monkeypatch.setattr(slices, "_SAMPLE_STRIDE_MIN", rng.choice([1, 4, 32]))
         expected = in_order(merged_replay.replay_positions(rows.to_batches()))
-        assert alone(rows) == expected, seed
+        assert in_one_task(rows) == expected, seed
         assert in_slices(rows, rng.choice([2, 5, 8])) == expected, seed
 
 
@@ -63,7 +63,7 @@ def test_slices_are_even_and_run_few_times(traffic, monkeypatch):
     monkeypatch.setattr(slices, "_run", measured)
     monkeypatch.setattr(slices, "_SAMPLE_STRIDE_MIN", 8)
     fetching(monkeypatch, 32)
-    assert in_slices(rows, count) == alone(rows)
+    assert in_slices(rows, count) == in_one_task(rows)
     assert max(sizes) < 4 * len(rows) / count
     assert len(sizes) < 3 * count
 
@@ -111,7 +111,7 @@ def test_a_chain_through_many_waiting_streams_examines_each_twice(monkeypatch):
     monkeypatch.setattr(
         Replay, "_is_due", lambda self, *at: examined.update([at]) or is_due(self, *at)
     )
-    assert alone(table(chain)) == keys(chain)
+    assert in_one_task(table(chain)) == keys(chain)
     assert max(examined.values()) == 2
 
 
@@ -122,7 +122,7 @@ def test_the_highest_sequence_numbers_are_ordered():
         record(0, 2, top, 1, (1, top - 1), partition=1),
         record(3, 1, top, 2, (2, top)),
     ]
-    assert alone(table(records)) == keys(records)
+    assert in_one_task(table(records)) == keys(records)
 
 
 def changed_log(rng, writers, partitions, truncated, kept):
@@ -151,7 +151,7 @@ def changed_log(rng, writers, partitions, truncated, kept):
 def test_a_changed_log_keeps_every_record_in_the_order_of_writes(writers, partitions, truncated):
     records = changed_log(Random(partitions), writers, partitions, truncated, 1)
     rows = table(records + records[10:40])  # an ingest repeats a batch
-    assert alone(rows) == in_slices(rows, 3) == keys(records)
+    assert in_one_task(rows) == in_slices(rows, 3) == keys(records)
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -164,7 +164,7 @@ def test_a_changed_log_with_gaps_and_skew_keeps_every_record_after_its_causes(se
     for earlier, each in pairwise(named):
         each["causes"] = [(earlier["stream"], earlier["sequence"])]
         each["stamp"] += skews[each["stream"]]
-    found = alone(table(records))
+    found = in_one_task(table(records))
     assert sorted(found) == sorted(keys(records))
     assert [key for key in found if key[3]] == keys(named)
     assert in_slices(table(records), 4) == found
@@ -172,12 +172,12 @@ def test_a_changed_log_with_gaps_and_skew_keeps_every_record_after_its_causes(se
 
 def test_a_recreated_log_without_repeated_offsets_keeps_its_records():
     records = [record((100 + n) % 110, 1, n + 1, n) for n in range(20)]  # retention, then offset 0
-    assert alone(table(records)) == in_slices(table(records), 4) == keys(records)
+    assert in_one_task(table(records)) == in_slices(table(records), 4) == keys(records)
 
 
 def test_a_record_that_was_appended_to_both_logs_appears_once():
     old, new = ([record(n, 1, first + n, first + n) for n in range(5)] for first in (1, 4))
-    assert [key[4] for key in alone(table(old + new))] == [*range(1, 9)]
+    assert [key[4] for key in in_one_task(table(old + new))] == [*range(1, 9)]
 
 
 def test_a_restart_with_a_slower_clock_into_a_recreated_log_follows_its_causes():
@@ -186,9 +186,9 @@ def test_a_restart_with_a_slower_clock_into_a_recreated_log_follows_its_causes()
         record(1, 2, 1, 101, (1, 1)),
         record(0, 3, 1, 5, (2, 1), source="ana"),
     ]
-    assert alone(table(records)) == keys(records)
+    assert in_one_task(table(records)) == keys(records)
 
 
 def test_a_late_duplicate_stays_if_compaction_has_removed_the_original():
     records = [record(0, 1, 1, 1), record(3, 1, 2, 2), record(2, 1, 3, 3)]
-    assert alone(table(records)) == keys(records)
+    assert in_one_task(table(records)) == keys(records)

@@ -15,7 +15,7 @@ class Pen:
     def __init__(self) -> None:
         self.events: list[Event] = []
 
-    def note(
+    def add_event(
         self, time_ms: int, process: int, kind: EventKind, source: int, number: int, **more: object
     ) -> None:
         position = sum(event.process == process for event in self.events)
@@ -34,10 +34,10 @@ class Pen:
         )
 
     def send(self, time_ms: int, source: int, number: int, mask: int) -> None:
-        self.note(time_ms, source, EventKind.SEND, source, number, destinations=bytes((mask,)))
+        self.add_event(time_ms, source, EventKind.SEND, source, number, destinations=bytes((mask,)))
 
     def deliver(self, time_ms: int, process: int, source: int, number: int, arrived: int) -> None:
-        self.note(
+        self.add_event(
             time_ms,
             process,
             EventKind.DELIVER,

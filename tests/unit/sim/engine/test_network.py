@@ -18,7 +18,7 @@ class Links:
     def __init__(self, **settings: Any) -> None:
         self.world = World()
         self.lost: list[tuple[int, int, int, int]] = []
-        self.told: list[tuple[int, tuple[int, int, int, int]]] = []
+        self.reported_losses: list[tuple[int, tuple[int, int, int, int]]] = []
         self.arrived: list[tuple[int, int, int, bytes]] = []
         self.network = Network(
             self.world,
@@ -26,7 +26,7 @@ class Links:
             NetworkSettings(**{"delay": Constant(delay_ns=10)} | settings),
             stream(1, "network"),
             on_lost=lambda *copy: self.lost.append(copy),
-            tell_lost=lambda *copy: self.told.append((self.world.now_ns, copy)),
+            tell_lost=lambda *copy: self.reported_losses.append((self.world.now_ns, copy)),
         )
         for to in range(3):
             self.network.attach(
@@ -57,7 +57,7 @@ def test_lost_copies_are_counted_and_reported_by_link_index() -> None:
     assert links.lost == [(0, 1, 0, 0), (0, 2, 0, 0), (0, 1, 0, 1)]
     links.world.run(100)
     assert links.arrived == []
-    assert links.told == [(50, (0, 1, 0, 0)), (50, (0, 2, 0, 0)), (50, (0, 1, 0, 1))]
+    assert links.reported_losses == [(50, (0, 1, 0, 0)), (50, (0, 2, 0, 0)), (50, (0, 1, 0, 1))]
     assert links.network.counts.lost == 3
 
 
@@ -162,7 +162,7 @@ def test_a_restarted_sender_counts_from_0_and_old_losses_are_not_reported() -> N
     links.send(0, 1, b"new")
     links.world.run(100)
     assert links.lost == [(0, 1, 0, 0), (0, 1, 1, 0)]
-    assert links.told == [(50, (0, 1, 1, 0))]
+    assert links.reported_losses == [(50, (0, 1, 1, 0))]
 
 
 def test_calm_ends_every_fault() -> None:

@@ -94,10 +94,10 @@ class PingFamily:
         return core, PingCodec()
 
     def tell(self, me: ProcessId, indication: Any) -> None:
-        self.group.told.append((self.group.world.now_ns, me, indication))
+        self.group.indications.append((self.group.world.now_ns, me, indication))
 
     def crashed(self, me: ProcessId) -> None:
-        self.group.told.append((self.group.world.now_ns, me, "crashed"))
+        self.group.indications.append((self.group.world.now_ns, me, "crashed"))
 
     def copy_lost(self, source: int, to: int, incarnation: int, copy: int) -> None:
         raise AssertionError("no copy is lost here")
@@ -116,7 +116,7 @@ class Group:
         core: type[Pinger] = Pinger,
     ) -> None:
         self.world = World()
-        self.told: list[tuple[int, ProcessId, Any]] = []
+        self.indications: list[tuple[int, ProcessId, Any]] = []
         self.inputs: list[tuple[ProcessId, Input]] = []
         self.cores: dict[ProcessId, Pinger] = {}
         self.core = core
@@ -154,7 +154,7 @@ def test_effects_are_applied_in_order_and_the_timer_rings() -> None:
     group = Group()
     group.at(0, group.hosts[0].submit, Begin(1))
     group.world.run(1_000)
-    assert group.told == [
+    assert group.indications == [
         (0, 0, "begun"),
         (10, 1, "ping 1"),
         (10, 2, "ping 1"),
@@ -180,7 +180,7 @@ def test_a_later_deadline_is_seen_when_the_timer_fires() -> None:
     group.at(0, group.hosts[0].submit, Begin(0))
     group.at(50, group.hosts[2].submit, Begin(0))
     group.world.run(1_000)
-    assert [told for told in group.told if told[2] == "alarm"] == [
+    assert [told for told in group.indications if told[2] == "alarm"] == [
         (110, 2, "alarm"),
         (160, 0, "alarm"),
         (160, 1, "alarm"),
@@ -194,7 +194,7 @@ def test_coarse_timers_fire_at_multiples() -> None:
     group = Group(granularity_ns=64)
     group.at(0, group.hosts[0].submit, Begin(0))
     group.world.run(1_000)
-    assert [told for told in group.told if told[2] == "alarm"] == [
+    assert [told for told in group.indications if told[2] == "alarm"] == [
         (128, 1, "alarm"),
         (128, 2, "alarm"),
     ]
@@ -206,7 +206,7 @@ def test_timers_follow_the_process_clock() -> None:
     group.at(0, group.hosts[0].submit, Begin(0))
     group.world.run(1_000)
     alarm_ns = clock.read(10) + 100
-    assert (clock.when(alarm_ns), 1, "alarm") in group.told
+    assert (clock.when(alarm_ns), 1, "alarm") in group.indications
     assert clock.when(alarm_ns) < 110
 
 
@@ -220,7 +220,7 @@ def test_a_crash_drops_timers_and_arrivals_and_a_restart_creates_a_new_core() ->
     group.at(70, one.start)
     before = group.cores[ProcessId(1)]
     group.world.run(1_000)
-    assert [told for told in group.told if told[1] == 1] == [(50, 1, "crashed")]
+    assert [told for told in group.indications if told[1] == 1] == [(50, 1, "crashed")]
     assert group.cores[ProcessId(1)] is not before
     assert one.incarnation == 1
 
@@ -229,10 +229,10 @@ def test_malformed_pdus_are_dropped_and_counted() -> None:
     group = Group()
     group.at(0, group.hosts[0].arrive, ProcessId(1), b"too long")
     group.world.run(10)
-    assert (group.hosts[0].malformed, group.told) == (1, [])
+    assert (group.hosts[0].malformed, group.indications) == (1, [])
 
 
-class Sleepy(Pinger):
+class IgnoresDeadlines(Pinger):
     """Breaks the contract: leaves what is due."""
 
     def wake(self, now: Instant) -> Effects:
@@ -240,7 +240,7 @@ class Sleepy(Pinger):
 
 
 def test_a_core_that_does_not_act_on_a_deadline_is_caught() -> None:
-    group = Group(core=Sleepy)
+    group = Group(core=IgnoresDeadlines)
     group.at(0, group.hosts[0].submit, Begin(0))
     with pytest.raises(AssertionError, match=r"wake\(110\) left a deadline at 110"):
         group.world.run(1_000)
@@ -251,9 +251,9 @@ def test_computation_delays_effects_and_queues_inputs() -> None:
     group.at(0, group.hosts[0].submit, Begin(1))
     group.at(0, group.hosts[0].submit, Begin(1))
     group.world.run(1_000)
-    begun = [time_ns for time_ns, me, told in group.told if (me, told) == (0, "begun")]
+    begun = [time_ns for time_ns, me, told in group.indications if (me, told) == (0, "begun")]
     assert begun == [21, 42]
-    pings = [time_ns for time_ns, me, told in group.told if (me, told) == (1, "ping 1")]
+    pings = [time_ns for time_ns, me, told in group.indications if (me, told) == (1, "ping 1")]
     assert pings == [21 + 10 + 23, 21 + 10 + 23 + 23]
 
 

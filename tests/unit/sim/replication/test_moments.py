@@ -26,13 +26,13 @@ LATE = 10 * PATIENCE_NS
 """Behind every pause that is drawn between two faults."""
 
 
-def drawn(seed: int, *faults: str, kinds: tuple[str, ...] = ("round",)) -> Aim:
+def seeded_aim(seed: int, *faults: str, kinds: tuple[str, ...] = ("round",)) -> Aim:
     return Aim(list(faults), kinds, Random(seed), 0)
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_a_fault_occurs_at_an_event_of_its_kind_and_hits_a_broker_involved(seed: int) -> None:
-    aim = drawn(seed, "crashes")
+    aim = seeded_aim(seed, "crashes")
     now = aim._since
     assert aim.happened("copy", 1, 2, now) is None
     strikes = [aim.happened("round", 1, 2, now) for _ in range(COUNT_MAX)]
@@ -43,17 +43,17 @@ def test_a_fault_occurs_at_an_event_of_its_kind_and_hits_a_broker_involved(seed:
 
 
 def test_waiting_for_a_target_event_times_out() -> None:
-    aim = drawn(0, "crashes", "pauses")
+    aim = seeded_aim(0, "crashes", "pauses")
     found = aim.happened("fetch", 0, 0, LATE)
     assert isinstance(found, Strike)
     assert aim.left == ["pauses"]
 
 
 def test_every_kind_is_chosen_by_some_seed() -> None:
-    kinds = {drawn(seed, "crashes", kinds=KINDS)._kind for seed in range(100)}
+    kinds = {seeded_aim(seed, "crashes", kinds=KINDS)._kind for seed in range(100)}
     assert kinds == set(KINDS)
     with pytest.raises(AssertionError, match="sleep"):
-        drawn(0, "crashes", kinds=("sleep",))
+        seeded_aim(0, "crashes", kinds=("sleep",))
 
 
 def test_targeted_message_names_exist() -> None:

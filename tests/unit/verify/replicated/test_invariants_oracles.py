@@ -56,7 +56,7 @@ def broken(index: int, *events: Event) -> dict[str, int]:
     return by_invariant(judge([*GOOD[:index], *events, *GOOD[index + 1 :]]))
 
 
-def place(kind: type[Event], number: int = 0) -> int:
+def index_of(kind: type[Event], number: int = 0) -> int:
     return [at for at, event in enumerate(GOOD) if isinstance(event, kind)][number]
 
 
@@ -78,23 +78,23 @@ def test_i1_acknowledged_by_all_but_not_committed() -> None:
 @pytest.mark.paper("S004:I1")
 def test_i1_a_member_that_has_lost_an_acknowledged_message() -> None:
     lost = Batch(0, 1, 2, 99, ("x0", "x1"))
-    found = broken(place(Held, 1), Held(1, True, None, (lost, HOLE, B)))
+    found = broken(index_of(Held, 1), Held(1, True, None, (lost, HOLE, B)))
     assert found == {"I1": 2, "I2": 1}
 
 
 @pytest.mark.paper("S004:I2")
 def test_i2_two_replicas_commit_different_batches() -> None:
     other = Batch(0, 1, 2, 99, ("a0", "a1"))
-    assert "I2" in broken(place(Committed, 1), Committed(1, 1, 0, 2, (other,)))
-    assert "I2" in broken(place(Held), Held(0, True, 5, (other, HOLE, B)))
+    assert "I2" in broken(index_of(Committed, 1), Committed(1, 1, 0, 2, (other,)))
+    assert "I2" in broken(index_of(Held), Held(0, True, 5, (other, HOLE, B)))
     inside = Batch(1, 1, 1, 5, ("a1",))
-    assert "I2" in broken(place(Committed, 1), Committed(1, 1, 1, 2, (inside,)))
+    assert "I2" in broken(index_of(Committed, 1), Committed(1, 1, 1, 2, (inside,)))
 
 
 @pytest.mark.paper("S004:I2")
 def test_i2_a_member_that_lacks_what_is_committed() -> None:
-    assert broken(place(Held, 1), Held(1, True, 2, (A,))) == {"I2": 2}
-    assert broken(place(Held, 2), Held(2, False, 2, ()))["I2"] == 1
+    assert broken(index_of(Held, 1), Held(1, True, 2, (A,))) == {"I2": 2}
+    assert broken(index_of(Held, 2), Held(2, False, 2, ()))["I2"] == 1
 
 
 @pytest.mark.paper("S004:I3")
@@ -111,32 +111,32 @@ def test_i2_a_member_that_lacks_what_is_committed() -> None:
     ids=["skipped", "disordered", "another", "above the watermark", "from a hole", "ahead of all"],
 )
 def test_i3_a_consumer_that_gets_something_else(delivered: Delivered) -> None:
-    assert broken(place(Delivered), delivered).keys() == {"I3"}
+    assert broken(index_of(Delivered), delivered).keys() == {"I3"}
 
 
 @pytest.mark.paper("S004:I4")
 def test_i4_acknowledged_by_one_and_on_no_disk() -> None:
     gone = frozenset({"a0", "a1"})
-    assert broken(place(OnDisk), OnDisk(gone)) == {"I4": 1}
-    assert broken(place(OnDisk), OnDisk(gone, acks_one_lost=True)) == {}
+    assert broken(index_of(OnDisk), OnDisk(gone)) == {"I4": 1}
+    assert broken(index_of(OnDisk), OnDisk(gone, acks_one_lost=True)) == {}
 
 
 @pytest.mark.paper("S004:I5")
 def test_i5_committed_twice_or_from_nowhere() -> None:
     twice = Batch(5, 5, 1, 44, ("a0",))
-    assert broken(place(Committed), Committed(0, 1, 0, 6, (*LOG, twice)))["I5"] == 1
+    assert broken(index_of(Committed), Committed(0, 1, 0, 6, (*LOG, twice)))["I5"] == 1
     nobody = Batch(5, 5, 1, 44, ("ghost",))
-    assert broken(place(Committed), Committed(0, 1, 0, 6, (*LOG, nobody)))["I5"] == 1
-    assert broken(place(Acknowledged, 1), GOOD[9], Acknowledged(("b0",), -1, 0))["I5"] == 1
+    assert broken(index_of(Committed), Committed(0, 1, 0, 6, (*LOG, nobody)))["I5"] == 1
+    assert broken(index_of(Acknowledged, 1), GOOD[9], Acknowledged(("b0",), -1, 0))["I5"] == 1
 
 
 @pytest.mark.paper("S004:I6")
 def test_i6_offsets_that_must_be_monotonic() -> None:
-    assert broken(place(RoundEnd, 1), RoundEnd(1, 5, 4)) == {"I6": 1}
-    assert broken(place(RoundEnd, 1), RoundEnd(1, 5, 5), RoundEnd(1, 3, 5)) == {"I6": 1}
-    assert broken(place(RoundEnd, 1), RoundEnd(1, 5, 5), RoundEnd(2, 3, 5)) == {"I6": 1}
+    assert broken(index_of(RoundEnd, 1), RoundEnd(1, 5, 4)) == {"I6": 1}
+    assert broken(index_of(RoundEnd, 1), RoundEnd(1, 5, 5), RoundEnd(1, 3, 5)) == {"I6": 1}
+    assert broken(index_of(RoundEnd, 1), RoundEnd(1, 5, 5), RoundEnd(2, 3, 5)) == {"I6": 1}
     back = Committed(1, 1, 0, 2, (A,))
-    assert broken(place(Committed, 2), GOOD[place(Committed, 2)], back) == {"I6": 1}
+    assert broken(index_of(Committed, 2), GOOD[index_of(Committed, 2)], back) == {"I6": 1}
 
 
 @pytest.mark.paper("S004:I7")
@@ -147,7 +147,7 @@ def test_i7_two_leaders_or_a_lower_epoch_stored() -> None:
 
 @pytest.mark.paper("S004:I8")
 def test_i8_a_partition_that_never_recovers() -> None:
-    end = place(Settled)
+    end = index_of(Settled)
     assert broken(end, Settled((0, 1), (0, 1, 2))) == {"I8": 1}
     late = Acknowledged(("z0",), 1, 9)
     assert broken(end, late, Settled((0, 1, 2), (0, 1, 2))) == {"I8": 1}
@@ -165,15 +165,15 @@ def test_i9_a_session_out_of_order() -> None:
 
 @pytest.mark.paper("S004:I10")
 def test_i10_gaps() -> None:
-    assert "I10" in broken(place(Committed), Committed(0, 1, 0, 5, (A, B)))
-    assert "I10" in broken(place(Committed), Committed(0, 1, 0, 7, LOG))
-    assert "I10" in broken(place(Held, 2), Held(2, False, 5, (A, B)))
-    assert "I10" in broken(place(Held, 2), Held(2, False, 5, (A,)))
+    assert "I10" in broken(index_of(Committed), Committed(0, 1, 0, 5, (A, B)))
+    assert "I10" in broken(index_of(Committed), Committed(0, 1, 0, 7, LOG))
+    assert "I10" in broken(index_of(Held, 2), Held(2, False, 5, (A, B)))
+    assert "I10" in broken(index_of(Held, 2), Held(2, False, 5, (A,)))
 
 
 def test_nothing_is_guaranteed_below_the_log_start() -> None:
     cut = [LogStart(4), Held(0, True, 5, (A, B)), Committed(2, 1, 4, 5, (B,))]
-    assert broken(place(Held), *cut) == {}
+    assert broken(index_of(Held), *cut) == {}
 
 
 def test_violations_are_kept_up_to_a_limit() -> None:

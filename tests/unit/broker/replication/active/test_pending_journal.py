@@ -19,7 +19,7 @@ MAKERS: dict[str, Callable[[Path], Storage]] = {
     "file": DiskStorage,
     "faulty": lambda _: FaultyStorage(),
 }
-ROOM = 1 << 20
+CAPACITY_BYTES = 1 << 20
 
 
 @pytest.fixture(params=sorted(MAKERS))
@@ -35,11 +35,11 @@ def kept(journal: PendingJournal, batch: bytearray) -> BatchHeader:
 
 @pytest.mark.paper("S004:9.5")
 def test_batches_come_in_any_order_and_are_found_by_offset(storage: Storage) -> None:
-    journal = PendingJournal(storage, ROOM, 0)
+    journal = PendingJournal(storage, CAPACITY_BYTES, 0)
     made = {base: placed(base, 1, *[b"x"] * count) for base, count in ((20, 3), (5, 1), (10, 4))}
     for batch in made.values():
         kept(journal, batch)
-    for each in (journal, PendingJournal(storage, ROOM, 5)):
+    for each in (journal, PendingJournal(storage, CAPACITY_BYTES, 5)):
         assert [header.base_offset for header in each.held(-1)] == [5, 10, 20]
         assert [header.base_offset for header in each.held(5, 21)] == [10]
         assert [header.base_offset for header in each.held(5, 22)] == [10, 20]
@@ -52,18 +52,18 @@ def test_batches_come_in_any_order_and_are_found_by_offset(storage: Storage) -> 
 
 
 def test_several_batches_are_kept_in_one_write_and_read_side_by_side(storage: Storage) -> None:
-    journal = PendingJournal(storage, ROOM, 0)
+    journal = PendingJournal(storage, CAPACITY_BYTES, 0)
     made = [placed(base, 1, *[b"x"] * count) for base, count in ((3, 2), (5, 1), (6, 3), (12, 1))]
     records = memoryview(b"".join(made))
     batches = list(walk(records))
     assert journal.append_all(records, batches) is None
     kept(journal, placed(9, 1, b"later"))
-    for each in (journal, PendingJournal(storage, ROOM, 3)):
-        assert each.read_run(3, 9, ROOM) == b"".join(made[:3])
-        assert each.read_run(3, 13, ROOM) == b"".join(made[:3]) + placed(9, 1, b"later")
+    for each in (journal, PendingJournal(storage, CAPACITY_BYTES, 3)):
+        assert each.read_run(3, 9, CAPACITY_BYTES) == b"".join(made[:3])
+        assert each.read_run(3, 13, CAPACITY_BYTES) == b"".join(made[:3]) + placed(9, 1, b"later")
         assert each.read_run(3, 13, 1) == made[0]
-        assert each.read_run(4, 13, ROOM) == each.read_run(3, 4, ROOM) == b""
-        assert each.read_run(12, 13, ROOM) == made[3]
+        assert each.read_run(4, 13, CAPACITY_BYTES) == each.read_run(3, 4, CAPACITY_BYTES) == b""
+        assert each.read_run(12, 13, CAPACITY_BYTES) == made[3]
     assert isinstance(journal.append_all(records, [batches[3]]), Refused), "it is there"
     twice = memoryview(placed(20, 1, b"a", b"b") + placed(21, 1, b"c"))
     assert isinstance(journal.append_all(twice, list(walk(twice))), Refused)
@@ -71,7 +71,7 @@ def test_several_batches_are_kept_in_one_write_and_read_side_by_side(storage: St
 
 
 def test_no_two_batches_hold_one_offset(storage: Storage) -> None:
-    journal = PendingJournal(storage, ROOM, 0)
+    journal = PendingJournal(storage, CAPACITY_BYTES, 0)
     kept(journal, placed(10, 1, b"a", b"b", b"c"))
     for base, count in ((10, 1), (12, 1), (9, 2), (0, 50)):
         refused = journal.append(placed(base, 1, *[b"x"] * count))
@@ -83,7 +83,7 @@ def test_no_two_batches_hold_one_offset(storage: Storage) -> None:
 
 
 def test_anything_but_one_whole_batch_is_refused(storage: Storage) -> None:
-    journal = PendingJournal(storage, ROOM, 0)
+    journal = PendingJournal(storage, CAPACITY_BYTES, 0)
     good = bytes(placed(0, 0, b"value"))
     bad = bytearray(good)
     bad[-1] ^= 1
@@ -107,23 +107,23 @@ def test_bytes_that_wait_are_limited() -> None:
 
 
 def test_moved_and_dropped_batches_stay_removed_after_a_restart(storage: Storage) -> None:
-    journal = PendingJournal(storage, ROOM, 0)
+    journal = PendingJournal(storage, CAPACITY_BYTES, 0)
     for base in range(6):
         kept(journal, placed(base, 0, b"%d" % base))
     journal.forget_below(2)
     journal.drop(4)
-    for each in (journal, PendingJournal(storage, ROOM, 2)):
+    for each in (journal, PendingJournal(storage, CAPACITY_BYTES, 2)):
         assert [header.base_offset for header in each.held(-1)] == [2, 3, 5]
     kept(journal, placed(4, 1, b"other"))
-    again = PendingJournal(storage, ROOM, 2)
+    again = PendingJournal(storage, CAPACITY_BYTES, 2)
     assert [header.leader_epoch for header in again.held(3)] == [1, 0]
     journal.forget_below(100)
-    assert len(PendingJournal(storage, ROOM, 100)) == 0
+    assert len(PendingJournal(storage, CAPACITY_BYTES, 100)) == 0
 
 
 def test_files_do_not_grow_indefinitely(storage: Storage) -> None:
     """Some batch always waits, and still the files stay short."""
-    journal = PendingJournal(storage, ROOM, 0, file_bytes=2_000)
+    journal = PendingJournal(storage, CAPACITY_BYTES, 0, file_bytes=2_000)
     largest = 0
     for base in range(500):
         kept(journal, placed(base, 0, b"x" * 100))
@@ -133,7 +133,7 @@ def test_files_do_not_grow_indefinitely(storage: Storage) -> None:
         journal.sync()
         largest = max(largest, sum(storage.open(name).size for name in storage.names()))
     assert largest < 6_000
-    again = PendingJournal(storage, ROOM, 496, file_bytes=2_000)
+    again = PendingJournal(storage, CAPACITY_BYTES, 496, file_bytes=2_000)
     assert [header.base_offset for header in again.held(-1)] == [496, 497, 498, 499]
     journal.forget_below(1_000)
     for base in range(1_000, 1_020):
@@ -144,7 +144,7 @@ def test_files_do_not_grow_indefinitely(storage: Storage) -> None:
 
 def test_every_torn_tail_is_cut_exactly() -> None:
     storage = MemoryStorage()
-    journal = PendingJournal(storage, ROOM, 0)
+    journal = PendingJournal(storage, CAPACITY_BYTES, 0)
     ends = [0]
     for base in range(4):
         kept(journal, placed(base, 0, b"value"))
@@ -155,18 +155,18 @@ def test_every_torn_tail_is_cut_exactly() -> None:
         for filler in (b"", bytes(len(data) - cut)):
             torn = MemoryStorage()
             torn.create("pending-0").append(data[:cut] + filler)
-            again = PendingJournal(torn, ROOM, 0)
+            again = PendingJournal(torn, CAPACITY_BYTES, 0)
             # a frame whose last bytes were zeros anyway is whole
             least = sum(end <= cut for end in ends[1:])
             assert least <= len(again) <= least + 1
             assert torn.files["pending-0"].size + again.recovery.cut_bytes == cut + len(filler)
             kept(again, placed(9, 0, b"after"))
-            assert PendingJournal(torn, ROOM, 0).read(9) == placed(9, 0, b"after")
+            assert PendingJournal(torn, CAPACITY_BYTES, 0).read(9) == placed(9, 0, b"after")
 
 
 def test_any_flipped_bit_is_detected() -> None:
     storage = MemoryStorage()
-    journal = PendingJournal(storage, ROOM, 0)
+    journal = PendingJournal(storage, CAPACITY_BYTES, 0)
     batches = [placed(base, 0, b"value") for base in range(3)]
     for batch in batches:
         kept(journal, batch)
@@ -179,7 +179,7 @@ def test_any_flipped_bit_is_detected() -> None:
                 journal.read(1)
         copy = MemoryStorage()
         copy.create("pending-0").append(content)
-        again = PendingJournal(copy, ROOM, 0)
+        again = PendingJournal(copy, CAPACITY_BYTES, 0)
         assert [header.base_offset for header in again.held(-1)] in ([0], [0, 2])
         assert again.recovery.cut_bytes or again.recovery.damaged[0].base_offset == 1
         content[bit // 8] ^= 1 << bit % 8
@@ -187,7 +187,7 @@ def test_any_flipped_bit_is_detected() -> None:
 
 def test_a_disk_that_fills_up_keeps_what_was_kept() -> None:
     storage = FaultyStorage()
-    journal = PendingJournal(storage, ROOM, 0)
+    journal = PendingJournal(storage, CAPACITY_BYTES, 0)
     kept(journal, placed(0, 0, b"v"))
     for room in (0, 3, 40):
         storage.disk.room_bytes = room
@@ -195,7 +195,7 @@ def test_a_disk_that_fills_up_keeps_what_was_kept() -> None:
             journal.append(placed(1, 0, b"v"))
     storage.disk.room_bytes = None
     kept(journal, placed(1, 0, b"v"))
-    assert len(PendingJournal(storage, ROOM, 0)) == 2
+    assert len(PendingJournal(storage, CAPACITY_BYTES, 0)) == 2
     storage.disk.room_bytes = 0
     storage.disk.truncate_fails = True
     with pytest.raises(StorageError, match="no space left"):
@@ -218,7 +218,7 @@ def test_synced_batches_survive_a_power_failure(seed: int) -> None:
     for _ in range(5):
         storage.disk.crash_at_step = storage.disk.steps + chance.randint(1, 60)
         with pytest.raises(PowerFailure):  # noqa: PT012
-            journal = PendingJournal(storage, ROOM, below, file_bytes=file_bytes)
+            journal = PendingJournal(storage, CAPACITY_BYTES, below, file_bytes=file_bytes)
             found = {
                 header.base_offset: journal.read(header.base_offset) for header in journal.held(-1)
             }

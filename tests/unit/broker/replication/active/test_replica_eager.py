@@ -33,8 +33,8 @@ def test_acks_all_is_acknowledged_after_one_round_trip(connection: int) -> None:
     group.sent.clear()
     token = group.produce(connection=connection)
     assert _waves(group, token) == 2
-    assert not group.said(SyncCopy)
-    assert not group.said(SyncPull)
+    assert not group.messages_of(SyncCopy)
+    assert not group.messages_of(SyncPull)
     assert group.answers[token] == Appended(3, 3)
 
 
@@ -51,7 +51,7 @@ def test_a_commit_is_urgent_only_for_a_member_with_consumers() -> None:
     group.sent.clear()
     group.produce()
     group.run()
-    assert [commit.urgent for commit in group.said(Commit)] == [False, True]
+    assert [commit.urgent for commit in group.messages_of(Commit)] == [False, True]
 
 
 def test_an_eagerly_copied_batch_goes_into_the_log_at_once_unless_there_is_a_gap() -> None:
@@ -99,7 +99,7 @@ def test_log_records_above_sync_start_are_orphaned_like_journal_records() -> Non
     assert group.answers[other] == Appended(1, 1)
     group.start(0)
     group.pass_time(3000)
-    assert [each.base_offset for each in group.noted(asked.Orphaned)] == [1]
+    assert [each.base_offset for each in group.events_of(asked.Orphaned)] == [1]
     assert group.log(0) == group.log(1) == group.log(2)
     assert group.at(0).log.end_offset == 4, "behind the batch that names it"
 

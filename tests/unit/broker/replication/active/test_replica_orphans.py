@@ -42,11 +42,11 @@ def test_i5_an_orphan_that_was_recovered_and_is_not_committed_is_not_published_a
     group.start(2)
     group.pass_time(3_000)
     assert group.znodes.isr == (0, 1, 2)
-    assert group.noted(asked.Republished) == [asked.Republished(0, 2, False)]
+    assert group.events_of(asked.Republished) == [asked.Republished(0, 2, False)]
     for each in group.ids:
         found = [one.base_offset for one in group.log(each) if not one.attributes & CONTROL]
         assert found == [0, 2]
-    assert len(group.said(OrphanPlace)) <= 1
+    assert len(group.messages_of(OrphanPlace)) <= 1
 
 
 def test_i5_a_gap_is_reported_so_that_the_producer_fills_it() -> None:
@@ -95,18 +95,18 @@ def _session_lost(group: ReplicaGroup) -> None:
 def _another_elected(group: ReplicaGroup) -> None:
     group.znodes.end_session(group.sessions[group.ids[0]])
     for each in (1, 2):
-        group.look(each)
+        group.refresh_views(each)
     assert group.original != 0
     group.view(0, group.znodes.view())
 
 
-def _a_higher_epoch_heard(group: ReplicaGroup) -> None:
+def _a_higher_epoch_received(group: ReplicaGroup) -> None:
     effects = group.at(0).receive(group.ids[1], Fenced(9), group.now)
     group._do(group.ids[0], effects)
 
 
 @pytest.mark.parametrize("acks", [-1, 1])
-@pytest.mark.parametrize("way", [_session_lost, _another_elected, _a_higher_epoch_heard])
+@pytest.mark.parametrize("way", [_session_lost, _another_elected, _a_higher_epoch_received])
 def test_i1_a_deposed_leader_reports_that_the_batch_may_be_stored(
     way: Callable[[ReplicaGroup], None], acks: int
 ) -> None:
@@ -118,7 +118,7 @@ def test_i1_a_deposed_leader_reports_that_the_batch_may_be_stored(
     waiting = [each for each in tokens if each not in group.answers]
     assert len(waiting) == (3 if acks == -1 else 2)
     way(group)
-    assert group.noted(asked.Deposed)
+    assert group.events_of(asked.Deposed)
     assert not group.at(0).takes_produce
     for each in waiting:
         assert error(group, each) is ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
@@ -141,12 +141,12 @@ def test_r8_a_round_carries_as_many_orphans_as_the_limits_allow(room: int) -> No
     before = rounds.count
     group._do(group.ids[1], group.at(1).wake(group.now))
     group.pass_time(5_000)
-    offers = [len(each.headers) for each in group.said(OrphanOffer, 1)]
+    offers = [len(each.headers) for each in group.messages_of(OrphanOffer, 1)]
     each = min(count, room // size)
     assert max(offers) == each
     assert len([one for one in offers if one == each]) >= count // each
     assert rounds.count - before <= -(-count // each) + 1
-    again = [event.base_offset for event in group.noted(asked.Republished)]
+    again = [event.base_offset for event in group.events_of(asked.Republished)]
     assert again == list(range(100, 100 + count)), "in their order"
     assert len(aside) == 0
     assert group.log(0) == group.log(1) == group.log(2)
@@ -176,7 +176,7 @@ def test_r8_half_of_an_orphan_may_be_deleted(copied: bool) -> None:
     group.start(1)
     group.pass_time(3_000)
     assert group.znodes.isr == (0, 1, 2)
-    again = group.noted(asked.Republished)
+    again = group.events_of(asked.Republished)
     assert [each.duplicate for each in again] == [copied]
     kept = [header.count for header in group.log(0) if not header.attributes & CONTROL]
     assert kept == [3], "whole, at one place"
@@ -192,7 +192,7 @@ def test_r8_an_orphan_is_offered_again_if_there_is_no_response() -> None:
     group._do(group.ids[1], group.at(1).wake(group.now))
     assert isinstance(group.queues[group.ids[1], group.ids[0]].pop(), OrphanOffer)
     group.pass_time(1_900)
-    assert not group.noted(asked.Republished)
+    assert not group.events_of(asked.Republished)
     group.pass_time(200)
-    assert [each.base_offset for each in group.noted(asked.Republished)] == [0]
-    assert len(group.said(OrphanOffer)) == 2
+    assert [each.base_offset for each in group.events_of(asked.Republished)] == [0]
+    assert len(group.messages_of(OrphanOffer)) == 2

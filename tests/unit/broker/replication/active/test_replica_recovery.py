@@ -65,7 +65,7 @@ def test_r7_the_new_leader_collects_from_the_isr_before_it_accepts_requests() ->
     group.held.clear()
     group.pass_time(500)
     assert group.at(new).takes_produce
-    assert {message.epoch for message in group.said(Collect, new)} == {1}
+    assert {message.epoch for message in group.messages_of(Collect, new)} == {1}
     # Offset 0 was at the original only, which is gone.
     assert group.seals(1) == group.seals(2) == [(0, 0)]
     assert messages(group, 1) == messages(group, 2) == [(1, 1)]
@@ -113,8 +113,8 @@ def test_g10_a_zombie_commits_nothing_and_steps_down() -> None:
     assert isinstance(group.answers[token], Refused)
     assert group.at(0).original is None
     assert group.at(0).files.known_epoch == 1
-    assert [type(each) for each in group.noted(asked.Deposed)] == [asked.Deposed]
-    assert group.said(Fenced) or group.said(Collect)
+    assert [type(each) for each in group.events_of(asked.Deposed)] == [asked.Deposed]
+    assert group.messages_of(Fenced) or group.messages_of(Collect)
 
 
 def test_a_lost_session_ends_leadership_at_once() -> None:
@@ -128,7 +128,7 @@ def test_a_lost_session_ends_leadership_at_once() -> None:
     assert not group.at(0).takes_produce
     # Its znode is still there: it is given up, not taken up again.
     group.held.clear()
-    group.look(0)
+    group.refresh_views(0)
     assert asked.Resign(0) in [each for _, each in group.asked]
     group.pass_time(500)
     assert group.znodes.epoch == 1
@@ -161,7 +161,7 @@ def test_a_restarted_leader_releases_its_old_znode() -> None:
     for other in group.others:
         group._do(other, group.at(other).disconnected(group.ids[0], group.now))
         group.connect(0, other)
-    group.look(0)
+    group.refresh_views(0)
     group.pass_time(500)
     assert group.znodes.epoch == 1
     assert group.watermarks() == [1, 1, 1]
@@ -180,8 +180,8 @@ def test_r8_a_returning_replica_catches_up_and_rejoins_the_isr() -> None:
     assert group.znodes.isr == (0, 1, 2)
     assert group.watermarks() == [6, 6, 6]
     assert group.log(2) == group.log(0)
-    assert len(group.said(RejoinFetch, 2)) == 3, "in pieces"
-    assert [each.member for each in group.noted(asked.MemberJoined)] == [2]
+    assert len(group.messages_of(RejoinFetch, 2)) == 3, "in pieces"
+    assert [each.member for each in group.events_of(asked.MemberJoined)] == [2]
 
 
 def test_i8_a_replica_rejoins_a_leader_last_seen_in_an_earlier_epoch() -> None:
@@ -249,8 +249,8 @@ def test_r8_g12_g13_orphans_are_published_again(idempotent: bool) -> None:
     group.start(1)
     group.pass_time(2000)
     assert group.znodes.isr == (0, 1, 2)
-    assert group.noted(asked.Orphaned) == [asked.Orphaned(1, 0, 2)]
-    assert group.noted(asked.Republished) == [asked.Republished(1, 5, False)]
+    assert group.events_of(asked.Orphaned) == [asked.Orphaned(1, 0, 2)]
+    assert group.events_of(asked.Republished) == [asked.Republished(1, 5, False)]
     assert (
         messages(group, 0) == messages(group, 1) == messages(group, 2) == [(0, 1), (3, 1), (5, 2)]
     )
@@ -278,8 +278,8 @@ def test_r8_two_replicas_that_have_the_same_orphan_publish_it_once() -> None:
     group.start(1)
     group.pass_time(3000)
     assert group.znodes.isr == (0, 1, 2)
-    assert len(group.noted(asked.Orphaned)) == 2
-    assert sorted(each.new_offset for each in group.noted(asked.Republished)) == [2, 2]
+    assert len(group.events_of(asked.Orphaned)) == 2
+    assert sorted(each.new_offset for each in group.events_of(asked.Republished)) == [2, 2]
     assert messages(group, 0) == messages(group, 1) == messages(group, 2) == [(0, 1), (2, 1)]
 
 
@@ -296,7 +296,7 @@ def test_r8_an_orphan_that_its_producer_sent_again_is_left_out() -> None:
     assert group.answers[again] == Appended(2, 2)
     group.start(1)
     group.pass_time(2000)
-    assert group.noted(asked.Republished) == [asked.Republished(1, 2, True)]
+    assert group.events_of(asked.Republished) == [asked.Republished(1, 2, True)]
     assert messages(group, 0) == messages(group, 1) == [(0, 1), (2, 1)]
 
 
@@ -309,7 +309,7 @@ def test_r8_orphans_may_be_quarantined_or_dropped(policy: OrphanPolicy) -> None:
     group.start(1)
     group.pass_time(2000)
     assert group.znodes.isr == (0, 1, 2)
-    assert not group.said(OrphanOffer)
+    assert not group.messages_of(OrphanOffer)
     assert len(group.at(1).files.orphans) == (1 if policy is OrphanPolicy.QUARANTINE else 0)
 
 
@@ -322,11 +322,11 @@ def test_r8_an_orphan_waits_until_its_offsets_are_committed() -> None:
     effects = group.at(1).wake(group.now)
     group._do(group.ids[1], effects)
     group.run()
-    assert group.said(OrphanLater, 0)
-    assert not group.said(OrphanPlace)
+    assert group.messages_of(OrphanLater, 0)
+    assert not group.messages_of(OrphanPlace)
     group.held.clear()
     group.pass_time(200)
-    assert group.noted(asked.Republished) == [asked.Republished(0, 0, True)]
+    assert group.events_of(asked.Republished) == [asked.Republished(0, 0, True)]
     assert messages(group, 1) == [(0, 1)]
 
 
@@ -342,10 +342,12 @@ def test_g13_divergent_records_are_truncated_and_equal_ones_stay() -> None:
         group.pass_time(5)
     group.start(2)
     group.pass_time(500)
-    fetched = [(message.offset, len(message.records)) for message in group.said(CommittedLog, 0)]
+    fetched = [
+        (message.offset, len(message.records)) for message in group.messages_of(CommittedLog, 0)
+    ]
     assert fetched[0][0] == 1, "S was noted once: all behind is compared, not written again"
     assert group.log(2) == group.log(0)
-    assert not group.noted(asked.Orphaned)
+    assert not group.events_of(asked.Orphaned)
 
 
 def test_rejoining_from_before_the_start_of_the_log() -> None:
@@ -541,4 +543,4 @@ def test_i1_a_joining_replica_needs_the_records_recovered_below_min_isr() -> Non
     group.pass_time(2_000)
     assert group.original == 2
     assert len(group.log(2)) == 4
-    assert not group.noted(asked.Orphaned)
+    assert not group.events_of(asked.Orphaned)

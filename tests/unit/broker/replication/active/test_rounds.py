@@ -109,13 +109,15 @@ def test_g16_after_a_refusal_everything_in_flight_is_refused() -> None:
     group.produce(acks=1, connection=2)  # offset 2: would be stored, out of order
     for _ in range(2):
         group.deliver(0, 1)
-    assert [each.base for each in group.said(RelayRefused)] == [1, 2]
+    assert [each.base for each in group.messages_of(RelayRefused)] == [1, 2]
     group.held.clear()
     group.run()
     group.pass_time(5)
     group.produce(acks=1, connection=2)
     group.run()
-    assert group.said(RelayRefused, 1) == group.said(RelayRefused)[:2], "a new stream begins"
+    assert group.messages_of(RelayRefused, 1) == group.messages_of(RelayRefused)[:2], (
+        "a new stream begins"
+    )
 
 
 def test_r4_g7_holes_are_sealed_by_all_alike() -> None:
@@ -132,7 +134,7 @@ def test_r4_g7_holes_are_sealed_by_all_alike() -> None:
     assert isinstance(refused, Refused)
     assert refused.error is ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
     assert group.answers[kept] == Appended(3, 3)
-    assert group.noted(asked.Sealed) == [asked.Sealed(0, 1, 2)]
+    assert group.events_of(asked.Sealed) == [asked.Sealed(0, 1, 2)]
 
 
 def test_r4_wait_keeps_the_round_open_until_the_owner_is_back() -> None:
@@ -190,7 +192,7 @@ def test_r5_members_pull_what_they_lack_from_each_other_in_small_pieces() -> Non
     assert {(a, b) for a, b, message in group.sent if isinstance(message, SyncPull)} == {
         (a, b) for a in range(3) for b in range(3) if a != b
     }
-    assert max(len(message.records) for message in group.said(Pulled)) <= 200
+    assert max(len(message.records) for message in group.messages_of(Pulled)) <= 200
     assert group.log(0) == group.log(1) == group.log(2)
 
 
@@ -202,7 +204,7 @@ def test_r5_g17_done_is_sent_only_when_the_data_is_on_disk() -> None:
     group.pass_time(500)
     assert group.at(1).log.end_offset == 1
     assert group.at(1).log.synced_offset == 0
-    assert group.said(Done, 1) == group.said(Done, 1)[:1], "the recovery's"
+    assert group.messages_of(Done, 1) == group.messages_of(Done, 1)[:1], "the recovery's"
     assert token not in group.answers
     group.slow.clear()
     group.run()
@@ -219,9 +221,9 @@ def test_r5_g6_a_member_that_takes_too_long_leaves() -> None:
     group.pass_time(300)
     assert group.answers[token] == Appended(0, 0)
     assert group.znodes.isr == (0, 1)
-    assert [each.member for each in group.noted(asked.MemberRemoved)] == [2]
+    assert [each.member for each in group.events_of(asked.MemberRemoved)] == [2]
     rounds = [
-        (each.round, each.attempt) for each in group.noted(asked.RoundOpened) if each.round == 2
+        (each.round, each.attempt) for each in group.events_of(asked.RoundOpened) if each.round == 2
     ]
     assert rounds == [(2, 0), (2, 1)]
 
@@ -237,7 +239,7 @@ def test_r5_what_is_too_much_for_one_round_is_copied_in_several() -> None:
         for broker in sorted(group._to_sync):
             group.sync(broker)
         group.pass_time(1, run=False)
-    assert group.noted(asked.MemberRemoved)
+    assert group.events_of(asked.MemberRemoved)
     assert group.znodes.isr == group.ids
     assert group.watermarks() == [200, 200]
 
@@ -266,7 +268,7 @@ def test_r6_g4_g5_nothing_is_committed_before_all_are_done() -> None:
     group.run()
     assert group.watermarks() == [1, 1, 1]
     assert group.answers[token] == Appended(0, 0)
-    assert Commit(0, 1, 1, 0, urgent=False) in group.said(Commit)
+    assert Commit(0, 1, 1, 0, urgent=False) in group.messages_of(Commit)
 
 
 def test_g8_g15_acks_one_is_answered_when_the_owner_has_it() -> None:
@@ -419,10 +421,10 @@ def test_g14_a_missed_watch_is_made_up_for() -> None:
     group.run()
     ends = [each for _, each in group.asked if isinstance(each, asked.SetSync) and each.end]
     assert ends == [asked.SetSync(None, 1, 0, 2)]
-    assert not group.said(SyncClose)
+    assert not group.messages_of(SyncClose)
     group._do(group.ids[1], group.at(1).sync_end_seen(1, 0, 2, group.now))
     group.run()
-    assert len(group.said(Closed, 1)) == 2, "the recovery's and this"
+    assert len(group.messages_of(Closed, 1)) == 2, "the recovery's and this"
     assert token not in group.answers
     group.pass_time(150)  # broker 2 has not seen it: it is told
     assert group.answers[token] == Appended(0, 0)
@@ -584,7 +586,7 @@ def test_r5_pending_responses_are_read_before_a_member_times_out() -> None:
         while group.queues[member, original]:
             group.deliver(member, original)
     group.run()
-    assert not group.noted(asked.MemberRemoved)
+    assert not group.events_of(asked.MemberRemoved)
     assert isinstance(group.answers[1], Appended)
 
 
@@ -592,10 +594,10 @@ def test_r5_a_replica_that_is_being_opened_has_longer_than_a_connection_that_bro
     group = ReplicaGroup(elect=False, link_grace_ns=100 * NS_PER_MS)
     group.held = {(a, b) for a in group.ids for b in group.ids if BrokerId(2) in (a, b)}
     group.pass_time(1_500)
-    assert group.noted(asked.Elected)
-    assert not group.noted(asked.MemberRemoved), "its broker is there, and opens others first"
+    assert group.events_of(asked.Elected)
+    assert not group.events_of(asked.MemberRemoved), "its broker is there, and opens others first"
     group.pass_time(1_500)
-    assert [each.member for each in group.noted(asked.MemberRemoved)] == [2]
+    assert [each.member for each in group.events_of(asked.MemberRemoved)] == [2]
 
 
 def test_r3_a_slow_promise_does_not_cause_a_flood_of_retries() -> None:
@@ -606,5 +608,5 @@ def test_r3_a_slow_promise_does_not_cause_a_flood_of_retries() -> None:
     group.sent.clear()
     group.produce(b"a", acks=-1)
     group.pass_time(1_900)
-    assert not group.noted(asked.MemberRemoved)
-    assert len(group.said(SyncClose, original)) <= 3 * len(group.others)
+    assert not group.events_of(asked.MemberRemoved)
+    assert len(group.messages_of(SyncClose, original)) <= 3 * len(group.others)

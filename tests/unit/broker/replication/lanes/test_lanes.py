@@ -29,7 +29,7 @@ def side() -> Side:
     return side
 
 
-def whole(side: Side) -> list[str]:
+def committed_texts(side: Side) -> list[str]:
     """What every replica has committed; all the same bytes."""
     side.settle()
     logs = [each.log.copy(0, 1 << 20) for each in side.replicas if each is not None]
@@ -53,7 +53,7 @@ def test_the_order_is_by_broker_and_then_by_position_in_the_lane(side: Side) -> 
     ]
     side.settle()
     side.held.clear()
-    assert whole(side) == ["first", "a1", "b1", "c1", "c1", "c2"]
+    assert committed_texts(side) == ["first", "a1", "b1", "c1", "c1", "c2"]
     assert [side.offset(each) for each in tokens] == [3, 2, 5, 1]
 
 
@@ -71,7 +71,7 @@ def test_one_round_orders_all_that_came_meanwhile(side: Side) -> None:
     side.settle()
     # What member 1 had sent before, what the others had, and the rest of it.
     assert side.replicas[0].store.last.round <= round_before + 3
-    assert len(whole(side)) == 22
+    assert len(committed_texts(side)) == 22
 
 
 @pytest.mark.parametrize("count", [1, 3])
@@ -177,7 +177,7 @@ def test_a_slow_member_leaves_the_isr_and_rejoins() -> None:
     side.settle(NS_PER_S)
     assert side.znodes.isr == (0, 1, 2)
     assert side.replicas[2].takes_produce
-    assert whole(side) == ["x"]
+    assert committed_texts(side) == ["x"]
 
 
 def test_a_member_whose_link_broke_is_removed_sooner() -> None:
@@ -203,7 +203,7 @@ def test_batches_that_a_dead_leader_may_have_committed_keep_their_offsets(side: 
     assert side.offset(late) == 1
     side.start(0)
     side.settle(NS_PER_S)
-    assert whole(side) == ["a", "b"]
+    assert committed_texts(side) == ["a", "b"]
 
 
 def test_the_latest_cut_of_any_member_is_adopted(side: Side) -> None:
@@ -237,7 +237,7 @@ def test_batches_that_only_the_dead_leader_ordered_are_ordered_again(side: Side)
     assert side.texts(1) == ["b"]
     side.start(0)
     side.settle(NS_PER_S)
-    assert whole(side) == ["b", "a"]
+    assert committed_texts(side) == ["b", "a"]
 
 
 def test_the_tail_of_a_dead_lane_enters_a_later_cut(side: Side) -> None:
@@ -249,10 +249,10 @@ def test_the_tail_of_a_dead_lane_enters_a_later_cut(side: Side) -> None:
     side.produce(0, batch("a"))
     side.settle(NS_PER_S)
     assert lost not in side.answers
-    assert whole(side) == ["a"]
+    assert committed_texts(side) == ["a"]
     side.start(2)
     side.settle(NS_PER_S)
-    assert whole(side) == ["a", "c"]
+    assert committed_texts(side) == ["a", "c"]
 
 
 def test_lower_epochs_are_fenced(side: Side) -> None:
@@ -283,7 +283,7 @@ def test_a_leader_of_an_earlier_incarnation_resigns(side: Side) -> None:
     side.settle(NS_PER_S)
     assert side.znodes.epoch == 1
     assert side.replicas[side.original()].original.epoch == 1
-    assert whole(side) == []
+    assert committed_texts(side) == []
 
 
 def test_a_batch_of_a_producer_of_another_lane_is_forwarded_there(side: Side) -> None:
@@ -306,7 +306,7 @@ def test_a_producer_changes_lanes_once_its_earlier_batches_are_ordered(side, lan
     side.settle()
     for sequence in (1, 2, 1):
         side.produce(lane, batch(f"p{sequence}", producer=7, sequence=sequence))
-    assert whole(side) == ["p0", "p1", "p2"]
+    assert committed_texts(side) == ["p0", "p1", "p2"]
     assert not any(isinstance(message, LaneForward) for *_, message in side.told)
 
 
@@ -326,7 +326,7 @@ def test_the_only_producer_continues_when_its_lane_owner_dies(side, receiver, le
     assert side.offset(again) == 1
     side.start(1)
     side.settle(5 * NS_PER_S)
-    assert whole(side) == ["p0", "p1"]
+    assert committed_texts(side) == ["p0", "p1"]
 
 
 def test_a_forward_whose_link_breaks_is_answered_and_the_retry_is_found(side: Side) -> None:
@@ -343,7 +343,7 @@ def test_a_forward_whose_link_breaks_is_answered_and_the_retry_is_found(side: Si
     again = side.produce(2, batch("p2", producer=7, sequence=2))
     side.settle(NS_PER_S)
     assert side.offset(again) == 2
-    assert whole(side) == ["p0", "p1", "p2"]
+    assert committed_texts(side) == ["p0", "p1", "p2"]
 
 
 @pytest.mark.parametrize("known", [False, True])
@@ -372,7 +372,7 @@ def test_an_unknown_producer_is_looked_up_at_the_leader(side: Side) -> None:
     side.held = set()
     side.settle(NS_PER_S)
     assert side.offset(second) == 1
-    assert whole(side) == ["p0", "p1"]
+    assert committed_texts(side) == ["p0", "p1"]
 
 
 @pytest.mark.parametrize("how", ["forgotten", "another original"])
@@ -392,7 +392,7 @@ def test_an_unanswered_producer_lookup_does_not_block_requests(side: Side, how: 
     again = side.produce(2, batch("p1", producer=7, sequence=1))
     side.settle(NS_PER_S)
     assert side.offset(again) == 1
-    assert whole(side) == ["p0", "p1"]
+    assert committed_texts(side) == ["p0", "p1"]
 
 
 def test_a_cut_without_batches_that_needs_no_disk_is_done_all_the_same(
@@ -407,7 +407,7 @@ def test_a_cut_without_batches_that_needs_no_disk_is_done_all_the_same(
     token = side.produce(1, batch("p1", producer=7, sequence=1))
     side.settle()
     assert side.offset(token) == 1
-    assert whole(side) == ["p0", "p1"]
+    assert committed_texts(side) == ["p0", "p1"]
 
 
 def test_an_expired_producer_may_continue(side: Side) -> None:
@@ -436,7 +436,7 @@ def test_a_producer_is_rebound_when_its_lane_dies_and_nothing_is_there_twice() -
     side.start(2)
     side.settle(NS_PER_S)
     assert side.znodes.isr == (0, 1, 2)
-    assert whole(side) == ["p0", "a", *(f"p{n}" for n in range(1, 9))]
+    assert committed_texts(side) == ["p0", "a", *(f"p{n}" for n in range(1, 9))]
     assert side.replicas[2].store.lane.pending_bytes(side.replicas[2].store.last.end_of(2)) == 0
 
 
@@ -449,7 +449,7 @@ def test_one_batch_in_two_lanes_of_one_cut_is_ordered_once(side: Side) -> None:
     side.held.clear()
     side.settle(NS_PER_S)
     assert [side.offset(token) for token in both] == [1, 1]
-    assert whole(side) == ["first", "p"]
+    assert committed_texts(side) == ["first", "p"]
 
 
 def test_a_retry_is_answered_with_the_first_offset(side: Side) -> None:
@@ -466,7 +466,7 @@ def test_a_gap_is_answered_so_that_the_client_tries_again(side: Side) -> None:
     gap = side.produce(1, batch("p2", producer=7, sequence=2))
     side.settle()
     assert side.error(gap) is ErrorCode.NOT_ENOUGH_REPLICAS
-    assert whole(side) == ["p0"]
+    assert committed_texts(side) == ["p0"]
 
 
 def test_a_fenced_producer_gets_an_error(side: Side) -> None:
@@ -497,7 +497,7 @@ def test_a_message_carries_whole_requests_of_a_bounded_size() -> None:
         side.produce(1, batch("y" * 80) + batch("z" * 80))
     side.unsynced = set()
     side.settle(NS_PER_S)
-    assert len(whole(side)) == 41
+    assert len(committed_texts(side)) == 41
     sizes = [len(message.data) for *_, message in side.told if isinstance(message, LaneData)]
     assert max(sizes) <= 400
     assert len(sizes) > 20
@@ -511,7 +511,7 @@ def test_a_replica_far_behind_copies_the_log(side: Side) -> None:
     side.start(2)
     side.settle(NS_PER_S)
     assert any(isinstance(message, LaneFetch) for *_, message in side.told)
-    assert len(whole(side)) == 10
+    assert len(committed_texts(side)) == 10
     assert side.znodes.isr == (0, 1, 2)
 
 
@@ -533,7 +533,7 @@ def test_a_range_that_was_requested_twice_is_copied_once() -> None:
         asked = sum(isinstance(message, LaneFetch) for *_, message in side.told)
     side.held = set()
     side.settle(NS_PER_S)
-    assert len(whole(side)) == 20
+    assert len(committed_texts(side)) == 20
     assert side.znodes.isr == (0, 1, 2)
     total = sum(isinstance(message, LaneFetch) for *_, message in side.told)
     assert total <= asked + 20
@@ -583,7 +583,7 @@ def test_a_lane_uses_disk_space_only_for_uncommitted_batches(
     side.crash(1)
     side.start(1)
     side.settle(NS_PER_S)
-    assert len(whole(side)) == 50
+    assert len(committed_texts(side)) == 50
 
 
 def test_a_forgotten_request_gets_no_response(side: Side) -> None:
@@ -591,7 +591,7 @@ def test_a_forgotten_request_gets_no_response(side: Side) -> None:
     token = side.produce(1, batch("x"))
     side.replicas[1].forget(token)
     side.unsynced = set()
-    assert whole(side) == ["x"]
+    assert committed_texts(side) == ["x"]
     assert token not in side.answers
 
 
@@ -619,7 +619,7 @@ def test_a_member_that_lost_its_disk_leaves_the_isr_and_copies(side: Side) -> No
     removed = [note for _, note in side.notes if isinstance(note, MemberRemoved)]
     assert [each.member for each in removed] == [2]
     side.produce(2, batch("y"))
-    assert whole(side) == ["x", "y"]
+    assert committed_texts(side) == ["x", "y"]
     assert side.znodes.isr == (0, 1, 2)
 
 
@@ -640,7 +640,7 @@ def test_a_replica_that_lost_its_disk_is_not_elected_and_takes_anothers_log(side
     side.start(1)
     side.settle(NS_PER_S)
     token = side.produce(2, batch("y"))
-    assert whole(side) == ["x", "y"]
+    assert committed_texts(side) == ["x", "y"]
     assert side.offset(token) == 1
 
 
@@ -677,4 +677,4 @@ def test_an_idle_leader_can_find_a_member_whose_disk_hangs(side: Side) -> None:
     side.unsynced.clear()
     side.settle(3 * NS_PER_S)
     side.produce(2, batch("a"))
-    assert whole(side) == ["a"]
+    assert committed_texts(side) == ["a"]

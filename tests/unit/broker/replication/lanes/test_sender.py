@@ -41,7 +41,7 @@ def batches_sent(side):
     return sent
 
 
-def said(side, kind):
+def messages_of(side, kind):
     return [message for *_, message in side.told if isinstance(message, kind)]
 
 
@@ -54,15 +54,15 @@ def test_no_member_sends_a_byte_twice_however_producers_are_spread(lanes, count)
     sent = batches_sent(side)
     assert sent.total() == (count - 1) * len(tokens)
     assert max(sent.values()) <= 1.25 * len(tokens)
-    assert not said(side, LaneFetch)
+    assert not messages_of(side, LaneFetch)
 
 
 @pytest.mark.parametrize(("lanes", "relays"), [([0, 1, 2], True), ([0], False)])
 def test_even_lanes_and_upgrading_clusters_use_no_relay(lanes, relays):
     side = busy(lanes, relays=relays)
     write(side, lanes)
-    assert said(side, LaneData)
-    assert not said(side, LaneRelay)
+    assert messages_of(side, LaneData)
+    assert not messages_of(side, LaneRelay)
 
 
 def test_a_direct_part_that_overtakes_a_relayed_one_is_kept():
@@ -110,7 +110,7 @@ def test_a_cut_releases_a_part_of_the_window_on_a_saturated_link(saturated, roun
     for _ in range(20):
         side.produce(1, batch("x" * 16_500))
     side.settle()
-    parts = {each.start: len(each.data) for each in said(side, LaneData)}
+    parts = {each.start: len(each.data) for each in messages_of(side, LaneData)}
     assert 0 <= sum(parts.values()) - share * sender.WINDOW_BYTES_MIN < 16_600
 
 

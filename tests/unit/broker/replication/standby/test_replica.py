@@ -58,9 +58,9 @@ def test_followers_copy_the_leader_and_the_shortest_log_sets_the_high_watermark(
     group = running()
     one = group.send(0, b"a", b"b")
     assert one not in group.answers
-    group.talk([0, 1])
+    group.deliver_all([0, 1])
     assert (one in group.answers, group.high(0)) == (False, 0)
-    group.talk()
+    group.deliver_all()
     assert group.answers[one] == Appended(0, 1)
     assert [group.values(each) for each in group.ids] == [[b"a", b"b"]] * 3
     assert [group.high(each) for each in group.ids] == [2] * 3
@@ -79,16 +79,16 @@ def test_only_synced_records_count_towards_a_commit(flush: Flush) -> None:
     group = running(flush=flush)
     all_of_them, one = group.send(0, b"a"), group.send(0, b"b", acks=1)
     assert (one in group.answers) == (flush is Flush.MESSAGE)
-    group.talk(sync=False)
+    group.deliver_all(sync=False)
     if flush is Flush.GROUP:
         assert group.high(0) == 0
         group.sync(0)
         assert one in group.answers
         group.sync(1)
-        group.talk(sync=False)
+        group.deliver_all(sync=False)
         assert group.high(0) == 0
         group.sync(2)
-        group.talk(sync=False)
+        group.deliver_all(sync=False)
     assert (all_of_them in group.answers, group.high(0)) == (True, 2)
     for storage in group.storage.values():
         assert isinstance(storage, FaultyStorage)
@@ -100,21 +100,21 @@ def test_a_follower_does_not_acknowledge_records_that_arrive_during_its_sync() -
     group = running(2, flush=Flush.GROUP)
     follower = group.replicas[BrokerId(1)]
     first = group.send(0, b"a")
-    group.talk(sync=False)
+    group.deliver_all(sync=False)
     work = follower.begin_sync(group.now)
     assert work is not None
     work.run()
 
     second = group.send(0, b"b")
     group.sync(0)
-    group.talk(sync=False)
+    group.deliver_all(sync=False)
     assert group.values(1) == [b"a", b"b"]
     group.do(BrokerId(1), follower.end_sync(work, group.now))
-    group.talk(sync=False)
+    group.deliver_all(sync=False)
     assert first in group.answers
     assert second not in group.answers
 
-    group.talk()
+    group.deliver_all()
     assert second in group.answers
 
 
@@ -138,7 +138,7 @@ def test_below_min_isr_acks_all_is_refused_and_sync_start_stays() -> None:
         "below the minimum S rests, so who is away has all that is committed and stays electable"
     )
     group.link((0, 1))
-    group.talk()
+    group.deliver_all()
     assert group.high(0) == 1
 
 
@@ -147,7 +147,7 @@ def test_a_disconnected_member_leaves_the_isr_sooner_than_a_slow_one() -> None:
     group = running(4, min_insync_replicas=1)
     group.cut(0, 1)
     token = group.send(0, b"a")
-    group.talk([0, 3])
+    group.deliver_all([0, 3])
     group.pass_time(GRACE - 1)
     assert not group.asked or not isinstance(group.asked[-1][1], ChangeIsr)
     group.pass_time(1)
@@ -171,12 +171,12 @@ def test_a_reassignment_waits_until_its_target_has_acknowledged_the_committed_re
 
     group = running(3, min_insync_replicas=1)
     group.send(0, b"a")
-    group.talk([0, 1])
+    group.deliver_all([0, 1])
     group.pass_time(TIMEOUT + 1)
     group.shrink(0, 1)
     assert (group.high(0), group.values(2)) == (1, [])
     assert not switches()
-    group.talk()
+    group.deliver_all()
     assert switches()
 
 
@@ -184,7 +184,7 @@ def test_a_member_counts_until_zookeeper_confirms_its_removal() -> None:
     group = running(3, min_insync_replicas=1)
     group.cut(0, 1)
     group.send(0, b"a")
-    group.talk()
+    group.deliver_all()
     group.pass_time(TIMEOUT)
     assert isinstance(group.asked[-1][1], ChangeIsr)
     assert group.high(0) == 0
@@ -199,16 +199,16 @@ def test_a_caught_up_follower_counts_as_in_sync_once_its_admission_is_requested(
     group.shrink(0, 1)
     for _ in range(10):
         group.send(0, b"x")
-    group.talk()
+    group.deliver_all()
     assert group.high(0) == 10
     group.asked.clear()
     group.link((0, 2))
-    group.talk()
+    group.deliver_all()
     assert group.asked == [(0, ChangeIsr((BrokerId(0), BrokerId(1), BrokerId(2)), 1, 0))]
     group.send(0, b"y")
-    group.talk([0, 1])
+    group.deliver_all([0, 1])
     assert group.high(0) == 10, "broker 2 may be in the set by now"
-    group.talk()
+    group.deliver_all()
     assert group.high(0) == 11
     group.shrink(0, 1, 2)
     assert (0, MemberJoined(0, BrokerId(2))) in group.notes
@@ -221,7 +221,7 @@ def test_a_member_whose_process_is_known_to_have_ended_leaves_at_once() -> None:
     assert group.asked[-1] == (0, ChangeIsr((BrokerId(0), BrokerId(2)), 0, 0))
     group.shrink(0, 2)
     group.link((0, 1))
-    group.talk()
+    group.deliver_all()
     group.cut(0, 1)
     group.pass_time(GRACE - 1)
     assert group.asked[-1] == (0, ChangeIsr((BrokerId(0), BrokerId(1), BrokerId(2)), 1, 0))
@@ -230,12 +230,12 @@ def test_a_member_whose_process_is_known_to_have_ended_leaves_at_once() -> None:
 def test_a_caught_up_follower_that_was_removed_meanwhile_is_readmitted() -> None:
     group = running(3, min_insync_replicas=1)
     group.send(0, b"a")
-    group.talk()
+    group.deliver_all()
     group.cut(0, 2)
     group.pass_time(GRACE)
     assert isinstance(group.asked[-1][1], ChangeIsr)
     group.link((0, 2))
-    group.talk()
+    group.deliver_all()
     group.now = type(group.now)(group.now + 2 * TIMEOUT)
     group.shrink(0, 1)
     assert group.asked[-1] == (0, ChangeIsr(group.ids, 1, 0))
@@ -247,7 +247,7 @@ def test_a_follower_that_lacks_possibly_committed_records_is_not_admitted() -> N
     group.cut(1, 2)
     group.shrink(0, 1)
     group.send(0, b"a")
-    group.talk()
+    group.deliver_all()
     assert group.high(0) == 1
     group.replicas[BrokerId(1)].close()
     group.storage[BrokerId(1)].remove("replica-notes")  # and has forgotten S
@@ -261,7 +261,7 @@ def test_a_follower_that_lacks_possibly_committed_records_is_not_admitted() -> N
     while back:
         group.step(2, 1)
     assert (group.high(1), group.asked) == (0, [])
-    group.talk([1, 2])
+    group.deliver_all([1, 2])
     assert group.values(2) == [b"a"]
     assert isinstance(group.asked[-1][1], ChangeIsr)
 
@@ -269,7 +269,7 @@ def test_a_follower_that_lacks_possibly_committed_records_is_not_admitted() -> N
 def test_a_replica_that_is_new_follows_and_is_admitted() -> None:
     group = running(3, min_insync_replicas=1)
     group.send(0, b"a")
-    group.talk()
+    group.deliver_all()
     new = BrokerId(3)
     group.ids = (*group.ids, new)
     group.storage[new] = FaultyStorage()
@@ -277,12 +277,12 @@ def test_a_replica_that_is_new_follows_and_is_admitted() -> None:
     for first in (new, BrokerId(0)):  # a word that comes before the view is no fault
         group.links |= {(first, BrokerId(3 - first))}
         group.do(first, group.replicas[first].connected(BrokerId(3 - first), group.now))
-    group.talk()
+    group.deliver_all()
     assert group.values(new) == []
     wider = msgspec.structs.replace(group.view, replicas=group.ids)
     for each in group.ids:
         group.see(each, wider)
-    group.talk()
+    group.deliver_all()
     assert group.values(new) == [b"a"]
     wish = next(each for _, each in reversed(group.asked) if isinstance(each, ChangeIsr))
     assert wish.isr == (0, 1, 2, 3)
@@ -297,7 +297,7 @@ def test_stale_epochs_are_fenced_and_depose_a_zombie_leader() -> None:
     group.step(0, 2)
     assert group.queues[BrokerId(2), BrokerId(0)][-1] == Fenced(1)
     assert group.values(2) == []
-    group.talk([0, 2])
+    group.deliver_all([0, 2])
     assert refusal(group, waiting) is ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
     assert not group.replicas[BrokerId(0)].takes_produce
     group.restart(2)
@@ -322,23 +322,23 @@ def test_the_end_of_the_session_ends_the_term_at_once() -> None:
 def test_the_new_leader_has_all_committed_records_and_followers_truncate_the_rest() -> None:
     group = running(3, min_insync_replicas=1)
     group.send(0, b"a")
-    group.talk()
+    group.deliver_all()
     group.send(0, b"only 0 and 2", acks=1)
     group.step(0, 2)
     group.cut(0, 1)
     group.cut(0, 2)
     group.send(0, b"only 0", acks=1)
     group.elect(1, [1, 2])
-    group.talk([1, 2])
+    group.deliver_all([1, 2])
     assert group.values(2) == [b"a"]
     assert (2, Truncated(2, 1)) in group.notes
     group.shrink(1, 2, seen_by=[1, 2])
     token = group.send(1, b"b")
-    group.talk([1, 2])
+    group.deliver_all([1, 2])
     assert group.answers[token] == Appended(1, 1)
     group.see(0, group.view)
     group.link((0, 1), (0, 2))
-    group.talk()
+    group.deliver_all()
     assert [group.values(each) for each in group.ids] == [[b"a", b"b"]] * 3
     assert [replica.log.epochs.entries for replica in group.replicas.values()] == [
         [(0, 0), (1, 1)]
@@ -352,7 +352,7 @@ def test_a_tail_that_only_the_new_leader_has_becomes_committed() -> None:
     group.do(BrokerId(0), group.replicas[BrokerId(0)].session_lost(group.now))
     group.elect(0)
     group.link()
-    group.talk()
+    group.deliver_all()
     assert (group.values(1), group.high(0), group.high(1)) == ([b"a"], 1, 1)
 
 
@@ -377,23 +377,23 @@ def test_logs_diverge_where_their_newest_common_epoch_ends() -> None:
 def test_a_follower_behind_the_log_start_resets_its_log_and_follows_retention() -> None:
     group = running(3, min_insync_replicas=1, log=LogConfig(segment_bytes=200))
     group.send(0, b"old" * 20)
-    group.talk()
+    group.deliver_all()
     group.cut(0, 2)
     group.shrink(0, 1)
     for _ in range(10):
         group.send(0, b"x" * 60)
-        group.talk([0, 1])
+        group.deliver_all([0, 1])
     log = group.replicas[BrokerId(0)].log
     log.delete_records(6, group.now // NS_PER_MS, group.high(0))
     group.send(0, b"y")
-    group.talk([0, 1])
+    group.deliver_all([0, 1])
     assert group.replicas[BrokerId(1)].log.start_offset == 6
     log.delete_records(8, group.now // NS_PER_MS, group.high(0))
     group.do(BrokerId(0), group.replicas[BrokerId(0)].start_moved(group.now))
-    group.talk([0, 1])
+    group.deliver_all([0, 1])
     assert group.replicas[BrokerId(1)].log.start_offset == 8, "nothing new, but a new start"
     group.link((0, 2))
-    group.talk()
+    group.deliver_all()
     behind = group.replicas[BrokerId(2)]
     assert (behind.log.start_offset, behind.log.end_offset) == (8, 12)
     assert (behind.high_watermark, group.values(2)) == (12, group.values(0))
@@ -405,12 +405,12 @@ def test_a_start_inside_a_batch_is_followed_too() -> None:
     group.shrink(0, 1)
     for _ in range(3):
         group.send(0, b"a", b"b", b"c")
-    group.talk([0, 1])
+    group.deliver_all([0, 1])
     log = group.replicas[BrokerId(0)].log
     log.delete_records(4, group.now // NS_PER_MS, group.high(0))
     assert log.first_base == 3
     group.link((0, 2))
-    group.talk()
+    group.deliver_all()
     behind = group.replicas[BrokerId(2)]
     assert (behind.log.start_offset, behind.log.end_offset, behind.high_watermark) == (4, 9, 9)
     assert group.values(2) == group.values(0) == [b"b", b"c", b"a", b"b", b"c"]
@@ -423,15 +423,15 @@ def test_retries_are_recognised_and_after_a_failover_too(count: int) -> None:
         group.send(0, b"v", producer=(7, 0, sequence))
     again = group.send(0, b"v", producer=(7, 0, count - 1))
     assert again not in group.answers, "the first attempt is not committed either"
-    group.talk()
+    group.deliver_all()
     assert group.answers[again] == Appended(count - 1, count - 1, duplicate=True)
     group.elect(1)
-    group.talk()
+    group.deliver_all()
     late = group.send(1, b"v", producer=(7, 0, count - 1))
-    group.talk()
+    group.deliver_all()
     assert group.answers[late] == Appended(count - 1, count - 1, duplicate=True)
     following = group.send(1, b"w", producer=(7, 0, count))
-    group.talk()
+    group.deliver_all()
     assert group.answers[following] == Appended(count, count)
     gap = group.send(1, b"x", producer=(7, 0, count + 5))
     assert refusal(group, gap) is ErrorCode.NOT_ENOUGH_REPLICAS, "what comes before may come yet"
@@ -450,7 +450,7 @@ def test_messages_in_flight_are_limited_and_waiting_batches_are_combined() -> No
     together = queue[-1]
     assert isinstance(together, Records)
     assert len(together.records) == (20 - FLIGHTS_MAX) * len(batch(b"x"))
-    group.talk()
+    group.deliver_all()
     assert (len(group.values(1)), group.high(1)) == (20, 20)
 
 
@@ -462,11 +462,11 @@ def test_only_small_batches_wait_and_only_for_a_prompt_follower(response_ns, siz
     group = running(2, min_insync_replicas=1)
     group.send(0, b"first")
     group.now += response_ns
-    group.talk()
+    group.deliver_all()
     for number in range(4):
         group.send(0, bytes([number]) * size)
     assert len(group.queues[BrokerId(0), BrokerId(1)]) == messages
-    group.talk()
+    group.deliver_all()
     assert group.values(1) == group.values(0)
     assert group.high(1) == 5
 
@@ -492,11 +492,11 @@ def test_a_repeated_request_takes_effect_once() -> None:
     """The peer may open its replica after we were connected, and say so: we ask again."""
     group = running(2)
     group.send(0, b"a")
-    group.talk()
+    group.deliver_all()
     for _ in range(2):
         group.queues[BrokerId(1), BrokerId(0)].append(Here(0))
     group.send(0, b"b")
-    group.talk()
+    group.deliver_all()
     assert group.values(1) == [b"a", b"b"]
     assert group.high(1) == 2
 
@@ -527,7 +527,7 @@ def test_waiting_requests_are_limited_and_may_be_forgotten() -> None:
     assert refusal(group, group.send(0, b"c")) is ErrorCode.NOT_ENOUGH_REPLICAS
     group.replicas[BrokerId(0)].forget(first)
     group.send(0, b"d")
-    group.talk()
+    group.deliver_all()
     assert first not in group.answers
     assert group.values(1) == [b"a", b"b", b"d"]
 
@@ -535,10 +535,10 @@ def test_waiting_requests_are_limited_and_may_be_forgotten() -> None:
 def test_sync_start_is_persisted_and_never_beyond_the_log() -> None:
     group = running(3, flush=Flush.GROUP)
     group.send(0, b"a")
-    group.talk()
+    group.deliver_all()
     group.now = type(group.now)(group.now + 6 * SECONDS)
     group.send(0, b"b")
-    group.talk()
+    group.deliver_all()
     group.restart(1)
     assert group.high(1) == 2
     storage = group.storage[BrokerId(1)]
@@ -552,7 +552,7 @@ def test_sync_start_is_persisted_and_never_beyond_the_log() -> None:
 def test_a_replica_that_may_have_lost_its_tail_contends_last() -> None:
     group = running(2, flush=Flush.NONE)
     group.send(0, b"a")
-    group.talk()
+    group.deliver_all()
     group.asked.clear()
     nobody = PartitionView(0, None, group.ids, 0, group.ids)
     group.restart(1)
@@ -567,7 +567,7 @@ def test_a_replica_that_may_have_lost_its_tail_contends_last() -> None:
 def test_a_member_that_lost_committed_records_leaves_even_below_min_isr() -> None:
     group = running(2, flush=Flush.NONE, min_insync_replicas=2)
     group.send(0, b"a")
-    group.talk()
+    group.deliver_all()
     storage = group.storage[BrokerId(1)]
     assert isinstance(storage, FaultyStorage)
     group.storage[BrokerId(1)] = FaultyStorage()  # the power went, and with it the page cache
@@ -584,7 +584,7 @@ def test_a_member_that_lost_committed_records_leaves_even_below_min_isr() -> Non
 def test_a_closed_replica_opens_where_it_was() -> None:
     group = running(3, flush=Flush.GROUP)
     group.send(0, b"a", b"b")
-    group.talk()
+    group.deliver_all()
     for each in group.ids:
         group.replicas[each].close()
     again = Group(3, flush=Flush.GROUP)
@@ -598,7 +598,7 @@ def test_a_closed_replica_opens_where_it_was() -> None:
 def test_the_status_reports_the_lag() -> None:
     group = running(3, flush=Flush.GROUP)
     group.send(0, b"a")
-    group.talk([0, 1])
+    group.deliver_all([0, 1])
     status = group.replicas[BrokerId(0)].status()
     assert status["lag"] == {1: 0, 2: 1}
     assert (status["role"], status["epoch"], status["sync_start"]) == ("original", 0, -1)
@@ -614,7 +614,7 @@ def test_corruption_at_the_leader_is_not_replicated() -> None:
     storage.disk.files[f"{0:020}.log"].content[-1] ^= 1
     group.link((0, 1))
     with pytest.raises(LogDamaged, match="offset 0 is corrupt"):
-        group.talk()
+        group.deliver_all()
 
 
 def test_the_disk_may_fail_while_others_wait() -> None:
@@ -622,7 +622,7 @@ def test_the_disk_may_fail_while_others_wait() -> None:
     group = running(3, flush=Flush.GROUP, min_insync_replicas=2)
     for number in range(5):
         group.send(0, b"%d" % number)
-        group.talk(sync=number % 2 == 0)
+        group.deliver_all(sync=number % 2 == 0)
     storage = group.storage[BrokerId(1)]
     assert isinstance(storage, FaultyStorage)
     group.storage[BrokerId(1)] = storage.after_crash(Random(1))
@@ -635,7 +635,7 @@ def test_the_disk_may_fail_while_others_wait() -> None:
 def test_a_replica_that_lost_its_disk_does_not_contend_before_it_has_all() -> None:
     group = running(3)
     group.send(0, b"a")
-    group.talk()
+    group.deliver_all()
     for each in group.ids:
         group.replicas[each].close()
         group.restart(each)
@@ -654,7 +654,7 @@ def test_a_replica_that_lost_its_disk_does_not_contend_before_it_has_all() -> No
         assert contenders() == [0, 1]
     group.elect(1)
     group.link()
-    group.talk()
+    group.deliver_all()
     assert group.values(2) == [b"a"]
     group.restart(2)
     group.view = PartitionView(1, None, group.ids, 0, group.ids)
@@ -668,5 +668,5 @@ def test_a_replica_that_opens_as_the_leader_finds_its_followers() -> None:
     group.link()
     for follower in group.ids[1:]:
         group.queues[follower, BrokerId(0)].clear()
-    group.talk()
+    group.deliver_all()
     assert group.replicas[BrokerId(0)].status()["lag"] == {1: 0, 2: 0}
