@@ -178,7 +178,7 @@ assert writer.closed
 
 def test_a_finalizer_may_wait_for_a_lock_whose_owner_calls_the_participant():
     run_program(f"""{FINALIZER}
-ana._owner._patience = ana._owner._patience._replace(collecting_s=0.2)
+ana._owner._stall_timeouts = ana._owner._stall_timeouts._replace(collecting_s=0.2)
 lock, blocked = threading.Lock(), threading.Event()
 writers = [ana.writer(Topic(name, Fifo())) for name in ("t/a", "t/b")]
 reader = ben.reader("t/*", order=Fifo())

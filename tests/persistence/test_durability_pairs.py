@@ -361,7 +361,7 @@ def test_a_repair_does_not_displace_a_history_that_waits_to_be_replayed(play):
         await scene.write(3)
         reader.add_history(scene.ana.id, history.snapshot(scene.ana.now_ns()))
         reader.add_history(scene.ana.id, history.repair([(3, 5)]))
-        reader.note_transfer(scene.ana.id, complete=True)
+        reader.on_transfer_progress(scene.ana.id, complete=True)
         assert await scene.check() == {}
 
     play(scenario, Fifo(), WRITERS["deep"], {"ben": ["transient"]})

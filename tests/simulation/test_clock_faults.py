@@ -68,7 +68,7 @@ def test_causal_order_without_a_lifetime_recovers_from_an_outage(algorithm):
 
 
 def test_recovery_keeps_order_when_it_abandons_messages_that_still_arrive(monkeypatch):
-    monkeypatch.setattr(Recovering, "_patience", lambda *_: 0)
+    monkeypatch.setattr(Recovering, "_checks_before_timeout", lambda *_: 0)
     base = SCENARIOS["outage"]
     run = simulate(replace(base, settings=replace(base.settings, recovery_ns=ms(3))), 1)
     assert any(event.reason == "overtaken" for event in run.events)

@@ -91,7 +91,7 @@ class Producing(threading.Thread):
         self._idempotent = idempotent
         self._pause_s = pause_s
         self._stopping = threading.Event()
-        self._life = 0
+        self._incarnation = 0
         self._fresh: dict[int, int] = {}
         """By partition, how many times a new session has begun."""
         self._brokers: dict[int, str] = {}
@@ -115,10 +115,10 @@ class Producing(threading.Thread):
         self._settle(producer)
 
     def _connect(self) -> Producer:
-        self._life += 1
+        self._incarnation += 1
         settings: dict[str, Any] = {
             "bootstrap.servers": self._servers,
-            "client.id": f"{self.name}-{self._life}",
+            "client.id": f"{self.name}-{self._incarnation}",
             "acks": self._acks,
             "linger.ms": 1,
             "retry.backoff.ms": 20,
@@ -137,10 +137,10 @@ class Producing(threading.Thread):
             "debug": "msg",
         }
         log = logging.Logger(self.name)
-        log.addHandler(_Listening(self._told))
+        log.addHandler(_Listening(self._on_log_line))
         return Producer(settings, logger=log)
 
-    def _told(self, line: str) -> None:
+    def _on_log_line(self, line: str) -> None:
         """Handle a log line. It concerns the last message, because only one is in flight."""
         one = self.sent[-1]
         if _SENT_AGAIN in line:
@@ -153,7 +153,7 @@ class Producing(threading.Thread):
                 one.session = self._session(one.partition)
 
     def _session(self, partition: int) -> str:
-        return f"{self.name}.{self._life}.{partition}.{self._fresh.get(partition, 0)}"
+        return f"{self.name}.{self._incarnation}.{partition}.{self._fresh.get(partition, 0)}"
 
     def _begin_session(self, partition: int) -> None:
         self._fresh[partition] = self._fresh.get(partition, 0) + 1
@@ -171,7 +171,7 @@ class Producing(threading.Thread):
             self.sent.append(one)
             value = f"<{one.name}>".encode() + b"." * PADDING
 
-            def heard(error: KafkaError | None, message: Any, one: Sent = one) -> None:
+            def on_delivery(error: KafkaError | None, message: Any, one: Sent = one) -> None:
                 one.answered_s = time.monotonic()
                 if error is None:
                     offset = message.offset()
@@ -181,7 +181,7 @@ class Producing(threading.Thread):
                     # The failed message may still be stored, even after later ones.
                     self._begin_session(one.partition)
 
-            producer.produce(self._topic, value, partition=partition, on_delivery=heard)
+            producer.produce(self._topic, value, partition=partition, on_delivery=on_delivery)
             if not self._idempotent:
                 producer.flush(10)
         producer.poll(0)
@@ -198,11 +198,11 @@ class _Listening(logging.Handler):
 
     def __init__(self, told: Callable[[str], None]) -> None:
         super().__init__()
-        self._told = told
+        self._on_log_line = told
 
     def emit(self, record: logging.LogRecord) -> None:
         """Pass one line to the callback."""
-        self._told(record.getMessage())
+        self._on_log_line(record.getMessage())
 
 
 class Consuming(threading.Thread):

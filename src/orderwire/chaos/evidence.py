@@ -12,7 +12,7 @@ from orderwire.verify.replicated.kafka_batches import HEADER, batches_of, names_
 from orderwire.verify.replicated.visibility import record_name
 
 _SEGMENT = re.compile(r"\d{20}\.log")
-_NOTE = re.compile(r"^(\S+ \S+) \w+ (\S+)-(\d+): (\w+)\((.*)\)$")
+_EVENT_LINE = re.compile(r"^(\S+ \S+) \w+ (\S+)-(\d+): (\w+)\((.*)\)$")
 _FIELD = re.compile(r"(\w+)=(-?\w+|'[^']*')")
 
 
@@ -93,7 +93,7 @@ def lost_offsets(replicas: Iterable[Mapping[str, Any]]) -> list[range]:
 def notes_of(log: Path, broker: int) -> Iterator[Note]:
     """Yield the replica events in a broker's log, in order."""
     for line in log.read_text(errors="replace").splitlines():
-        match = _NOTE.match(line)
+        match = _EVENT_LINE.match(line)
         if match is not None:
             at, topic, partition, kind, rest = match.groups()
             fields = {name: value.strip("'") for name, value in _FIELD.findall(rest)}

@@ -26,7 +26,7 @@ from orderwire.verify.replicated.kafka_batches import batches_of
 
 SLOW_SYNC_US = 150_000
 """The delay that a slow disk adds to each fdatasync."""
-_ROOM_BYTES = 1_500
+_HEADROOM_BYTES = 1_500
 """On a full disk, files can grow this far beyond the size of the topic's largest file."""
 
 
@@ -250,7 +250,7 @@ def full_disk(target: Target) -> Iterator[list[int]]:
     process = target.cluster.brokers[broker]
     assert hasattr(resource, "prlimit"), "`usable` excludes this fault on other systems"
     _, hard = resource.prlimit(process.pid, resource.RLIMIT_FSIZE)
-    limit = max(sizes, default=0) + _ROOM_BYTES
+    limit = max(sizes, default=0) + _HEADROOM_BYTES
     resource.prlimit(process.pid, resource.RLIMIT_FSIZE, (limit, hard))
     yield []
     _last(target, 0.5, 2)

@@ -81,8 +81,8 @@ def histories(
     """
     notes = [note for life in lives for note in notes_of(life.log, life.broker)]
     notes.sort(key=lambda note: note.at)
-    failed = {_life(one) for one in sent if one.error}
-    gave_up = {one.name for one in sent if _life(one) in failed}
+    failed = {_producer_incarnation(one) for one in sent if one.error}
+    gave_up = {one.name for one in sent if _producer_incarnation(one) in failed}
     again = {one.name for one in sent if one.sent_again}
     found: dict[int, list[Event]] = {}
     for partition in range(partitions):
@@ -136,7 +136,7 @@ def _history(
         high = high_watermarks[broker]
         committed = tuple(each for each in disk.batches if each.last < high)
         events.append(Committed(broker, -1, 0, high, committed))
-    places = _places(disks, high_watermarks)
+    places = _first_offsets(disks, high_watermarks)
     at = {offset: name for name, offset in places.items()}
     for one in sent:
         if one.answered_s and not one.error:
@@ -159,16 +159,16 @@ def _history(
         for one in moved
     )
     for broker, disk in sorted(disks.items()):
-        events.append(Held(broker, broker in isr, high_watermarks[broker], _believed(disk)))
+        events.append(Held(broker, broker in isr, high_watermarks[broker], _intact_batches(disk)))
     on_disk = frozenset().union(*(disk.messages for disk in disks.values()))
     events.append(OnDisk(on_disk, acks_one_lost))
     events.append(Settled(isr, tuple(sorted(disks)), acks_one_lost))
     if written is None:
         return events
-    return merged(events, _called_as_on(disks, written.written), written.holes)
+    return merged(events, _with_names_from_disks(disks, written.written), written.holes)
 
 
-def _called_as_on(
+def _with_names_from_disks(
     disks: Mapping[int, Found], written: Mapping[str, Sequence[Noted]]
 ) -> dict[str, list[Noted]]:
     """Give the messages in the history topic their names on disk, which mark duplicates."""
@@ -193,7 +193,7 @@ def _called_as_on(
     return {writer: [named(each) for each in noted] for writer, noted in written.items()}
 
 
-def _life(one: Sent) -> tuple[str, ...]:
+def _producer_incarnation(one: Sent) -> tuple[str, ...]:
     """Return the producer that sent a message and, if it has several, its incarnation."""
     return tuple(one.session.split(".")[:2])
 
@@ -249,7 +249,9 @@ def _named(stands: str, name: str) -> str:
     return stands if stands.partition(COPY)[0] == name else name
 
 
-def _places(disks: Mapping[int, Found], high_watermarks: Mapping[int, int]) -> dict[str, int]:
+def _first_offsets(
+    disks: Mapping[int, Found], high_watermarks: Mapping[int, int]
+) -> dict[str, int]:
     """Return each message's first committed offset."""
     places: dict[str, int] = {}
     best = max(disks, key=lambda broker: high_watermarks[broker])
@@ -260,6 +262,6 @@ def _places(disks: Mapping[int, Found], high_watermarks: Mapping[int, int]) -> d
     return places
 
 
-def _believed(disk: Found) -> tuple[Batch, ...]:
+def _intact_batches(disk: Found) -> tuple[Batch, ...]:
     """Return the batches without the corrupt one, whose contents cannot be trusted."""
     return tuple(each for each in disk.batches if each.first != disk.damaged)

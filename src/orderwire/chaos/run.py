@@ -147,7 +147,7 @@ class ChaosRun:
         self.folder = folder
         self.odd: list[str] = []
         self.rounds: list[Round] = []
-        self._tell = tell
+        self._report_progress = tell
         self._draw = stream(settings.seed, "chaos/faults")
         self._gone_at: dict[int, list[float]] = {}
         """By broker, the times at which its znode disappeared."""
@@ -162,7 +162,7 @@ class ChaosRun:
         if not usable(settings.faults):
             raise ChaosFailed(reasons or "no fault was selected")
         if reasons:
-            self._tell(f"skipping faults: {reasons}")
+            self._report_progress(f"skipping faults: {reasons}")
         self.folder.mkdir(parents=True, exist_ok=True)
         server = managed_zookeeper(self.folder / "zookeeper", ZookeeperServerSettings())
         wires = Wires()
@@ -249,7 +249,7 @@ class ChaosRun:
                 self._round(number, cluster, wires, producers, status, moves, disks)
         except (OrderwireError, KafkaException) as error:
             self.odd.append(str(error))
-            self._tell(str(error))
+            self._report_progress(str(error))
         for producer in producers:
             producer.stop()
         workloads.finish()
@@ -459,7 +459,7 @@ class ChaosRun:
         broken = "".join(
             f", violates {one.rule}" for one in disks.violations if one.round == number
         )
-        self._tell(
+        self._report_progress(
             f"{number}: {name} {list(gone)} {told.lasted_s:.1f} s, recovered after "
             f"{told.healed_s:.1f} s{slow}{broken}"
         )

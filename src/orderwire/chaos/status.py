@@ -71,13 +71,13 @@ class ClusterStatus:
         """Query every broker."""
         brokers = self._cluster.brokers
 
-        async def ask() -> list[dict[str, Any] | BaseException]:
+        async def query_all() -> list[dict[str, Any] | BaseException]:
             asked = [ask_status(each.internal) for each in brokers]
             return await asyncio.gather(*asked, return_exceptions=True)
 
         found: dict[Place, dict[int, Mapping[str, Any]]] = {place: {} for place in self.partitions}
         self._unresponsive = {}
-        for broker, status in enumerate(asyncio.run(ask())):
+        for broker, status in enumerate(asyncio.run(query_all())):
             if isinstance(status, BaseException):
                 self._unresponsive[broker] = repr(status)
                 continue

@@ -39,19 +39,19 @@ class Wires:
         self._cut: set[Wire] = set()
         self._live: dict[Wire, set[asyncio.StreamWriter]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._doors: dict[int, _Door] = {}
-        self._served: list[_Door] = []
+        self._doors: dict[int, _ProxyListener] = {}
+        self._served: list[_ProxyListener] = []
 
     def to_broker(self, broker: int, host: str, port: int) -> int:
         """Proxy a broker's internal listener; return the port. A peer's hello identifies it."""
 
-        def who(first: bytes) -> Wire | None:
+        def identify_wire(first: bytes) -> Wire | None:
             try:
                 return wire(broker, read_hello(memoryview(first)[LENGTH_BYTES + 1 :]).source)
             except RemoteProtocolError:
                 return None
 
-        door = _Door(host, port, who)
+        door = _ProxyListener(host, port, identify_wire)
         self._doors[broker] = door
         return self._serve(door)
 
@@ -62,7 +62,9 @@ class Wires:
 
     def to_zookeeper(self, broker: int, host: str, port: int) -> int:
         """Proxy ZooKeeper for one broker; return the port."""
-        return self._serve(_Door(host, port, lambda _: wire(broker, ZOOKEEPER), stays=True))
+        return self._serve(
+            _ProxyListener(host, port, lambda _: wire(broker, ZOOKEEPER), stays=True)
+        )
 
     def stall(self, *wires: Wire) -> None:
         """Hold back all traffic on these wires."""
@@ -100,7 +102,7 @@ class Wires:
 
         async def work() -> None:
             for door in self._served:
-                await door.shut()
+                await door.stop_listening()
             for task in self._tasks:
                 task.cancel()
             await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -128,7 +130,7 @@ class Wires:
         self._loop.call_soon_threadsafe(call)
         done.result(10)
 
-    def _serve(self, door: "_Door") -> int:
+    def _serve(self, door: "_ProxyListener") -> int:
         async def begin() -> int:
             def taken(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
                 task = self._loop.create_task(self._carry(reader, writer, door))
@@ -147,7 +149,7 @@ class Wires:
         return asyncio.run_coroutine_threadsafe(begin(), self._loop).result(10)
 
     async def _carry(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, door: "_Door"
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, door: "_ProxyListener"
     ) -> None:
         """Forward one connection until either side closes it."""
         out: asyncio.StreamWriter | None = None
@@ -155,7 +157,7 @@ class Wires:
         try:
             first = await reader.read(_PIECE_BYTES)
             if not first:  # a liveness probe, which only connects
-                await door.look()
+                await door.probe()
             between = door.who(first) if first else None
             if between is None or between in self._cut:
                 return
@@ -189,7 +191,7 @@ class Wires:
                         each.transport.abort()
 
 
-class _Door:
+class _ProxyListener:
     """One proxy listener: its target address, and how to identify a connection's wire."""
 
     def __init__(
@@ -210,17 +212,17 @@ class _Door:
             return await asyncio.open_connection(self._host, self._port)
         except ConnectionRefusedError:
             if not self._stays:
-                await self.shut()
+                await self.stop_listening()
             raise
 
-    async def shut(self) -> None:
+    async def stop_listening(self) -> None:
         """Close the listener."""
         async with self.changing:
             if self.server is not None:
                 await accept_no_more(self.server)
                 self.server = None
 
-    async def look(self) -> None:
+    async def probe(self) -> None:
         """Probe whether the target is listening."""
         _, writer = await self.connect()
         writer.transport.abort()

@@ -86,7 +86,7 @@ def _on_spark(
         return report_of(findings)
 
 
-def _place(topic: str, partition: int) -> str:
+def _partition_label(topic: str, partition: int) -> str:
     return topic if partition < 0 else f"{topic}-{partition}"
 
 
@@ -111,12 +111,12 @@ def print_history(report: HistoryReport) -> None:
         if check.reason:
             console.print(f"  {check.id} is UNKNOWN: {check.reason}")
         for example in check.examples[:2]:
-            place = _place(str(example["topic"]), int(example["partition"]))
+            place = _partition_label(str(example["topic"]), int(example["partition"]))
             text = f"{place} of {example['run_id']}: {example['sentence']}"
             console.print(f"  {check.id} ({check.title}): {text}", style="dim", soft_wrap=True)
     for part in report.partitions:
         for what in part.missing[:MISSING_SHOWN]:
-            place = _place(part.topic, part.partition)
+            place = _partition_label(part.topic, part.partition)
             console.print(f"  the history of {place} lacks {what}", style="yellow")
     style = _STYLES[report.verdict]
     console.print(report.verdict.value, style=style)

@@ -14,7 +14,7 @@ from typing import Any
 import click
 
 from orderwire.aio.cluster.health import bad_disks, summary, unhealthy
-from orderwire.aio.cluster.status import STATUS_WAIT_S, ask_current_status, find_brokers
+from orderwire.aio.cluster.status import STATUS_WAIT_S, find_brokers, query_current_status
 from orderwire.aio.cluster.zookeeper_assignments import Assignments
 from orderwire.aio.launch.broker import BrokerDidNotStart
 from orderwire.aio.launch.cluster import ClusterProcess
@@ -183,7 +183,7 @@ def up(
                 endpoints = {f"broker-{n}": one.http for n, one in enumerate(cluster.brokers)}
                 children = Children(lambda: endpoints)
                 http = monitor(Source(children.metrics, children.unready), stop)
-                _tell(cluster, http, as_json=as_json)
+                _print_addresses(cluster, http, as_json=as_json)
                 running = set(range(replicas))
                 while running:
                     for index in sorted(running):
@@ -239,7 +239,7 @@ async def _ended(*work: "asyncio.Future[Any]") -> bool:
     return bool(done)
 
 
-def _tell(cluster: ClusterProcess, http: dict[str, str], *, as_json: bool) -> None:
+def _print_addresses(cluster: ClusterProcess, http: dict[str, str], *, as_json: bool) -> None:
     if as_json:
         brokers = [
             {"id": index, "listen": one.address, "internal": one.internal, "pid": one.pid}
@@ -327,7 +327,7 @@ def status(
                     assigned = {each.name: each for each in await Assignments(client).topics()}
             if not addresses:
                 raise click.ClickException(f"no live broker is registered at {ensemble}")
-        asked = [ask_current_status(address, assigned, tls) for address in addresses]
+        asked = [query_current_status(address, assigned, tls) for address in addresses]
         answers = await asyncio.gather(*asked, return_exceptions=True)
         told: list[dict[str, Any]] = []
         for internal, answer in zip(addresses, answers, strict=True):

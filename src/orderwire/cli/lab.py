@@ -97,11 +97,19 @@ def run_experiments(
     with session("lab", master) as spark:
         for name, experiment in wanted:
 
-            def tell(text: str, name: str = experiment.name) -> None:
+            def report_progress(text: str, name: str = experiment.name) -> None:
                 progress(f"{name}: {text}")
 
             done.append(
-                run(spark, experiment, folder, quick=quick, seeds=seeds, called=name, tell=tell)
+                run(
+                    spark,
+                    experiment,
+                    folder,
+                    quick=quick,
+                    seeds=seeds,
+                    called=name,
+                    tell=report_progress,
+                )
             )
     _show(done, names, as_json)
 

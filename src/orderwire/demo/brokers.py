@@ -27,7 +27,7 @@ AWAY_S = 2.0
 IN_SYNC_SECONDS_MAX = 60.0
 READ_SECONDS_MAX = 30.0
 _LOOK_S = 0.05
-_ASK_SECONDS_MAX = 30.0
+_QUERY_SECONDS_MAX = 30.0
 _CONSUMED_MAX = 500
 
 
@@ -59,7 +59,7 @@ class Brokers:
     async def lose_one(self, topic: str) -> None:
         """Kill the leader of this topic's first partition, and restart it."""
         await asyncio.sleep(KILL_AFTER_S)
-        places = await self._ask()
+        places = await self._query_status()
         said = places.get((topic, 0), {})
         victim = next((one["original"] for one in said.values()), None)
         if victim is None:
@@ -77,12 +77,12 @@ class Brokers:
         began = time.monotonic()
         await asyncio.to_thread(self.cluster.brokers[victim].kill)
         while True:
-            places = await self._ask()
+            places = await self._query_status()
             after_s = time.monotonic() - began
             for place, each in places.items():
-                if place in orphaned and _has_original(each, victim):
+                if place in orphaned and _has_leader(each, victim):
                     self._gaps_s.setdefault(place, after_s)
-            if places and all(_has_original(each, victim) for each in places.values()):
+            if places and all(_has_leader(each, victim) for each in places.values()):
                 break
             await asyncio.sleep(_LOOK_S)
             self._check(began, "a leader in every partition")
@@ -90,7 +90,7 @@ class Brokers:
         await asyncio.sleep(AWAY_S)
         await asyncio.to_thread(self._restart, victim)
         began = time.monotonic()
-        while not _in_sync(await self._ask()):
+        while not _in_sync(await self._query_status()):
             await asyncio.sleep(_LOOK_S)
             self._check(began, "the restarted broker to rejoin the ISR")
         self._in_sync_s = time.monotonic() - began
@@ -103,13 +103,13 @@ class Brokers:
         stored batches.
         """
         began = time.monotonic()
-        places = await self._ask()
+        places = await self._query_status()
         while not _equal(places) and time.monotonic() - began < IN_SYNC_SECONDS_MAX:
             await asyncio.sleep(_LOOK_S)
-            places = await self._ask()
+            places = await self._query_status()
         history = self._folder / "history.parquet"
         await asyncio.to_thread(self._write_history, history, topic, places, sent, prefix)
-        counted = await self._ask()
+        counted = await self._query_status()
         counted = {place: counted.get(place, said) for place, said in places.items()}
         return FoundReplicas(
             mode=Mode.ACTIVE_ACTIVE.value,
@@ -140,7 +140,7 @@ class Brokers:
         said = places[topic, 0]
         admin = AdminClient({"bootstrap.servers": self.cluster.bootstrap, "log_level": 0})
         described = admin.describe_topics(TopicCollection([topic]))[topic]
-        topic_id = folder_name(described.result(_ASK_SECONDS_MAX).topic_id)
+        topic_id = folder_name(described.result(_QUERY_SECONDS_MAX).topic_id)
         high = max(one["high_watermark"] for one in said.values())
         moved = _read_back(self.cluster.bootstrap, topic, high)
         lives = [
@@ -167,7 +167,7 @@ class Brokers:
         )
         write_history(path, {("demo", topic, 0): found[0]})
 
-    async def _ask(self) -> Places:
+    async def _query_status(self) -> Places:
         """Query the status of every running broker."""
         places: Places = {}
         for broker in self.cluster.brokers:
@@ -221,7 +221,7 @@ def _read_back(bootstrap: str, topic: str, end: int) -> list[Moved]:
     return moved
 
 
-def _has_original(said: dict[int, dict[str, object]], gone: int) -> bool:
+def _has_leader(said: dict[int, dict[str, object]], gone: int) -> bool:
     return any(one["original"] not in (None, gone) for one in said.values())
 
 

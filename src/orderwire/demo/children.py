@@ -88,16 +88,16 @@ class Child:
         Each line counts as progress and restarts the timeout. Raises ChildError if the process
         exits, or reports nothing for `seconds`.
         """
-        while (answer := await self._hear_within(seconds, what))["is"] != what:
+        while (answer := await self._receive_within(seconds, what))["is"] != what:
             if meanwhile is not None:
                 meanwhile(answer)
         return answer
 
     async def wait_until_running(self, seconds: float) -> None:
         """Wait for a command's first line. Raises ChildError like `wait_for`."""
-        await self._hear_within(seconds, "running")
+        await self._receive_within(seconds, "running")
 
-    async def _hear_within(self, seconds: float, what: str) -> dict[str, Any]:
+    async def _receive_within(self, seconds: float, what: str) -> dict[str, Any]:
         try:
             async with asyncio.timeout(seconds):
                 return await self.hear()

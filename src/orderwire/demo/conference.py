@@ -56,7 +56,7 @@ class Conference:
         """After `leave`: messages that each application read, by member id and group."""
         self.read_live = 0
         """After `leave`: persistent chat messages that their room's next speaker read."""
-        self._said: dict[str, tuple[int, int]] = {}
+        self._progress: dict[str, tuple[int, int]] = {}
         self._sightings = Sightings([child.name for child in members], GUEST)
 
     @classmethod
@@ -133,14 +133,14 @@ class Conference:
         await self._order("talk")
 
         async def finish(child: Child) -> None:
-            def note(answer: dict[str, Any]) -> None:
-                if self._saw(answer):
+            def on_progress(answer: dict[str, Any]) -> None:
+                if self._record_observations(answer):
                     return
-                self._said[child.name] = (answer["said"], answer["read"])
-                said, read = zip(*self._said.values(), strict=True)
+                self._progress[child.name] = (answer["said"], answer["read"])
+                said, read = zip(*self._progress.values(), strict=True)
                 tell(sum(said), sum(read))
 
-            note(await child.wait_for("finished", TALK_SECONDS_MAX, note))
+            on_progress(await child.wait_for("finished", TALK_SECONDS_MAX, on_progress))
 
         await asyncio.gather(self._visit_again(), *(finish(child) for child in self._members))
 
@@ -156,7 +156,7 @@ class Conference:
         self._settled_at = time.monotonic() + SETTLE_S
         await asyncio.sleep(VISIT_S)
 
-    def _saw(self, answer: dict[str, Any]) -> bool:
+    def _record_observations(self, answer: dict[str, Any]) -> bool:
         """Record a member's early replies and discovery view. Return whether it sent a view."""
         if "early_replies" in answer:
             self._early_replies[answer["member"]] = answer["early_replies"]
@@ -184,8 +184,8 @@ class Conference:
         await self._order("leave")
         await self._guest.tell({"do": "leave"})
         for child in (*self._members, self._guest):
-            left = await child.wait_for("left", LEAVE_SECONDS_MAX, self._saw)
-            self._saw(left)
+            left = await child.wait_for("left", LEAVE_SECONDS_MAX, self._record_observations)
+            self._record_observations(left)
             self.received.append(left["received"])
             self.read_live += left.get("read_live", 0)
 
@@ -195,7 +195,7 @@ class Conference:
 
     async def _all(self, what: str, seconds: float) -> list[dict[str, Any]]:
         return await asyncio.gather(
-            *(child.wait_for(what, seconds, self._saw) for child in self._members)
+            *(child.wait_for(what, seconds, self._record_observations) for child in self._members)
         )
 
 

@@ -14,7 +14,7 @@ class Conversation:
 
     def __init__(self, rooms: Sequence[Room], me: int, *, patience_ns: int) -> None:
         self._rooms = rooms
-        self._patience_ns = patience_ns
+        self._timeout_ns = patience_ns
         self._mine = {
             at: [k for k in range(len(room.utterances)) if room.speaker(k) == me]
             for at, room in enumerate(rooms)
@@ -49,7 +49,7 @@ class Conversation:
         """Return the next utterance in each room that timed out, presuming the previous lost."""
         turns: list[Turn] = []
         for at, mine in self._mine.items():
-            if self._spoken[at] < len(mine) and now - self._moved[at] > self._patience_ns:
+            if self._spoken[at] < len(mine) and now - self._moved[at] > self._timeout_ns:
                 turns += self._due({at: mine[self._spoken[at]]}, now)
         return turns
 

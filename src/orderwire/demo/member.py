@@ -141,12 +141,15 @@ class Group:
         value = msgspec.json.encode(record)
         try:
             deliveries.produce(
-                DELIVERY_TOPIC, key=self._participant.name, value=value, on_delivery=self._answered
+                DELIVERY_TOPIC,
+                key=self._participant.name,
+                value=value,
+                on_delivery=self._on_delivery,
             )
         except BufferError:
             self.unpublished += 1
 
-    def _answered(self, error: object, _record: object) -> None:
+    def _on_delivery(self, error: object, _record: object) -> None:
         self.unpublished += error is not None
 
     def _on_voice(self, sample: Sample) -> None:
@@ -164,7 +167,7 @@ class Group:
         self.say(self.conversation.read(room, index, _now()))
 
 
-async def _look(participant: Participant, since: float, leader: Leader) -> None:
+async def _report_peers(participant: Participant, since: float, leader: Leader) -> None:
     """Report the discovered peers to the parent whenever they change, until cancelled."""
     told: dict[str, int] | None = None
     while True:
@@ -176,8 +179,10 @@ async def _look(participant: Participant, since: float, leader: Leader) -> None:
 
 
 @contextlib.asynccontextmanager
-async def _looking(participant: Participant, since: float, leader: Leader) -> AsyncIterator[None]:
-    looking = asyncio.create_task(_look(participant, since, leader))
+async def _reporting_peers(
+    participant: Participant, since: float, leader: Leader
+) -> AsyncIterator[None]:
+    looking = asyncio.create_task(_report_peers(participant, since, leader))
     try:
         yield
     finally:
@@ -188,7 +193,7 @@ def _early_replies(groups: list[Group]) -> dict[str, int]:
     return {group.name: group.early_replies for group in groups}
 
 
-async def _talk(name: str, groups: list[Group], leader: Leader) -> None:
+async def _send_traffic(name: str, groups: list[Group], leader: Leader) -> None:
     """Send chat and voice until cancelled. Report progress, and when all utterances are sent."""
     frame = bytes(FRAME_BYTES)
     interval_s = FRAME_INTERVAL_MS / 1_000
@@ -239,7 +244,7 @@ async def _run(leader: Leader) -> None:
         trace=trace,
         impairment=settings.impairment,
     )
-    async with member as participant, _looking(participant, since, leader):
+    async with member as participant, _reporting_peers(participant, since, leader):
         ordered = DeltaCausal(lifetime_ms=LIFETIME_MS, domain=ORDERED)
         control = Unordered(lifetime_ms=LIFETIME_MS, domain=CONTROL)
         logged = Persistent(kafka_topic=CHAT_TOPIC)
@@ -254,7 +259,7 @@ async def _run(leader: Leader) -> None:
         while (order := await leader.order()) is not None:
             match order["do"]:
                 case "talk":
-                    talking = asyncio.create_task(_talk(participant.name, groups, leader))
+                    talking = asyncio.create_task(_send_traffic(participant.name, groups, leader))
                 case "quiet":
                     if talking is not None:
                         talking.cancel()

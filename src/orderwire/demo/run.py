@@ -145,7 +145,7 @@ class Demo:
         try:
             sent = await asyncio.to_thread(_write_text, bootstrap, self._text, prefix)
             await conference.ready()
-            await self._talk(conference, brokers)
+            await self._run_traffic(conference, brokers)
             analyst = await self._start_analyst(bootstrap)
             display.step("starting Spark; running the order book and killing its relay")
             zookeeper = brokers.cluster.zookeeper
@@ -180,7 +180,7 @@ class Demo:
             found[group]["early_replies"] = conference.early_replies(group)
         return found
 
-    async def _talk(self, conference: Conference, brokers: Brokers) -> None:
+    async def _run_traffic(self, conference: Conference, brokers: Brokers) -> None:
         display = self._display
         display.step("sending over a lossy network; killing and restarting the guest and a broker")
         compared = False

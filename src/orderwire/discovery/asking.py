@@ -66,7 +66,7 @@ class Asking:
     """Keeps one request per source in flight; new interests wait for its response or timeout."""
 
     def __init__(self, ask_ns: int) -> None:
-        self._ask_ns = ask_ns
+        self._retry_ns = ask_ns
         self.sources: dict[int, Source] = {}
         """By participant id."""
         self._timers = Timers()
@@ -121,7 +121,7 @@ class Asking:
         if self._timers.is_set(source.id):
             return []
         self._number += 1
-        timeout_ns = self._ask_ns * int(source.backoff.next())
+        timeout_ns = self._retry_ns * int(source.backoff.next())
         source.asked = self._number, source.wanted
         self._timers.set(source.id, Instant(now + timeout_ns))
         hashes = pack_hashes(source.wanted.hashes)

@@ -148,7 +148,7 @@ class _Backbone:
         self.inc = 0
 
     @property
-    def can_ask(self) -> bool:
+    def can_request(self) -> bool:
         return self.node.id is not None and not self.node.leaving
 
 
@@ -237,7 +237,7 @@ class Gateway:
         effects = self._on_home_effects(self.home.wake(now), now)
         for ring in list(self._backbones.values()):
             effects += self._on_backbone_effects(ring, ring.node.wake(now), now)
-            if ring.node.id is not None and ring.can_ask:
+            if ring.node.id is not None and ring.can_request:
                 effects += _backbone_posts(ring, ring.asking.wake(ring.node.id, now))
         for name in self._timers.pop_due(now):
             if name == ROLE:
@@ -254,7 +254,7 @@ class Gateway:
         due = soonest(self.home.next_deadline(), self._timers.next())
         for ring in self._backbones.values():
             due = soonest(due, ring.node.next_deadline())
-            if ring.can_ask:
+            if ring.can_request:
                 due = soonest(due, ring.asking.next_deadline())
         return due
 
@@ -381,7 +381,7 @@ class Gateway:
             for ring in list(self._backbones.values()):
                 if not ring.node.leaving:
                     effects += self._on_backbone_effects(ring, ring.node.submit(change, now), now)
-                    effects += self._ask_all(ring, now)
+                    effects += self._request_all_details(ring, now)
         return effects + self._announce(now)
 
     def _summarise(self) -> bool:
@@ -422,7 +422,7 @@ class Gateway:
             elif isinstance(effect.indication, Joined):
                 ring.inc = effect.indication.inc
                 passed += [Indicate(OnBackbone(ring.name, effect.indication))]
-                passed += self._ask_all(ring, now)
+                passed += self._request_all_details(ring, now)
             elif isinstance(effect.indication, Refused):
                 passed += [Indicate(OnBackbone(ring.name, effect.indication))]
             elif isinstance(effect.indication, Learnt):
@@ -450,7 +450,7 @@ class Gateway:
         except RemoteProtocolError:
             self.malformed += 1
             return []
-        return self._ask(ring, remote, now)
+        return self._request_details(ring, remote, now)
 
     def _on_remote_ended(self, ring: _Backbone, ended: Ended, now: Instant) -> None:
         remote = ring.asking.forget(ended)
@@ -461,16 +461,16 @@ class Gateway:
         self._cache.end((ring.name, remote.id, remote.inc), Instant(now - undetected_ns))
         self._schedule_flush(now)
 
-    def _ask_all(self, ring: _Backbone, now: Instant) -> GatewayEffects:
+    def _request_all_details(self, ring: _Backbone, now: Instant) -> GatewayEffects:
         effects: GatewayEffects = []
         for remote in ring.asking.sources.values():
-            effects += self._ask(ring, remote, now)
+            effects += self._request_details(ring, remote, now)
         return effects
 
-    def _ask(self, ring: _Backbone, remote: Source, now: Instant) -> GatewayEffects:
+    def _request_details(self, ring: _Backbone, remote: Source, now: Instant) -> GatewayEffects:
         """Request what may match at home from a remote gateway, and update its cached response."""
         me = ring.node.id
-        if me is None or not ring.can_ask or remote.summary.domain == self.domain:
+        if me is None or not ring.can_request or remote.summary.domain == self.domain:
             return []
         wanted = self._interests.wanted(remote.summary)
         posts = ring.asking.want(remote, me, wanted, now)
@@ -518,7 +518,7 @@ class Gateway:
         key = ring.name, remote.id, remote.inc
         self._cache.remove(key)
         self._cache.put(key, remote.summary.domain, remote.held)
-        return self._ask(ring, remote, now)
+        return self._request_details(ring, remote, now)
 
 
 def _backbone_posts(ring: _Backbone, posts: list[Post]) -> GatewayEffects:

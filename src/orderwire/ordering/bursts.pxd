@@ -8,7 +8,7 @@ cdef class BurstCursor
 @cython.final
 cdef class BurstBuilder:
     cdef readonly int64_t count, samples, data_bytes, first_number, stamp
-    cdef int64_t _tick_ns, _first_stamp, _room, _bytes_max
+    cdef int64_t _tick_ns, _first_stamp, _capacity, _bytes_max
     cdef bytes _topic
     cdef bytearray _table
     cdef list _parts

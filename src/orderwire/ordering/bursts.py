@@ -53,7 +53,7 @@ class BurstBuilder:
         self.stamp = 0
         """Timestamp of the latest message; after `finish`, that of the PDU."""
         self._tick_ns = tick_ns
-        self._first_stamp = self._room = self._bytes_max = 0
+        self._first_stamp = self._capacity = self._bytes_max = 0
         self._topic = b""
         self._table = bytearray()
         self._parts: list[bytes | memoryview] = []
@@ -63,18 +63,18 @@ class BurstBuilder:
         self.first_number = number
         self.stamp = self._first_stamp = stamp
         self.count = self.samples = self.data_bytes = 0
-        self._bytes_max, self._room = bytes_max, bytes_max - _RESERVED_BYTES
+        self._bytes_max, self._capacity = bytes_max, bytes_max - _RESERVED_BYTES
         self._topic, self._table, self._parts = b"", bytearray(), [b""]
 
     def limit(self, bytes_max: int) -> None:
         """Lower the size that `start` allowed."""
         if bytes_max < self._bytes_max:
-            self._room -= self._bytes_max - bytes_max
+            self._capacity -= self._bytes_max - bytes_max
             self._bytes_max = bytes_max
 
     def fits(self, samples: int, size: int) -> bool:
         """Whether there is room for more samples whose fields have `size` bytes in total."""
-        return self.samples + samples <= _SAMPLES_MAX and size <= self._room - len(self._table)
+        return self.samples + samples <= _SAMPLES_MAX and size <= self._capacity - len(self._table)
 
     def add(
         self,
@@ -142,7 +142,7 @@ class BurstBuilder:
     def _add_field(self, field: bytes | memoryview) -> None:
         _put_varint(self._table, len(field))
         self._parts.append(field)
-        self._room -= len(field)
+        self._capacity -= len(field)
 
     def finish(self) -> list[bytes | memoryview]:
         """End the burst and return its parts. Submit them at the `now` of the last `add`."""

@@ -129,7 +129,11 @@ class Recovering:
             for wait in self._core.missing()
         }
         self._check_at = Instant(now + self._settings.recovery_ns) if self._checks else None
-        lost = [wait for wait, checks in self._checks.items() if checks >= self._patience(*wait)]
+        lost = [
+            wait
+            for wait, checks in self._checks.items()
+            if checks >= self._checks_before_timeout(*wait)
+        ]
         return self._abandon(lost)
 
     def _abandon(self, lost: list[Wait]) -> Effects:
@@ -144,7 +148,7 @@ class Recovering:
                 self.on_skip(ProcessId(sender))
         return self._core.abandon(self._abandoned)
 
-    def _patience(self, sender: int, stamp: int) -> int:
+    def _checks_before_timeout(self, sender: int, stamp: int) -> int:
         if stamp <= self._lost_until.get(sender, -1):
             return 1
         if not self._reachable.get(sender):

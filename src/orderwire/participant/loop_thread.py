@@ -33,7 +33,7 @@ class LoopThread:
 
     def __init__(self, patience: Patience | None = None) -> None:
         """With `patience`, `run` raises `LoopBlockedError` once the loop is blocked that long."""
-        self._patience, self._clock = patience, cpu_clock()
+        self._stall_timeouts, self._clock = patience, cpu_clock()
         watch_collector()
         self.loop = asyncio.get_running_loop()
         self.ident: int | None = get_ident()
@@ -121,7 +121,7 @@ class LoopThread:
 
     def wait(self, done: Lock, ended: Callable[[], bool], patience: Patience | None = None) -> None:
         """Block until the loop releases `done`, or `ended()` is true. Raises `LoopBlockedError`."""
-        patience = patience or self._patience
+        patience = patience or self._stall_timeouts
         if patience is not None and isinstance(asyncio._get_running_loop(), SharedLoop):
             # A callback of another participant, which this one's callbacks may be waiting for.
             patience = patience._replace(usual_s=min(patience.usual_s, CALL.collecting_s))

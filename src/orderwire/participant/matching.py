@@ -97,13 +97,13 @@ class Matching:
         self._next_number = 0
         self._held: set[str] = set()
         """Ordering domains whose writers are in the wait after a restart; see `quiet`."""
-        self._seated: dict[str, frozenset[ProcessId]] = {}
+        self._view_members: dict[str, frozenset[ProcessId]] = {}
         """Total-order domain → the participants in its group. Only their readers count."""
         self._outlets_by_name: NameIndex[Outlet] = NameIndex()
         self._partial_states: dict[ProcessId, list[Declare]] = {}
         self._subscriptions = {me: Subscriptions(me)}
         self.table = RouteTable(
-            me, members, self._connected, self._seated, self._subscriptions[me], self._want
+            me, members, self._connected, self._view_members, self._subscriptions[me], self._want
         )
         self.routes = self.table.routes
         self.incarnations: dict[ProcessId, int] = {}
@@ -195,7 +195,7 @@ class Matching:
                 domain,
                 me=self._me,
                 held=domain in self._held,
-                seated=self._seated.get(domain),
+                seated=self._view_members.get(domain),
                 durability=durability,
                 history=history,
                 schema=schema,
@@ -311,7 +311,7 @@ class Matching:
 
         Their matches outlast a broken stream, because the group's data goes through the relay.
         """
-        self._seated[domain] = members
+        self._view_members[domain] = members
         for outlet in self._numbers.values():
             if outlet.domain == domain:
                 outlet.seat(members)
@@ -423,7 +423,7 @@ class Matching:
         return sorted(
             (member, declared.name)
             for member, declared in self.table.matched(reader)
-            if member in self._seated.get(declared.domain, (member,))
+            if member in self._view_members.get(declared.domain, (member,))
         )
 
     def incompatible_with(self, reader: Subscriber) -> list[tuple[ProcessId, str, str]]:
@@ -464,7 +464,7 @@ class Matching:
             if outlet.domain in awaiting and outlet.is_read_by(member):
                 outlet.set_readers(member, 0)
                 outlet.expect(member)
-        self._forget_readers(member, [*self._seated, *awaiting])
+        self._forget_readers(member, [*self._view_members, *awaiting])
 
     def failed(self, member: ProcessId, domain: str) -> None:
         """Remove an awaited member from the destinations of an ordering domain."""
@@ -487,7 +487,7 @@ class Matching:
         It closed them first, but its goodbye takes another path and may overtake those messages.
         """
         for outlet in self._numbers.values():
-            if outlet.is_read_by(member) and outlet.domain not in self._seated:
+            if outlet.is_read_by(member) and outlet.domain not in self._view_members:
                 outlet.set_readers(member, 0)
 
     def forget(self, member: ProcessId) -> None:
@@ -638,7 +638,7 @@ class Matching:
         self.table.mismatches.check(writer, topic, member, reader, self._subscriptions[member])
 
     def _advertises(self, member: ProcessId, outlet: Outlet) -> bool:
-        is_kept = outlet.domain in self._seated or self._awaits(member, outlet.domain)
+        is_kept = outlet.domain in self._view_members or self._awaits(member, outlet.domain)
         return (
             (member in self._connected or is_kept)
             and any(

@@ -365,7 +365,7 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
     def _exclude(self, why: str) -> None:
         _LOG.error("%s", why)
         self._excluded = why
-        self._tell_lost(why)
+        self._notify_membership_lost(why)
 
     async def _join(self, settings: DomainSettings, retries: int = 3) -> Discovering:
         located, deployment = await locate(settings)
@@ -457,7 +457,7 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
                 zookeeper=self._zookeeper,
                 access=self._zookeeper_access,
                 insecure=self._insecure,
-                out=self._tell_lost,
+                out=self._notify_membership_lost,
                 clocks=self._clocks,
             )
         )
@@ -881,9 +881,9 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
             writer.lose(why)
         for reader in list(self._readers):
             reader.lose(why)
-        self._tell_lost(why)
+        self._notify_membership_lost(why)
 
-    def _tell_lost(self, why: str) -> None:
+    def _notify_membership_lost(self, why: str) -> None:
         for waiter in self._losing:
             if not waiter.done():
                 waiter.set_exception(MembershipLostError(why))

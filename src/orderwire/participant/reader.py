@@ -269,7 +269,7 @@ class Reader(ReaderBase):
         Raises:
             MembershipLostError: The participant lost its membership and the queue is empty.
         """
-        sample: Sample = self._next_in_turn() or await self._next_later()
+        sample: Sample = self._next_in_time_slice() or await self._next_later()
         return sample
 
     async def _next_later(self) -> Sample:
@@ -277,21 +277,21 @@ class Reader(ReaderBase):
             self._owner.check()
         if self._queue:
             await asyncio.sleep(0)
-            self._begin_turn(self._turn_s())
+            self._begin_time_slice(self._time_slice_s())
         while True:
             sample: Sample | None = self._next()
             if sample is not None:
                 return sample
-            self._tell_idle()
+            self._notify_idle()
             if self._lost:
                 raise self._lost_error(self._lost)
             if self.closed:
                 raise StopAsyncIteration
             await self._wait()
-            self._begin_turn(TURN_S)
+            self._begin_time_slice(TURN_S)
 
-    def _begin_turn(self, seconds: float) -> None:
-        self._turn_ends = self._clock.monotonic_ns() + int(seconds * NS_PER_S)
+    def _begin_time_slice(self, seconds: float) -> None:
+        self._time_slice_ends = self._clock.monotonic_ns() + int(seconds * NS_PER_S)
 
     def events(self) -> AsyncIterator[Sample | MemberChange]:
         """Iterate over samples and subsequent membership changes of a `SelectiveTotal` group.
@@ -332,7 +332,7 @@ class Reader(ReaderBase):
             LocalProtocolError: The reader has a callback, or another task is waiting on it.
         """
         self._refuse_mixed_use()
-        sample: Sample | None = self._next_in_turn()
+        sample: Sample | None = self._next_in_time_slice()
         if sample is not None:
             return sample
         try:
@@ -354,7 +354,7 @@ class Reader(ReaderBase):
         self._refuse_mixed_use()
         sample: Sample | None = self._next()
         if not self._queue:
-            self._tell_idle()
+            self._notify_idle()
         return sample
 
     def _poll_in_thread(self) -> Sample | None:
@@ -426,7 +426,7 @@ class Reader(ReaderBase):
                 self._idle = self._loop.create_future()
             idle = self._idle
             self.expire()
-            self._tell_idle()
+            self._notify_idle()
             if not idle.done():
                 await asyncio.wait([idle], timeout=EXPIRY_PAUSE_S)
             if idle.done() and not (self._queue or self._pumping):
@@ -625,13 +625,13 @@ class Reader(ReaderBase):
             self._queue.append(change)
             self._wake()
 
-    def _put_tightly(self, samples: Sequence[Sample]) -> None:
+    def _put_with_overflow(self, samples: Sequence[Sample]) -> None:
         for sample in samples:
-            if self._overflow is Overflow.HOLD or self._make_room(len(sample.data)):
+            if self._overflow is Overflow.HOLD or self._make_space(len(sample.data)):
                 self._bytes_in += len(sample.data)
                 self._queue.append(sample)
 
-    def _make_room(self, size: int) -> bool:
+    def _make_space(self, size: int) -> bool:
         """Drop the oldest samples, or count the new one as dropped and return False."""
         while self._is_full(size):
             by_count = len(self._queue) >= self._limit
@@ -670,7 +670,7 @@ class Reader(ReaderBase):
                 self._takers -= 1
                 self._taking.release()
             if not queue:
-                self._tell_idle()
+                self._notify_idle()
 
     def _schedule_sweep(self) -> None:
         self._needs_sweep, delivered = False, self.counters.delivered
@@ -748,7 +748,7 @@ class Reader(ReaderBase):
             self._progress = self.counters.handed_over
             time.sleep(PROGRESS_S)
 
-    def _tell_idle(self) -> None:
+    def _notify_idle(self) -> None:
         if self._idle is not None and not self._queue and not self._pumping:
             self._idle.set_result(None)
             self._idle = None
@@ -771,7 +771,7 @@ class Reader(ReaderBase):
         else:
             pending = None
             try:
-                pending = self._call_for_a_turn()
+                pending = self._call_for_time_slice()
             finally:
                 if pending is None:
                     self._pumped()
@@ -782,10 +782,10 @@ class Reader(ReaderBase):
         self._task = self._loop.create_task(work)
         self._task.add_done_callback(lambda _: self._pumped())
 
-    def _call_for_a_turn(self) -> _Pending | None:
+    def _call_for_time_slice(self) -> _Pending | None:
         """Call the callback for one time slice, or until it leaves something to await."""
         callback: Any = self._callback
-        until = self._clock.monotonic_ns() + int(self._turn_s() * NS_PER_S)
+        until = self._clock.monotonic_ns() + int(self._time_slice_s() * NS_PER_S)
         while stop := self._call_all(callback, until, False):
             sample, result, error = stop
             pending = self._finish(result, sample) if error is None else self._failed(error, sample)
@@ -793,7 +793,7 @@ class Reader(ReaderBase):
                 return pending
         return None
 
-    def _turn_s(self) -> float:
+    def _time_slice_s(self) -> float:
         """Return how long the consumer may run before it yields to the event loop."""
         return FULL_TURN_S if self.crowded else TURN_S
 
@@ -822,20 +822,20 @@ class Reader(ReaderBase):
                         self._owner.run(partial(asyncio.ensure_future, pending))
             self._pumping = False
             if closed:
-                self._owner.post(self._tell_idle)
+                self._owner.post(self._notify_idle)
                 return
             self._sleep(None)
 
     async def _pump_awaiting(self, pending: _Pending | None = None) -> None:
         if pending is not None:
             await pending
-        turn_ends = self._loop.time() + self._turn_s()
+        turn_ends = self._loop.time() + self._time_slice_s()
         while (sample := self._next()) is not None:
             if (pending := self._call(sample)) is not None:
                 await pending
             if self._loop.time() > turn_ends:
                 await asyncio.sleep(0)
-                turn_ends = self._loop.time() + self._turn_s()
+                turn_ends = self._loop.time() + self._time_slice_s()
 
     def _call(self, sample: Sample) -> _Pending | None:
         """Call the callback; return what must be awaited before the next sample."""
@@ -906,7 +906,7 @@ class Reader(ReaderBase):
             self._loop.call_soon(self._pump)
             return
         self._pumping = False
-        self._tell_idle()
+        self._notify_idle()
 
 
 def _is_coroutine_function(callback: Callback) -> bool:

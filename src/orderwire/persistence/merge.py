@@ -386,7 +386,7 @@ class Merge:
             self._release_live()
         return out
 
-    def _has_room(self) -> bool:
+    def _has_capacity(self) -> bool:
         return len(self._out) < self._count and self._size > 0
 
     def _scan(self) -> None:
@@ -395,7 +395,7 @@ class Merge:
         heads = [_head(p.queue[0], at) for at, p in enumerate(partitions) if p.queue]
         if not self.hungry:
             heapify(heads)
-            while heads and self._has_room():
+            while heads and self._has_capacity():
                 at = heads[0][2]
                 partition = partitions[at]
                 if partition.losses_ahead:
@@ -792,14 +792,14 @@ class Merge:
                     del self._waiting[topic]
             for held in [each for key, each in self._held.items() if isinstance(key, int)]:
                 entries = held.entries
-                while entries and self._has_room() and self._is_due(held.partition, entries[0]):
+                while entries and self._has_capacity() and self._is_due(held.partition, entries[0]):
                     causes, progress = entries[0].causes, True
                     self._release_first(held)
                     while (
                         entries
                         and entries[0].causes is causes
                         and entries[0].sequence == self.delivered[entries[0].stream] + 1
-                        and self._has_room()
+                        and self._has_capacity()
                     ):
                         self._release_first(held)
 
@@ -810,7 +810,7 @@ class Merge:
         blocked, progress = [], False
         homes = dict.fromkeys(it.partitions[0] for it in streams.values())
         rescanning = [each for home in homes for each in home.siblings if each.rescans]
-        while heads and self._has_room():
+        while heads and self._has_capacity():
             state = streams[stream := heads[0][1]]
             entry = (held := state.first).entries[0]
             partition, last = held.partition, self.delivered.get(stream, 0)
@@ -894,7 +894,7 @@ class Merge:
 
     def _is_deadlocked(self) -> bool:
         """Detect causes that form a cycle, or that were deleted before they were fetched again."""
-        if not self._held or self._at_gap or not self._has_room():
+        if not self._held or self._at_gap or not self._has_capacity():
             return False
         return all(p.position >= p.end and not p.queue for p in self.partitions) and all(
             held.entries[0].offset < held.partition.overdue for held in self._held.values()
@@ -907,7 +907,7 @@ class Merge:
             for stream, waiting in list(self._live.items()):
                 while waiting and waiting[0].sequence <= self.delivered.get(stream, 0):
                     self._live_size -= waiting.popleft().size
-                while waiting and self._has_room() and self._is_next(waiting[0]):
+                while waiting and self._has_capacity() and self._is_next(waiting[0]):
                     self.topics[stream] = waiting[0].topic
                     self._release(waiting[0])
                 if not waiting:

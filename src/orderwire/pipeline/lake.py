@@ -202,9 +202,9 @@ class Lake(Catalog):
         listed = statistics.listed_columns(table) or []
         if schema is not None and (inexact := set(listed) - set(statistics.exact_columns(schema))):
             kept = ",".join(column for column in listed if column not in inexact)
-            with _alone(name):
+            with _detecting_interference(name):
                 table = self.set_properties(name, table, {statistics.PROPERTY: kept})
-        with _alone(name):
+        with _detecting_interference(name):
             return self._commit(name, table, application, batch, files, describe, removed, schema)
 
     def append_table(
@@ -559,7 +559,7 @@ def _check_columns(name: str, given: "StructType", wanted: "StructType") -> None
 
 
 @contextmanager
-def _alone(name: str) -> Iterator[None]:
+def _detecting_interference(name: str) -> Iterator[None]:
     try:
         yield
     except CommitFailedError as error:

@@ -300,7 +300,9 @@ def _measure(
                 sum(settled[run_id].values(), Counter()),
             ),
             members=members[run_id]
-            | {member: _silent(meant) for member, meant in written.get(run_id, {}).items()},
+            | {
+                member: _untraced_counts(meant) for member, meant in written.get(run_id, {}).items()
+            },
             window_ns=window_ns,
             windows=windows[run_id],
             waiting=waited.get(run_id),
@@ -321,7 +323,7 @@ def _counts(row: Row, written: int, settled: Counter[str]) -> Counts:
     )
 
 
-def _silent(written: int) -> Counts:
+def _untraced_counts(written: int) -> Counts:
     """Return the counts of a member that was sent copies but has no trace."""
     zero: dict[str, Any] = dict.fromkeys(Counts.__struct_fields__, 0)
     return Counts(**zero | {"written": written, "lost": written, "delay_ms": None, "hold_ms": None})

@@ -140,12 +140,12 @@ class _Progress:
     """Estimates the remaining rows' duration from the finished rows' time per unit of cost."""
 
     def __init__(self, left: Sequence[Work], total: int, tell: Callable[[str], None]) -> None:
-        self._tell = tell
+        self._report_progress = tell
         self._total = total
         self._finished = total - len(left)
         self._cost = sum(each.cost for each in left)
         self._spent = self._seconds = 0.0
-        self._began = self._told = time.monotonic()
+        self._began = self._reported_at = time.monotonic()
 
     def next_job(self, left: list[Work]) -> list[Work]:
         """Take about `JOB_SECONDS` of rows from `left`, and at least one row.
@@ -168,14 +168,14 @@ class _Progress:
         self._spent += sum(each.cost for each in job)
         self._seconds += sum(each.seconds for each in found)
         now = time.monotonic()
-        if now - self._told < PROGRESS_SECONDS and self._finished < self._total:
+        if now - self._reported_at < PROGRESS_SECONDS and self._finished < self._total:
             return
-        self._told = now
+        self._reported_at = now
         text = f"{self._finished} of {self._total} rows"
         if self._finished < self._total:
             left_s = (now - self._began) * (self._cost / self._spent - 1)
             text += f", about {_duration(left_s)} left"
-        self._tell(text)
+        self._report_progress(text)
 
 
 def _duration(seconds: float) -> str:

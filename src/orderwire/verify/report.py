@@ -36,7 +36,7 @@ TITLES: Mapping[str, str] = {
     "D4": "identity: ids are unique, incarnations and versions increase",
 }
 ALWAYS = ("W1", "C1", "C2", "O1", "O2")
-_ORDER_PROMISES: Mapping[str, frozenset[str]] = {
+_ORDER_GUARANTEES: Mapping[str, frozenset[str]] = {
     "unordered": frozenset(),
     "fifo": frozenset({"O2"}),
     **dict.fromkeys(
@@ -178,7 +178,7 @@ def promised(settings: RunSettings | None, expect: str | None = None) -> frozens
         expect = None
     algorithm = expect or ("" if settings is None else settings.algorithm)
     timely = settings is not None and settings.lifetime_ns is not None
-    order = _ORDER_PROMISES.get(algorithm, _CAUSAL)
+    order = _ORDER_GUARANTEES.get(algorithm, _CAUSAL)
     return frozenset({"W1", "C1", "S1"}) | order | (frozenset({"C2"}) if timely else frozenset())
 
 

@@ -136,7 +136,7 @@ class _Neighbours:
             start = offsets.start - PROBE_RECORDS  # for writers whose clocks are behind
             unread[key] = range(max(start, self._bounds[key].start), offsets.stop)
         while any(unread.values()):
-            self._note({key: offsets[:span] for key, offsets in unread.items()})
+            self._read_earliest_effects({key: offsets[:span] for key, offsets in unread.items()})
             unread = {k: rest[span:] for k, rest in unread.items() if k[0] not in self._log.denied}
             if time.monotonic() > deadline:
                 break
@@ -144,7 +144,7 @@ class _Neighbours:
         self.unread = sum(map(len, unread.values()))
         self._sample({key: offsets for key, offsets in unread.items() if offsets})
 
-    def _note(self, ranges: Mapping[Partition, range]) -> list[_Event]:
+    def _read_earliest_effects(self, ranges: Mapping[Partition, range]) -> list[_Event]:
         """Read these ranges, and return the effects that are the earliest of their streams."""
         new: dict[int, _Event] = {}
         for event in self._events(ranges, self._focus.sample.stream):
@@ -159,7 +159,9 @@ class _Neighbours:
         for probe in range(1, PROBES + 1):
             ends = {key: len(offsets) * probe // PROBES for key, offsets in unread.items()}
             parts = {key: offsets[done[key] : ends[key]] for key, offsets in unread.items()}
-            for event in self._note({key: part[-PROBE_RECORDS:] for key, part in parts.items()}):
+            for event in self._read_earliest_effects(
+                {key: part[-PROBE_RECORDS:] for key, part in parts.items()}
+            ):
                 if len(self.effects) <= SHOWN_MAX:
                     self._bisect(event.sample.stream, event.record.topic(), parts)
             done = ends
@@ -169,7 +171,10 @@ class _Neighbours:
             while key[0] == topic and part:
                 half = len(part) // 2 if len(part) > 8 * PROBE_RECORDS else 0
                 window = part[half : half + PROBE_RECORDS] if half else part
-                earlier = any(each.sample.stream == stream for each in self._note({key: window}))
+                earlier = any(
+                    each.sample.stream == stream
+                    for each in self._read_earliest_effects({key: window})
+                )
                 part = part[:half] if earlier or not half else part[half + PROBE_RECORDS :]
 
 

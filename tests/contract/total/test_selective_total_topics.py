@@ -270,7 +270,7 @@ async def test_participants_of_another_domain_get_nothing() -> None:
     ):
         writer, reader, stranger = ana.writer(topic), ben.reader(topic), eve.reader(topic)
         await writer.wait_matched(1, 60)
-        await until(lambda: len(ana._domains[order.key]._strangers) == 1)
+        await until(lambda: len(ana._domains[order.key]._rejected_members) == 1)
         written = writer.write(b"ours")
         assert written is not None
         assert written.members == 1
@@ -323,13 +323,13 @@ async def test_a_write_after_drain_is_accepted() -> None:
 
 @in_a_loop
 async def test_a_member_that_got_the_backlog_gets_the_next_samples_before_it_is_known(monkeypatch):
-    greeted_by = TotalDomain._greeted_by
+    greeted_by = TotalDomain._on_handshake
 
     def ignore_ben(self, group, source, greeting):
         if (self._place.name, greeting.name) != ("ana", "ben"):
             greeted_by(self, group, source, greeting)
 
-    monkeypatch.setattr(TotalDomain, "_greeted_by", ignore_ben)
+    monkeypatch.setattr(TotalDomain, "_on_handshake", ignore_ben)
     async with fixed("ana", "ben") as (order, ana, ben):
         connections, delayed = ben._endpoint.connections, []
         connections.send_control = lambda *message: delayed.append(message)
@@ -349,7 +349,7 @@ async def test_a_member_that_got_the_backlog_gets_the_next_samples_before_it_is_
 @in_a_loop
 async def test_a_later_member_gets_only_the_durable_part_of_the_backlog(monkeypatch):
     """It would miss the volatile samples between the backlog and its greeting."""
-    read, greeted_by, greetings = TotalDomain._read, TotalDomain._greeted_by, []
+    read, greeted_by, greetings = TotalDomain._read, TotalDomain._on_handshake, []
 
     async def read_once_ben_has_joined(self, group):
         await until(lambda: len(group.members) == 2)
@@ -362,7 +362,7 @@ async def test_a_later_member_gets_only_the_durable_part_of_the_backlog(monkeypa
             greeted_by(self, group, source, greeting)
 
     monkeypatch.setattr(TotalDomain, "_read", read_once_ben_has_joined)
-    monkeypatch.setattr(TotalDomain, "_greeted_by", hold_bens_handshake)
+    monkeypatch.setattr(TotalDomain, "_on_handshake", hold_bens_handshake)
     async with views("group") as zookeeper, Participant("ana") as ana, Participant("ben") as ben:
         order = SelectiveTotal(zookeeper=zookeeper)
         own, writer = ana.reader("book", order=order), ana.writer(Topic("book", order))

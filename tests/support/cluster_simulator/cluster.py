@@ -212,7 +212,7 @@ class Cluster(logging.Handler):
             "orderwire.aio.zookeeper.client.limit_requests": lambda *_: None,
             "orderwire.aio.zookeeper.client.use_poll": lambda _: None,
             "orderwire.aio.zookeeper.client._in_thread": lambda work, *arguments: work(*arguments),
-            "orderwire.aio.zookeeper.client._silent_call": lambda _: asyncio.sleep(0, ""),
+            "orderwire.aio.zookeeper.client._probe_connection": lambda _: asyncio.sleep(0, ""),
         }
         logger = logging.getLogger("orderwire")
         with contextlib.ExitStack() as stack:

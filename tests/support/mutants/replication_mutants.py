@@ -75,7 +75,7 @@ class ReadsAhead(ActiveActiveReplica):
 class _EarlyLeader(Leader):
     def _stored(self, entry: Assigned) -> None:
         super()._stored(entry)
-        self._answer(entry, (1, -1), Appended(entry.base, entry.end - 1))
+        self._respond(entry, (1, -1), Appended(entry.base, entry.end - 1))
 
 
 class Early(ActiveActiveReplica):

@@ -145,15 +145,15 @@ class Hasty(TachikawaST):
 class IndicatesViewsEarly(TachikawaST):
     """A view is told when it is installed, whatever of the one before is still to be handed out."""
 
-    def _tell_views(self, effects: Effects, next_view: int | None = None) -> None:
-        effects.extend(map(Indicate, self._untold))
-        self._untold.clear()
+    def _indicate_views(self, effects: Effects, next_view: int | None = None) -> None:
+        effects.extend(map(Indicate, self._unindicated_views))
+        self._unindicated_views.clear()
 
 
 class OneIsEnough(StCsn):
     """A number is nobody's when one other has not heard it either."""
 
-    def _note_blank(self, number: int, member: ProcessId) -> None:
+    def _record_blank(self, number: int, member: ProcessId) -> None:
         if member != self.me:
             self._names[number] = (self.epoch, None)
 
@@ -161,7 +161,7 @@ class OneIsEnough(StCsn):
 class NeverPutAgain(StCsn):
     """What nobody has heard is left to the next message of its source."""
 
-    def _put_again(self, effects: Effects, null: int) -> None:
+    def _resend_unnumbered(self, effects: Effects, null: int) -> None:
         pass
 
 
@@ -181,9 +181,9 @@ class SkipsGapOnOneReport(StCsn):
 class CountsPutAgain(StCsn):
     """What is put again counts as evidence like what is new."""
 
-    def _put_again(self, effects: Effects, null: int) -> None:
+    def _resend_unnumbered(self, effects: Effects, null: int) -> None:
         told: Effects = []
-        super()._put_again(told, null)
+        super()._resend_unnumbered(told, null)
         for effect in told:
             assert isinstance(effect, Broadcast)
             assert isinstance(effect.pdu, PutAgain)

@@ -29,5 +29,5 @@ def test_a_removed_replica_is_not_shown(monkeypatch, topic, late_reports, shown)
 
     monkeypatch.setattr(status, "ask_status", ask_status)
     monkeypatch.setattr(status, "_REPEAT_S", 0)
-    report = asyncio.run(status.ask_current_status("broker", {"t": topic}))
+    report = asyncio.run(status.query_current_status("broker", {"t": topic}))
     assert report["partitions"][0]["replicas"] == shown

@@ -24,11 +24,11 @@ def produced(broker: int) -> str:
 
 def test_another_broker_is_another_session() -> None:
     producer = producer_with(0)
-    producer._told(produced(1))
-    producer._told(produced(1))
+    producer._on_log_line(produced(1))
+    producer._on_log_line(produced(1))
     assert producer.sent[0].session == "p3.0.0.0"
     producer.sent.append(Sent("p3-1", 0, producer._session(0), 1, 1.0))
-    producer._told(produced(2))
+    producer._on_log_line(produced(2))
     assert [one.session for one in producer.sent] == ["p3.0.0.0", "p3.0.0.1"]
     assert producer._session(0) == "p3.0.0.1"
     assert producer._session(1) == "p3.0.1.0"
@@ -36,10 +36,12 @@ def test_another_broker_is_another_session() -> None:
 
 def test_a_client_marks_its_retried_messages() -> None:
     producer = producer_with(0, 0)
-    producer._told(
+    producer._on_log_line(
         "MSGSET [thrd:127.0.0.1:1/1]: 127.0.0.1:1/1: chaos [0]: MessageSet with 1 message(s) (MsgId"
         " 0, BaseSeq -1) encountered error: Local: Broker handle destroyed without termination"
         " (actions Refresh,MsgNotPersisted)"
     )
-    producer._told("MSGSET [thrd:x/1]: x/1: chaos [0]: MessageSet with 1 message(s) delivered")
+    producer._on_log_line(
+        "MSGSET [thrd:x/1]: x/1: chaos [0]: MessageSet with 1 message(s) delivered"
+    )
     assert [one.sent_again for one in producer.sent] == [False, True]

@@ -276,8 +276,8 @@ def test_some_rounds_have_only_lossless_faults(seed):
 
 def test_no_broker_is_killed_during_a_measurement():
     plans = [draw(1, number, FAULTS) for number in range(100)]
-    assert all(plan.fits_beside(plan) for plan in plans)
-    assert not draw(1, 1, ["kill-broker"]).fits_beside(draw(1, 2, MEASURING_FAULTS))
+    assert all(plan.may_run_with(plan) for plan in plans)
+    assert not draw(1, 1, ["kill-broker"]).may_run_with(draw(1, 2, MEASURING_FAULTS))
 
 
 def test_every_fault_is_scheduled():

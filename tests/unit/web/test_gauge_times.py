@@ -6,7 +6,7 @@ import pytest
 
 from orderwire.kernel import LocalProtocolError
 from orderwire.web.gauges import state
-from orderwire.web.gauges.latest import SILENT_MS_MAX, Latest
+from orderwire.web.gauges.latest import IDLE_MS_MAX, Latest
 from orderwire.web.gauges.selection import Selection
 from orderwire.web.gauges.state import Pass, Reading
 
@@ -80,7 +80,7 @@ def test_a_stored_state_continues_even_if_the_host_clock_went_back(monkeypatch, 
     assert age.samples[0][2] == 60 + down / 1_000
     latest.expire(now_ms)
     assert latest.readings
-    latest.expire(now_ms + SILENT_MS_MAX)
+    latest.expire(now_ms + IDLE_MS_MAX)
     assert not latest.readings
 
 

@@ -76,7 +76,7 @@ class Link(BufferedProtocol):
         """Set when the peer's Hello was handled or the connection has closed."""
         self._own_hello = hello
         self._opened = opened
-        self._greeted = greeted
+        self._on_handshake = greeted
         self._received = received
         self._settled = settled
         self._ended = ended
@@ -166,7 +166,7 @@ class Link(BufferedProtocol):
                 self.hello = read_hello(content)
                 self._pinged_at = self._received_at
                 self._buffer.length_max = FRAME_BYTES_MAX
-                self._greeted(self, self.hello)
+                self._on_handshake(self, self.hello)
                 self.greeted_or_ended.set()
                 self._tick()
             elif kind == FrameKind.PING and not content:

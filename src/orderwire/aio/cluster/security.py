@@ -136,7 +136,7 @@ class ClusterSecurity:
             )
             return
 
-        async def carry_out() -> None:
+        async def execute() -> None:
             refusal: Refusal | None = None
             try:
                 await work
@@ -147,6 +147,6 @@ class ClusterSecurity:
             done(refusal)
             self._settled()
 
-        task = asyncio.get_running_loop().create_task(carry_out())
+        task = asyncio.get_running_loop().create_task(execute())
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

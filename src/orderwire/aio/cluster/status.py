@@ -37,7 +37,7 @@ async def ask_status(address: str, tls: Credentials | None = None) -> dict[str, 
         if kind == FrameKind.STATUS and not answer.done():
             answer.set_result(msgspec.json.decode(content, type=dict[str, Any]))
 
-    def greeted(link: Link, hello: Hello) -> None:
+    def on_handshake(link: Link, hello: Hello) -> None:
         link.send(plain_frame(FrameKind.STATUS))
         link.flush()
 
@@ -51,7 +51,7 @@ async def ask_status(address: str, tls: Credentials | None = None) -> dict[str, 
         _, link = await loop.create_connection(
             lambda: Link(
                 hello=hello,
-                greeted=greeted,
+                greeted=on_handshake,
                 received=received,
                 settled=lambda: None,
                 ended=ended,
@@ -66,7 +66,7 @@ async def ask_status(address: str, tls: Credentials | None = None) -> dict[str, 
             link.close("asked")
 
 
-async def ask_current_status(
+async def query_current_status(
     address: str, topics: Mapping[str, Topic], tls: Credentials | None = None
 ) -> dict[str, Any]:
     """Like `ask_status`, but give the broker some time to learn that a move has finished.

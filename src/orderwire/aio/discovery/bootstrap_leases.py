@@ -75,7 +75,7 @@ class KeptServer:
         self._server = server
         self._path = path
         self._epoch = server.epoch
-        self._room = 0
+        self._appends_left = 0
         """Changes that may be appended before the file is rewritten."""
         self._failed = False
         server.changed = {}
@@ -88,7 +88,7 @@ class KeptServer:
     def receive(self, source: Address, message: Message, now: Instant) -> DiscoveryEffects:
         """Pass a message to the server, and record the outcome before it is sent."""
         effects = self._server.receive(source, message, now)
-        if self._server.changed or not self._room:
+        if self._server.changed or not self._appends_left:
             self.save(now)
         return effects
 
@@ -99,18 +99,18 @@ class KeptServer:
         if server.is_recovering(now):
             return
         try:
-            if len(changed) < self._room and not final:
+            if len(changed) < self._appends_left and not final:
                 with self._path.open("ab") as file:
                     file.write(_lines(changed))
-                self._room -= len(changed)
+                self._appends_left -= len(changed)
                 return
             holders = server.holders()
             epoch, boot = (server.epoch, _SYNCED) if final else (self._epoch, _boot())
             header = msgspec.json.encode(_Header(VERSION, epoch, boot))
             write_atomically(self._path, header + b"\n" + _lines(dict(holders)), sync=final)
-            self._room = len(holders) + CHANGES_MIN
+            self._appends_left = len(holders) + CHANGES_MIN
         except OSError as error:
-            self._room = 0
+            self._appends_left = 0
             with suppress(OSError):
                 self._path.unlink()
             if not self._failed:

@@ -118,7 +118,7 @@ class FrameReader:
             CONTENT_BYTES_MAX,
             length_includes_kind=False,
             size_bytes=0,
-            check=self._check_head,
+            check=self._check_header,
         )
         self._long = bytearray()
         self._long_bytes = 0
@@ -149,7 +149,7 @@ class FrameReader:
                 whole, self._long, self._long_bytes = self._long, bytearray(), 0
                 yield FrameKind.MESSAGE, whole
 
-    def _check_head(self, length: int, kind: int) -> None:
+    def _check_header(self, length: int, kind: int) -> None:
         if self._first and (kind not in _FIRST or length > HELLO_BYTES_MAX):
             require_plaintext(_HEAD.pack(length, kind))
             raise RemoteProtocolError(

@@ -89,7 +89,7 @@ class DiscoveryHost(Generic[CommandT, IndicationT]):
         """Start accepting connections. The caller submits the core's first command."""
         self._core = core
         self.transport = transport
-        self._tell = tell
+        self._indicate = tell
         self._unreachable_command = unreachable
         self._encode = encode
         self._decode = decode
@@ -176,7 +176,7 @@ class DiscoveryHost(Generic[CommandT, IndicationT]):
                         self.transport.post(effect.to, data, urgent=self._urgent(message))
                     else:
                         try:
-                            self._tell(effect.indication)
+                            self._indicate(effect.indication)
                         except Exception as error:
                             self._failed(error)  # the remaining effects must still be applied
         finally:

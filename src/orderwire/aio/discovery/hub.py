@@ -128,7 +128,7 @@ class Hub:
                 if not self._send(target, Forward(member.address, data)):
                     self._send(stream, Absent(peer))
             case Meet(peer, number):
-                self._meet(stream, number, self._streams.get((member.domain, peer)))
+                self._pair_tunnel_ends(stream, number, self._streams.get((member.domain, peer)))
             case other:
                 raise RemoteProtocolError(f"{type(other).__name__} is not for a server")
 
@@ -151,7 +151,9 @@ class Hub:
     def _send(self, stream: DiscoveryStream | None, message: Message) -> bool:
         return stream is not None and send(stream, message, self._settings.waiting_bytes_max)
 
-    def _meet(self, stream: DiscoveryStream, number: int, other: DiscoveryStream | None) -> None:
+    def _pair_tunnel_ends(
+        self, stream: DiscoveryStream, number: int, other: DiscoveryStream | None
+    ) -> None:
         if (full := len(self.tunnels) >= TUNNELS_MAX) and not self._warned:
             self._warned = True
             _LOG.warning("refusing tunnels: the limit of %d is reached", TUNNELS_MAX)

@@ -68,7 +68,7 @@ class DiscoveryStream(asyncio.Protocol):
     ) -> None:
         self._owner = owner
         self._now = now
-        self._silence_s = silence_s
+        self._failure_timeout_s = silence_s
         self._transport: asyncio.Transport | None = None
         self._closing = False
         self._reader = FrameReader(message_bytes_max)
@@ -117,7 +117,7 @@ class DiscoveryStream(asyncio.Protocol):
             tcp.setsockopt(socket.IPPROTO_TCP, _NOTSENT_LOWAT, UNSENT_BYTES_MAX)
         if _THIN_LINEAR_TIMEOUTS is not None:
             tcp.setsockopt(socket.IPPROTO_TCP, _THIN_LINEAR_TIMEOUTS, 1)
-        watch_silence(tcp, self._silence_s)
+        watch_silence(tcp, self._failure_timeout_s)
         self._transport.set_write_buffer_limits(high=UNSENT_BYTES_MAX, low=UNSENT_BYTES_MAX // 4)
         self.opened = self.used = self._progressed = self._now()
         self._owner.stream_opened(self)

@@ -428,14 +428,14 @@ class DiscoveryTransport:
         task = asyncio.current_task()
         assert task is not None
 
-        def made() -> DiscoveryStream:
+        def create_stream() -> DiscoveryStream:
             stream = self._stream(address)
             stream.attempt = task
             return stream
 
         called = await self.connect_socket(address)
         established()
-        await self.start_stream(address, called, made)
+        await self.start_stream(address, called, create_stream)
 
     async def connect_socket(self, address: Address, *, any_source: bool = False) -> socket.socket:
         """Open a TCP connection. Raises OSError."""

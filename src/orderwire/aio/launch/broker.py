@@ -57,7 +57,7 @@ class BrokerProcess:
         http: str | None = None,
     ) -> None:
         self._process = process
-        self._asked = False
+        self._stop_requested = False
         self.address = address
         """HOST:PORT it listens on."""
         self.internal = internal
@@ -129,8 +129,8 @@ class BrokerProcess:
 
     def ask_to_end(self) -> None:
         """Begin a clean shutdown; `stop` waits for it."""
-        if self.is_running and not self._asked:
-            self._asked = True  # a second SIGTERM would kill it
+        if self.is_running and not self._stop_requested:
+            self._stop_requested = True  # a second SIGTERM would kill it
             self._process.send_signal(signal.SIGTERM)
 
     def stop(self, seconds: float = STOP_SECONDS_MAX) -> int:

@@ -47,7 +47,7 @@ class ClusterProcess:
         self._folder = folder
         self._options = options
         self._each = each
-        self._given_up = given_up
+        self._cancelled = given_up
 
     @classmethod
     def start(
@@ -118,7 +118,7 @@ class ClusterProcess:
             *(self._each[index] if self._each else ()),
             listen=listen,
             tied=True,
-            given_up=self._given_up,
+            given_up=self._cancelled,
         )
 
     def _internal_tls(self, index: int) -> Credentials | None:

@@ -67,7 +67,7 @@ class Reserve:
             free = self._free()
             suffices = 2 * free.size >= size and 2 * free.files >= _WORKING_FILES
             if self.is_exhausted():
-                self._give_up_files()
+                self._remove_expendable_files()
         return suffices
 
     def is_exhausted(self) -> bool:
@@ -111,7 +111,7 @@ class Reserve:
             while (held := path.stat().st_size) > least and self._free().size < until_free:
                 os.truncate(path, max(held - _STEP_BYTES, least))
 
-    def _give_up_files(self) -> None:
+    def _remove_expendable_files(self) -> None:
         """Remove the services' old logs and the indexes, which brokers rebuild; then empty logs."""
         old = [path for name in _SERVICES for path in self._data.glob(f"{name}.log.1")]
         for path in chain(old, self._data.glob(_INDEXES)):

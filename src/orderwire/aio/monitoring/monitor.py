@@ -80,7 +80,7 @@ class Monitor:
     def _respond(self, path: str) -> tuple[HTTPStatus, str, bytes]:
         try:
             if path in ("/healthz", "/readyz"):
-                problems = list(self._ask(lambda source: source.unhealthy))
+                problems = list(self._run_probe(lambda source: source.unhealthy))
                 if path == "/readyz" and not problems:
                     problems = self._unready()
             elif path in ("/metrics", FAMILIES_PATH):
@@ -104,7 +104,7 @@ class Monitor:
         if not self._attached[0].is_running():
             return ["stopping"]
         problems = (problem for files in self._certificates() for problem in files.problems())
-        return list(dict.fromkeys([*self._ask(lambda source: source.unready), *problems]))
+        return list(dict.fromkeys([*self._run_probe(lambda source: source.unready), *problems]))
 
     def _certificates(self) -> Sequence[Watched]:
         found = self._tls()
@@ -117,8 +117,8 @@ class Monitor:
 
     def _families(self) -> list[Family]:
         try:
-            ready = not (self._ask(lambda source: source.unhealthy) or self._unready())
-            own = self._ask(lambda source: source.metrics)
+            ready = not (self._run_probe(lambda source: source.unhealthy) or self._unready())
+            own = self._run_probe(lambda source: source.metrics)
         except TimeoutError:
             if (blocked := self._blocked()) is None:
                 raise
@@ -144,7 +144,7 @@ class Monitor:
             ),
         ]
 
-    def _ask(self, choose: Callable[[Source], Probe[_T]]) -> Sequence[_T]:
+    def _run_probe(self, choose: Callable[[Source], Probe[_T]]) -> Sequence[_T]:
         """Run a probe on the event loop, if there is one. Raises TimeoutError."""
         if self._attached is None or not self._attached[0].is_running():
             return ()

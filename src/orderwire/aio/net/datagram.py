@@ -97,7 +97,7 @@ def open_multicast_socket(group: Address, interface: str, *, offload: bool = Tru
         enlarge_buffers(udp)
         _bind(udp, group)
         member = socket.inet_aton(group[0]) + socket.inet_aton(interface)
-        with _says(f"multicasts to {group[0]} on interface {interface}"):
+        with _error_context(f"multicasts to {group[0]} on interface {interface}"):
             udp.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, member)
         if offload:
             _enable_offload(udp)
@@ -110,19 +110,19 @@ def open_multicast_socket(group: Address, interface: str, *, offload: bool = Tru
 def send_multicasts_on(udp: socket.socket, interface: str) -> None:
     """Send this socket's multicasts on an interface, with a TTL of 1 and with local loopback."""
     ip = socket.IPPROTO_IP
-    with _says(f"multicasts on interface {interface}"):
+    with _error_context(f"multicasts on interface {interface}"):
         udp.setsockopt(ip, socket.IP_MULTICAST_IF, socket.inet_aton(interface))
     udp.setsockopt(ip, socket.IP_MULTICAST_TTL, 1)
     udp.setsockopt(ip, socket.IP_MULTICAST_LOOP, 1)
 
 
 def _bind(udp: socket.socket, address: Address) -> None:
-    with _says(join_address(*address)):
+    with _error_context(join_address(*address)):
         udp.bind(address)
 
 
 @contextlib.contextmanager
-def _says(where: str) -> Iterator[None]:
+def _error_context(where: str) -> Iterator[None]:
     """Prefix the message of an OSError with `where`."""
     try:
         yield

@@ -71,7 +71,7 @@ STAMP = struct.Struct("<Q")
 RANGES_MAX = 64
 """Ranges in one REPORT or GONE."""
 _RANGES_BYTES_MAX = RANGES_MAX * 18
-_ASKED_BYTES_MAX = 32
+_NACK_SET_BYTES_MAX = 32
 
 COUNT_MAX = 4_096
 """PDUs in one datagram."""
@@ -378,8 +378,10 @@ def _parse_ranges(data: memoryview, at: int, count: int) -> list[Range]:
     ranges: list[Range] = []
     while len(ranges) < count and at + _RANGE.size <= len(data):
         first, last, size = _RANGE.unpack_from(data, at)
-        if size > _ASKED_BYTES_MAX:
-            raise RemoteProtocolError(f"set of {size} bytes, expected at most {_ASKED_BYTES_MAX}")
+        if size > _NACK_SET_BYTES_MAX:
+            raise RemoteProtocolError(
+                f"set of {size} bytes, expected at most {_NACK_SET_BYTES_MAX}"
+            )
         at += _RANGE.size + size
         ranges.append(Range(first, last, int.from_bytes(data[at - size : at], "little")))
     if len(ranges) != count or at != len(data):

@@ -30,7 +30,7 @@ class Liveness:
         probe: Callable[[Link, bool], None],
         unresponsive: Callable[[Link], None],
     ) -> None:
-        self._silence_ns, self._now = silence_ns, now
+        self._failure_timeout_ns, self._now = silence_ns, now
         self._probe, self._unresponsive = probe, unresponsive
         self._interval_ns = silence_ns // CHECKS
         self._probes: dict[Link, int] = {}
@@ -61,15 +61,15 @@ class Liveness:
             quiet_ns = now - link.last_received_at
             if link.last_received_at >= self._checked_at:
                 probes = 0
-            if probes >= PROBES_MIN and quiet_ns >= self._silence_ns:
+            if probes >= PROBES_MIN and quiet_ns >= self._failure_timeout_ns:
                 self.forget(link)
                 self._unresponsive(link)
                 continue
             if 2 * quiet_ns >= self._interval_ns:
                 self._probe(link, probes > 0)
                 probes += 1
-            if probes >= PROBES_MIN and quiet_ns < self._silence_ns:
-                wait_ns = min(wait_ns, self._silence_ns - quiet_ns)
+            if probes >= PROBES_MIN and quiet_ns < self._failure_timeout_ns:
+                wait_ns = min(wait_ns, self._failure_timeout_ns - quiet_ns)
             self._probes[link] = probes
         self._checked_at, self._timer = now, None
         if self._probes:

@@ -143,7 +143,7 @@ class Stream(asyncio.BufferedProtocol):
         """The member that this side connected to; None for an accepted connection."""
         self._buffer = FrameBuffer(_LENGTH, FRAME_BYTES_MAX, lent_bytes_min=LARGE_BYTES)
         self._transport: asyncio.Transport | None = None
-        self._silence_s = silence_s
+        self._failure_timeout_s = silence_s
         self._buffered_bytes_max = buffered_bytes_max
         self.paused = False
         """Whether the write buffer is above its high-water mark."""
@@ -239,9 +239,9 @@ class Stream(asyncio.BufferedProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Configure the socket and notify the owner."""
         self._transport = cast(asyncio.Transport, transport)  # uvloop's is no subclass
-        if self._silence_s is not None:
+        if self._failure_timeout_s is not None:
             close_on_fork(transport.get_extra_info("socket"))
-            watch_silence(transport.get_extra_info("socket"), self._silence_s)
+            watch_silence(transport.get_extra_info("socket"), self._failure_timeout_s)
             self.controller = TcpController(transport.get_extra_info("socket"))
         self.host = (self.address or ("",))[0]
         self.local_host = unmapped((transport.get_extra_info("sockname") or ("",))[0])

@@ -214,10 +214,10 @@ class ClusterHost:
             process_ended=self._process_ended,
             settled=self._settle,
             status=self.status_bytes,
-            congested=lambda other: self._turn(
+            congested=lambda other: self._step(
                 lambda replicas, now: replicas.congested(other, now)
             ),
-            saturated=lambda other: self._turn(
+            saturated=lambda other: self._step(
                 lambda replicas, now: replicas.saturated(other, now)
             ),
         )
@@ -237,7 +237,7 @@ class ClusterHost:
         if (shared := self._dynamic) is not None:
             dynamic = server.broker.dynamic
             dynamic.shared = lambda change, done: shared.change(change, self._then(done))
-            shared.on_change = lambda new: self._turn(lambda _, now: dynamic.take(new, now))
+            shared.on_change = lambda new: self._step(lambda _, now: dynamic.take(new, now))
         internal = without_wildcard(self._advertised, self.links.address[0]) or self.links.address
         rack = server.broker.settings.rack
         if listeners or rack:
@@ -273,7 +273,7 @@ class ClusterHost:
 
     def disk_changed(self, state: DiskState) -> None:
         """Report a change of our disk's state to the replicas."""
-        self._turn(lambda replicas, now: replicas.own_disk_changed(state, now))
+        self._step(lambda replicas, now: replicas.own_disk_changed(state, now))
 
     def flush(self) -> None:
         """Send the queued replication messages, and spool the history."""
@@ -336,7 +336,7 @@ class ClusterHost:
 
     def learn(self, topics: Sequence[str], done: Callable[[Instant], None]) -> None:
         """Refresh the topic list and the metadata of these topics."""
-        self.driver.learn(topics, lambda: self._turn(lambda replicas, now: done(now)))
+        self.driver.learn(topics, lambda: self._step(lambda replicas, now: done(now)))
 
     def producer_id(self, done: Callable[[int | Refusal], None]) -> None:
         """Allocate a producer id."""
@@ -383,7 +383,7 @@ class ClusterHost:
             return
         number = message.number
 
-        def answer(result: int | bytes | Refused) -> None:
+        def respond(result: int | bytes | Refused) -> None:
             if isinstance(result, Refused):
                 response = PeerResponse(number, -1, result.error, result.message)
             elif isinstance(result, bytes):
@@ -400,18 +400,18 @@ class ClusterHost:
             )
             if question is Question.OFFLINE:
                 replicas.peer_closed(*place, source, now)
-                answer(0)
+                respond(0)
             elif question is Question.LEASE:
-                answer(replicas.leases.grant(source, read_claims(message.detail), now))
+                respond(replicas.leases.grant(source, read_claims(message.detail), now))
             elif message.detail:
                 partition = replicas.found(*place)
                 self._broker.transactions.answer(
-                    question, partition, value, message.detail, answer, now
+                    question, partition, value, message.detail, respond, now
                 )
             elif question is Question.START and value > 0:
-                answer(self._broker.repairs.answer(replicas.found(*place), value - 1))
+                respond(self._broker.repairs.answer(replicas.found(*place), value - 1))
             else:
-                replicas.questions.answer(question, *place, value, answer, now)
+                replicas.questions.answer(question, *place, value, respond, now)
 
         self._work(serve)
 
@@ -442,7 +442,7 @@ class ClusterHost:
         """Restart all links now, and notify the replicas."""
         self._breaking = False
         self.links.restart("a replica is restarting")
-        self._turn(lambda replicas, now: replicas.lost.links_broken(now))
+        self._step(lambda replicas, now: replicas.lost.links_broken(now))
 
     def _log_event(self, topic: Topic, index: int, event: Event) -> None:
         self.events[type(event).__name__] += 1
@@ -468,7 +468,7 @@ class ClusterHost:
 
     # -- events from the driver and the links -----------------------------------------------
 
-    def _turn(self, work: Callable[[Any, Any], None]) -> None:
+    def _step(self, work: Callable[[Any, Any], None]) -> None:
         """Call `work(replicas, now)`, then send the responses that have become ready."""
         if self._work(work):
             self._settle()
@@ -489,12 +489,12 @@ class ClusterHost:
 
     def topic_changed(self, topic: Topic) -> None:
         """A topic was created or changed."""
-        self._turn(lambda replicas, now: self._broker.topic_changed(topic, now))
+        self._step(lambda replicas, now: self._broker.topic_changed(topic, now))
 
     def topic_gone(self, topic_id: bytes) -> None:
         """A topic was deleted."""
         self._kinds.pop(topic_id, None)
-        self._turn(lambda replicas, now: self._broker.topic_gone(topic_id, now))
+        self._step(lambda replicas, now: self._broker.topic_gone(topic_id, now))
 
     @property
     def _broker(self) -> Any:
@@ -508,45 +508,45 @@ class ClusterHost:
         if peers and self._server is not None:
             self._broker.replicas.has_seen_peers = True
         disks: Mapping[BrokerId, str | None] = getattr(self.driver, "disks", dict)()
-        self._turn(lambda replicas, now: replicas.disks_changed(disks, now))
-        self._turn(lambda replicas, now: replicas.upkeep.look_soon(now))
+        self._step(lambda replicas, now: replicas.disks_changed(disks, now))
+        self._step(lambda replicas, now: replicas.upkeep.look_soon(now))
 
     def viewed(self, topic_id: bytes, index: int, view: PartitionView) -> None:
         """Pass a partition's latest view to its replica."""
-        self._turn(lambda replicas, now: replicas.viewed(topic_id, index, view, now))
+        self._step(lambda replicas, now: replicas.viewed(topic_id, index, view, now))
 
     def session_in_doubt(self, in_doubt: bool) -> None:
         """Whether the ZooKeeper session may have ended."""
-        self._turn(lambda replicas, now: replicas.session_in_doubt(in_doubt))
+        self._step(lambda replicas, now: replicas.session_in_doubt(in_doubt))
 
     def session_lost(self) -> None:
         """The ZooKeeper session has ended."""
         _LOG.warning("the ZooKeeper session is lost; resigning leadership of all partitions")
-        self._turn(lambda replicas, now: replicas.session_lost(now))
+        self._step(lambda replicas, now: replicas.session_lost(now))
 
     def connected(self, broker: BrokerId) -> None:
         """A link to another broker is established."""
-        self._turn(lambda replicas, now: replicas.connected(broker, now))
+        self._step(lambda replicas, now: replicas.connected(broker, now))
 
     def _process_ended(self, broker: BrokerId, incarnation: str) -> None:
         self.driver.process_ended(broker, incarnation)
-        self._turn(lambda replicas, now: replicas.process_ended(broker, now))
+        self._step(lambda replicas, now: replicas.process_ended(broker, now))
 
     def disconnected(self, broker: BrokerId) -> None:
         """A link has closed, which fails its pending requests."""
         for number, (to, done) in list(self._requests.items()):
             if to == broker:
                 del self._requests[number]
-                self._turn(partial(_unanswered, done))
-        self._turn(lambda replicas, now: replicas.disconnected(broker, now))
+                self._step(partial(_unanswered, done))
+        self._step(lambda replicas, now: replicas.disconnected(broker, now))
 
     def locked(self, topic_id: bytes, index: int) -> None:
         """A replica has requested a round."""
-        self._turn(lambda replicas, now: replicas.locked(topic_id, index, now))
+        self._step(lambda replicas, now: replicas.locked(topic_id, index, now))
 
     def sync_end_seen(self, topic_id: bytes, index: int, end: int, epoch: int, round: int) -> None:
         """`syncEnd` was written."""
-        self._turn(
+        self._step(
             lambda replicas, now: replicas.sync_end_seen(topic_id, index, end, epoch, round, now)
         )
 

@@ -489,9 +489,9 @@ class BrokerServer:
     def _may_enter(self, host: str) -> bool:
         """Whether another TLS handshake may begin. Those in progress count as connections."""
         pending = (one.handshakes for one in self._servers if isinstance(one, TlsListener))
-        return self._has_room(host, sum(pending, Counter()))
+        return self._may_accept(host, sum(pending, Counter()))
 
-    def _has_room(self, host: str, handshakes: Counter[str]) -> bool:
+    def _may_accept(self, host: str, handshakes: Counter[str]) -> bool:
         count = len(self._connections) + handshakes.total()
         from_there = self._by_address[host] + handshakes[host]
         if count >= self.limits.connections_max:
@@ -513,7 +513,7 @@ class BrokerServer:
     def admit(self, connection: Connection) -> bool:
         """Register a connection, or return False if a limit is reached."""
         host = connection.client.host
-        if not self._has_room(host, Counter()):
+        if not self._may_accept(host, Counter()):
             return False
         self._connections.add(connection)
         self._by_address[host] += 1

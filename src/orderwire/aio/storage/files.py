@@ -111,7 +111,7 @@ def _check_standalone(directory: Path) -> None:
 
 def _has_unreplicated_batches(partition: Path, node_id: int) -> bool:
     """Whether an active-active replica holds batches outside its committed log."""
-    if not _beside_log(partition):
+    if not _auxiliary_files(partition):
         return False
     storage = DiskStorage(partition)
     with suppress(LogDamaged):
@@ -124,7 +124,7 @@ def _has_unreplicated_batches(partition: Path, node_id: int) -> bool:
     return True
 
 
-def _beside_log(partition: Path) -> list[Path]:
+def _auxiliary_files(partition: Path) -> list[Path]:
     return [path for kind in ("pending", "orphans", "lane") for path in partition.glob(f"{kind}-*")]
 
 
@@ -212,7 +212,7 @@ class BrokerFiles:
     def set_aside(self, topic: Topic) -> Path | None:
         """Rename a deleted topic's directory; returns what `discard` may delete."""
         self._created.remove(topic)
-        return self._set_aside(self._topics / topic.topic_id.hex())
+        return self._rename_as_deleted(self._topics / topic.topic_id.hex())
 
     def remove_replica(self, topic: Topic, index: int, node_id: int) -> None:
         """Delete a partition's directory, if it exists. Blocks. Raises StorageError."""
@@ -221,7 +221,7 @@ class BrokerFiles:
             kept = self._topics.parent / "removed" / f"{path.parent.name}-{index}-{time.time_ns()}"
             DiskStorage(kept)  # creates it durably
             try:
-                for file in _beside_log(path):
+                for file in _auxiliary_files(path):
                     file.replace(kept / file.name)
             except OSError as error:
                 raise StorageError(f"cannot move files to {kept}: {error.strerror}") from error
@@ -232,12 +232,12 @@ class BrokerFiles:
                 index,
                 kept,
             )
-        aside = self._set_aside(path, f"{path.parent.name}-{index}")
+        aside = self._rename_as_deleted(path, f"{path.parent.name}-{index}")
         if aside is not None:
             _LOG.info("deleting %s-%d: it was reassigned to other brokers", topic.name, index)
             self.discard(aside)
 
-    def _set_aside(self, path: Path, name: str = "") -> Path | None:
+    def _rename_as_deleted(self, path: Path, name: str = "") -> Path | None:
         aside = self._topics / ((name or path.name) + _DELETED)
         try:
             path.replace(aside)
@@ -283,7 +283,7 @@ class BrokerFiles:
         for path in self._strays(topics):
             if path.name in deleted:
                 _LOG.info("deleting %s: its topic was deleted while this broker was down", path)
-                aside.append(self._set_aside(path))
+                aside.append(self._rename_as_deleted(path))
             elif _TOPIC.fullmatch(path.name):
                 _LOG.warning(
                     "keeping %s: cluster %s has neither this topic nor a record of its deletion."

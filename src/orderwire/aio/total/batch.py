@@ -33,9 +33,9 @@ class Batch:
         self._is_lossy = is_lossy
         self._head = head
         self._send = send
-        self._room = bytes_max - head_bytes
+        self._capacity_bytes = bytes_max - head_bytes
         self._repeats = repeats
-        self._limit = self._room // 2 if repeats else self._room
+        self._limit = self._capacity_bytes // 2 if repeats else self._capacity_bytes
         """Bytes of new PDUs in a datagram."""
         self._next = 1
         self._pdus: list[bytes] = []
@@ -76,7 +76,7 @@ class Batch:
         first = self._next - len(pdus)
         if self._repeats and self._is_lossy():
             last = self._last
-            room = self._room - self._bytes
+            room = self._capacity_bytes - self._bytes
             begin = len(last)
             while begin and len(last[begin - 1]) <= room:
                 begin -= 1

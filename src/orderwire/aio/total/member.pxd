@@ -4,8 +4,8 @@ cdef class TotalMemberBase:
     cdef public object core, counters, malformed, limits, clock, now, trace, on_silent
     cdef public object next_number, packs
     cdef public bint _closed
-    cdef object _codec, _tell, _port, _loop, _timer, _queue, _room, _requested_at
-    cdef dict _silent_ns
+    cdef object _codec, _indicate, _port, _loop, _timer, _queue, _space_available, _requested_at
+    cdef dict _unresponsive_ns
     cdef Py_ssize_t _queue_bytes
     cdef bint _settling, _turn
 

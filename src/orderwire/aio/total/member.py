@@ -84,7 +84,7 @@ class TotalMemberBase:
         self.clock = clock
         self.now = clock.now
         self._codec = codec
-        self._tell = tell
+        self._indicate = tell
         self._port: ChannelPort | None = None
         self.trace: TotalTrace | None = None
         """Records this member's events, if tracing is enabled."""
@@ -94,14 +94,14 @@ class TotalMemberBase:
         """Destinations, payload and number."""
         self._queue_bytes = 0
         self.next_number = 0
-        self._room = asyncio.Event()
-        self._room.set()
+        self._space_available = asyncio.Event()
+        self._space_available.set()
         self._settling = self._turn = self._closed = False
         self.packs = 0
         """Packs given to the core."""
         self.on_silent: Callable[[int, int], None] | None = None
         """Called with a member that ignores requests, and for how many nanoseconds it has."""
-        self._silent_ns: dict[int, int] = {}
+        self._unresponsive_ns: dict[int, int] = {}
         self._requested_at = 0
 
     def attach(self, port: ChannelPort) -> None:
@@ -112,7 +112,7 @@ class TotalMemberBase:
         """Stop running the core, and wake blocked writers."""
         self._closed = True
         self._timer.close()
-        self._room.set()
+        self._space_available.set()
 
     # ------------------------------------------------------------------ the application
 
@@ -124,7 +124,7 @@ class TotalMemberBase:
     @property
     def is_full(self) -> bool:
         """Whether writers must wait for buffer space."""
-        return not self._room.is_set()
+        return not self._space_available.is_set()
 
     def can_spare(self, size: int) -> bool:
         """Whether a message of this size would leave buffer space for another."""
@@ -137,7 +137,7 @@ class TotalMemberBase:
 
     async def room(self) -> None:
         """Wait until there is buffer space for another message."""
-        await self._room.wait()
+        await self._space_available.wait()
 
     def write(
         self, payload: bytes, destinations: int, *, begun: bool = False, numbers: int = 1
@@ -169,7 +169,7 @@ class TotalMemberBase:
         queue.append((destinations, payload, number))
         self._queue_bytes += size
         if len(queue) >= limits.queue_messages_max or self._queue_bytes >= limits.queue_bytes_max:
-            self._room.clear()
+            self._space_available.clear()
         if not self._settling:
             self._settling = True
             self._loop.call_soon(self._settle_soon)
@@ -207,23 +207,23 @@ class TotalMemberBase:
         if effects:
             self._apply(effects)
         if source != self.core.me:
-            self._silent_ns.pop(source, None)
+            self._unresponsive_ns.pop(source, None)
         elif is_request(pdu):
-            self._count_silence(arrived)
+            self._measure_unresponsiveness(arrived)
 
-    def _count_silence(self, now: Instant) -> None:
+    def _measure_unresponsiveness(self, now: Instant) -> None:
         """Measure silence by this member's own requests as the relay returns them.
 
         So a member that is itself stalled or cut off from the relay blames no other.
         """
         step_ns = min(now - self._requested_at, _REQUEST_GAP_MAX_NS)
         self._requested_at = now
-        self._silent_ns = {
-            process: self._silent_ns.get(process, -step_ns) + step_ns
+        self._unresponsive_ns = {
+            process: self._unresponsive_ns.get(process, -step_ns) + step_ns
             for process in self.core.unanswered
         }
         if self.on_silent is not None:
-            for process, silent_ns in self._silent_ns.items():
+            for process, silent_ns in self._unresponsive_ns.items():
                 self.on_silent(process, silent_ns)
 
     def on_drained(self) -> None:
@@ -291,7 +291,7 @@ class TotalMemberBase:
             len(queue) * 2 <= limits.queue_messages_max
             and self._queue_bytes * 2 <= limits.queue_bytes_max
         ):
-            self._room.set()
+            self._space_available.set()
 
     def _apply(self, effects: Effects) -> None:
         for effect in effects:
@@ -307,7 +307,7 @@ class TotalMemberBase:
                         self._strip(indication)
                     if self.trace is not None:
                         self.trace.told(indication, self.now())
-                    self._tell(indication)
+                    self._indicate(indication)
             elif isinstance(effect, Send):
                 raise AssertionError("ST broadcasts only")
             else:

@@ -164,7 +164,7 @@ class ChannelPort:
         self._offload = offload
         self._received = received
         self._drained = drained
-        self._told = told
+        self._on_status = told
         self._now = now
         self._loop = asyncio.get_running_loop()
         self._began_s = self._last_response_s = self._loop.time()
@@ -330,7 +330,7 @@ class ChannelPort:
         if why != self.refused:
             _LOG.error("%s", why)
         self.refused = why
-        self._told()
+        self._on_status()
 
     async def _join(self, relay: Address) -> tuple[Welcome, Identity, Credentials | None]:
         call, own = Call(self._wanted or 0, self.me, self.incarnation), self.settings.credentials
@@ -359,7 +359,7 @@ class ChannelPort:
                 self.replaced = (
                     f"the relay at {join_address(*relay)} restarted and lost this group's state"
                 )
-                self._told()
+                self._on_status()
             return False
         self._wanted = welcome.relay
         settings = EndpointSettings(
@@ -419,7 +419,7 @@ class ChannelPort:
             if len(holders) > _INCARNATIONS_MAX:
                 del holders[next(iter(holders))]
         self.present |= int.from_bytes(roster.present, "little")
-        self._told()
+        self._on_status()
 
     def _reset(self, connection: _Connection, error: RemoteProtocolError) -> None:
         self.counters["malformed"] += 1

@@ -175,7 +175,7 @@ class GroupViews(_Registered):
         """Called with the reason when this member is expelled or the group has no majority."""
         self._grace_s = (SESSION_NS if client is None else client.session_ns) / NS_PER_S
         self._checking: asyncio.Task[None] | None = None
-        self._told = told
+        self._on_view = told
         self._lost = lost
         self._least = least
         self._installed = -1
@@ -339,7 +339,7 @@ class GroupViews(_Registered):
     async def _report_stall(self) -> None:
         """Report that no view can be formed, unless that ends within the grace period."""
         await asyncio.sleep(self._grace_s)
-        if not self._standing():
+        if not self._live_relays():
             _LOG.warning("waiting for a view: %s", self.lacking())
         while True:
             if why := self._blocked():
@@ -353,7 +353,7 @@ class GroupViews(_Registered):
         where = f"group {self._group!r} at ZooKeeper {self.client.ensemble}"
         if self.me is None or "view" not in self._state.znodes:
             return f"no response from ZooKeeper at {self.client.ensemble}"
-        if not self._standing():
+        if not self._live_relays():
             return f"no relay is registered for {where} (orderwire channel --zookeeper … --group …)"
         alive = len(self.alive())
         if not self.view.members and alive < self._least:
@@ -391,10 +391,10 @@ class GroupViews(_Registered):
                 self.view = view
                 self._expelling.intersection_update(view.members)
                 self._awaited.clear()
-                self._told(view)
+                self._on_view(view)
         if not self.scope.live:
             return
-        if not self._standing() or self._blocked():
+        if not self._live_relays() or self._blocked():
             self._checking = self._checking or self.scope.spawn(self._report_stall())
         elif self._checking is not None:
             self._checking.cancel()
@@ -425,7 +425,7 @@ class GroupViews(_Registered):
                     found[member.process] = Entrant(member, data.installed)
         return found
 
-    def _standing(self) -> list[RelayAt]:
+    def _live_relays(self) -> list[RelayAt]:
         """Return the live relays, oldest first."""
         found = []
         for znode in sorted(self._relays.znodes.values(), key=lambda znode: znode.created_zxid):
@@ -445,7 +445,7 @@ class GroupViews(_Registered):
         alive = self.alive()
         left = self._left() if any(each.member == self.me for each in alive.values()) else set()
         return next_view(
-            self.view, alive, self._standing(), self.me.process, least=self._least, left=left
+            self.view, alive, self._live_relays(), self.me.process, least=self._least, left=left
         )
 
     async def _forget_leavers(self, view: StoredView) -> None:

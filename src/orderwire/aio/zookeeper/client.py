@@ -199,7 +199,7 @@ class ZookeeperClient:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._connected = asyncio.Event()
         self._kazoo: Any = None
-        self._giving_up: asyncio.TimerHandle | asyncio.Task[None] | None = None
+        self._abandon_timer: asyncio.TimerHandle | asyncio.Task[None] | None = None
 
     async def open(self) -> None:
         """Start connecting. Operations wait for the connection."""
@@ -254,15 +254,15 @@ class ZookeeperClient:
         if kazoo is None or self._loop is None:
             return
         self._on_session = None
-        if self._giving_up is not None:
-            self._giving_up.cancel()
+        if self._abandon_timer is not None:
+            self._abandon_timer.cancel()
         closed = asyncio.Event()
         _in_thread(_stop, kazoo, self._loop, closed.set)
         if self._connected.is_set():
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self.settings.close_ns / NS_PER_S):
                     await closed.wait()
-        self._told(Session.LOST)
+        self._set_session_state(Session.LOST)
 
     async def __aenter__(self) -> Self:
         await self.open()
@@ -395,7 +395,7 @@ class ZookeeperClient:
                 if found is None:
                     raise self._refusal(result, what) from result
                 raise MultiRefused(index, operations[index], found.failure)
-        return [_made(result, len(chroot)) for result in results]
+        return [_operation_result(result, len(chroot)) for result in results]
 
     def _hint(self, watch: Told | None) -> "_Hint | None":
         return None if watch is None or self._loop is None else _Hint(self._loop, watch)
@@ -471,7 +471,7 @@ class ZookeeperClient:
         """Return ": " and the likely reason why there is no connection, or an empty string."""
         if self._connected.is_set():
             return ""
-        probes = [_silent_call(server) for server in self._where.servers]
+        probes = [_probe_connection(server) for server in self._where.servers]
         if CLOSED_AT_ONCE in await asyncio.gather(*probes):
             return (
                 ": a server closes connections immediately; it may be at its connection limit"
@@ -492,39 +492,39 @@ class ZookeeperClient:
 
     def _on_state(self, kazoo: Any, session: Session) -> None:
         if kazoo is self._kazoo:
-            self._told(session)
+            self._set_session_state(session)
 
     def _timed_out(self) -> None:
         if self.settings.outlasts_outage:
-            self._giving_up = asyncio.create_task(self._give_up_if_refused())
+            self._abandon_timer = asyncio.create_task(self._abandon_if_refused())
         else:
-            self._give_up()
+            self._abandon_session()
 
-    async def _give_up_if_refused(self) -> None:
+    async def _abandon_if_refused(self) -> None:
         """A server without a quorum and one that has lost our session both just hang up."""
         async with ZookeeperClient(self.ensemble, self.settings, access=self._access) as other:
             await other._connected.wait()
         await asyncio.sleep((self.settings.reply_ns + self.settings.retry_max_ns) / NS_PER_S)
-        self._giving_up = None
-        self._give_up("the server accepts only new sessions")
+        self._abandon_timer = None
+        self._abandon_session("the server accepts only new sessions")
 
-    def _give_up(self, why: str = "reconnection timed out") -> None:
+    def _abandon_session(self, why: str = "reconnection timed out") -> None:
         """Abandon the session and start a new one."""
         kazoo, loop = self._kazoo, self._loop
         assert loop is not None
         _LOG.warning("abandoning the ZooKeeper session at %s: %s", self.ensemble, why)
         _in_thread(_stop, kazoo, loop, lambda: None)
         self._begin()
-        self._told(Session.LOST)
+        self._set_session_state(Session.LOST)
 
-    def _told(self, session: Session) -> None:
+    def _set_session_state(self, session: Session) -> None:
         self.session = session
-        if self._giving_up is not None:
-            self._giving_up.cancel()
-            self._giving_up = None
+        if self._abandon_timer is not None:
+            self._abandon_timer.cancel()
+            self._abandon_timer = None
         if session is Session.SUSPENDED and self._loop is not None:
             wait_s = self.settings.give_up_ns / NS_PER_S
-            self._giving_up = self._loop.call_later(wait_s, self._timed_out)
+            self._abandon_timer = self._loop.call_later(wait_s, self._timed_out)
         if session is Session.CONNECTED:
             self._connected.set()
         else:
@@ -570,7 +570,7 @@ class _Hint:
         return hash(self._watch)
 
 
-def _made(result: Any, skipped: int) -> Made:
+def _operation_result(result: Any, skipped: int) -> Made:
     """Convert the result of one operation of a transaction."""
     if isinstance(result, str):
         return result[skipped:]
@@ -595,7 +595,7 @@ class _ErrorCapture:
             _KAZOO_LOG.handle(record)
 
 
-async def _silent_call(server: str) -> str:
+async def _probe_connection(server: str) -> str:
     """Connect without sending. Return CLOSED_AT_ONCE if the server closes, and otherwise ""."""
     host, port = split_address(server)
     try:

@@ -20,9 +20,9 @@ class VerifiedClient(ZookeeperClient):
     """Its exception is raised to the waiting requests, and the next request tries again."""
     _check: asyncio.Task[None] | None = None
 
-    def _told(self, session: Session) -> None:
+    def _set_session_state(self, session: Session) -> None:
         self._check = None
-        super()._told(session)
+        super()._set_session_state(session)
 
     async def _result(self, start: Callable[[Any], Any]) -> Any:
         await self._verified()

@@ -6,7 +6,7 @@ serve both to skip copies and to count the samples that never arrived.
 
 Under backpressure the bridge stops reading only if every writer would wait (`can_pause`). Otherwise
 it drops and counts what exceeds a topic's share of the backlog. DDS does not reveal whether a
-writer that left within `SHORT_LIFE_S` published anything, so one without samples is reported as a
+writer that left within `SHORT_LIVED_S` published anything, so one without samples is reported as a
 gap.
 """
 
@@ -47,7 +47,7 @@ DEPTH_MAX = 1 << 18
 """Samples per key for late readers. The size limit of a history, which warns, applies first."""
 FORGET_S = 5.0
 """How long after a writer has left its samples are still recognised."""
-SHORT_LIFE_S = 3.0
+SHORT_LIVED_S = 3.0
 """A writer that leaves sooner may have published before it had discovered the bridge."""
 EARLY_SAMPLES_MAX = 64
 _CREATED_BY_EVERY_NODE = ("rt/parameter_events", "rt/rosout")
@@ -417,7 +417,7 @@ class Incoming:
         self._accept(source.early, source.reader_id, now_s)
         writer = self._node.receiver.writer(source.writer)
         if writer is None:
-            if life_s < SHORT_LIFE_S and profile.topic not in _CREATED_BY_EVERY_NODE:
+            if life_s < SHORT_LIVED_S and profile.topic not in _CREATED_BY_EVERY_NODE:
                 self._report.gap(
                     f"a writer of {profile.topic!r} left after {life_s:.1f} s, and no sample of it "
                     "reached the bridge; if it published any, let it wait for all its subscribers",

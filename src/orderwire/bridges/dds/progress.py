@@ -139,9 +139,9 @@ class Progress:
             self._report.recording.add(name, "restart", missed, since_s)
         elif missed > 0:
             self._report.recording.postpone_start()
-        self._judge_stop(guid, has_missed=missed > 0)
+        self._check_stop_for_loss(guid, has_missed=missed > 0)
 
-    def _judge_stop(self, guid: str, *, has_missed: bool) -> None:
+    def _check_stop_for_loss(self, guid: str, *, has_missed: bool) -> None:
         """A stop has cost nothing if every writer continues without a jump in its numbers."""
         if has_missed or guid in self._unconfirmed:
             self._unconfirmed.discard(guid)

@@ -136,7 +136,7 @@ class MqttAdapter(Adapter):
         self._queue = ServerQueue(self.report, queue_size)
         self._batch_timer: asyncio.TimerHandle | None = None
         self._arrived, self._settled = asyncio.Event(), asyncio.Event()
-        self._publisher = Publisher(self.report, self._published, self._answered)
+        self._publisher = Publisher(self.report, self._published, self._on_publish_result)
         self._echoes = Echoes()
         self.report.set_connected("mqtt", False)
 
@@ -570,7 +570,7 @@ class MqttAdapter(Adapter):
         if self._may_echo(publication):
             self._echoes.expect(publication.topic, publication.sample.data)
 
-    def _answered(self, publication: Publication, is_accepted: bool) -> None:
+    def _on_publish_result(self, publication: Publication, is_accepted: bool) -> None:
         if self._connection is None:
             return
         topic, payload = publication.topic, publication.sample.data

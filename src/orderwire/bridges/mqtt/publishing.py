@@ -105,7 +105,7 @@ class Publisher:
         """How many publications may be in flight now, and at most on this connection."""
         self._grows_at = self._responded_at = -math.inf
         self._gap_s = 0.0
-        self._patience = Backoff(ACKNOWLEDGE_S, ACKNOWLEDGE_MAX_S)
+        self._ack_timeout = Backoff(ACKNOWLEDGE_S, ACKNOWLEDGE_MAX_S)
         self._backoff = Backoff(RETRY_MIN_S, RETRY_MAX_S)
         self._pause: asyncio.TimerHandle | None = None
         self._progress, self._has_sent = asyncio.Event(), asyncio.Event()
@@ -201,7 +201,7 @@ class Publisher:
             self._throttle()
             return
         if mid not in self._in_flight:
-            self._patience.increase()
+            self._ack_timeout.increase()
         if (publication := self._in_flight.pop(mid, None) or self._take_late(mid)) is None:
             return
         self._on_result(publication, code < _FAILURE)
@@ -269,7 +269,7 @@ class Publisher:
                 await self._has_sent.wait()
             mid, oldest = next(iter(self._in_flight.items()))
             for _ in range(2):
-                await asyncio.sleep(self._patience.delay / 2)
+                await asyncio.sleep(self._ack_timeout.delay / 2)
                 if self._in_flight.get(mid) is not oldest or await connection.ping() is None:
                     break
             else:

@@ -67,7 +67,7 @@ class ConsumerGroup:
         self.since = now
         """When the epoch last rose."""
         self._settings = settings
-        self._chance = chance
+        self._rng = chance
         self._topics = topics
         self._static: dict[str, str] = {}
         self._holders: Counter[PartitionId] = Counter()
@@ -217,7 +217,7 @@ class ConsumerGroup:
     # -- members ----------------------------------------------------------------------------
 
     def _new_id(self, client_id: str) -> str:
-        return f"{client_id[:200]}-{self._chance.getrandbits(128):032x}"
+        return f"{client_id[:200]}-{self._rng.getrandbits(128):032x}"
 
     def _admit(
         self, member_id: str, instance_id: str | None, now: Instant, effects: GroupEffects

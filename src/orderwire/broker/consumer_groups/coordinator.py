@@ -116,7 +116,7 @@ class GroupCoordinator:
     ) -> None:
         """Groups of the consumer protocol are assigned the partitions of `topics`."""
         self._settings = settings
-        self._chance = chance
+        self._rng = chance
         self._clock = clock or RetentionClock()
         self._topics = topics or TopicStore(MemoryStorage(), TopicSettings(), chance)
         self._groups: dict[str, Group] = {}
@@ -146,7 +146,7 @@ class GroupCoordinator:
         group = self._group(request.group_id, now)
         if isinstance(group, MigratingGroup) and not group.members:
             group = self._replace(
-                ClassicGroup.restore(group.as_classic(), self._settings, self._chance, now)
+                ClassicGroup.restore(group.as_classic(), self._settings, self._rng, now)
             )
         return group.join(request, token, now) + self._changed(group, now)
 
@@ -166,7 +166,7 @@ class GroupCoordinator:
         if group is not None and group.state not in (GroupState.STABLE, GroupState.EMPTY):
             message = "the classic group is converted once its rebalance ends"
             return HeartbeatResult(ErrorCode.COORDINATOR_LOAD_IN_PROGRESS, message), []
-        new = MigratingGroup(request.group_id, self._settings, self._chance, self._topics, now)
+        new = MigratingGroup(request.group_id, self._settings, self._rng, self._topics, now)
         if group is not None and not new.adopt(group, now):
             message = (
                 "the group's classic members are not plain consumers or use a custom assignor;"
@@ -458,9 +458,7 @@ class GroupCoordinator:
         if isinstance(group, MigratingGroup):  # for clients without ConsumerGroupDescribe
             if state in (GroupState.ASSIGNING, GroupState.RECONCILING):
                 state = GroupState.PREPARING_REBALANCE
-            group = ClassicGroup.restore(
-                group.as_classic(), self._settings, self._chance, group.since
-            )
+            group = ClassicGroup.restore(group.as_classic(), self._settings, self._rng, group.since)
         chosen = group.protocol_name
         return GroupDescription(
             group_id=group_id,
@@ -602,7 +600,7 @@ class GroupCoordinator:
     def _group(self, group_id: str, now: Instant) -> Group:
         """Return a group, creating a classic one if there is none."""
         group = self._groups.get(group_id)
-        return group or self._replace(ClassicGroup(group_id, self._settings, self._chance, now))
+        return group or self._replace(ClassicGroup(group_id, self._settings, self._rng, now))
 
     def _replace(self, group: Group) -> Group:
         """Register a group, which inherits the offsets of its predecessor."""
@@ -617,7 +615,7 @@ class GroupCoordinator:
         effects: GroupEffects = []
         if isinstance(group, MigratingGroup) and group.is_classic_again:
             record = group.as_classic()
-            classic = ClassicGroup.restore(record, self._settings, self._chance, now)
+            classic = ClassicGroup.restore(record, self._settings, self._rng, now)
             effects = [Persist(record), *classic.rebalance(now)]
             group = self._replace(classic)
         self._settle(group)
@@ -648,12 +646,10 @@ class GroupCoordinator:
         """Apply one stored record. Records must be replayed in the order of writing."""
         match record:
             case GroupRecord():
-                group = self._replace(
-                    ClassicGroup.restore(record, self._settings, self._chance, now)
-                )
+                group = self._replace(ClassicGroup.restore(record, self._settings, self._rng, now))
             case ConsumerGroupRecord() | ConsumerMember() | MemberRemoved():
                 group = self.consumer_group(record.group_id) or MigratingGroup(
-                    record.group_id, self._settings, self._chance, self._topics, now
+                    record.group_id, self._settings, self._rng, self._topics, now
                 )
                 group.replay(record, now)
                 self._replace(group)

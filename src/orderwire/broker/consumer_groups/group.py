@@ -48,7 +48,7 @@ class ClassicGroup:
         """The last generation that was persisted. It excludes a rebalance in progress."""
         self._static: dict[str, str] = {}
         self._settings = settings
-        self._chance = chance
+        self._rng = chance
         self._join_deadline: Instant | None = None
         self._sync_deadline: Instant | None = None
         self._initial_left_ns: int | None = None
@@ -254,7 +254,7 @@ class ClassicGroup:
         self, request: JoinGroup, token: int, now: Instant, effects: GroupEffects
     ) -> None:
         prefix = (request.instance_id or request.client_id)[:1_000]  # within NAME_BYTES_MAX
-        member_id = f"{prefix}-{self._chance.getrandbits(128):032x}"
+        member_id = f"{prefix}-{self._rng.getrandbits(128):032x}"
         if request.instance_id is not None and request.instance_id in self._static:
             self._replace_static(member_id, request, token, now, effects)
         elif request.instance_id is None and request.id_required:

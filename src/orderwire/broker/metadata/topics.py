@@ -143,7 +143,7 @@ class TopicStore:
         self.set_defaults(lambda _: [])
         self._files = files
         self._settings = settings
-        self._chance = chance
+        self._rng = chance
         self._space = space
         self._by_name: dict[str, Topic] = {}
         self._by_id: dict[bytes, Topic] = {}
@@ -306,7 +306,7 @@ class TopicStore:
 
     def _new_id(self) -> bytes:
         while True:
-            topic_id = self._chance.getrandbits(128).to_bytes(16, "big")
+            topic_id = self._rng.getrandbits(128).to_bytes(16, "big")
             if topic_id not in self._by_id and int.from_bytes(topic_id, "big") > 1:
                 return topic_id
 

@@ -30,7 +30,7 @@ def _header(file: LogFile, position: int) -> BatchHeader | None:
     return read_header(data) if len(data) == HEADER_BYTES else None
 
 
-def _is_whole(file: LogFile, position: int, header: BatchHeader) -> bool:
+def _is_intact(file: LogFile, position: int, header: BatchHeader) -> bool:
     size = header.size_bytes
     return (
         header.magic == MAGIC
@@ -43,7 +43,7 @@ def _is_whole(file: LogFile, position: int, header: BatchHeader) -> bool:
 def batches(file: LogFile, position: int, end: int) -> Iterator[tuple[Extent, BatchHeader]]:
     """Yield each batch between two positions, up to the first corrupt one."""
     while position < end and (header := _header(file, position)):
-        if not _is_whole(file, position, header):
+        if not _is_intact(file, position, header):
             return
         size = header.size_bytes
         yield Extent(header.base_offset, header.last_offset + 1, file, position, size), header
@@ -107,12 +107,12 @@ class SegmentReader:
             return False
         epoch, offset = header.leader_epoch, header.base_offset
         if epoch == epochs.at(offset):
-            return _is_whole(self._file, position, header)
+            return _is_intact(self._file, position, header)
         if epochs_known is None or epoch <= epochs.latest or epochs.next_change(offset) < 1 << 63:
             return False
         after = _header(self._file, position + header.size_bytes) if header.size_bytes > 0 else None
         confirmed = not epochs_known if after is None else after.leader_epoch >= epoch
-        if not (confirmed and _is_whole(self._file, position, header)):
+        if not (confirmed and _is_intact(self._file, position, header)):
             return False
         epochs.begin(epoch, offset)
         return True

@@ -127,7 +127,7 @@ class MarkerPlan:
         if holes:
             self._follow(heapq.merge(entries, list(self._recorded_aborts())), end)
         if not self.undecided:
-            self._place()
+            self._assign_offsets()
         self.undecided.sort(key=lambda each: each.start)
 
     def unsettled(self, hole: Hole) -> Hole:
@@ -192,7 +192,7 @@ class MarkerPlan:
                 commit = outcome.commit
                 self._needed.append((fragment, commit))
 
-    def _place(self) -> None:
+    def _assign_offsets(self) -> None:
         """Give each marker the first free offset of its gap; the gap that ends first goes first."""
         self._needed.sort(key=lambda each: (each[0].gap[-1].end, each[0].start))
         for fragment, commit in self._needed:

@@ -19,7 +19,7 @@ from orderwire.broker.log.segment import LOG, segment_name
 from orderwire.broker.log.syncing import CHECKPOINT
 from orderwire.broker.repair.extents import Extent, SegmentReader, batches
 from orderwire.broker.repair.snapshots import bases_of
-from orderwire.broker.replication.damage import ASIDE, is_log_file
+from orderwire.broker.replication.damage import QUARANTINE_PREFIX, is_log_file
 from orderwire.broker.replication.durable_state import Kept
 from orderwire.broker.replication.lanes.cuts import CUTS, CutHistory
 from orderwire.broker.replication.lanes.messages import CutRecord
@@ -30,7 +30,7 @@ RESTORE = "restoring the quarantined log"
 """As content of the `damaged` file: the current log's files are being moved away."""
 _MOVING_BACK = RESTORE + ", step 2"
 _KEPT = ".kept"
-_QUARANTINED = ASIDE + "{}" + _KEPT
+_QUARANTINED = QUARANTINE_PREFIX + "{}" + _KEPT
 _Identity = tuple[int, int, int]
 """The checksum, size and timestamp of a batch."""
 _JOINED = "joined.new"
@@ -114,18 +114,18 @@ def restore(storage: Storage) -> None:
         storage.replace_file(DAMAGED, RESTORE.encode())
         Kept.make_blank(storage)
         for name in filter(is_log_file, storage.names()):
-            storage.rename(name, f"{ASIDE}{name}{REPLACED}")
+            storage.rename(name, f"{QUARANTINE_PREFIX}{name}{REPLACED}")
         storage.sync_directory()
         storage.replace_file(DAMAGED, _MOVING_BACK.encode())
     for name in storage.names():
-        if name.startswith(ASIDE) and name.endswith(_KEPT):
-            storage.rename(name, name.removeprefix(ASIDE).removesuffix(_KEPT))
+        if name.startswith(QUARANTINE_PREFIX) and name.endswith(_KEPT):
+            storage.rename(name, name.removeprefix(QUARANTINE_PREFIX).removesuffix(_KEPT))
     storage.sync_directory()
 
 
 def match_cuts(storage: Storage, epoch: int, end: int) -> None:
     """With replication lanes, keep a restored log from being truncated to its last readable cut."""
-    if not {CUTS, f"{ASIDE}{CUTS}{REPLACED}"}.intersection(storage.names()):
+    if not {CUTS, f"{QUARANTINE_PREFIX}{CUTS}{REPLACED}"}.intersection(storage.names()):
         return
     with suppress(LogDamaged):
         if CutHistory(storage, end).last.end_offset == end:

@@ -130,7 +130,7 @@ class Repairs:
             elif replicas is not None and watch.due is not None and watch.due <= now:
                 watch.due = Instant(now + watch.retry_ns)
                 with suppress(StorageFull):
-                    self._look(replicas, partition, watch, now)
+                    self._check_partition(replicas, partition, watch, now)
 
     def reopen_idle(self, now: Instant) -> None:
         """Reopen the corrupt standalone logs whose files no sync is using."""
@@ -146,7 +146,9 @@ class Repairs:
                 broker.let_go(partition)
                 broker.opening.start(now)
 
-    def _look(self, replicas: Replicas, partition: Partition, watch: _Watch, now: Instant) -> None:
+    def _check_partition(
+        self, replicas: Replicas, partition: Partition, watch: _Watch, now: Instant
+    ) -> None:
         log, (fetch, watch.finished) = partition.log, (watch.finished, None)
         if fetch is not None:
             self._take(replicas, fetch, watch, now)

@@ -110,7 +110,7 @@ class LaneRanks:
                 self._remember(topic.topic_id, client, rank)
             request.missing -= 1
 
-        def recalled(answer: int | Refused) -> None:
+        def on_known_rank(answer: int | Refused) -> None:
             answers.append(answer)
             ranks = [each for each in answers if isinstance(each, int) and each != UNKNOWN]
             if ranks:
@@ -128,7 +128,7 @@ class LaneRanks:
                 finish(self.allocate(topic.topic_id, client))
 
         for peer in peers:
-            cluster.ask(peer, Question.KNOWN_RANK, topic, 0, client, recalled)
+            cluster.ask(peer, Question.KNOWN_RANK, topic, 0, client, on_known_rank)
         if not peers:
             decide()
 

@@ -66,7 +66,7 @@ class Leases:
         """None while the ZooKeeper session is not in doubt."""
         self._held: dict[BrokerId, dict[_Key, tuple[int, Instant]]] = {}
         """The epoch and end of each lease, by the follower that granted it."""
-        self._asking: set[BrokerId] = set()
+        self._requests_in_flight: set[BrokerId] = set()
         """The followers with a request in flight. Each has at most one."""
         self._refused: set[tuple[BrokerId, _Key, int]] = set()
         """The follower, partition and epoch of each refused claim, which is not repeated."""
@@ -134,10 +134,10 @@ class Leases:
                 if (other, key, epoch) not in self._refused:
                     claims[other].append((*key, epoch, self.holds(partition)))
                     example[other] = partition
-        for other in sorted(claims.keys() - self._asking):
+        for other in sorted(claims.keys() - self._requests_in_flight):
             if self._replicas.disks.states.get(other) is None:  # release 0.3.0 grants none
                 continue
-            self._asking.add(other)
+            self._requests_in_flight.add(other)
             detail = b"".join(_CLAIM.pack(*each) for each in claims[other])
             done = partial(self._granted, other, claims[other], Instant(now + LEASE_NS))
             topic, index = example[other].of, example[other].index
@@ -146,7 +146,7 @@ class Leases:
     def _granted(
         self, other: BrokerId, claims: list[Claim], end: Instant, count: int | Refused
     ) -> None:
-        self._asking.discard(other)
+        self._requests_in_flight.discard(other)
         if isinstance(count, Refused) or count < 0 or self._renew_at is None:
             return
         held = self._held.setdefault(other, {})

@@ -80,13 +80,13 @@ class Questions:
         if question in _LEADER_REQUESTS:
 
             def resume(then: Instant) -> None:
-                self._answer(question, topic_id, index, value, done, then)
+                self._respond(question, topic_id, index, value, done, then)
 
             if self._replicas.settling.wait([Named(topic_id, (index,))], resume, now):
                 return
-        self._answer(question, topic_id, index, value, done, now)
+        self._respond(question, topic_id, index, value, done, now)
 
-    def _answer(
+    def _respond(
         self, question: Question, topic_id: bytes, index: int, value: int, done: Told, now: Instant
     ) -> None:
         partition = self._replicas.found(topic_id, index)

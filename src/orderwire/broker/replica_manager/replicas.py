@@ -847,11 +847,11 @@ class Replicas:
             return
         self._creating_partitions += topic.partitions
 
-        def made(refusal: Refusal | None) -> None:
+        def on_created(refusal: Refusal | None) -> None:
             self._creating_partitions -= topic.partitions
             done(refusal)
 
-        self.cluster.create(topic, made)
+        self.cluster.create(topic, on_created)
 
     def gone(self, topic_id: bytes) -> None:
         """Drop the state and the callbacks of a deleted topic."""

@@ -160,16 +160,16 @@ class _Election:
 
     def begin(self) -> None:
         """Query each candidate's `LogState`."""
-        self._ask(self._candidates, (_LAST_EPOCH, _LOG_END, _HIGH_WATERMARK), self._compare)
+        self._query(self._candidates, (_LAST_EPOCH, _LOG_END, _HIGH_WATERMARK), self._compare)
 
-    def _ask(
+    def _query(
         self, brokers: Iterable[BrokerId], queries: Iterable[_Query], then: Callable[[], None]
     ) -> None:
         """Add the brokers' responses to `_responses`, and call `then` after the last."""
         replicas, topic, index = self._replicas, self._topic, self._index
         pending = list(product(brokers, queries))
 
-        def answered(one: BrokerId, query: _Query, result: int | Refused) -> None:
+        def on_response(one: BrokerId, query: _Query, result: int | Refused) -> None:
             self._responses[one, query] = result
             pending.remove((one, query))
             if not pending:
@@ -177,7 +177,7 @@ class _Election:
 
         for one, query in list(pending):
             question, value = query
-            done = partial(answered, one, query)
+            done = partial(on_response, one, query)
             if one == replicas.me:
                 done(log_state(replicas, topic.topic_id, index, question, value))
             else:
@@ -194,7 +194,7 @@ class _Election:
             return
         ranked = [each for each in ranked if logs[each].high_watermark >= 0]
         query = Question.EPOCH, logs[ranked[-1]].high_watermark
-        self._ask(ranked, [query], partial(self._decide, ranked, query))
+        self._query(ranked, [query], partial(self._decide, ranked, query))
 
     def _logs(self) -> dict[BrokerId, LogState] | Refusal:
         """Return the logs of the candidates that are open, or the reason to hold no election."""

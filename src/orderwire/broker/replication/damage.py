@@ -13,8 +13,8 @@ from orderwire.broker.log.model import DAMAGED
 from orderwire.broker.replication.durable_state import DurableState
 from orderwire.broker.replication.replica import Replica
 
-ASIDE = "aside-"
-_NOT_QUARANTINED = (ASIDE, "pending-", "orphans-", "lane-0")
+QUARANTINE_PREFIX = "aside-"
+_NOT_QUARANTINED = (QUARANTINE_PREFIX, "pending-", "orphans-", "lane-0")
 
 
 def is_log_file(name: str) -> bool:
@@ -58,11 +58,11 @@ def _quarantine(storage: Storage) -> None:
     with contextlib.suppress(LogDamaged):
         if not DurableState(storage).is_blank:  # Otherwise they may be from an interrupted attempt.
             for name in names:
-                if name.startswith(ASIDE):
+                if name.startswith(QUARANTINE_PREFIX):
                     storage.remove(name)
     DurableState.make_blank(storage)
     for name in filter(is_log_file, names):
-        storage.rename(name, f"{ASIDE}{name}.kept")
+        storage.rename(name, f"{QUARANTINE_PREFIX}{name}.kept")
     storage.sync_directory()
     storage.remove(DAMAGED)
     storage.sync_directory()

@@ -115,13 +115,13 @@ def creation(broker: BrokerState, topic: Topic) -> Step:
     assert replicas is not None
 
     def begin(done: Done) -> None:
-        def made(refusal: Refusal | None) -> None:
+        def on_created(refusal: Refusal | None) -> None:
             if refusal is not None or topic.partitions > _AWAITED_PARTITIONS_MAX:
                 done(refusal)
             else:
                 replicas.when_ready(topic, lambda: done(None))
 
-        replicas.make(topic, made)
+        replicas.make(topic, on_created)
 
     return begin
 

@@ -130,7 +130,7 @@ class FetchPlan:
             for ask, partition in asked
         )
 
-    def _ask_end(self, broker: BrokerState, partition: Partition, now: Instant) -> None:
+    def _request_log_end(self, broker: BrokerState, partition: Partition, now: Instant) -> None:
         """Request the leader's log end, to decide whether the fetch offset is out of range."""
         assert broker.replicas is not None
 
@@ -155,7 +155,7 @@ class FetchPlan:
                     broker.replicas.wanted(partition, now)
                     beyond = ask.fetch_offset > partition.high_watermark
                     if beyond and not broker.replicas.is_original(partition):
-                        self._ask_end(broker, partition, now)
+                        self._request_log_end(broker, partition, now)
 
     def join(self) -> None:
         """Wait at every partition."""

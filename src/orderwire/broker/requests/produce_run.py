@@ -65,7 +65,7 @@ def produce_run(
     if partition.replica is not None:
         count_max = min(requests_max, partition.log.config.batches_per_append_max)
         found = _matching_requests(shape, data, at, count_max, request_bytes_max)
-        return _ask_replica(broker, shape, partition, found, client, token, now)
+        return _submit_to_replica(broker, shape, partition, found, client, token, now)
     log = partition.log
     now_ms = now // NS_PER_MS
     room = log.room(LEADER_EPOCH, now_ms)
@@ -243,7 +243,7 @@ def _matching_requests(
     return _MatchingRequests(parts, asked, offset, at)
 
 
-def _ask_replica(
+def _submit_to_replica(
     broker: BrokerState,
     shape: ProduceShape,
     partition: Partition,

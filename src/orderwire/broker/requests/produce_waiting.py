@@ -41,7 +41,15 @@ def answer_by(broker: BrokerState, timeout_ms: int, now: Instant) -> Instant:
 class ProduceWaiting:
     """A produce request that collects its partitions' results, in the order of the request."""
 
-    __slots__ = ("_asked", "_broker", "_missing", "_request", "_responses", "_slots", "complete")
+    __slots__ = (
+        "_broker",
+        "_missing",
+        "_request",
+        "_responses",
+        "_slots",
+        "_submitted",
+        "complete",
+    )
 
     def __init__(
         self, broker: BrokerState, request: Request, responses: list[TopicProduceResponse]
@@ -51,7 +59,7 @@ class ProduceWaiting:
         self._request = request
         self._responses = responses
         self._slots: list[tuple[list[PartitionProduceResponse], int, Partition, Instant]] = []
-        self._asked: dict[int, int] = {}
+        self._submitted: dict[int, int] = {}
         """The number that `Replicas.produce` returned, by position."""
         self._missing = 0
         self.complete = False
@@ -86,13 +94,13 @@ class ProduceWaiting:
         connection = self._request.client.connection
         number = replicas.produce(partition, self, position, connection, records, acks, now)
         if answers[-1] is placeholder:  # otherwise the replica has responded already
-            self._asked[position] = number
+            self._submitted[position] = number
 
     def answered(self, position: int, result: Appended | Refused) -> None:
         """Store a replica's result, and respond if it was the last."""
         answers, at, partition, asked_at = self._slots[position]
         answers[at] = produced(partition, result, asked_at)
-        self._asked.pop(position, None)
+        self._submitted.pop(position, None)
         self._missing -= 1
         if self._missing == 0 and self.complete:
             self._broker.parked.finish(self, self.reply())
@@ -108,7 +116,7 @@ class ProduceWaiting:
         """At the deadline, respond with a timeout for each pending partition."""
         if not at_deadline:
             return None
-        waiting = list(self._asked)
+        waiting = list(self._submitted)
         self.leave()
         for position in waiting:
             answers, at, partition, _ = self._slots[position]
@@ -117,7 +125,7 @@ class ProduceWaiting:
 
     def leave(self) -> None:
         """Stop waiting for the replicas."""
-        asked, self._asked = self._asked, {}
+        asked, self._submitted = self._submitted, {}
         replicas = self._broker.replicas
         assert replicas is not None
         for position, number in asked.items():
@@ -207,7 +215,7 @@ class SingleWaiting(_ReplicaCall):
 class RunWaiting(_ReplicaCall):
     """Consecutive fast-path requests that were passed to a replica as one."""
 
-    __slots__ = ("_asked", "_count", "_shape", "is_content_refused")
+    __slots__ = ("_count", "_shape", "_submitted", "is_content_refused")
 
     def __init__(
         self,
@@ -221,7 +229,7 @@ class RunWaiting(_ReplicaCall):
         """`asked` has each request's correlation id and first index among the `count` records."""
         super().__init__(broker, token, partition)
         self._shape = shape
-        self._asked = asked
+        self._submitted = asked
         self._count = count
         self.is_content_refused = False
         """Whether a batch was invalid, in which case none was stored."""
@@ -231,13 +239,13 @@ class RunWaiting(_ReplicaCall):
         if isinstance(result, Appended):
             base = result.base_offset
             assert result.last_offset - base + 1 == self._count, "offsets of a request are a run"
-            stored = [(correlation, base + delta) for correlation, delta in self._asked]
+            stored = [(correlation, base + delta) for correlation, delta in self._submitted]
             frames = shape.answers(stored, self._partition.log.start_offset)
             return Reply([frames], len(frames))
         self.is_content_refused = result.error in _CONTENT_ERRORS
         parts: list[Part] = []
         delay_ns = 0
-        for correlation, _ in self._asked:
+        for correlation, _ in self._submitted:
             one = refused_single(shape.version, correlation, shape.topic, self._partition, result)
             parts += one.parts
             delay_ns = one.delay_ns

@@ -75,7 +75,7 @@ class Guard:
         """The number of stored credentials found corrupt."""
         self.on_deletion: Callable[[str], None] = lambda user: None
         """Called after a user has lost a credential."""
-        self._chance = chance
+        self._rng = chance
         self._decisions: dict[tuple[str, str, Operation, ResourceType, str], bool] = {}
 
     def login(self, mechanisms: tuple[Mechanism, ...] | None = None) -> Login | None:
@@ -85,7 +85,7 @@ class Guard:
         return Login(self.accounts, mechanisms, self._nonce) if mechanisms else None
 
     def _nonce(self) -> str:
-        return self._chance.getrandbits(192).to_bytes(24, "big").hex()
+        return self._rng.getrandbits(192).to_bytes(24, "big").hex()
 
     def permits(
         self, principal: str, host: str, operation: Operation, kind: ResourceType, name: str

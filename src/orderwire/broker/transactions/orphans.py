@@ -142,9 +142,9 @@ class Orphans:
         """Send a `LossNotice` to every broker of a cluster."""
         if self._broker.replicas is not None:
             self.hurry(now)
-            self._ask_others(LossNotice(), lambda _, __: None, now)
+            self._query_other_brokers(LossNotice(), lambda _, __: None, now)
 
-    def _ask_others(
+    def _query_other_brokers(
         self,
         request: EvidenceRequest | LossNotice,
         then: Callable[[list[object], Instant], None],
@@ -182,7 +182,7 @@ class Orphans:
         def inquired(responses: list[object], later: Instant) -> None:
             if {*responses} <= {Knowledge.NONE, Knowledge.POSSIBLY_LOST}:
                 then = partial(collected, Knowledge.POSSIBLY_LOST in responses)
-                self._ask_others(EvidenceRequest(producer_id), then, later)
+                self._query_other_brokers(EvidenceRequest(producer_id), then, later)
             else:
                 service.markers.unwatch(producer_id, write)
 

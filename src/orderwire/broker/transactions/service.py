@@ -125,7 +125,7 @@ class Transactions(StateShards[TransactionShard]):
         write = self.markers.watch(producer[0], partitions)
         leadership = self._leadership(partitions)
 
-        def answered(result: int | Refused, later: Instant) -> None:
+        def on_response(result: int | Refused, later: Instant) -> None:
             self.markers.unwatch(producer[0], write)
             if isinstance(result, Refused):
                 then(_REFUSALS.get(result.error, _RETRY), later)
@@ -134,7 +134,7 @@ class Transactions(StateShards[TransactionShard]):
             else:
                 then(None, later)
 
-        done = self.calls.expect(answered, now)
+        done = self.calls.expect(on_response, now)
         asked = _Verification(transactional_id, producer, partitions, adds)
         replicas, topic = self._host.replicas, self._host.topics.get(self.topic)
         index = self.index_of(transactional_id)
@@ -143,13 +143,13 @@ class Transactions(StateShards[TransactionShard]):
         elif replicas is None or topic is None or index is None:
             self._verify_here(asked, done, now)
         else:
-            self._ask_coordinator(index, asked, done, now)
+            self._query_coordinator(index, asked, done, now)
 
     def inquire(self, inquiry: Inquiry, done: Told, now: Instant) -> None:
         """Report a coordinator's `Knowledge` of a producer."""
-        self._ask_coordinator(inquiry.index, inquiry, done, now)
+        self._query_coordinator(inquiry.index, inquiry, done, now)
 
-    def _ask_coordinator(
+    def _query_coordinator(
         self, index: int, asked: _Verification | Inquiry, done: Told, now: Instant
     ) -> None:
         replicas, topic = self._host.replicas, self._host.topics.get(self.topic)

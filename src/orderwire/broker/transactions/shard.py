@@ -115,7 +115,7 @@ class TransactionShard(StateShard):
         def retry(_: int | Refused, then: Instant) -> None:
             self._send(key, marker, target, min(2 * backoff_ns, _RETRY_MAX_NS), then)
 
-        def answered(result: int | Refused, then: Instant) -> None:
+        def on_response(result: int | Refused, then: Instant) -> None:
             if isinstance(result, Refused) and result.error is ErrorCode.INVALID_PRODUCER_EPOCH:
                 self._behind.add(key)
             if not isinstance(result, Refused) or result.error in _SUPERSEDED:
@@ -129,7 +129,7 @@ class TransactionShard(StateShard):
 
         if self.failed:
             return
-        done = self._calls.expect(answered, now)
+        done = self._calls.expect(on_response, now)
         if self._broker.replicas is None or self._broker.replicas.is_confirmed(self.partition):
             self._markers.send(marker, *target, done, now)
         else:

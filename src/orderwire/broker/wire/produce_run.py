@@ -26,12 +26,12 @@ _SHAPES_MAX = 1_024
 
 
 @lru_cache(_SHAPES_MAX)
-def _request_head(prefix_bytes: int, length_bytes: int) -> Struct:
+def _request_header_struct(prefix_bytes: int, length_bytes: int) -> Struct:
     return Struct(f">i4si{prefix_bytes}s{length_bytes}sqiibIhiqqqhii")
 
 
 @lru_cache(_SHAPES_MAX)
-def _answer(middle_bytes: int, rest_bytes: int) -> Struct:
+def _response_struct(middle_bytes: int, rest_bytes: int) -> Struct:
     return Struct(f">4si{middle_bytes}sq{rest_bytes}s")
 
 
@@ -78,7 +78,7 @@ class ProduceShape:
         prefix_end = self.around - self.tags_bytes - length_bytes
         self.key = bytes(request[:_KEY_BYTES])
         self.prefix = bytes(request[_CORRELATION_END:prefix_end])
-        self.head = _request_head(len(self.prefix), length_bytes)
+        self.head = _request_header_struct(len(self.prefix), length_bytes)
         """Frame length, key and version, correlation id, prefix, length of the records, header."""
 
     def fits(self, data: memoryview, at: int) -> bool:
@@ -103,7 +103,7 @@ class ProduceShape:
         head = frame[:_LENGTH_BYTES]
         middle = frame[_CORRELATION_END:at]
         rest = frame[at + BASE_OFFSET_BYTES :]
-        pack = _answer(len(middle), len(rest)).pack
+        pack = _response_struct(len(middle), len(rest)).pack
         return b"".join(
             [pack(head, correlation, middle, base, rest) for correlation, base in stored]
         )

@@ -149,14 +149,14 @@ class Cluster(Deployment):
     def settle(self, topic: str | None = None) -> None:
         """See `Deployment.settle`."""
 
-        def is_level(place: Place, replicas: Replicas) -> bool:
+        def is_converged(place: Place, replicas: Replicas) -> bool:
             ends = {
                 one[key] for one in replicas.values() for key in ("high_watermark", "end_offset")
             }
             states = {hole["state"] for one in replicas.values() for hole in one["damaged"]}
             return place[0] != topic or (len(ends) == 1 and states <= {"skipped"})
 
-        self.status.wait(is_level)
+        self.status.wait(is_converged)
 
     def reported(self, topic: str, partition: int) -> list[range]:
         """Read the brokers' status."""

@@ -99,7 +99,7 @@ class DiskRounds:
             state = self._damage(scene, kind, scope)
             # An operator can decide only transactions that have ended.
             may_repair_first = state != "running" and not scene.topic.transactions.open
-            if not (may_repair_first and self._chance(0.4)):
+            if not (may_repair_first and self._with_probability(0.4)):
                 self._resume(scene, is_repaired=False)
                 # Later rounds use the internal topics too, so those must keep no hidden damage.
                 if not (scene.destroyed or scene.coordinator):
@@ -162,7 +162,7 @@ class DiskRounds:
         assert isinstance(self._deployment, Cluster)
         return self._deployment
 
-    def _chance(self, share: float) -> bool:
+    def _with_probability(self, share: float) -> bool:
         return self._rng.random() < share
 
     @contextmanager
@@ -193,7 +193,9 @@ class DiskRounds:
         ids = []
         if subject in TRANSACTIONAL:
             ids = Coordinator(deployment, TRANSACTIONS_TOPIC).ids(f"<{self._name}.{{}}>", 2)
-        is_one_segment = subject == "transactions" and kind == "corrupt" and self._chance(0.6)
+        is_one_segment = (
+            subject == "transactions" and kind == "corrupt" and self._with_probability(0.6)
+        )
         with self._topic(
             [replicas],
             is_compacted=subject.startswith("compacted"),
@@ -217,20 +219,20 @@ class DiskRounds:
         transactions = Coordinator(self._deployment, TRANSACTIONS_TOPIC)
         scene.groups = Groups(scene.coordinator, transactions, self._name, self._rng)
         scene.groups.commit_some()
-        if self._chance(0.6):
+        if self._with_probability(0.6):
             scene.groups.trim()
-            self._note_trim()
+            self._record_trim()
         scene.groups.commit_some()
 
     def _add_transaction_state(self, scene: _Scene) -> None:
         scene.coordinator = coordinator = Coordinator(self._deployment, TRANSACTIONS_TOPIC)
-        if self._chance(0.4):
+        if self._with_probability(0.4):
             requests = [InitProducerIdRequest(coordinator.ids(_LONG_ID, 1)[0], 1_000)] * 50
             coordinator.trim(lambda: coordinator.ask_all(ApiKey.INIT_PRODUCER_ID, 1, requests))
-            self._note_trim()
+            self._record_trim()
             scene.topic.fill(1)
 
-    def _note_trim(self) -> None:
+    def _record_trim(self) -> None:
         self._done.append("trimmed")
         self.counts["trims"] += 1
 
@@ -270,7 +272,7 @@ class DiskRounds:
     def _repair(self, scene: _Scene) -> bool:
         """Run `log repair` on one victim, or on all."""
         deployment, brokers, data = self._deployment, scene.victims, self._deployment.folder
-        if len(brokers) == 1 or not (scene.coordinator or self._chance(0.3)):
+        if len(brokers) == 1 or not (scene.coordinator or self._with_probability(0.3)):
             brokers = [self._rng.choice(brokers)]
             data = deployment.data(brokers[0])
         deployment.halt(brokers, "stopped")
@@ -285,14 +287,14 @@ class DiskRounds:
         """Start the victims, write again, and check the topic and the groups."""
         topic = scene.topic
         self._deployment.restart(scene.victims)
-        if self._chance(0.5):  # Otherwise the first to meet the damage is a producer.
+        if self._with_probability(0.5):  # Otherwise the first to meet the damage is a producer.
             self._report(topic.glance())
         if is_repaired:
             self._deployment.settle(scene.damaged_topic)
         if scene.groups:
             self._report(scene.groups.check(is_repaired=is_repaired))
             scene.groups.commit_some()
-        if self._chance(0.3):
+        if self._with_probability(0.3):
             topic.transactions.close()
         topic.transactions.finish()
         if self._write(topic, RECORDS):

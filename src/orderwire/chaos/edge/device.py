@@ -54,7 +54,7 @@ _FLOOD_BYTES = {CAMERA: 900 << 10, TOPICS[PLANT][0]: 20 << 10}
 _KEPT_BYTES = {"start": 8 << 10, "flood": 50 << 10}
 """By command, the size of a kept frame. A flood fills the ring in about 2 s."""
 _BROKEN = "broken"
-_HEARD_EVENTS = 10
+_MATCHED_EVENTS = 10
 _SERIES = {
     "forwarded": 'bridge_messages_total{direction="in",event="forwarded"',
     "kept": 'bridge_messages_total{direction="in",event="kept"',
@@ -87,7 +87,7 @@ class Device(ABC):
         self.journal.record("undecodable", topic=topic, crc=zlib.crc32(value))
 
     @abstractmethod
-    def is_heard(self) -> bool:
+    def reaches_bridge(self) -> bool:
         """Return whether messages would reach the bridge."""
 
     @abstractmethod
@@ -140,8 +140,8 @@ class Robot(Device):
             self._writers[name] = pub.DataWriter(node, subject, chosen)
             self._readers.append(sub.DataReader(node, subject, chosen))
 
-    def is_heard(self) -> bool:
-        """See `Device.is_heard`."""
+    def reaches_bridge(self) -> bool:
+        """See `Device.reaches_bridge`."""
         return all(each.get_matched_subscriptions() for each in self._writers.values())
 
     def publish(self, topic: str, filling: str) -> None:
@@ -168,7 +168,7 @@ class Robot(Device):
         subject = topic.Topic(self._node, f"rt/{EVENTS}", kind)
         writer = pub.DataWriter(self._node, subject, self._writers["odom"].get_qos())
         self._writers[EVENTS], heard = writer, 0
-        while heard < _HEARD_EVENTS:
+        while heard < _MATCHED_EVENTS:
             self.publish(EVENTS, "")
             heard += bool(writer.get_matched_subscriptions())
             time.sleep(TICK_S)
@@ -204,8 +204,8 @@ class Plant(Device):
         client.connect_async("127.0.0.1", MQTT_PORT)
         client.loop_start()
 
-    def is_heard(self) -> bool:
-        """See `Device.is_heard`."""
+    def reaches_bridge(self) -> bool:
+        """See `Device.reaches_bridge`."""
         return bool(self._client.is_connected())
 
     def publish(self, topic: str, filling: str, site_name: str = "", fate: str = "row") -> None:
@@ -293,7 +293,7 @@ def main() -> None:
     for tick in itertools.count():
         time.sleep(TICK_S)
         device.listen()
-        if commands and (commands[0] != "start" or mode != "idle" or device.is_heard()):
+        if commands and (commands[0] != "start" or mode != "idle" or device.reaches_bridge()):
             if (command := commands.pop(0)) == "exit":
                 return
             if command == "poison":

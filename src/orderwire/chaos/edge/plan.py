@@ -97,7 +97,7 @@ class Plan(msgspec.Struct, frozen=True):
         """Return the faults of these kinds, by site."""
         return {fault.member: fault for fault in self.faults if fault.kind in kinds}
 
-    def fits_beside(self, other: "Plan") -> bool:
+    def may_run_with(self, other: "Plan") -> bool:
         """Return whether two rounds may run at the same time."""
         kinds = {fault.kind for fault in self.faults + other.faults}
         return "kill-broker" not in kinds or kinds.isdisjoint(MEASURING_FAULTS)

@@ -33,8 +33,8 @@ class Reports:
     def __init__(self, servers: Servers, interval_s: float) -> None:
         self._servers, self._interval_s = servers, interval_s
         self._lake = servers.folder / "lake"
-        self._asking = asyncio.Lock()
-        self._asked_at = 0.0
+        self._query_lock = asyncio.Lock()
+        self._queried_at = 0.0
         self._latest = Report([], None)
         self.losses: defaultdict[str, set[tuple[Gap, ...]]] = defaultdict(set)
         """By source, the `lost` gaps of each shared report."""
@@ -42,12 +42,12 @@ class Reports:
     async def shared(self) -> Report:
         """Return a report from after this call. There is at most one per interval."""
         called_at = time.monotonic()
-        async with self._asking:
-            if self._asked_at < called_at:
-                await asyncio.sleep(self._asked_at + self._interval_s - time.monotonic())
+        async with self._query_lock:
+            if self._queried_at < called_at:
+                await asyncio.sleep(self._queried_at + self._interval_s - time.monotonic())
                 asked_at = time.monotonic()
                 self._latest = await self.stored()
-                self._asked_at = asked_at
+                self._queried_at = asked_at
                 self._remember_losses()
             return self._latest
 

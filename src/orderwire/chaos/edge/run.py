@@ -110,7 +110,9 @@ class _Run:
         async with asyncio.TaskGroup() as group:
             while waiting:
                 free = set(range(self._parallel)) - running.keys()
-                plan = next((p for p in waiting if all(map(p.fits_beside, running.values()))), None)
+                plan = next(
+                    (p for p in waiting if all(map(p.may_run_with, running.values()))), None
+                )
                 if free and plan:
                     waiting.remove(plan)
                     running[min(free)] = plan

@@ -31,7 +31,7 @@ async def trigger(sites: Sites, fault: Fault) -> None:
             await asyncio.sleep(fault.seconds / 4)
         await _interrupt(sites, rng)
         await asyncio.sleep(_SETTLE_S)
-        await _turn_ring(sites)
+        await _wrap_ring(sites)
     if rng.random() < 0.5:  # during the upload
         await sites.ready(BLACK_BOX)
         await _interrupt(sites, rng)
@@ -46,7 +46,7 @@ async def fetch(sites: Sites, fault: Fault) -> None:
     await asyncio.sleep(2 * WINDOW_S)
     end_ns = time.time_ns()
     if is_late := rng.random() < 0.3:
-        await _turn_ring(sites)
+        await _wrap_ring(sites)
     await sites.command(BLACK_BOX, "trickle")  # so that a slow command is not too late
     sites.journal.record(
         "fetch", process=BLACK_BOX, start_ns=start_ns, end_ns=end_ns, is_late=is_late
@@ -77,7 +77,7 @@ async def _interrupt(sites: Sites, rng: Random) -> None:
             sites.journal.record("damage", process=BLACK_BOX, began=began, **fields)
 
 
-async def _turn_ring(sites: Sites) -> None:
+async def _wrap_ring(sites: Sites) -> None:
     await sites.command(BLACK_BOX, "flood")
     first = await sites.status(BLACK_BOX, lambda each: each["status"])
     if not (

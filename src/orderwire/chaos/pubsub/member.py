@@ -455,7 +455,7 @@ class _Member:
                 self._start(work)
         self._start(self._keep_requesting())
         self._start(self._watch_links())
-        self._start(self._obey())
+        self._start(self._execute_commands())
         self.journal.record("opened")
         try:
             await self._done
@@ -507,7 +507,7 @@ class _Member:
         self._tasks.append(self.loop.create_task(work))
         self._tasks[-1].add_done_callback(finished)
 
-    async def _obey(self) -> None:
+    async def _execute_commands(self) -> None:
         lines = asyncio.StreamReader()
         await self.loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
         async for line in lines:

@@ -373,12 +373,12 @@ class _Bridge:
                 if not inbound.persistent:
                     self.report.drop("in", "slow_reader", str(error), sum(error.counts.values()))
 
-        async def note_shutdown() -> None:
+        async def record_shutdown() -> None:
             await self._stop.wait()
             if inbound.persistent:
                 self.report.recording.set_at_shutdown(await asyncio.to_thread(is_shutting_down))
 
-        async def carry_out() -> None:
+        async def flush_outbound() -> None:
             await self._stop.wait()
             for reader in [] if logs else self._readers:
                 reader.close()
@@ -392,7 +392,10 @@ class _Bridge:
                 for index, reader in enumerate(logs)
             ]
             tasks = [
-                *map(asyncio.ensure_future, [carry_in(), carry_out(), note_shutdown(), *senders])
+                *map(
+                    asyncio.ensure_future,
+                    [carry_in(), flush_outbound(), record_shutdown(), *senders],
+                )
             ]
             try:
                 await asyncio.gather(*tasks)

@@ -6,9 +6,10 @@ from orderwire.ordering.total.streams cimport StreamsBase
 cdef class DataTransferBase:
     cdef public StreamsBase _streams
     cdef public ReceiptBase _receipt
-    cdef public object me, epoch, unread, _settings, _asked, _pending, _view, _last_null
-    cdef public object _tseq, _number, _told, _told_unread, _suspected, _heard
-    cdef public object _ack_at, _hb_at, _nak_at, _hb_ns, _told_again_at, _ctl_at, _collection, _untold
+    cdef public object me, epoch, unread, _settings, _response_timeouts, _pending, _view, _last_null
+    cdef public object _tseq, _number, _advertised_ack, _advertised_unread, _suspected
+    cdef public object _ack_at, _hb_at, _nak_at, _hb_ns, _null_repeated_at, _ctl_at
+    cdef public object _collection, _completed_by, _unindicated_views
     cdef public list _pseq, _to, _buffers
     cdef public dict _sent, _awaited, _repeated_at
     cdef public bint _two_phases, _acknowledges_all, _confirmed, _stopped, _joining
@@ -25,6 +26,6 @@ cdef class DataTransferBase:
     cpdef _progress(self, effects, raised, now)
 
     cpdef _purge_sent(self)
-    cpdef _told_by_one(self, tseq)
+    cpdef _count_ack(self, tseq)
     cpdef _pre_acknowledge(self, effects, now)
     cpdef _deliver(self, effects, message, source, now)

@@ -72,18 +72,18 @@ class DataTransferBase:
         """TSEQs of SL by destination, ascending."""
         self._buffers = [settings.buffers] * size
         self._pending: deque[tuple[Multicast, int, Instant]] = deque()
-        self._told: tuple[int, ...] = ()
+        self._advertised_ack: tuple[int, ...] = ()
         """The ACK vector of this member's last PDU."""
         self.unread = 0
         """Delivered messages that the application has not yet read. They occupy buffers."""
-        self._told_unread = 0
+        self._advertised_unread = 0
         """`unread` when this member last advertised its free buffers."""
         self._suspected = 0
         """Sources of PDUs that others have acknowledged but this member lacks: condition (2)."""
         self.epoch: Epoch = (0, 0)
         self._confirmed = not joining
         """Whether a majority has completed the epoch, so that its order cannot be lost."""
-        self._heard = 0
+        self._completed_by = 0
         """Bit mask of the members that are known to have completed it."""
         self._stopped = False
         self._joining = joining
@@ -98,14 +98,14 @@ class DataTransferBase:
         self._hb_ns = settings.heartbeat_ns
         self._turn_wanted = self._poll_due = False
         self._repeated_at: dict[int, Instant] = {}
-        self._asked = Asked(me, settings.fail_ns)
+        self._response_timeouts = Asked(me, settings.fail_ns)
         self._last_null: Data | None = None
         """This member's last PDU, if that is a NULL."""
-        self._told_again_at = Instant(-NEVER)
+        self._null_repeated_at = Instant(-NEVER)
         # The state of `tachikawa_st` that every PDU depends on.
         self._collection: Collection | None = None
         """The recovery in progress (phase R), if any."""
-        self._untold: deque[Installed] = deque()
+        self._unindicated_views: deque[Installed] = deque()
         """Installed views that are not yet indicated, because earlier messages are undelivered."""
         self._is_awaited = False
         """Whether the runtime has queued messages that wait for the window."""
@@ -128,7 +128,7 @@ class DataTransferBase:
         effects: Effects = []
         if self._stopped:
             return effects
-        self._asked.heard(source)
+        self._response_timeouts.heard(source)
         if isinstance(pdu, Data):
             self._receive_data(effects, source, pdu, now)
         else:
@@ -164,19 +164,19 @@ class DataTransferBase:
             if self._is_unsettled():
                 self._poll_due = True
                 self._want_turn(effects)
-                self._asked.ask(self._streams.ids, now)
+                self._response_timeouts.ask(self._streams.ids, now)
             else:
                 self._inquire(effects, now)
         if self._ack_at <= now:
             self._ack_at = NEVER
             self._want_turn(effects)
-        self._asked.suspect(effects, now)
+        self._response_timeouts.suspect(effects, now)
         self._rearm(now)
         return effects
 
     def next_deadline(self) -> Instant | None:
         """When `wake` is next due."""
-        silent_at = self._asked.due_at()
+        silent_at = self._response_timeouts.due_at()
         earliest = min(self._ack_at, self._hb_at, self._nak_at, self._ctl_at, silent_at or NEVER)
         return None if earliest >= NEVER else earliest
 
@@ -207,7 +207,7 @@ class DataTransferBase:
     def wants_room_told(self) -> bool:
         """Whether reads have freed at least half the buffers since the last advertisement."""
         return (
-            2 * (self._told_unread - self.unread) >= self._settings.buffers
+            2 * (self._advertised_unread - self.unread) >= self._settings.buffers
             and not self._is_recovering()
         )
 
@@ -236,7 +236,7 @@ class DataTransferBase:
     @property
     def unanswered(self) -> list[int]:
         """The members that were asked for a PDU and have sent none since."""
-        return self._asked.owing()
+        return self._response_timeouts.owing()
 
     # ------------------------------------------------------------------ sending  [S003:sec.3.2]
 
@@ -293,7 +293,7 @@ class DataTransferBase:
         pseq = tuple(self._pseq)
         ack = self._receipt.levels()
         free = max(0, self._settings.buffers - self._receipt.places() - self.unread)
-        self._told_unread = self.unread
+        self._advertised_unread = self.unread
         data = Data(
             self.epoch,
             tseq,
@@ -316,7 +316,7 @@ class DataTransferBase:
             for k in group:
                 self._pseq[k] += 1
                 self._to[k].append(tseq)
-        self._told = ack
+        self._advertised_ack = ack
         self._last_null = None if mask else data
         self._ack_at = NEVER
         self._poll_due = self._turn_wanted = False
@@ -371,9 +371,9 @@ class DataTransferBase:
             or (
                 pdu.poll
                 and (
-                    self._told != receipt.levels()
+                    self._advertised_ack != receipt.levels()
                     or number_at(pdu.ack, me) < self._tseq
-                    or self._told_unread > self.unread
+                    or self._advertised_unread > self.unread
                 )
             )
             or (self._acknowledges_all and pdu.destinations)
@@ -419,7 +419,7 @@ class DataTransferBase:
             return
         for asked, numbers in pdu.missing:
             if asked == self.me and not numbers:
-                self._tell_again(effects, now)
+                self._repeat_null(effects, now)
             elif asked == self.me:
                 wanted = set(numbers)
                 for tseq in self._to[source]:
@@ -449,15 +449,15 @@ class DataTransferBase:
         missed by another member.
         """
         suspected = tuple(members_of(self._suspected))
-        self._asked.excuse_all_but(suspected)
-        self._asked.ask(suspected, now)
+        self._response_timeouts.excuse_all_but(suspected)
+        self._response_timeouts.ask(suspected, now)
         others = tuple([(source, ()) for source in suspected if source != self.me])
         if others:
             effects.append(Broadcast(Nak(self.epoch, others)))
         if self._suspected >> self.me & 1:
-            self._tell_again(effects, now)
+            self._repeat_null(effects, now)
 
-    def _tell_again(self, effects: Effects, now: Instant) -> None:
+    def _repeat_null(self, effects: Effects, now: Instant) -> None:
         """Repeat the last PDU with the same TSEQ if it is a NULL; otherwise schedule a new NULL."""
         last = self._last_null
         if last is None or last.epoch != self.epoch:
@@ -465,9 +465,9 @@ class DataTransferBase:
         elif (
             self._ack_at == NEVER
             and not self._turn_wanted
-            and now - self._told_again_at >= self._settings.guard_ns
+            and now - self._null_repeated_at >= self._settings.guard_ns
         ):
-            self._told_again_at = now
+            self._null_repeated_at = now
             effects.append(Broadcast(msgspec.structs.replace(last, poll=False)))
 
     def _rearm(self, now: Instant) -> None:
@@ -483,7 +483,7 @@ class DataTransferBase:
         else:
             self._hb_at = NEVER
             self._hb_ns = self._settings.heartbeat_ns
-            self._asked.clear()
+            self._response_timeouts.clear()
         if not self._receipt.has_holes():
             self._nak_at = NEVER
         elif self._nak_at == NEVER:
@@ -503,8 +503,8 @@ class DataTransferBase:
             self._pre_acknowledge(effects, now)
         if self._receipt.pre_acknowledged:
             self._acknowledge(effects, now)
-        if self._untold:
-            self._tell_views(effects)
+        if self._unindicated_views:
+            self._indicate_views(effects)
         if moved or advanced:
             self._hb_ns = self._settings.heartbeat_ns
             self._hb_at = NEVER
@@ -517,10 +517,10 @@ class DataTransferBase:
             queue = self._to[k]
             level = levels[k]
             while queue and queue[0] < level:
-                dropped |= self._told_by_one(queue.popleft())
+                dropped |= self._count_ack(queue.popleft())
         return dropped
 
-    def _told_by_one(self, tseq: int) -> bool:
+    def _count_ack(self, tseq: int) -> bool:
         left = self._awaited[tseq] - 1
         self._awaited[tseq] = left
         if left:
@@ -531,8 +531,8 @@ class DataTransferBase:
 
     def _confirm(self, effects: Effects, source: ProcessId, now: Instant) -> None:
         """Record that `source` has completed the epoch. Resume delivery once a majority has."""
-        self._heard |= 1 << source | 1 << self.me
-        if 2 * (self._heard & self._streams.members).bit_count() > len(self._streams.ids):
+        self._completed_by |= 1 << source | 1 << self.me
+        if 2 * (self._completed_by & self._streams.members).bit_count() > len(self._streams.ids):
             self._confirmed = True
             self._pre_acknowledge(effects, now)
 
@@ -555,8 +555,8 @@ class DataTransferBase:
                 receipt.pre_acknowledged.append(place)
                 self._ack_due(now)
             else:
-                if self._untold:
-                    self._tell_views(effects, place.view)
+                if self._unindicated_views:
+                    self._indicate_views(effects, place.view)
                 self._deliver(effects, message, place.source, now)
 
     def _witnesses(self, place: Place, message: Data | Rtx) -> list[tuple[int, int, int]]:
@@ -588,7 +588,7 @@ class DataTransferBase:
         while queue and self._is_known_by_all(queue[0]):
             place = queue.popleft()
             assert place.message is not None
-            self._tell_views(effects, place.view)
+            self._indicate_views(effects, place.view)
             self._deliver(effects, place.message, place.source, now)
 
     def _deliver(self, effects: Effects, message: Data | Rtx, source: int, now: Instant) -> None:
@@ -620,7 +620,7 @@ class DataTransferBase:
         """Handle the certain loss of a message for this member: condition (1)."""
         raise NotImplementedError
 
-    def _tell_views(self, effects: Effects, next_view: int | None = None) -> None:
+    def _indicate_views(self, effects: Effects, next_view: int | None = None) -> None:
         """Indicate the views whose position in the delivery order has been reached."""
         raise NotImplementedError
 

@@ -115,9 +115,9 @@ class TachikawaST(DataTransfer):
         """Start a recovery: pause sending, and broadcast a RST_PAK."""
         self._collection = Collection(self.me, epoch, members, joined)
         self._turn_wanted = self._poll_due = False
-        self._tell(effects, RstPak(epoch, Destinations(0), self._known()), now)
+        self._broadcast_control(effects, RstPak(epoch, Destinations(0), self._known()), now)
 
-    def _tell(self, effects: Effects, pdu: Control, now: Instant) -> None:
+    def _broadcast_control(self, effects: Effects, pdu: Control, now: Instant) -> None:
         self._current = pdu
         self._control_sent_at = now
         self._ctl_at = Instant(now + self._settings.control_ns)
@@ -145,9 +145,11 @@ class TachikawaST(DataTransfer):
         if collection is None or current is None:
             return []
         need = collection.need(acks=isinstance(current, RstAck))
-        self._asked.ask(members_of(need), now)
+        self._response_timeouts.ask(members_of(need), now)
         effects: Effects = []
-        self._tell(effects, msgspec.structs.replace(current, need=Destinations(need)), now)
+        self._broadcast_control(
+            effects, msgspec.structs.replace(current, need=Destinations(need)), now
+        )
         return effects
 
     # ------------------------------------------------------------------ collecting
@@ -217,7 +219,9 @@ class TachikawaST(DataTransfer):
     def _repeat_current(self, effects: Effects, now: Instant) -> None:
         current = self._current
         if current is not None and now - self._control_sent_at >= self._settings.guard_ns:
-            self._tell(effects, msgspec.structs.replace(current, need=Destinations(0)), now)
+            self._broadcast_control(
+                effects, msgspec.structs.replace(current, need=Destinations(0)), now
+            )
 
     def _proceed(self, effects: Effects, now: Instant) -> None:
         """Enter the next phase once every member's PDU of this phase has arrived."""
@@ -225,7 +229,7 @@ class TachikawaST(DataTransfer):
         if collection is None:
             return
         if isinstance(self._current, RstPak) and collection.agrees(self._record):
-            self._tell(effects, self._final(collection), now)
+            self._broadcast_control(effects, self._final(collection), now)
         if isinstance(self._current, RstAck) and not collection.need(acks=True):
             self._complete(effects, now)
 
@@ -251,7 +255,7 @@ class TachikawaST(DataTransfer):
         self._install(effects, record, now)
         raised = self._streams.members
         self._apply_ack_vectors(collection)
-        self._told = ()
+        self._advertised_ack = ()
         for data in again:
             self._repeat(effects, self._sent.get(data.tseq, data), now)
         self._ack_due(now)
@@ -277,13 +281,13 @@ class TachikawaST(DataTransfer):
         """Deliver what is before the line, sort the rest, enter the epoch and its view."""
         for place in self._receipt.cut(record):
             assert place.message is not None
-            self._tell_views(effects, place.view)
+            self._indicate_views(effects, place.view)
             self._deliver(effects, place.message, place.source, now)
         self.epoch = record.epoch
         self._record = record
         self._suspected = 0
-        self._asked.clear()
-        self._heard = 0
+        self._response_timeouts.clear()
+        self._completed_by = 0
         self._confirmed = False
         if record.epoch[1] == 0:
             self._install_view(effects, record)
@@ -307,12 +311,12 @@ class TachikawaST(DataTransfer):
                 self._streams.al[source][process] = sent
         departed = tuple(members_of(old & ~new))
         self._receipt.view = view.number
-        self._untold.append(Installed(view.number, view.members, joined, departed))
-        self._tell_views(effects)
+        self._unindicated_views.append(Installed(view.number, view.members, joined, departed))
+        self._indicate_views(effects)
 
     def may_send(self) -> bool:
         """Whether the window is open. It stays closed until the current view is indicated."""
-        return not self._untold and super().may_send()
+        return not self._unindicated_views and super().may_send()
 
     def await_window(self, is_awaited: bool, now: Instant) -> None:
         """Set whether the runtime has messages that wait for `may_send`, which starts polling."""
@@ -321,16 +325,16 @@ class TachikawaST(DataTransfer):
             if not self._stopped:
                 self._rearm(now)
 
-    def _tell_views(self, effects: Effects, next_view: int | None = None) -> None:
+    def _indicate_views(self, effects: Effects, next_view: int | None = None) -> None:
         """Indicate the views up to `next_view`, or else those that no queued message precedes."""
-        while self._untold:
-            number = self._untold[0].number
+        while self._unindicated_views:
+            number = self._unindicated_views[0].number
             if next_view is None:
                 if any(place.view < number for place in self.queued()):
                     return
             elif next_view < number:
                 return
-            effects.append(Indicate(self._untold.popleft()))
+            effects.append(Indicate(self._unindicated_views.popleft()))
 
     def _forget(self, process: ProcessId) -> None:
         """Remove a departed member from all state."""
@@ -338,7 +342,7 @@ class TachikawaST(DataTransfer):
         self._receipt.forget(process)
         self._receipt.strip(process)
         for tseq in self._to[process]:
-            self._told_by_one(tseq)
+            self._count_ack(tseq)
         self._to[process].clear()
         bit = 1 << process
         for tseq, data in self._sent.items():
@@ -432,4 +436,6 @@ class TachikawaST(DataTransfer):
         self._install(effects, record, now)
         self._replay_future(effects, now)
         collection.joined = frozenset(members_of(collection.mask & ~self._streams.members))
-        self._tell(effects, RstPak(collection.epoch, Destinations(0), self._known()), now)
+        self._broadcast_control(
+            effects, RstPak(collection.epoch, Destinations(0), self._known()), now
+        )

@@ -8,10 +8,10 @@ cdef bint _COMPILED
 cdef class ReaderBase:
     cdef public object counters, _queue, _clock, _lifetime_ns, _decode, _gaps, _taking, _owner
     cdef public object _limit, _bytes_max, _shared, _sleepers, _idle
-    cdef public int64_t _bytes_in, _bytes_out, _turn_ends, _takers
+    cdef public int64_t _bytes_in, _bytes_out, _time_slice_ends, _takers
     cdef public bint _has_gaps, _watches_space, _needs_sweep
     cdef object _pop, _monotonic_ns, _acquire, _release_lock
-    cdef int64_t _gaps_told
+    cdef int64_t _gaps_reported
 
     @cython.locals(stamp=int64_t, origin=int64_t, lifetime_ns=int64_t)
     cdef bint _is_expired(self, sample, int64_t elapsed) except -1

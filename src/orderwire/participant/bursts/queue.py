@@ -63,7 +63,7 @@ class ReaderBase:
         self._gaps = ReaderGaps()
         self._has_gaps = False
         """Whether the next sample may have to report missing ones."""
-        self._gaps_told = 0
+        self._gaps_reported = 0
         self._taking: Any = RLock()
         """Held by a thread other than the loop's while it takes a sample, and by `expire`."""
         self._takers = 0
@@ -76,10 +76,10 @@ class ReaderBase:
         self._sleepers: deque[Sleeper] = deque()
         """Each blocks a thread that waits for a sample."""
         self._idle: asyncio.Future[None] | None = None
-        self._turn_ends = 0
+        self._time_slice_ends = 0
         """When a task that reads without waiting must yield, on the monotonic clock."""
 
-    def _put_tightly(self, samples: Sequence[Sample]) -> None:
+    def _put_with_overflow(self, samples: Sequence[Sample]) -> None:
         """Apply the overflow policy to samples that exceed a limit."""
         raise NotImplementedError
 
@@ -91,7 +91,7 @@ class ReaderBase:
         """Release the writers. Any thread may call this."""
         raise NotImplementedError
 
-    def _tell_idle(self) -> None:
+    def _notify_idle(self) -> None:
         """Complete `_idle` if all samples have been consumed."""
         raise NotImplementedError
 
@@ -131,7 +131,7 @@ class ReaderBase:
             self._bytes_in = bytes_in
             self._queue.extend(samples)
         else:
-            self._put_tightly(samples)
+            self._put_with_overflow(samples)
         if len(self._sleepers) and not self._needs_sweep and not self._exceeds_backlog():
             self._wake_sleepers()  # `_notify` would do no more for a consumer that sleeps
         else:
@@ -152,7 +152,7 @@ class ReaderBase:
         if self._shared is not None and self._shared.held:
             self._shared.send_held()
         if self._idle is not None:
-            self._owner.post(self._tell_idle)
+            self._owner.post(self._notify_idle)
         sleeper = Sleeper(self._shared)
         self._sleepers.append(sleeper)
         if len(self._queue) or self.closed:
@@ -170,10 +170,10 @@ class ReaderBase:
         """Take the next sample that has not expired and can be decoded, or return None."""
         return self._take(0)
 
-    def _next_in_turn(self) -> Any:
+    def _next_in_time_slice(self) -> Any:
         """`_next`, unless the caller is in another thread or must yield to the event loop."""
         elapsed = self._monotonic_ns()
-        if elapsed > self._turn_ends or get_ident() != self._owner.ident:
+        if elapsed > self._time_slice_ends or get_ident() != self._owner.ident:
             return None
         return self._take(elapsed)
 
@@ -278,13 +278,13 @@ class ReaderBase:
         self._has_gaps = False  # first, because the loop may be adding a gap
         counters = self.counters
         if self._gaps.pending:
-            self._gaps_told -= self._gaps.take(sample)
+            self._gaps_reported -= self._gaps.take(sample)
             if self._gaps.pending:
                 self._has_gaps = True
-        missing = counters.dropped + counters.expired + counters.undecodable - self._gaps_told
+        missing = counters.dropped + counters.expired + counters.undecodable - self._gaps_reported
         if not missing:
             return sample
-        self._gaps_told += missing
+        self._gaps_reported += missing
         lost = sample.dropped_before if self._persistent else 0
         return replace(sample, dropped_before=lost + missing)
 

@@ -41,7 +41,7 @@ cdef class Coalescer:
     cdef int64_t _now(self) except? -1
 
     @cython.locals(now=int64_t, joins=bint)
-    cdef _make_room(self, destinations, int64_t samples, int64_t size, lifetime_ns)
+    cdef _ensure_open_burst(self, destinations, int64_t samples, int64_t size, lifetime_ns)
 
     cdef bint _takes(self, int64_t samples, int64_t size) except -1
     cdef _address(self, destinations)

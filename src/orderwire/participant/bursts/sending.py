@@ -215,7 +215,7 @@ class Coalescer:
         if not destinations:
             return None
         size = _size(outlet.prefix, data, key, headers, meta)
-        self._make_room(destinations, 1, size, lifetime_ns)
+        self._ensure_open_burst(destinations, 1, size, lifetime_ns)
         self._builder.add(outlet.prefix, data, key, headers, meta, self._written_at, False)
         self._count(1)
         written = self._end_message(lifetime_ns, size > _LARGE_BYTES)
@@ -242,7 +242,7 @@ class Coalescer:
         sent = []
         at = 0
         while destinations and at < len(fields):
-            self._make_room(destinations, len(fields) - at, len(topic) + total, lifetime_ns)
+            self._ensure_open_burst(destinations, len(fields) - at, len(topic) + total, lifetime_ns)
             first, alone = at, False
             while at < len(fields) and not alone:
                 data, key, headers, meta, size = fields[at]
@@ -279,7 +279,7 @@ class Coalescer:
             for _ in range(samples):
                 self.audiences.append(self._destinations)
 
-    def _make_room(
+    def _ensure_open_burst(
         self, destinations: Destinations, samples: int, size: int, lifetime_ns: int | None
     ) -> None:
         """Leave a burst open that can take a message, and set `_written_at`."""

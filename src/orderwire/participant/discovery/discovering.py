@@ -125,7 +125,7 @@ class Discovering:
         self.inc = 0
         self._earlier: set[int] | None = None
         """The members known when `await_announcements` was first called."""
-        self._news = asyncio.Event()
+        self._updated = asyncio.Event()
         self.follows: tuple[str, ...] = ()
         """The patterns that this observer follows. Call `offers_changed` when they change."""
         self.list_endpoints: Callable[[], Iterable[EndpointData]] = tuple
@@ -510,7 +510,7 @@ class Discovering:
         assert self._core is not None
         if self._earlier is None:
             self._earlier = set(self._core.roster.ring)
-            await await_announcements(self._core, self._news)
+            await await_announcements(self._core, self._updated)
 
     def connection_failures(self) -> list[str]:
         """Describe why other participants may be missing."""
@@ -550,7 +550,7 @@ class Discovering:
     # -- indications of the core -----------------------------------------------------------
 
     def _on_indication(self, indication: object) -> None:
-        self._news.set()
+        self._updated.set()
         if self._recorder is not None:
             assert self._host is not None
             self._record(self._recorder, indication, self._host.now)

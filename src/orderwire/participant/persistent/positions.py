@@ -201,15 +201,19 @@ class PositionStore:
         requests = {
             group: [kafka().TopicPartition(*key) for key in keys] for group, keys in groups.items()
         }
-        found = await self._ask("list_consumer_group_offsets", requests)
+        found = await self._send_admin_requests("list_consumer_group_offsets", requests)
         return {group: _commits(partitions) for group, partitions in found.items()}
 
     async def _write(self, groups: _Groups) -> None:
         requests = {group: _partitions(commits) for group, commits in groups.items()}
-        for partitions in (await self._ask("alter_consumer_group_offsets", requests)).values():
+        for partitions in (
+            await self._send_admin_requests("alter_consumer_group_offsets", requests)
+        ).values():
             by_key(partitions)
 
-    async def _ask(self, method: str, requests: Mapping[str, list[Any]]) -> dict[str, list[Any]]:
+    async def _send_admin_requests(
+        self, method: str, requests: Mapping[str, list[Any]]
+    ) -> dict[str, list[Any]]:
         """Send one admin request per group, all at once."""
         if not requests:
             return {}

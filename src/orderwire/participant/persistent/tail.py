@@ -414,12 +414,14 @@ class Tail:
             self._admin.poll(0)
             await asyncio.sleep(RETRY_S / 40)
 
-    async def _ask(self, request: Any, keys: Sequence[_Key], value: int) -> dict[_Key, Any]:
+    async def _query_partitions(
+        self, request: Any, keys: Sequence[_Key], value: int
+    ) -> dict[_Key, Any]:
         found = await self._call(request, [self._at(*key, value) for key in keys], REQUEST_S)
         return by_key(found)
 
     async def _offsets(self, keys: Sequence[_Key], time_ms: int) -> dict[_Key, int]:
-        found = await self._ask(self._consumer.offsets_for_times, keys, time_ms)
+        found = await self._query_partitions(self._consumer.offsets_for_times, keys, time_ms)
         return {key: each.offset for key, each in found.items()}
 
     async def _read_aliases(self) -> None:

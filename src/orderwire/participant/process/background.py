@@ -85,7 +85,7 @@ class Background:
         except BaseException as interruption:
             if isinstance(interruption, KeyboardInterrupt):
                 linger_s = 0
-                owner.post(self._hurry)
+                owner.post(self._cancel_closing)
             self._wait(owner, linger_s)
             raise
         if self._errors:
@@ -110,7 +110,7 @@ class Background:
             self._closing = asyncio.create_task(self._close(linger_s=linger_s))
             self._closing.add_done_callback(self._closed)
 
-    def _hurry(self) -> None:
+    def _cancel_closing(self) -> None:
         if self._closing is not None:  # after its first step, so that it releases everything
             asyncio.get_running_loop().call_soon(self._closing.cancel)
 

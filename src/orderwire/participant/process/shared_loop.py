@@ -131,7 +131,7 @@ class SharedLoop(Visits, asyncio.SelectorEventLoop):
             self._must_wake, self._waiting.wakes_at = False, 0.0
             self.call_soon_threadsafe(int)
 
-    def _hand_over(self, descriptor: int) -> None:
+    def _leave_input_to_loop(self, descriptor: int) -> None:
         if (key := self._waiting.get_map().get(descriptor)) is not None:
             self._waiting.modify(key.fileobj, key.events, key.data)  # reports what is waiting
 

@@ -63,7 +63,7 @@ class StallWatch:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, patience: Patience) -> None:
         self.poll_s = patience.collecting_s / POLLS
-        self._loop, self._patience = loop, patience
+        self._loop, self._stall_timeouts = loop, patience
         self._responded = True
         self._clock: int | None = None
         self._cpu_s = 0.0
@@ -76,7 +76,7 @@ class StallWatch:
             with contextlib.suppress(OSError):  # the thread has ended
                 cpu_s = time.clock_gettime(clock)
         collecting = list(_collector)[-1:] == ["start"]
-        limit_s = self._patience.collecting_s if collecting else self._patience.usual_s
+        limit_s = self._stall_timeouts.collecting_s if collecting else self._stall_timeouts.usual_s
         busy = clock != self._clock or cpu_s - self._cpu_s > BUSY_SHARE * limit_s
         if self._responded or busy or not self._loop.is_running():
             self._clock, self._cpu_s, self._polls, self._collecting_polls = clock, cpu_s, 0, 0
@@ -87,7 +87,10 @@ class StallWatch:
             return
         self._polls += 1
         self._collecting_polls = self._collecting_polls + 1 if collecting else 0
-        if self._collecting_polls >= POLLS or self._polls * self.poll_s >= self._patience.usual_s:
+        if (
+            self._collecting_polls >= POLLS
+            or self._polls * self.poll_s >= self._stall_timeouts.usual_s
+        ):
             error = LoopBlockedError(
                 f"the participant's event loop has been blocked for {self._polls * self.poll_s:g} "
                 f"s and may deadlock: a {'finalizer' if collecting else 'callback on that loop'} "

@@ -40,7 +40,7 @@ class Visits:
         """Let the loop call `_read`."""
         raise NotImplementedError
 
-    def _hand_over(self, descriptor: int) -> None:
+    def _leave_input_to_loop(self, descriptor: int) -> None:
         """Leave a socket's remaining input to the loop."""
         raise NotImplementedError
 
@@ -65,7 +65,7 @@ class Visits:
             try:
                 read = self.guest_input.readers.get(descriptor)
                 if read is not None and read():
-                    self._hand_over(descriptor)
+                    self._leave_input_to_loop(descriptor)
             except Exception as error:
                 self._read_failed(error)
 

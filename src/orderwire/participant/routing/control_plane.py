@@ -105,14 +105,14 @@ class ControlPlane:
         if self._first_writes is not None:
             self._first_writes.connected(peer)
         self.quiet.met()
-        self._tell_member(peer, True)
+        self._notify_member_change(peer, True)
 
     def _disconnected(self, peer: ProcessId) -> None:
         self._clocks.disconnected(peer)
         self._matching.disconnected(peer)
-        self._tell_member(peer, False)
+        self._notify_member_change(peer, False)
 
-    def _tell_member(self, peer: ProcessId, reachable: bool) -> None:
+    def _notify_member_change(self, peer: ProcessId, reachable: bool) -> None:
         name = self._members.names[peer]
         if reachable:
             self._reached[peer] = name

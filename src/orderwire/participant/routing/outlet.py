@@ -55,7 +55,7 @@ class Outlet(OutletState):
         self.held = held
         """Whether remote readers are ignored, during the wait after a restart."""
         self._me = me
-        self._seated = seated
+        self._view_members = seated
         """With total order: the participants in the group. Only their readers count."""
         self.matched = 0
         """Number of matched readers at all members."""
@@ -114,11 +114,11 @@ class Outlet(OutletState):
 
     def seat(self, members: frozenset[ProcessId]) -> None:
         """Count only the readers of these members, which are in the total-order group."""
-        self._seated = members
+        self._view_members = members
         self._count()
 
     def _counts(self, member: ProcessId) -> bool:
-        seated = self._seated
+        seated = self._view_members
         return (member == self._me or not self.held) and (seated is None or member in seated)
 
     def _count(self) -> None:

@@ -83,7 +83,7 @@ class RouteTable:
         want: Callable[[ProcessId, int, int], None],
     ) -> None:
         self._me, self._members = me, members
-        self._connected, self._seated = connected, seated
+        self._connected, self._view_members = connected, seated
         self._subscriptions, self._want = subscriptions, want
         self.mismatches = Mismatches(members)
         self.may_read: Callable[[ProcessId, str], bool] = lambda member, name: True
@@ -97,7 +97,7 @@ class RouteTable:
         self._retired_by_name: NameIndex[tuple[ProcessId, Declare]] = NameIndex()
         self.numbers: dict[Subscriber, int] = {}
         """The local readers, numbered in order of creation."""
-        self._readers_ever = 0
+        self._readers_created = 0
         self._readers_by_topic: PatternIndex[Subscriber] = PatternIndex()
         self._advertised: dict[Subscriber, Subscribe] = {}
         self._matches: dict[Subscriber, dict[ProcessId, set[int]]] = {}
@@ -117,7 +117,7 @@ class RouteTable:
         self.declared[me], self.wanted[me] = self.declared.pop(self._me), self.wanted.pop(self._me)
         self._me = me
 
-    def require_room(self, pattern: str) -> None:
+    def require_reader_capacity(self, pattern: str) -> None:
         """Raise LocalProtocolError if no further reader can be added."""
         if len(self.numbers) >= READERS_MAX:
             raise LocalProtocolError(
@@ -129,8 +129,8 @@ class RouteTable:
         """Route the present and future topics that match a reader to it."""
         pattern = reader.pattern.text
         self._advertised[reader] = advertised
-        self.numbers[reader] = self._readers_ever
-        self._readers_ever += 1
+        self.numbers[reader] = self._readers_created
+        self._readers_created += 1
         self._matches[reader] = {}
         self._readers_by_topic.add(pattern, reader)
         for member, declared in self.declared_by_name.matching(pattern):
@@ -247,14 +247,14 @@ class RouteTable:
 
     def count_matches(self, reader: Subscriber) -> int:
         """Return `len(matches_of(reader))` without listing the topics."""
-        matches, seated = self._matches.get(reader, {}), self._seated.get(reader.domain_key)
+        matches, seated = self._matches.get(reader, {}), self._view_members.get(reader.domain_key)
         if seated is None:
             return sum(map(len, matches.values()))
         return sum(len(numbers) for member, numbers in matches.items() if member in seated)
 
     def _state_of(self, member: ProcessId, declared: Declare) -> WriterState:
         connected = member == self._me or member in self._connected
-        seated = member in self._seated.get(declared.domain, (member,))
+        seated = member in self._view_members.get(declared.domain, (member,))
         return "matched" if connected and seated else "disconnected"
 
     def report_writers(self, reader: Subscriber, only: ProcessId | None = None) -> None:

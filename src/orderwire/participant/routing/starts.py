@@ -90,9 +90,13 @@ class Starts:
         group = self.groups.get(domain)
         if group is None:
             asked = self._connected if parent is None else self.unaware[parent]
-            sources = self._ask([each for each in asked if each in self._connected], domain)
+            sources = self._expected_responders(
+                [each for each in asked if each in self._connected], domain
+            )
         elif group.is_fixed:
-            sources = self._ask([ProcessId(each) for each in range(len(self._members))], domain)
+            sources = self._expected_responders(
+                [ProcessId(each) for each in range(len(self._members))], domain
+            )
         else:
             sources = group.sources()
         own = self._incarnation_of(self._me, domain)
@@ -102,7 +106,9 @@ class Starts:
             if not responds:
                 gate.estimate(source)
 
-    def _ask(self, members: Collection[ProcessId], domain: str) -> Mapping[int, bool]:
+    def _expected_responders(
+        self, members: Collection[ProcessId], domain: str
+    ) -> Mapping[int, bool]:
         return {self._incarnation_of(each, domain): each not in self._older for each in members}
 
     def _incarnation_of(self, member: ProcessId, domain: str) -> int:

@@ -224,8 +224,8 @@ class FollowingReader(Reader):
     def _next(self) -> Any:
         return self._take_from_parts(False)
 
-    def _next_in_turn(self) -> Any:
-        if self._clock.monotonic_ns() > self._turn_ends or get_ident() != self._owner.ident:
+    def _next_in_time_slice(self) -> Any:
+        if self._clock.monotonic_ns() > self._time_slice_ends or get_ident() != self._owner.ident:
             return None
         return self._take_from_parts(False)
 

@@ -19,7 +19,7 @@ _LOG = logging.getLogger(__name__)
 
 EVENTS_MAX = 65_536
 """Events that wait for a reader's slow handler. Beyond that the oldest are dropped."""
-SILENT_MAX = 65_536
+IDLE_TOPICS_MAX = 65_536
 """Silent topics that a reader remembers, in order to report that they resume."""
 WARNINGS_MAX = 1_024
 """Topics whose first missed deadline is logged, if a reader has no `on_deadline`."""
@@ -163,7 +163,7 @@ class ReaderStatus:
         while self._active and next(iter(self._active.values())) + self.deadline_s <= now:
             topic, since = self._active.popitem(last=False)
             self.silent[topic] = since
-            if len(self.silent) > SILENT_MAX:
+            if len(self.silent) > IDLE_TOPICS_MAX:
                 self.silent.popitem(last=False)
             self.missed += 1
             self._report(topic, True, now - since)

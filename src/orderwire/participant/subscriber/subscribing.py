@@ -155,7 +155,7 @@ class Subscribing(Finding):
             "queue_bytes_max": queue_bytes_max,
         }
         domains = self._opened_domains()
-        self.matching.table.require_room(asked.pattern.text)
+        self.matching.table.require_reader_capacity(asked.pattern.text)
         domain: TopicDomain | Following
         if asked.order is ANY_ORDER:
             part = partial(LivePart if persistent else create, **options)
@@ -222,7 +222,7 @@ class Subscribing(Finding):
     ) -> None:
         """Subscribe in one ordering domain for a reader that follows its writers."""
         domains = self._opened_domains()
-        self.matching.table.require_room(parent.pattern.text)
+        self.matching.table.require_reader_capacity(parent.pattern.text)
         known = domains.get(key)  # a key omits some settings of a total-order group
         domain = domains.of(order_from_key(key) if known is None else known.order)
         total = isinstance(domain.order, SelectiveTotal)

@@ -155,9 +155,9 @@ class TotalDomain(TopicDomain):
         self._unannounced: dict[int, Subscribe | None] = {}
         """By token, the readers that were opened or (`None`) closed since the last announcement."""
         self._routes: dict[tuple[str, bool], tuple[Reader, ...]] = {}
-        self._strangers: set[ProcessId] = set()
+        self._rejected_members: set[ProcessId] = set()
         """Members that are ignored, because their greeting or certificate was rejected."""
-        self._greeting: set[asyncio.Task[None]] = set()
+        self._handshake_tasks: set[asyncio.Task[None]] = set()
         self._identities: dict[ProcessId, Identity] = {}
         self._leaving = False
         self.agreed = AgreedOrder()
@@ -264,7 +264,7 @@ class TotalDomain(TopicDomain):
                 self._position = event.number, 0
                 self._install(group, event.members)
             if not self.agreed.complete and all(
-                self._seats.at(each.process) or each.process in self._strangers
+                self._seats.at(each.process) or each.process in self._rejected_members
                 for each in self._view
             ):
                 self.agreed.finish_joining(group.me)
@@ -310,17 +310,19 @@ class TotalDomain(TopicDomain):
         for seat in left:
             self._counters.lost += self._defragmenter.abandon(seat.member.process)
             self._report_change(MemberChange(seat.name, False))
-        self._strangers &= {member.process for member in members}
-        self._seated()
+        self._rejected_members &= {member.process for member in members}
+        self._update_view_members()
         strangers = self._seats.strangers
         if not self._joined.is_set():
             self._send_backlog(group, strangers)
         elif strangers:
             task = self._loop.create_task(
-                self._greet(group, strangers, joined, self.agreed.handover() if joined else [])
+                self._send_handshake(
+                    group, strangers, joined, self.agreed.handover() if joined else []
+                )
             )
-            self._greeting.add(task)
-            task.add_done_callback(self._greeting.discard)
+            self._handshake_tasks.add(task)
+            task.add_done_callback(self._handshake_tasks.discard)
 
     def _exclusion(self, group: TotalGroup) -> str:
         return (
@@ -329,7 +331,7 @@ class TotalDomain(TopicDomain):
             "written in the meantime are not delivered"
         )
 
-    def _own_greeting(self) -> bytes:
+    def _own_handshake(self) -> bytes:
         self._may_be_skipped()
         readers = tuple(self._announced.values())
         return encode_greeting(
@@ -350,7 +352,7 @@ class TotalDomain(TopicDomain):
         greeting = Greeting(self._me, self._place.name, self._digest, opened, closed)
         self._burst.seal()
         with contextlib.suppress(MembershipLostError, ClosedError):
-            if members := self._seats.greeted_among(group.view.members):
+            if members := self._seats.handshake_sent_among(group.view.members):
                 group.write_parts(fragments(encode_greeting(greeting)), members)
 
     def _send_backlog(self, group: TotalGroup, members: list[Member]) -> None:
@@ -360,7 +362,7 @@ class TotalDomain(TopicDomain):
         Volatile ones must not: such a member would miss the next ones, until it is identified.
         """
         processes = [member.process for member in members]
-        greeting = self._own_greeting(), bool(self.agreed.own or self.histories)
+        greeting = self._own_handshake(), bool(self.agreed.own or self.histories)
         try:
             for payload, durable in (greeting, *self._backlog):
                 group.write_parts(fragments(payload), None if durable else processes)
@@ -376,7 +378,7 @@ class TotalDomain(TopicDomain):
         self._backlog.clear()
         self._joined.set()
 
-    async def _greet(
+    async def _send_handshake(
         self,
         group: TotalGroup,
         members: list[Member],
@@ -388,13 +390,13 @@ class TotalDomain(TopicDomain):
         try:
             for payload in handover:
                 group.write_parts([payload], joined)
-            group.write_parts(fragments(self._own_greeting()), [each.process for each in members])
+            group.write_parts(fragments(self._own_handshake()), [each.process for each in members])
         except LocalProtocolError:
             return  # This member has left the group.
         self._seats.greeted(members)
-        self._seated()
+        self._update_view_members()
 
-    def _seated(self) -> None:
+    def _update_view_members(self) -> None:
         self.matching.reached[self.key] = self._seats.first_participants
         self.matching.seat(self.key, self._seats.participants)
 
@@ -448,7 +450,9 @@ class TotalDomain(TopicDomain):
                 return [(written, 1)]
         self._burst.seal()
         messages = pack_envelopes(envelopes, BATCH_BYTES)
-        self._require_room(group, outlet, len(messages), sum(len(each[0]) for each in messages))
+        self._require_buffer_space(
+            group, outlet, len(messages), sum(len(each[0]) for each in messages)
+        )
         outlet.samples += len(envelopes)
         prefixes = [head(outlet.name, several=True)] * len(messages)
         if announces:
@@ -470,7 +474,7 @@ class TotalDomain(TopicDomain):
             view = group.view
             mask = self._seats.mask(outlet.destinations, view.number, view.members)
             if outlet.unseated or outlet.name in self._sent_to_unidentified:
-                ours = [each for each in view.members if each.process not in self._strangers]
+                ours = [each for each in view.members if each.process not in self._rejected_members]
                 if unidentified := self._seats.unidentified(ours):
                     self._sent_to_unidentified.add(outlet.name)
                     mask |= unidentified
@@ -507,13 +511,13 @@ class TotalDomain(TopicDomain):
             closed = connected and all(matching.has_closed(peer, each) for each in tokens)
             if (
                 (peer in advertising or not closed)
-                and self._seats.greeted_among([seat.member])
+                and self._seats.handshake_sent_among([seat.member])
                 and allows(self._identities[process].subscribe, outlet.name)
             ):
                 mask |= 1 << process
         return mask
 
-    def _require_room(
+    def _require_buffer_space(
         self, group: TotalGroup | None, outlet: Outlet, messages: int, size: int
     ) -> None:
         if group is not None:
@@ -652,9 +656,9 @@ class TotalDomain(TopicDomain):
         source = message.source
         if isinstance(decoded, Greeting):
             if self._authenticate(group, source, decoded.name):
-                self._greeted_by(group, source, decoded)
+                self._on_handshake(group, source, decoded)
             else:
-                self._strangers.add(source)
+                self._rejected_members.add(source)
             return
         if decoded.topic == HANDOVER_TOPIC:
             self.agreed.take_over(decoded.envelopes)
@@ -665,7 +669,7 @@ class TotalDomain(TopicDomain):
             self._counters.malformed += 1
             return
         persistent = bool(decoded.envelopes) and decode_meta(decoded.envelopes[0].meta) is not None
-        if persistent and source not in self._strangers:
+        if persistent and source not in self._rejected_members:
             decoded = decoded._replace(envelopes=self.agreed.deliver(decoded, message.number))
         readers = () if seat is None else self._readers_of(decoded.topic, source == group.me)
         self._counters.delivered += 1
@@ -747,10 +751,10 @@ class TotalDomain(TopicDomain):
         self._identities[source] = identity
         return True
 
-    def _greeted_by(self, group: TotalGroup, source: ProcessId, greeting: Greeting) -> None:
+    def _on_handshake(self, group: TotalGroup, source: ProcessId, greeting: Greeting) -> None:
         if greeting.group != self._digest:
-            if source not in self._strangers:
-                self._strangers.add(source)
+            if source not in self._rejected_members:
+                self._rejected_members.add(source)
                 _LOG.error(
                     "ignoring %r in group %r: it belongs to another set of participants or uses "
                     "another order. Give unrelated groups different names",
@@ -767,7 +771,7 @@ class TotalDomain(TopicDomain):
         seat = self._seats.greet(source, greeting)
         if seat is not None:
             self._starts.seated(seat, greeting, own=source == group.me)
-            self._seated()
+            self._update_view_members()
             self._report_change(MemberChange(seat.name, True))
 
     def _report_starts(self, group: TotalGroup, source: ProcessId, greeting: Greeting) -> None:
@@ -819,6 +823,6 @@ class TotalDomain(TopicDomain):
         if self._group is not None and not self.lost:
             self.flush_trace()
             await self._group.close(wait_s=linger_s)
-        for task in (self._running, *self._greeting):
+        for task in (self._running, *self._handshake_tasks):
             task.cancel()
-        await asyncio.gather(self._running, *self._greeting, return_exceptions=True)
+        await asyncio.gather(self._running, *self._handshake_tasks, return_exceptions=True)

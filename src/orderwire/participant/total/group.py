@@ -235,7 +235,7 @@ class TotalGroup:
             trace.load()  # slow, so do it before other members depend on this one
         group: Self | None = None
 
-        def told(view: StoredView) -> None:
+        def on_view(view: StoredView) -> None:
             if group is not None:
                 group._follow(view)
 
@@ -246,7 +246,7 @@ class TotalGroup:
         views = GroupViews(
             zookeeper,
             name,
-            told=told,
+            told=on_view,
             lost=lost,
             least=least,
             client=ClientSettings(session_ns=session_ns),

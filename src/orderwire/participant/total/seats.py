@@ -39,7 +39,7 @@ class Seats:
         """The view of the messages that are being read."""
         self._seats: dict[ProcessId, Seat] = {}
         """By member id."""
-        self._greeted: set[Member] = set()
+        self._handshake_sent: set[Member] = set()
         """Members to which our greeting was sent, so that it precedes all our later messages."""
         self._of: dict[ProcessId, Seat] = {}
         """By participant: its newest seat, if we have greeted it."""
@@ -61,22 +61,22 @@ class Seats:
             del self._seats[seat.member.process]
             if self._of.get(seat.participant) == seat:
                 del self._of[seat.participant]
-        self._greeted &= set(self._members.values())
+        self._handshake_sent &= set(self._members.values())
         self._masks.clear()
         return left
 
     @property
     def strangers(self) -> list[Member]:
         """Return the members of this view that we have not greeted."""
-        return [m for m in self._members.values() if m not in self._greeted]
+        return [m for m in self._members.values() if m not in self._handshake_sent]
 
-    def greeted_among(self, members: Iterable[Member]) -> list[ProcessId]:
+    def handshake_sent_among(self, members: Iterable[Member]) -> list[ProcessId]:
         """Return the ids of those of these members that we have greeted."""
-        return [member.process for member in members if member in self._greeted]
+        return [member.process for member in members if member in self._handshake_sent]
 
     def greeted(self, members: Iterable[Member]) -> None:
         """Record that our greeting was sent to these members."""
-        self._greeted.update(members)
+        self._handshake_sent.update(members)
         for member in members:
             seat = self._seats.get(member.process)
             if seat is not None and seat.member == member:
@@ -91,7 +91,7 @@ class Seats:
             return None
         seat = Seat(member, greeting.participant, greeting.name)
         self._seats[process] = seat
-        if member in self._greeted:
+        if member in self._handshake_sent:
             self._of[seat.participant] = seat
         self._masks.clear()
         return seat

@@ -46,7 +46,7 @@ class GroupStarts:
         return {
             incarnation_of(member): member not in self._older
             for member in self._view
-            if self._seats.greeted_among([member])
+            if self._seats.handshake_sent_among([member])
         }
 
     def incarnation_of(self, member: ProcessId) -> int:

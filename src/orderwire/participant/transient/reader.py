@@ -212,7 +212,7 @@ class TransientReader(Reader):
             incarnation=self._position(snapshot.history).incarnation,
         )
 
-    def note_transfer(self, member: ProcessId, *, complete: bool) -> None:
+    def on_transfer_progress(self, member: ProcessId, *, complete: bool) -> None:
         """Internal: part of a member's histories has arrived."""
         self._hold()
         self._progress_at = self._loop.time()

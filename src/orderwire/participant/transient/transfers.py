@@ -223,7 +223,7 @@ class Transfers:
             if snapshot.samples and member != self._me:
                 self.catch_up(snapshot.samples[-1].stamp + NS_PER_US)
             reader.add_history(member, snapshot)
-        reader.note_transfer(member, complete=complete)
+        reader.on_transfer_progress(member, complete=complete)
 
     def _reset(self, member: ProcessId) -> None:
         self._incoming.pop(member, None)

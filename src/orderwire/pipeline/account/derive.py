@@ -41,12 +41,12 @@ def derive(evidence: Evidence) -> GapReport:
     )
     if evidence.backfills:
         gaps, ingested = with_backfills(gaps, ingested, evidence)
-    gaps = in_order(gap for gap in gaps if _matters(gap, evidence))
+    gaps = in_order(gap for gap in gaps if _is_relevant(gap, evidence))
     ingested = [each for each in ingested if not evidence.excludes(each.topic)]
     return GapReport(gaps=tuple(gaps), coverage=_coverage(ingested, gaps, evidence.sources))
 
 
-def _matters(gap: Gap, evidence: Evidence) -> bool:
+def _is_relevant(gap: Gap, evidence: Evidence) -> bool:
     """Return False for the samples that the tables are not meant to hold."""
     end_ms = NO_TIME if gap.end_ns is None else gap.end_ns // NS_PER_MS
     if gap.state not in ("pending", "dead_letter") and has_expired(end_ms, evidence.expired_ms):

@@ -38,7 +38,7 @@ def select(
         return any(overlap(f"{prefix}/{each}", topic) for each in relative for prefix in prefixes)
 
     @cache
-    def is_theirs(topic: str) -> bool:
+    def is_covered(topic: str) -> bool:
         return any(overlap(topic, each.topic) for each in coverage)
 
     def is_backfilled(gap: Gap) -> bool:
@@ -62,7 +62,7 @@ def select(
         gap
         for gap in report.gaps
         if gap.overlaps(start_ns, end_ns) and has_topic(gap.source, gap.topic)
-        if has_source(gap.source) or (not gap.source and is_theirs(gap.topic))
+        if has_source(gap.source) or (not gap.source and is_covered(gap.topic))
         if not is_backfilled(gap)
     ]
     return replace(report, gaps=tuple(gaps), coverage=tuple(coverage))

@@ -171,7 +171,7 @@ def audit_files(
     trace = Files(names, versioned, next(_audits))
     events = sum(group.events for group in groups)
     if events < 2 * (options.slice_events or EVENTS_TARGET):
-        yield _whole(spark, trace, groups, options)
+        yield _audit_in_one_task(spark, trace, groups, options)
         return
     plans = _plan(spark, trace, groups, options)
     rounds = _FileRounds(spark, trace, events)
@@ -258,7 +258,7 @@ class _FileRounds:
         return min(len(tasks), _tasks(self._spark, self._events, EVENTS_PER_TASK))
 
 
-def _whole(
+def _audit_in_one_task(
     spark: SparkSession, trace: Files, groups: Sequence[RowGroup], options: AuditOptions
 ) -> SparkAudit:
     """Audit a small trace in one task."""

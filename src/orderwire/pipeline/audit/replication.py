@@ -57,11 +57,11 @@ _ROWS_MAX = 512
 def findings_of(frame: DataFrame) -> DataFrame:
     """Check each partition in a frame of history rows; return a row per partition and invariant."""
 
-    def judge(table: pa.Table) -> pa.Table:
+    def check_rows(table: pa.Table) -> pa.Table:
         found = judge_rows(table)
         return pa.Table.from_pylist([msgspec.structs.asdict(each) for each in found], _FINDINGS)
 
-    return frame.groupBy(*PARTITION_COLUMNS).applyInArrow(judge, _FINDINGS_DDL)
+    return frame.groupBy(*PARTITION_COLUMNS).applyInArrow(check_rows, _FINDINGS_DDL)
 
 
 def report_of(findings: DataFrame) -> HistoryReport:

@@ -81,7 +81,7 @@ class ShuffledRounds:
         if first.share is not None:
             copied = _shared_out(self._events, tasks)
         elif first.group is not None:
-            copied = _parted(self._events, tasks)
+            copied = _copy_to_parts(self._events, tasks)
         return copied.repartitionById(min(len(tasks), PARTITIONS_MAX), F.col("slice").cast("int"))
 
 
@@ -191,7 +191,7 @@ def _shared_out(events: DataFrame, tasks: Sequence[Task]) -> DataFrame:
     return events.select(*ALL_NEEDED).join(plan, "run_id").where(mine).select(*ALL_NEEDED, "slice")
 
 
-def _parted(events: DataFrame, tasks: Sequence[Task]) -> DataFrame:
+def _copy_to_parts(events: DataFrame, tasks: Sequence[Task]) -> DataFrame:
     """Copy each event to the parts of the total-order audit that need its kind."""
     rows = []
     for number, task in enumerate(tasks):

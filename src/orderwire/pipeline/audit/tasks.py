@@ -145,7 +145,7 @@ def audit_from_rows(
     for number in np.unique(numbers).tolist():
         task = tasks[number]
         events = table.filter(pa.array(numbers == number))
-        yield found_rows(task.piece.run_id, task.piece.low, _parts(_judged(events, task)))
+        yield found_rows(task.piece.run_id, task.piece.low, _parts(_audit_task_rows(events, task)))
 
 
 def pairs_from_files(tasks: Iterable[Task], files: Files) -> Iterator[tuple[bytes]]:
@@ -219,10 +219,10 @@ def _audited(task: Task, files: Files) -> dict[str, pa.Table]:
         table = read_part(source, task.group, run_id)
     else:
         table = source.read(run_id, task.piece.view_low, task.piece.view_high)
-    return _parts(_judged(table, task))
+    return _parts(_audit_task_rows(table, task))
 
 
-def _judged(table: pa.Table, task: Task) -> dict[str, pa.Table]:
+def _audit_task_rows(table: pa.Table, task: Task) -> dict[str, pa.Table]:
     if task.group is not None:
         found = audit_part(task.piece.run_id, task.group, table, task.settings, task.lives)
         departed = pa.array(found.departed, pa.int64())

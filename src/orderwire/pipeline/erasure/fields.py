@@ -51,7 +51,7 @@ class Match:
     def in_payloads(self, payloads: pa.ChunkedArray, *, at_any_depth: bool) -> np.ndarray:
         """Return which undecoded records have it. Those that are not JSON may have it anywhere."""
 
-        def has_it(payload: bytes) -> bool:
+        def contains_value(payload: bytes) -> bool:
             text = _decoded(payload)
             if self.path.lower() == _BARE and self._is_literal(text.strip()):
                 return True
@@ -61,7 +61,7 @@ class Match:
             return any(self._is_member(*each) for each in _MEMBER.findall(text))
 
         found = as_mask(pc.match_substring_regex(payloads, self._hint, ignore_case=True))
-        found[found] = where(payloads.filter(found), has_it)
+        found[found] = where(payloads.filter(found), contains_value)
         self.was_in_payload |= bool(found.any())
         return found
 
@@ -95,14 +95,14 @@ class Match:
                 yield _any_element(entries, found & is_named)
 
     def _in_texts(self, texts: pa.Array, path: str) -> np.ndarray:
-        def has_it(text: str) -> bool:
+        def contains_value(text: str) -> bool:
             try:
                 return self._in_json(_parsed(text), path)
             except _UNPARSED:
                 return not path and text == self._value.text
 
         found = as_mask(pc.match_substring_regex(texts, self._hint, ignore_case=True))
-        found[found] = where(texts.filter(found), has_it)
+        found[found] = where(texts.filter(found), contains_value)
         return found if path else found | self._value.is_in(texts)
 
     def _in_json(self, parsed: object, path: str) -> bool:

@@ -152,7 +152,7 @@ class KafkaClient:
             {"group.id": f"orderwire-source-{os.getpid()}"} | _DEFAULTS | given | FIXED_SETTINGS
         )
         try:
-            self._consumer = Consumer({**settings, "error_cb": self._note_error})
+            self._consumer = Consumer({**settings, "error_cb": self._record_error})
         except (KafkaException, ValueError, TypeError) as error:
             raise OptionError(f"the Kafka client rejected its options: {error}") from None
         self._servers = given.get("bootstrap.servers", "")
@@ -345,7 +345,7 @@ class KafkaClient:
                     raise stuck(wanted, position, limits, f"last error: {self._last_error}")
                 elif rejected or now - looked > LOOK_SECONDS:
                     looked = now
-                    found = self._look(wanted, position, limits)
+                    found = self._check_stalled_range(wanted, position, limits)
                     if found > position:
                         progress = time.monotonic()
                     if found > position or rejected:
@@ -411,7 +411,7 @@ class KafkaClient:
         self._consumer.close()
         self._admin = None
 
-    def _look(self, wanted: OffsetRange, position: int, limits: ReadLimits) -> int:
+    def _check_stalled_range(self, wanted: OffsetRange, position: int, limits: ReadLimits) -> int:
         """Check a stalled range against the watermarks, and return the position to resume from."""
         where = TopicPartition(wanted.topic, wanted.partition)
         try:
@@ -443,17 +443,17 @@ class KafkaClient:
             try:
                 told = self._consumer.offsets_for_times(asked, timeout=REQUEST_SECONDS_MAX)
                 failed = {TopicPartition(p.topic, p.partition): p.error for p in told if p.error}
-                if is_over or not self._may_answer_soon(failed):
+                if is_over or not self._is_retriable(failed):
                     break
             except KafkaException as error:
-                if is_over or not self._may_answer_soon(dict.fromkeys(times_ms, error.args[0])):
+                if is_over or not self._is_retriable(dict.fromkeys(times_ms, error.args[0])):
                     raise self._unreachable("watermarks", error) from None
             with contextlib.suppress(KafkaException):
                 self._consumer.list_topics(timeout=REQUEST_SECONDS_MAX)
             time.sleep(MOVED_PAUSE_SECONDS)
         return {TopicPartition(p.topic, p.partition): p.offset for p in told if p.error is None}
 
-    def _may_answer_soon(self, failed: Mapping[TopicPartition, KafkaError]) -> bool:
+    def _is_retriable(self, failed: Mapping[TopicPartition, KafkaError]) -> bool:
         """A leader has changed; or the client does not know a new partition that is listed."""
         if any(error.code() in _MOVED for error in failed.values()):
             return True
@@ -466,7 +466,7 @@ class KafkaClient:
             f"{self._servers} returned no {what}: {error.args[0]}; last error: {self._last_error}"
         )
 
-    def _note_error(self, error: KafkaError) -> None:
+    def _record_error(self, error: KafkaError) -> None:
         self._last_error = str(error)
 
 

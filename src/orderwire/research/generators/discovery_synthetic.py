@@ -87,7 +87,7 @@ class DomainSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 
 
 @dataclass(frozen=True, slots=True)
-class _Lives:
+class _Sessions:
     process: I64
     boot: I64
     adopt: I64
@@ -135,7 +135,7 @@ def _all_rows(settings: DomainSettings) -> Iterator[_Rows]:
     promise = DiscoveryRun()
     last_begin = settings.window_ns + 3 * promise.settle_ns
     run_end = last_begin + 3 * promise.settle_ns
-    lives = _draw_lives(settings, rng, last_begin, run_end)
+    lives = _random_sessions(settings, rng, last_begin, run_end)
     everyone = np.arange(settings.participants)
     yield _rows(everyone, START, everyone * 0)
     yield _rows(everyone, END, everyone * 0 + run_end)
@@ -216,9 +216,9 @@ def _all_rows(settings: DomainSettings) -> Iterator[_Rows]:
     )
 
 
-def _draw_lives(
+def _random_sessions(
     settings: DomainSettings, rng: np.random.Generator, last_begin: int, run_end: int
-) -> _Lives:
+) -> _Sessions:
     """Generate random sessions. Half of the participants that end restart with a new id."""
     count = settings.participants
     process = np.arange(count)
@@ -240,13 +240,13 @@ def _draw_lives(
     ids = rng.integers(-(2**63), 2**63 - 1, len(boot))
     incarnation = np.empty(len(boot), np.int64)
     incarnation[np.argsort(adopt, kind="stable")] = 1 + np.arange(len(boot))
-    return _Lives(process, boot, adopt, end, crash, ids, incarnation)
+    return _Sessions(process, boot, adopt, end, crash, ids, incarnation)
 
 
 def _changes(
     settings: DomainSettings,
     rng: np.random.Generator,
-    lives: _Lives,
+    lives: _Sessions,
     pairs: tuple[I64, I64, I64, I64],
     at: I64,
     version: int,
@@ -280,7 +280,7 @@ def _changes(
 
 
 def _message_events(
-    lives: _Lives,
+    lives: _Sessions,
     owner: I64,
     observer: I64,
     sent: I64,

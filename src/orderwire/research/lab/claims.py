@@ -27,10 +27,10 @@ class Judged(msgspec.Struct, frozen=True, kw_only=True):
 
 def judge_claims(experiment: Experiment, samples: Sequence[Sample]) -> list[Judged]:
     """Check every claim of the experiment."""
-    return [_judge(claim, experiment.picture.x, samples) for claim in experiment.claims]
+    return [_check_claim(claim, experiment.picture.x, samples) for claim in experiment.claims]
 
 
-def _judge(claim: Claim, x: str, samples: Sequence[Sample]) -> Judged:
+def _check_claim(claim: Claim, x: str, samples: Sequence[Sample]) -> Judged:
     chosen = [
         each
         for each in samples
@@ -45,7 +45,7 @@ def _judge(claim: Claim, x: str, samples: Sequence[Sample]) -> Judged:
         found = {point: mean_of(list(seeds.values())) for point, seeds in left.items()}
     found = {point: mean for point, mean in found.items() if not isnan(mean.mean)}
     wanted = _wanted(claim)
-    usual = _usual(found)
+    usual = _most_common_values(found)
 
     def shown(point: str) -> str:
         return _shown(point, usual)
@@ -150,7 +150,7 @@ def said(value: Any) -> str:
     return f"{value:g}" if isinstance(value, int | float) else str(value)
 
 
-def _usual(points: Iterable[str]) -> dict[str, Any]:
+def _most_common_values(points: Iterable[str]) -> dict[str, Any]:
     """Return the most common value of each parameter that varies between these points.
 
     If only one parameter varies, it maps to None, so that its value is always shown.

@@ -121,7 +121,7 @@ def _draw_panel(
     measure = panel.measure or SIDE_BY_SIDE
     values = sorted(
         {row[panel.x] for line in lines.values() for row in line},
-        key=lambda value: _place(panel.x, value),
+        key=lambda value: _sort_key(panel.x, value),
     )
     drawn = {}
     for curve, line in lines.items():
@@ -159,7 +159,7 @@ def _draw_panel(
     return drawn
 
 
-def _place(parameter: str, value: Any) -> Any:
+def _sort_key(parameter: str, value: Any) -> Any:
     """Return a value's sort key. The special values for unlimited, half and all sort last."""
     last: dict[tuple[str, float], float] = {
         ("lifetime_ms", 0): inf,

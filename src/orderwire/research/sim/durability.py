@@ -141,7 +141,7 @@ class DurabilityRun:
         writer.past.add(own, sequence, topic, stamp)
         writer.last[topic] = entry
         logged = copy(entry)
-        writer.buffer.append((self._place(writer, logged), logged))
+        writer.buffer.append((self._choose_partition(writer, logged), logged))
         self._sent[name].append(entry)
         self._predecessors.append(writer.known)
         writer.known |= 1 << message
@@ -150,7 +150,7 @@ class DurabilityRun:
                 arrival = self._world.now_ns + rng.randrange(5 * NS_PER_MS)
                 self._world.at(arrival, ARRIVAL, self._arrive, reader, copy(entry))
 
-    def _place(self, writer: _Writer, entry: Entry) -> int:
+    def _choose_partition(self, writer: _Writer, entry: Entry) -> int:
         """Choose a partition. One writer avoids partition 1, as with few keys."""
         count = self._counts[entry.topic]
         if count < self._faults.partitions and self._random.random() < 0.05:

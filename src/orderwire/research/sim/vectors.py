@@ -74,7 +74,7 @@ def check_file(path: Path, report: Report, algorithms: Mapping[str, Algorithm]) 
     except VectorError as error:
         report.count(file, "-", str(error))
     except Exception as error:  # An internal error fails only this file.
-        report.count(file, "-", f"the check aborted: {_told(error)}")
+        report.count(file, "-", f"the check aborted: {_describe_exception(error)}")
     if len(report.failed) > failures:
         report.verdicts[file] = "failed"
     else:
@@ -122,7 +122,7 @@ def _check_file(path: Path, file: str, report: Report, algorithms: Mapping[str, 
         )
 
 
-def _told(error: Exception) -> str:
+def _describe_exception(error: Exception) -> str:
     """Describe an exception and where it was raised."""
     place = traceback.extract_tb(error.__traceback__)[-1]
     return f"{type(error).__name__}: {error} (in {place.name}, line {place.lineno})"

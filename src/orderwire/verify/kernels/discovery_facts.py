@@ -206,7 +206,7 @@ class Facts:
         return np.where(inside, at, -1)
 
 
-class _Life:
+class _OpenSession:
     """A session whose events are still being read."""
 
     def __init__(self, process: int, position: int, boot_ns: int) -> None:
@@ -273,10 +273,10 @@ def _column(values: Iterator[int]) -> I64:
     return np.fromiter(values, np.int64)
 
 
-def _read(columns: DiscoveryColumns) -> tuple[list[_Life], tuple[I64, I64, I64, I64, I64]]:
+def _read(columns: DiscoveryColumns) -> tuple[list[_OpenSession], tuple[I64, I64, I64, I64, I64]]:
     """Return the sessions, ended only by their own events, and the version regressions."""
-    lives: list[_Life] = []
-    life: _Life | None = None
+    lives: list[_OpenSession] = []
+    life: _OpenSession | None = None
     version = 0
     regressions: list[tuple[int, int, int, int, int]] = []
     for process, position, kind, time_ns, source, number, peer, incarnation in zip(
@@ -295,7 +295,7 @@ def _read(columns: DiscoveryColumns) -> tuple[list[_Life], tuple[I64, I64, I64, 
         if kind == BOOT or (kind == ADOPT and life is None):
             if life is not None:
                 life.end_ns = time_ns
-            life = _Life(process, position, time_ns)
+            life = _OpenSession(process, position, time_ns)
             lives.append(life)
         if life is None:
             continue
@@ -315,7 +315,10 @@ def _read(columns: DiscoveryColumns) -> tuple[list[_Life], tuple[I64, I64, I64, 
 
 
 def _end(
-    lives: list[_Life], columns: DiscoveryColumns, over: Sequence[tuple[int, int]], end_ns: int
+    lives: list[_OpenSession],
+    columns: DiscoveryColumns,
+    over: Sequence[tuple[int, int]],
+    end_ns: int,
 ) -> None:
     """End each session by a peer's GONE, the truncation of its trace, or the end of the run."""
     rows = np.flatnonzero((columns.kind == GONE) & (columns.source != columns.process))
@@ -331,7 +334,7 @@ def _end(
         life.end_ns = min([life.over_ns, *truncations])
 
 
-def _tenures(lives: list[_Life]) -> Tenures:
+def _tenures(lives: list[_OpenSession]) -> Tenures:
     rows = []
     for at, life in enumerate(lives):
         follow = [tenure[3] for tenure in life.tenures[1:]] + [life.end_ns]
@@ -371,7 +374,7 @@ def _incarnations(tenures: Tenures) -> Incarnations:
     return Incarnations(ids, numbers, pair, life, from_ns, to_ns, over_ns)
 
 
-def _versions(lives: list[_Life], incarnations: Incarnations) -> Versions:
+def _versions(lives: list[_OpenSession], incarnations: Incarnations) -> Versions:
     announced = [
         (peer, number, time_ns, version)
         for life in lives

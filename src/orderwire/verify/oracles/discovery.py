@@ -99,7 +99,7 @@ class Domain:
         changes |= {time_ns for _, time_ns in self.cuts if time_ns < self.end_ns}
         self.changes = sorted(changes)
         self.regressions: list[Finding] = []
-        self.lives = [life for life in self._lives() if life.boot_ns < life.end_ns]
+        self.lives = [life for life in self._build_sessions() if life.boot_ns < life.end_ns]
         self._holders: dict[Incarnation, Life | None] = {}
         """The cache of `holder`."""
         self.views = {life: list(self._learnt(life)) for life in self.lives}
@@ -392,7 +392,7 @@ class Domain:
                 if part and not has_end:
                     yield process, max(event.time_ns for event in part) + 1
 
-    def _lives(self) -> Iterator[Life]:
+    def _build_sessions(self) -> Iterator[Life]:
         for process in sorted({event.process for event in self.events}):
             timeline = [event for event in self.events if event.process == process]
             elsewhere = [

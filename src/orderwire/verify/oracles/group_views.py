@@ -267,12 +267,12 @@ class Group:
             log = self.receipts[process]
             for at, event in enumerate(log):
                 if at:
-                    highest = max(map(_place, log[:at]))
-                    if highest >= _place(event):
-                        proof = next(e for e in log if _place(e) == highest)
-                        mixed = highest[0] > _place(event)[0]
+                    highest = max(map(_channel_position, log[:at]))
+                    if highest >= _channel_position(event):
+                        proof = next(e for e in log if _channel_position(e) == highest)
+                        mixed = highest[0] > _channel_position(event)[0]
                         yield _row("T5", "mixed" if mixed else "reordered", process, event, proof)
-                first = named.setdefault(_place(event), event)
+                first = named.setdefault(_channel_position(event), event)
                 if _name(first) != _name(event):
                     yield _row("T5", "other-pdu", process, event, first)
 
@@ -285,7 +285,7 @@ def _name(event: Event) -> Message:
     return event.source, event.number
 
 
-def _place(event: Event) -> tuple[int, int]:
+def _channel_position(event: Event) -> tuple[int, int]:
     assert event.channel_number is not None
     return event.incarnation or 0, event.channel_number
 

@@ -230,7 +230,7 @@ class Judge:
         self.breaches: list[Breach] = []
         self.lacks = False
         """Whether parts of the history are missing, so that no invariant can be confirmed."""
-        self._breaches_max = breaches_max
+        self._violations_max = breaches_max
         self.truth: dict[int, Batch] = {}
         """The batch that was first committed at each base offset."""
         self.end = 0
@@ -312,7 +312,7 @@ class Judge:
         """Record a violation. One that rests on an `absent` event needs a complete history."""
         if absent and self.lacks:
             return
-        if len(self.breaches) < self._breaches_max:
+        if len(self.breaches) < self._violations_max:
             self.breaches.append(Breach(invariant, sentence))
 
     def _lost(self, event: Lost) -> None:

@@ -132,7 +132,7 @@ class Visibility:
                 self._log.setdefault(event.partition, {})
                 self.examined.update(dict.fromkeys(_applicable(event), 0))
                 if event.offset != NO_OFFSET:
-                    self._place(event, event.offset)
+                    self._check_offset(event, event.offset)
             case TransactionStep(transaction, step):
                 self._steps[transaction] = step
                 if step == "committed":
@@ -154,7 +154,7 @@ class Visibility:
             return
         if isinstance(event, Read) and record.transaction:
             self._observe(record.transaction, where)
-        self._place(record, offset)
+        self._check_offset(record, offset)
 
     def _take_offset(self, event: OffsetFetched) -> None:
         staged = self._staged[event.group]
@@ -176,7 +176,7 @@ class Visibility:
         else:
             self._visible.add(transaction)
 
-    def _place(self, record: Produced, offset: int) -> None:
+    def _check_offset(self, record: Produced, offset: int) -> None:
         """An offset holds one record. Only an unacknowledged plain record may have duplicates."""
         invariant = "I12" if record.transaction or not record.key else "I13"
         message, place = record.message, f"{record.partition}@{offset}"

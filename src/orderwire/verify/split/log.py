@@ -32,7 +32,7 @@ from orderwire.verify.split.slicing import (
     STEPS,
     Narrow,
     View,
-    judge_in_slices,
+    check_in_slices,
     sample_of,
     sample_stride,
 )
@@ -165,7 +165,7 @@ def audit_split_log(
 
     sample = pa.concat_tables([part.sample for part in matched])
     members = len(task_outline.names)
-    in_slices = partial(judge_in_slices, messages, sample, members=members, slices=tasks)
+    in_slices = partial(check_in_slices, messages, sample, members=members, slices=tasks)
     slices: list[Spread] = []
     if "O2" in wanted and not outline.unordered:
         check_causal = partial(_check_causal, task_outline, "O1" in wanted)

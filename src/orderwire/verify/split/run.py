@@ -58,7 +58,7 @@ from orderwire.verify.split.slicing import (
     STEPS,
     Narrow,
     View,
-    judge_in_slices,
+    check_in_slices,
     sample_of,
     sample_stride,
 )
@@ -145,7 +145,7 @@ def audit_split(
 
     # 4. By slice of messages.
     sample = pa.concat_tables([it.rows for it in message_summaries])
-    in_slices = partial(judge_in_slices, messages, sample, members=settings.members)
+    in_slices = partial(check_in_slices, messages, sample, members=settings.members)
     check_causal = partial(_check_causal, run_id, settings)
     ordered, order_summaries = in_slices(check_causal, causal=True, slices=slices)
     if _needs_single_replay(driver_violations, [*block_summaries, *order_summaries]):

@@ -88,7 +88,7 @@ def sample_of(steps: pa.Table, stride: int) -> pa.Table:
     return steps.select(["process", "time_ns", "anchor", "anchor_ns"]).take(rows)
 
 
-def judge_in_slices(
+def check_in_slices(
     steps: Spread,
     sample: pa.Table,
     judge: Judge[SummaryT],

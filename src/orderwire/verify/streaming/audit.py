@@ -213,7 +213,7 @@ class LiveRun:
         fresh = table.select(list(_NAMES)).cast(_HELD)
         self._held = pa.concat_tables([self._held, fresh]).combine_chunks()
         if self.finished:
-            self._count_late(columns_of(lined_up(fresh, self._lives)))
+            self._count_late(columns_of(lined_up(fresh, self._incarnations)))
             self._held = _HELD.empty_table()
             return no_violations()
         if settings is None:
@@ -222,7 +222,7 @@ class LiveRun:
                 self.state.uncertain = True
                 self._held, self._views = _HELD.empty_table(), LiveDiscovery(self.run_id)
             return found
-        columns, _ = drop_repeats(self.run_id, columns_of(lined_up(self._held, self._lives)))
+        columns, _ = drop_repeats(self.run_id, columns_of(lined_up(self._held, self._incarnations)))
         if self.state.closed_ns == TIME_MIN:
             self.state.first_ns = _first(columns)
         started = max(self.state.closed_ns, self.state.first_ns)
@@ -266,7 +266,7 @@ class LiveRun:
         return settings is not None and settings.algorithm == NO_ORDER
 
     @property
-    def _lives(self) -> Lives:
+    def _incarnations(self) -> Lives:
         return lives_from(self.state.begun)
 
     def _feed_discovery_only(self, table: pa.Table) -> pa.Table:
@@ -275,7 +275,7 @@ class LiveRun:
         assert settings is not None
         self._held = _HELD.empty_table()
         if self.finished:
-            self._count_late(columns_of(lined_up(table.select(list(NEEDED)), self._lives)))
+            self._count_late(columns_of(lined_up(table.select(list(NEEDED)), self._incarnations)))
             return no_violations()
         reached = self._views.waited_for(settings)
         self._update_open(reached, self._views.state.until_ns, settings)
@@ -351,13 +351,13 @@ class LiveRun:
             expect=self._options.expect,
             uncertain=self.state.uncertain or not settled.slices_suffice or not self.finished,
             extra_checked=self._total.checked(
-                settled.deliveries, promised="T1" in self._promised_total
+                settled.deliveries, promised="T1" in self._required_total_checks
             ),
-            departed=self._total.departed(settings.members, self._lives) if settings else (),
+            departed=self._total.departed(settings.members, self._incarnations) if settings else (),
         )
 
     @property
-    def _promised_total(self) -> frozenset[str]:
+    def _required_total_checks(self) -> frozenset[str]:
         """The total order checks that the run must pass."""
         promises = promised(self.state.settings, self._options.expect)
         return promises & frozenset(TOTAL_ORDER_CHECKS)
@@ -482,14 +482,14 @@ class LiveRun:
             window_ns=self.window_ns,
             epsilon_ns=settings.epsilon_ns,
         )
-        columns = columns_of(lined_up(self._held, self._lives))
+        columns = columns_of(lined_up(self._held, self._incarnations))
         found = audit_columns(columns, piece, settings)
         columns, _ = drop_repeats(self.run_id, columns)
         position = self._of_heads(columns, "position")
         new = columns.take((columns.position >= position) & (columns.time_ns < high))
         self._count_late(new)
         wrong = [] if piece.whole else [timelines(self.run_id, new, settings.members, state.heads)]
-        if self._promised_total:
+        if self._required_total_checks:
             wrong.append(self._total.close(self._held, self._closing(high, settings)))
             state.uncertain |= self._total.uncertain
         move_heads(state.heads, state.past, new)
@@ -516,7 +516,7 @@ class LiveRun:
             window_ns=self.window_ns,
             settled_ns=self._settled_before(high, settings),
             members=settings.members,
-            lives=self._lives,
+            lives=self._incarnations,
             late=frozenset(self.state.late),
         )
 

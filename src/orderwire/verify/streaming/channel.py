@@ -103,16 +103,16 @@ class LiveChannel:
         kept &= not closing.last
         self.kept = table.take(pa.array(rows[kept])).combine_chunks()
         if self.state.told:
-            retained = set(_places_of(columns, rows[kept]))
+            retained = set(_positions_of(columns, rows[kept]))
             self.state.told = [reported for reported in self.state.told if reported in retained]
 
     def _record_evicted(self, columns: GroupColumns, rows: I64) -> None:
         """Record the highest evicted channel position."""
         if len(rows):
-            highest = max(_places_of(columns, rows))
+            highest = max(_positions_of(columns, rows))
             self.state.forgotten = max(self.state.forgotten or highest, highest)
 
 
-def _places_of(columns: GroupColumns, rows: I64) -> list[Place]:
+def _positions_of(columns: GroupColumns, rows: I64) -> list[Place]:
     incarnations = columns.incarnation[rows].view(np.uint64).tolist()
     return list(zip(incarnations, columns.channel_number[rows].tolist(), strict=True))

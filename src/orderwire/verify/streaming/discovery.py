@@ -213,7 +213,7 @@ class LiveDiscovery:
         report = conclude_discovery(judged.domain, judged.joined, findings, expect, base)
         if sure and not self.state.overfull:
             return report
-        checks = [_unsure(check) for check in report.checks]
+        checks = [_as_unsettled(check) for check in report.checks]
         verdict = worst([check.verdict for check in checks if check.promised])
         return msgspec.structs.replace(report, checks=checks, verdict=verdict)
 
@@ -320,7 +320,7 @@ def _with_events(sums: pa.Table, events: int) -> pa.Table:
     return pa.table([list(counts), list(counts.values())], schema=sums.schema)
 
 
-def _unsure(check: CheckReport) -> CheckReport:
+def _as_unsettled(check: CheckReport) -> CheckReport:
     reason = "" if check.violations else check.reason or UNSETTLED
     return msgspec.structs.replace(
         check, verdict=judge(check.violations, unsure=True), reason=reason

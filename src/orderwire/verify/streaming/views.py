@@ -65,7 +65,7 @@ class LiveViews:
         rows, message = columns.names.rows, columns.names.message
         newest = closing.stamped(table, rows, message, columns.names.count)
         settled = newest < closing.settled_ns
-        found = self._judged(table.take(pa.array(rows[settled[message]])), closing)
+        found = self._check_settled(table.take(pa.array(rows[settled[message]])), closing)
         self._forget(table, columns, newest, closing)
         return found
 
@@ -73,7 +73,7 @@ class LiveViews:
         """Return the views so far."""
         return views_of(group_columns_of(lined_up(self.marks, lives), members))
 
-    def _judged(self, settled: pa.Table, closing: Closing) -> pa.Table:
+    def _check_settled(self, settled: pa.Table, closing: Closing) -> pa.Table:
         known = pa.concat_tables([self.marks, settled])
         if not closing.last or closing.late:
             # An END proves survival only once it is known that no member installed a later view.

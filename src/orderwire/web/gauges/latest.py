@@ -12,7 +12,7 @@ from orderwire.web.rows import Content
 
 _LOG = logging.getLogger(__name__)
 
-SILENT_MS_MAX = 30 * 86_400_000
+IDLE_MS_MAX = 30 * 86_400_000
 """A series without a value for this long is forgotten, so that retired devices free theirs."""
 
 
@@ -90,7 +90,7 @@ class Latest:
     def expire(self, now_ms: int) -> None:
         """Forget the series that have been silent for too long."""
         for key, reading in list(self.readings.items()):
-            if now_ms - reading.read_ms > SILENT_MS_MAX:
+            if now_ms - reading.read_ms > IDLE_MS_MAX:
                 del self.readings[key]
 
     def families(self, now_ms: int) -> list[Family]:

@@ -119,7 +119,7 @@ class Leader:
             ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND, "this broker is no longer the leader"
         )
         for entry in list(self.assigned):
-            self._answer(entry, (1, _ALL), refused)
+            self._respond(entry, (1, _ALL), refused)
 
     def produce(
         self, token: int, connection: int, records: Buffer, acks: int, now: Instant
@@ -292,7 +292,7 @@ class Leader:
         entry.stored = True
         self.assigned.closed(entry)
         if not entry.doubt:
-            self._answer(entry, (1,), Appended(entry.base, entry.end - 1))
+            self._respond(entry, (1,), Appended(entry.base, entry.end - 1))
 
     def refused(self, source: BrokerId, base: int, stream: int) -> None:
         """Handle the owner's refusal, and start a new stream for later batches. [S004:G16]"""
@@ -338,7 +338,7 @@ class Leader:
                 # `doubt` remains, because the holder may still fail before others copy it.
                 entry.stored = True
                 self.assigned.closed(entry)
-                self._answer(entry, (1,), Appended(entry.base, entry.end - 1))
+                self._respond(entry, (1,), Appended(entry.base, entry.end - 1))
         refused = Refused(
             ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND,
             "the only replica that holds the batch is unreachable",
@@ -350,7 +350,7 @@ class Leader:
             # sends the next batch instead.
             if entry.producer is not None and not entry.answered:
                 rewind.add(entry.producer[0])
-            self._answer(entry, (1, _ALL), refused)
+            self._respond(entry, (1, _ALL), refused)
             self.assigned.remove(entry)
         for producer_id in rewind:
             stay = self.assigned.of_producer(producer_id)
@@ -367,15 +367,15 @@ class Leader:
             self._resolve(entry)
             if entry.producer is not None:
                 producers.add(entry.producer[0])
-            self._answer_all(entry)
+            self._acknowledge_committed(entry)
             self.assigned.remove(entry)
         for producer_id in producers:
             if not self.assigned.busy(producer_id):
                 self.producers.settle(producer_id)
 
-    def _answer_all(self, entry: Assigned) -> None:
+    def _acknowledge_committed(self, entry: Assigned) -> None:
         """Acknowledge a committed request. acks=all is never acknowledged earlier. [S004:I1]"""
-        self._answer(entry, (1, _ALL), Appended(entry.base, entry.end - 1))
+        self._respond(entry, (1, _ALL), Appended(entry.base, entry.end - 1))
 
     def give_up(self) -> None:
         """Resign because this log lacks committed records. The replica becomes blank, so that it is
@@ -391,9 +391,9 @@ class Leader:
             f"{self.settings.min_insync_replicas}",
         )
         for entry in list(self.assigned):
-            self._answer(entry, (_ALL,), refused)
+            self._respond(entry, (_ALL,), refused)
 
-    def _answer(self, entry: Assigned, acks: tuple[int, ...], result: Appended | Refused) -> None:
+    def _respond(self, entry: Assigned, acks: tuple[int, ...], result: Appended | Refused) -> None:
         for token in self.assigned.due(entry, acks):
             entry.answered = entry.answered or isinstance(result, Appended)
             self.out.add(Answer(token, result))

@@ -86,12 +86,12 @@ class Placed:
     def place(self, parts: Parts, piece: LaneSlice) -> None:
         """As member, set offsets and epoch as the cut specifies. Raises RemoteProtocolError."""
         out = {position for position, _, _ in piece.left_out}
-        self._place(parts, lambda position, *_: position in out if out else None)
+        self._assign_offsets(parts, lambda position, *_: position in out if out else None)
 
     def decide(self, parts: Parts, broker: int, fresh: int, judge: SequenceJudge) -> None:
         """As leader, set offsets and epoch, and leave out the batches that `judge` rejects."""
 
-        def is_out(
+        def is_rejected(
             position: int, producer_id: int, epoch: int, sequence: int, delta: int, offset: int
         ) -> bool:
             if producer_id < 0 or sequence < 0:
@@ -104,9 +104,9 @@ class Placed:
             self.left_out.append((position, *verdict))
             return True
 
-        self._place(parts, is_out)
+        self._assign_offsets(parts, is_rejected)
 
-    def _place(self, parts: Parts, is_out: Callable[..., bool | None]) -> None:
+    def _assign_offsets(self, parts: Parts, is_rejected: Callable[..., bool | None]) -> None:
         epoch = self._epoch
         offset = self.next_offset
         places = self.places
@@ -126,7 +126,7 @@ class Placed:
                 if length < _LEAST_LENGTH or delta < 0 or end > size:
                     raise _no_batch(at, size)
                 position = start + at
-                if is_out(position, producer_id, producer_epoch, sequence, delta, offset):
+                if is_rejected(position, producer_id, producer_epoch, sequence, delta, offset):
                     self._take(records, kept, at)
                     kept = end
                 else:

@@ -88,7 +88,7 @@ class WaitingRequests:
                     request.position, (ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND, -1)
                 )
                 if code:
-                    request.token = self._answer(
+                    request.token = self._respond(
                         request,
                         Refused(ErrorCode(code), "the batch was not stored; retry"),
                         effects,
@@ -98,7 +98,7 @@ class WaitingRequests:
                     request.offset = offset
                     request.duplicate = True
             if not request.at_commit:
-                self._answer_offset(request, effects)
+                self._respond_with_offset(request, effects)
             self._unordered -= 1
         while self._requests and len(self._requests) > self._unordered:
             request = self._requests.popleft()
@@ -112,7 +112,7 @@ class WaitingRequests:
         effects: Effects = []
         while self._unordered and self._requests[-self._unordered].end <= end:
             request = self._requests[-self._unordered]
-            self._answer(
+            self._respond(
                 request,
                 Refused(
                     ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND,
@@ -133,7 +133,7 @@ class WaitingRequests:
             if request.token != -1 and request.offset + request.count > high_watermark:
                 break
             requests.popleft()
-            self._answer_offset(request, effects)
+            self._respond_with_offset(request, effects)
         return effects
 
     def reverted(self, end: int) -> None:
@@ -153,20 +153,20 @@ class WaitingRequests:
         effects: Effects = []
         refused = Refused(error, message)
         for request in self._requests:
-            self._answer(request, refused, effects)
+            self._respond(request, refused, effects)
         self._requests.clear()
         self._by_token.clear()
         self._unordered = 0
         return effects
 
-    def _answer_offset(self, request: Waiting, effects: Effects) -> None:
+    def _respond_with_offset(self, request: Waiting, effects: Effects) -> None:
         if request.token == -1:
             return
         last = request.offset + request.count - 1
         result = Appended(request.offset, last, duplicate=request.duplicate)
-        request.token = self._answer(request, result, effects)
+        request.token = self._respond(request, result, effects)
 
-    def _answer(self, request: Waiting, result: Appended | Refused, effects: Effects) -> int:
+    def _respond(self, request: Waiting, result: Appended | Refused, effects: Effects) -> int:
         """Send the response if one is owed; return −1, the token of an answered request."""
         if request.token != -1:
             if request.asker is None:

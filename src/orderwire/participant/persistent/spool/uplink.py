@@ -198,7 +198,7 @@ class LargeClass(SizeClass):
         self.config["socket.timeout.ms"] = int(1_000 * REQUEST_MAX_S)
         self._turns: dict[Stream, float] = {}
         """The streams that wait, in order, and when each has last asked."""
-        self._first_silence_s = self._silence_s = silence_s
+        self._first_stall_timeout_s = self._stall_timeout_s = silence_s
         self._active_at = self._sending_at = self._idle_at = self._measured_from = 0.0
         self._measured_bytes = 0
         self._delivered = _RecentBytes()
@@ -272,7 +272,7 @@ class LargeClass(SizeClass):
     def _arrived(self, flight: _Flight, now: float) -> None:
         recent_share = QUEUE_S / max(now - flight.began, QUEUE_S)
         super()._arrived(flight._replace(size=int(flight.size * recent_share)), now)
-        self._silence_s = self._first_silence_s
+        self._stall_timeout_s = self._first_stall_timeout_s
         self._restart_measurement(now)
 
     def _restart_measurement(self, now: float) -> None:
@@ -300,8 +300,9 @@ class LargeClass(SizeClass):
             self._idle_at = now
         if not (self.flights and self._previous_counters):
             self._restart_measurement(now)
-        elif now > self._active_at + self._silence_s:
-            self._silence_s *= 2  # a proxy may have taken the request, and still be passing it on
+        elif now > self._active_at + self._stall_timeout_s:
+            # A proxy may have taken the request, and still be passing it on.
+            self._stall_timeout_s *= 2
             self.disconnect()
             self._restart_measurement(now)
         else:
@@ -354,7 +355,7 @@ class BackgroundClass(LargeClass):
         self._yielded_at = self._free_at = -math.inf
         self._yielding_per_s = math.inf
 
-    def give_way(self, link_bytes_per_s: float, now: float, *, others_wait: bool) -> None:
+    def yield_to_others(self, link_bytes_per_s: float, now: float, *, others_wait: bool) -> None:
         """Start no record while ordinary classes wait, and slow down the records in flight."""
         self._is_yielding = others_wait
         if others_wait:
@@ -482,7 +483,7 @@ class Uplink:
             self._cap.refill(now - since, overhead, has_background_request=has_request)
         others_wait = any(each.waits_for_link(since, now) for each in self._ordinary)
         rate = sum(each.transmitted.total(now) for each in self.classes) / QUEUE_S
-        self._background.give_way(rate, now, others_wait=others_wait)
+        self._background.yield_to_others(rate, now, others_wait=others_wait)
         paces = {each.marker: each.pace() for each in self.classes}
         for marker, connection in marked_sockets(paces):
             connection.pace(paces[marker])

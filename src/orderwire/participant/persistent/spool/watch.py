@@ -17,7 +17,7 @@ from orderwire.participant.persistent.spool.disk import Disk
 _LOG = logging.getLogger(__name__)
 
 PROBE_S = 1.0
-SILENT_S = 5.0
+RESPONSE_TIMEOUT_S = 5.0
 """The log is unreachable after this long without a response; after `PROBE_S` with an error."""
 _POLL_S, _OUTAGE_POLL_S = 0.005, 0.05
 
@@ -78,7 +78,7 @@ class LogWatch:
             client.poll(0)
             if brokers.rejection is not None:
                 self._reject(f"cannot log in to {brokers}")
-            elif self._loop.time() > began + (PROBE_S if brokers.failing else SILENT_S):
+            elif self._loop.time() > began + (PROBE_S if brokers.failing else RESPONSE_TIMEOUT_S):
                 if not self.outage:
                     _LOG.warning("no response from %s; spooling to %s", brokers, self._directory)
                 self.outage = f"no response from {brokers}"

@@ -47,7 +47,7 @@ class StoredKeyColumns:
         for batch in rows_of(self.topic, files).to_batches([KEY_JSON.name]):
             if len(keys := batch.column(0).drop_null()):
                 found.add(first := _columns_of(keys[0].as_py()))
-                found.update(map(_columns_of, _unlike(keys, first).to_pylist()))
+                found.update(map(_columns_of, _keys_with_other_columns(keys, first).to_pylist()))
         return found
 
 
@@ -55,7 +55,7 @@ def _columns_of(key: str) -> KeyColumns:
     return tuple(sorted(json.loads(key, parse_int=str)))
 
 
-def _unlike(keys: pa.Array, columns: KeyColumns) -> pa.Array:
+def _keys_with_other_columns(keys: pa.Array, columns: KeyColumns) -> pa.Array:
     """Return the keys that may have other columns, so that only those are parsed."""
     names = (re.escape(json.dumps(name, ensure_ascii=False)) for name in columns)
     fields = ",".join(f"{name}:{_SCALAR}" for name in names)

@@ -70,9 +70,9 @@ class AdelsteinSinghal(CausalNode[AdelsteinSinghalPdu]):
         settings.require_lifetime(self.NAME)
         self._hold_ticks = -(-self._lifetime // HOPS)
         """h."""
-        self._heard: list[dict[int, int]] = [{} for _ in range(self._members)]
+        self._known_timestamps: list[dict[int, int]] = [{} for _ in range(self._members)]
         """R: process → destination → stamp."""
-        self._sent = self._heard[me]
+        self._sent = self._known_timestamps[me]
         """V, a row of R like the others."""
 
     def _send_copies(
@@ -92,7 +92,7 @@ class AdelsteinSinghal(CausalNode[AdelsteinSinghalPdu]):
             heard = tuple(
                 [
                     (other, last)
-                    for other, row in enumerate(self._heard)
+                    for other, row in enumerate(self._known_timestamps)
                     if (last := row.get(process, -1)) >= max(0, dead)
                 ]
             )
@@ -113,7 +113,7 @@ class AdelsteinSinghal(CausalNode[AdelsteinSinghalPdu]):
 
     def _merge(self, source: ProcessId, pdu: AdelsteinSinghalPdu) -> None:
         """R[src] := max(R[src], V_m), m.D set to the stamp."""
-        row = self._heard[source]
+        row = self._known_timestamps[source]
         for process, stamp in pdu.sent:
             if stamp > row.get(process, -1):
                 row[process] = stamp

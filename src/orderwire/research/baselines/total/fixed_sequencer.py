@@ -200,7 +200,7 @@ class FixedSequencer(Flushing):
                 self._placed = max(self._placed, pdu.placed)
                 self._apply_floors(effects, pdu.floors, now)
                 if pdu.need >> self.me & 1:
-                    self._tell(effects, now)
+                    self._send_level(effects, now)
 
     def _body(self, effects: Effects, message: Message, now: Instant) -> None:
         """Attach a message to its `Stamp`, or keep it until that arrives."""
@@ -295,7 +295,7 @@ class FixedSequencer(Flushing):
                     break
         return tuple(found)
 
-    def _missing_places(self) -> Numbers:
+    def _missing_positions(self) -> Numbers:
         if self.me not in self._backups:
             return ()
         return tuple(
@@ -305,23 +305,23 @@ class FixedSequencer(Flushing):
         )
 
     def _misses(self) -> bool:
-        return bool(self._missing() or self._missing_places())
+        return bool(self._missing() or self._missing_positions())
 
-    def _tell(self, effects: Effects, now: Instant) -> None:
+    def _send_level(self, effects: Effects, now: Instant) -> None:
         self._due = False
         pdu = Level(
-            self._view.number, self._next, self._held, self._missing(), self._missing_places()
+            self._view.number, self._next, self._held, self._missing(), self._missing_positions()
         )
         effects.append(Send(self._sequencer, pdu))
 
     def _on_timer(self, effects: Effects, name: str, now: Instant) -> None:
         if name == "retry" and self._sent and not self._leads:
-            self._ask(1 << self._sequencer, now)
+            self._start_timeouts(1 << self._sequencer, now)
             for message in list(self._sent.values()):
                 self._offer(effects, message, now)
         elif name == "ask" and self._misses():
-            self._ask(1 << self._sequencer, now)
-            self._tell(effects, now)
+            self._start_timeouts(1 << self._sequencer, now)
+            self._send_level(effects, now)
             self._set("ask", now + self._settings.nak_ns)
         elif name == "sync" and self._leads and self._floors.settled < self._placed:
             need = 0
@@ -329,7 +329,7 @@ class FixedSequencer(Flushing):
                 stamp = self._history[place].stamp
                 need |= sum(1 << k for k in self._lacking(stamp))
             need |= sum(1 << k for k in self._backups if self._holds[k] < self._placed)
-            self._ask(need, now)
+            self._start_timeouts(need, now)
             effects.append(Broadcast(self._notice((), need)))
             self._sync_ns = min(self._sync_ns * 3 // 2, self._settings.heartbeat_max_ns)
             self._set("sync", now + self._sync_ns)
@@ -337,7 +337,7 @@ class FixedSequencer(Flushing):
     def _send_deferred(self, effects: Effects, now: Instant) -> None:
         if not self._leads:
             if self._due:
-                self._tell(effects, now)
+                self._send_level(effects, now)
             return
         stamps, self._unsent_stamps = (
             self._unsent_stamps[:STAMPS_MAX],

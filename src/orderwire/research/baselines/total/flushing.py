@@ -95,7 +95,7 @@ class Flushing(ABC):
         self._last: dict[int, int] = {}
         """Source → number of its last message that was delivered here."""
         self._timers: dict[str, Instant] = {}
-        self._asked = Asked(me, settings.fail_ns)
+        self._response_timeouts = Asked(me, settings.fail_ns)
         self._turn_wanted = self._stopped = False
         self._target: ChangeView | None = ChangeView(-1, ()) if joining else None
         """The view that the current flush will install; a placeholder at a joining member."""
@@ -128,7 +128,7 @@ class Flushing(ABC):
         effects: Effects = []
         if self._stopped:
             return effects
-        self._asked.heard(source)
+        self._response_timeouts.heard(source)
         if isinstance(pdu, Flush):
             self._receive_flush(effects, source, pdu, now)
         elif self._target is None and pdu.view == self._view.number and self._mask >> source & 1:
@@ -136,7 +136,7 @@ class Flushing(ABC):
             if not isinstance(pdu, Flushed):
                 self._take(effects, source, pdu, now)
             elif pdu.need >> self.me & 1 and source != self.me:
-                self._answer(effects, Flushed(pdu.view, Destinations(0)), now)
+                self._respond(effects, Flushed(pdu.view, Destinations(0)), now)
         self._fill(effects, now)
         return effects
 
@@ -160,14 +160,14 @@ class Flushing(ABC):
                 self._repeat_flushed(effects, now)
             else:
                 self._on_timer(effects, name, now)
-        self._asked.suspect(effects, now)
+        self._response_timeouts.suspect(effects, now)
         self._fill(effects, now)
         return effects
 
     def next_deadline(self) -> Instant | None:
         """When `wake` is next due."""
         due = list(self._timers.values())
-        silent_at = self._asked.due_at()
+        silent_at = self._response_timeouts.due_at()
         if silent_at is not None:
             due.append(silent_at)
         return min(due, default=None)
@@ -259,9 +259,9 @@ class Flushing(ABC):
             self._turn_wanted = True
             effects.append(Indicate(Turn()))
 
-    def _ask(self, mask: int, now: Instant) -> None:
+    def _start_timeouts(self, mask: int, now: Instant) -> None:
         """Start the failure-detection timeouts of these members."""
-        self._asked.ask(members_of(mask), now)
+        self._response_timeouts.ask(members_of(mask), now)
 
     def _deliver_or_hold(self, effects: Effects, message: Message, now: Instant) -> None:
         """Deliver a new message for this member, or hold it until the view is confirmed."""
@@ -355,15 +355,15 @@ class Flushing(ABC):
             if source in [member.process for member in target.members]:
                 self._flushes.setdefault(source, pdu)
                 if pdu.need >> self.me & 1 and own is not None and source != self.me:
-                    self._answer(effects, own, now)
+                    self._respond(effects, own, now)
                 self._complete(effects, now)
         elif target is None and own is not None and pdu.view == own.view:
             if pdu.need >> self.me & 1:
-                self._answer(effects, own, now)
+                self._respond(effects, own, now)
         elif pdu.view > max(self._view.number, -1 if target is None else target.number):
             self._early[source] = pdu
 
-    def _answer(self, effects: Effects, pdu: Flush | Flushed, now: Instant) -> None:
+    def _respond(self, effects: Effects, pdu: Flush | Flushed, now: Instant) -> None:
         if now - self._answered_at >= self._settings.guard_ns:
             self._answered_at = now
             effects.append(Broadcast(pdu))
@@ -374,13 +374,13 @@ class Flushing(ABC):
             return
         need = [m.process for m in target.members if m.process not in self._flushes]
         mask = Destinations(sum(1 << k for k in need))
-        self._ask(mask, now)
+        self._start_timeouts(mask, now)
         effects.append(Broadcast(msgspec.structs.replace(own, need=mask)))
         self._set("flush", now + self._settings.control_ns)
 
     def _repeat_flushed(self, effects: Effects, now: Instant) -> None:
         if self._unconfirmed_members:
-            self._ask(self._unconfirmed_members, now)
+            self._start_timeouts(self._unconfirmed_members, now)
             effects.append(
                 Broadcast(Flushed(self._view.number, Destinations(self._unconfirmed_members)))
             )
@@ -417,7 +417,7 @@ class Flushing(ABC):
         self._mask = sum(1 << k for k in self._ids)
         self._kept = tuple(merged)
         self._timers.clear()
-        self._asked.clear()
+        self._response_timeouts.clear()
         left = [*self._sent.values(), *self._pending]
         self._pending = deque([m for m in left if (m.source, m.number) not in seen])
         self._sent = {}

@@ -75,8 +75,10 @@ class SkeenAgreement(TwoPhase):
                     if k in states or k in proposals
                 )
                 decided[key] = (stamp, message)
-        return [message for _, (_, message) in sorted(decided.items(), key=_by_stamp)]
+        return [message for _, (_, message) in sorted(decided.items(), key=_by_timestamp)]
 
 
-def _by_stamp(item: tuple[tuple[int, int], tuple[Stamp, Message]]) -> tuple[Stamp, tuple[int, int]]:
+def _by_timestamp(
+    item: tuple[tuple[int, int], tuple[Stamp, Message]],
+) -> tuple[Stamp, tuple[int, int]]:
     return item[1][0], item[0]

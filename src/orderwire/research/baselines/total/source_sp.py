@@ -23,10 +23,10 @@ class SourceSP(TachikawaST):
         super()._install_view(effects, record)
         self._receipt.view = 0  # Messages do not wait for those of another view.
 
-    def _tell_views(self, effects: Effects, next_view: int | None = None) -> None:
+    def _indicate_views(self, effects: Effects, next_view: int | None = None) -> None:
         """Indicate views immediately: per-source orders define no position for them."""
-        effects.extend(map(Indicate, self._untold))
-        self._untold.clear()
+        effects.extend(map(Indicate, self._unindicated_views))
+        self._unindicated_views.clear()
 
     def _pre_acknowledge(self, effects: Effects, now: Instant) -> None:
         if not self._confirmed:

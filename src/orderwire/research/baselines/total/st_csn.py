@@ -106,18 +106,18 @@ class StCsn(TachikawaST):
         """CSN → bit mask of the members that have reported missing it."""
         self._attempt = 0
         """The number of retries, which selects the member that responds."""
-        self._place_kept = self._ask_due = self._nak_due = False
+        self._slot_reserved = self._request_due = self._nak_due = False
         self._responses_due: dict[int, bool] = {}
         """CSN that awaits our response → whether to send our whole message, not just a header."""
         self._skipped_csns: set[int] = set()
         """Requested CSNs that this member has skipped."""
         self._retransmissions_due: set[int] = set()
         """TSEQs of own messages to retransmit for a destination's empty slot."""
-        self._asked_below = 0
+        self._requested_below = 0
         """All CSNs below this are settled here or have been requested."""
         self._blank_at = NEVER
         # Retry early: a gap blocks all later messages, and the next responder may have the CSN.
-        self._ask_again_ns = min(settings.nak_ns, 2 * settings.guard_ns or settings.nak_ns)
+        self._request_retry_ns = min(settings.nak_ns, 2 * settings.guard_ns or settings.nak_ns)
         self._answered: dict[int, tuple[Instant, bool]] = {}
         """CSN → the time of the last response, and whether that had the whole message."""
         self._placed_below = 0
@@ -147,14 +147,14 @@ class StCsn(TachikawaST):
         else:
             self._top = max(self._top, csn)
         effects += self.receive(source, pdu, now)
-        if max(self._next, self._asked_below) < self._top and not self._is_recovering():
+        if max(self._next, self._requested_below) < self._top and not self._is_recovering():
             self._request_send_slot(effects)
         return effects
 
     def fill_place(self, now: Instant) -> Effects:
         """Send one request or response, if any is still due. See `KeepPlace`."""
         effects: Effects = []
-        self._place_kept = False
+        self._slot_reserved = False
         if not self._is_recovering():
             self._send_next_due(effects, now)
             self._rearm(now)
@@ -164,9 +164,9 @@ class StCsn(TachikawaST):
         """Act on every deadline at or before `now`."""
         effects: Effects = []
         if self._blank_at <= now:
-            self._blank_at = Instant(now + self._ask_again_ns)
-            self._ask_due = True
-            self._asked.ask(self._streams.ids, now)
+            self._blank_at = Instant(now + self._request_retry_ns)
+            self._request_due = True
+            self._response_timeouts.ask(self._streams.ids, now)
             self._request_send_slot(effects)
         return effects + super().wake(now)
 
@@ -185,8 +185,8 @@ class StCsn(TachikawaST):
         A PDU that is queued for a busy channel goes stale. Meanwhile requests and responses would
         be repeated, which adds to the load.
         """
-        if not self._place_kept:
-            self._place_kept = True
+        if not self._slot_reserved:
+            self._slot_reserved = True
             effects.append(Indicate(KeepPlace()))
 
     def _send_next_due(self, effects: Effects, now: Instant) -> None:
@@ -209,7 +209,9 @@ class StCsn(TachikawaST):
             self._request_send_slot(effects)
 
     def _has_gaps_to_report(self) -> bool:
-        return self._ask_due or self._nak_due or max(self._next, self._asked_below) < self._top
+        return (
+            self._request_due or self._nak_due or max(self._next, self._requested_below) < self._top
+        )
 
     def _send_retransmission(self, effects: Effects, now: Instant) -> None:
         """Retransmit one own message: one requested by CSN, or else one requested by NAK."""
@@ -239,23 +241,23 @@ class StCsn(TachikawaST):
                 continue
             epoch, header = self._names.get(number, (self.epoch, None))
             names.append((number, header if epoch == self.epoch else None))
-            self._answered[number] = now, self._is_answered(number, now, whole=True)
+            self._answered[number] = now, self._has_recent_response(number, now, whole=True)
         if names:
             effects.append(Broadcast(Named(self.epoch, tuple(names))))
 
     def _request_gaps(self, effects: Effects, now: Instant) -> None:
-        is_again, self._ask_due = self._ask_due, False
+        is_again, self._request_due = self._request_due, False
         self._attempt += is_again
-        numbers = self._gaps(0 if is_again else self._asked_below)
+        numbers = self._gaps(0 if is_again else self._requested_below)
         if is_again or self._blank_at == NEVER:
             # New gaps do not postpone the retry for older ones.
-            self._blank_at = Instant(now + self._ask_again_ns)
-        self._asked_below = self._top
+            self._blank_at = Instant(now + self._request_retry_ns)
+        self._requested_below = self._top
         if numbers:
             self._send_blank(effects, numbers, self._attempt if is_again else 0)
         elif self._nak_due:
             self._nak_due = False
-            self._nak_at = Instant(now + self._ask_again_ns)
+            self._nak_at = Instant(now + self._request_retry_ns)
             effects += super().nak()
 
     def _report_skipped_csns(self, effects: Effects, now: Instant) -> None:
@@ -300,7 +302,7 @@ class StCsn(TachikawaST):
         if not self._streams.members >> source & 1:
             return
         if isinstance(pdu, Blank):
-            self._answer(effects, source, pdu, now)
+            self._respond(effects, source, pdu, now)
         elif isinstance(pdu, Named):
             for number, header in pdu.names:
                 self._name(number, header, now)
@@ -314,7 +316,7 @@ class StCsn(TachikawaST):
     def _name(
         self, number: int, header: Header | None, now: Instant, *, whole: bool = False
     ) -> None:
-        self._answered[number] = now, whole or self._is_answered(number, now, whole=True)
+        self._answered[number] = now, whole or self._has_recent_response(number, now, whole=True)
         if not self._responses_due.get(number, True):
             del self._responses_due[number]
         if self._next <= number < self._top and number not in self._names:
@@ -322,12 +324,12 @@ class StCsn(TachikawaST):
             if header is not None and header.destinations >> self.me & 1:
                 self._copies[number] = None
 
-    def _answer(self, effects: Effects, asker: ProcessId, pdu: Blank, now: Instant) -> None:
+    def _respond(self, effects: Effects, asker: ProcessId, pdu: Blank, now: Instant) -> None:
         for number in pdu.numbers:
             if self._base <= number < self._floor:
                 continue
             if number >= self._base and number not in self._names:
-                self._note_blank(number, asker)
+                self._record_blank(number, asker)
                 if number < self._next and pdu.attempt >= 0:
                     self._skipped_csns.add(number)
             elif pdu.attempt >= 0 and asker != self.me:
@@ -346,15 +348,15 @@ class StCsn(TachikawaST):
             others = [k for k in self._streams.ids if k != asker]
             if not others or others[(number + attempt) % len(others)] != self.me:
                 return
-        if not self._is_answered(number, now, whole=whole):
+        if not self._has_recent_response(number, now, whole=whole):
             self._responses_due[number] = whole or self._responses_due.get(number, False)
 
-    def _is_answered(self, number: int, now: Instant, *, whole: bool) -> bool:
+    def _has_recent_response(self, number: int, now: Instant, *, whole: bool) -> bool:
         """Whether this CSN had a response within T_guard; if `whole`, one with the message."""
         last, was_whole = self._answered.get(number, (-NEVER, False))
         return now - last < self._settings.guard_ns and (was_whole or not whole)
 
-    def _note_blank(self, number: int, member: ProcessId) -> None:
+    def _record_blank(self, number: int, member: ProcessId) -> None:
         """Record that a member missed this CSN. If all members did, the CSN is void.
 
         A member that detects this before it has sent its own `Blank` announces the result.
@@ -485,7 +487,7 @@ class StCsn(TachikawaST):
             if pdu.destinations:
                 self._record_own_csn(pdu.tseq)
             else:
-                self._put_again(effects, pdu.tseq)
+                self._resend_unnumbered(effects, pdu.tseq)
 
     def _record_own_csn(self, tseq: int) -> None:
         """Record that an own message has a CSN, which also orders all earlier own messages."""
@@ -496,7 +498,7 @@ class StCsn(TachikawaST):
         """Return the TSEQs below `end` of unacknowledged own messages that have no CSN."""
         return [tseq for tseq in self._sent if self._placed_below <= tseq < end]
 
-    def _put_again(self, effects: Effects, null: int) -> None:
+    def _resend_unnumbered(self, effects: Effects, null: int) -> None:
         """Resend own messages that precede this NULL but have no CSN: no member received them."""
         for tseq in self._unplaced(null):
             if self._put.get(tseq, tseq) < null:
@@ -504,10 +506,10 @@ class StCsn(TachikawaST):
                 again = msgspec.structs.astuple(self._sent[tseq])
                 effects.append(Broadcast(PutAgain(*again)))
 
-    def _tell_again(self, effects: Effects, now: Instant) -> None:
+    def _repeat_null(self, effects: Effects, now: Instant) -> None:
         """Mark a repeated NULL as `PutAgain`, because its CSN is not its original position."""
         repeated: Effects = []
-        super()._tell_again(repeated, now)
+        super()._repeat_null(repeated, now)
         for effect in repeated:
             assert isinstance(effect, Broadcast)
             effects.append(Broadcast(PutAgain(*msgspec.structs.astuple(effect.pdu))))
@@ -522,7 +524,7 @@ class StCsn(TachikawaST):
         if self._is_recovering() or self._next == self._top:
             self._blank_at = NEVER
         elif self._blank_at == NEVER:
-            self._blank_at = Instant(now + self._ask_again_ns)
+            self._blank_at = Instant(now + self._request_retry_ns)
 
     def _lost(self, effects: Effects, now: Instant) -> None:
         """Do nothing: missing messages are requested by CSN."""
@@ -538,7 +540,7 @@ class StCsn(TachikawaST):
         self._responses_due.clear()
         self._retransmissions_due.clear()
         self._skipped_csns.clear()
-        self._ask_due = self._nak_due = False
+        self._request_due = self._nak_due = False
         waiting, self._waiting = self._waiting, deque()
         for entry in waiting:
             _, source, pdu = entry

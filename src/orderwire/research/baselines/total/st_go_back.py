@@ -50,9 +50,9 @@ class StGoBack(TachikawaST):
         self._acked_by_all: dict[int, Data] = {}
         """Messages that left SL but may still fall after a line, if an earlier one is missing."""
 
-    def _told_by_one(self, tseq: int) -> bool:
+    def _count_ack(self, tseq: int) -> bool:
         data = self._sent[tseq]
-        if not super()._told_by_one(tseq):
+        if not super()._count_ack(tseq):
             return False
         stable = self._streams.stable[self.me]
         if any(old < stable for old in self._acked_by_all):

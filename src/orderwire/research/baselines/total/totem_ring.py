@@ -23,7 +23,7 @@ from orderwire.research.baselines.total.flushing import Flushing, Message, merge
 
 RTR_MAX = 256
 """Most retransmission requests in a token."""
-_NOBODY = ProcessId(-1)
+_NO_MEMBER = ProcessId(-1)
 
 
 class Regular(msgspec.Struct, frozen=True, gc=False):
@@ -102,7 +102,7 @@ class TotemRing(Flushing):
         return super().is_settled and not self._store
 
     def _first_token(self) -> Token:
-        return Token(self._view.number, 0, 0, 0, _NOBODY, (), 0)
+        return Token(self._view.number, 0, 0, 0, _NO_MEMBER, (), 0)
 
     def _begin(self, effects: Effects, now: Instant) -> None:
         if self._leads:
@@ -202,9 +202,9 @@ class TotemRing(Flushing):
                 seq += 1
                 sent += 1
         aru, lowered_by = token.aru, token.lowered_by
-        if self._aru < aru or lowered_by in (self.me, _NOBODY):
+        if self._aru < aru or lowered_by in (self.me, _NO_MEMBER):
             aru = self._aru
-            lowered_by = self.me if aru < seq else _NOBODY
+            lowered_by = self.me if aru < seq else _NO_MEMBER
         fcc = token.fcc + sent - self._broadcast
         self._broadcast = sent
         self._safe = max(self._safe, min(self._previous_aru, token.aru))
@@ -226,7 +226,7 @@ class TotemRing(Flushing):
         elif name == "resend" and self._passed is not None:
             index = self._ids.index(self.me)
             successor = self._ids[(index + 1) % len(self._ids)]
-            self._ask(1 << successor, now)
+            self._start_timeouts(1 << successor, now)
             effects.append(Send(successor, self._passed))
             self._resend_ns = min(2 * self._resend_ns, self._settings.heartbeat_max_ns)
             self._set("resend", now + self._resend_ns)

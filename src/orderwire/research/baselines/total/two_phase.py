@@ -127,7 +127,7 @@ class TwoPhase(Flushing):
             if self._all_reply_at_once:
                 self._replies = {}
             need = sum(1 << k for k in members_of(message.destinations) if k not in self._replies)
-            self._ask(need, now)
+            self._start_timeouts(need, now)
             self._send_offer(effects, message, need, now)
 
     def _backed_off(self, wait_ns: int) -> int:
@@ -266,7 +266,7 @@ class TwoPhase(Flushing):
         elif name == "remind" and self._held:
             for (source, serial), held in list(self._held.items()):
                 if not held.decided and source != self.me:
-                    self._ask(1 << source, now)
+                    self._start_timeouts(1 << source, now)
                     self._reply(
                         effects, ProcessId(source), serial, held.attempt, held.proposal, now
                     )
@@ -278,7 +278,7 @@ class TwoPhase(Flushing):
             need = sum(
                 1 << k for k in members_of(message.destinations) if self._levels.get(k, 0) <= serial
             )
-            self._ask(need, now)
+            self._start_timeouts(need, now)
             effects.append(Broadcast(msgspec.structs.replace(decision, need=Destinations(need))))
             self._set("settle", now + self._settings.control_ns)
 

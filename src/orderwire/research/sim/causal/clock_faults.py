@@ -52,7 +52,7 @@ class SyncedHost(Host):
         chance: Random,
     ) -> None:
         """Learn the other processes and schedule this one's faults, before any starts."""
-        self._hosts, self._faults, self._settings, self._chance = hosts, faults, settings, chance
+        self._hosts, self._faults, self._settings, self._rng = hosts, faults, settings, chance
         self._stream_free_ns = [0] * len(hosts)
         self._resume_ns = 0
         fault = self._clock.fault
@@ -135,7 +135,7 @@ class SyncedHost(Host):
     def _adjust(self, outgoing: Outgoing) -> None:
         world, clock = self._world, self._clock
         for peer, reading in outgoing:
-            at_ns = world.now_ns + self._chance.randint(1, self._faults.delay_max_ns)
+            at_ns = world.now_ns + self._rng.randint(1, self._faults.delay_max_ns)
             at_ns = self._stream_free_ns[peer] = max(at_ns, self._stream_free_ns[peer])
             other = self._hosts[peer]
             stream = self.me, self.incarnation, other.incarnation

@@ -110,7 +110,7 @@ class OrderingGroup:
         """(destination, source) → losses that the link has not reported to the destination."""
         self._delivered: list[set[tuple[int, int]]] = [set() for _ in range(members)]
         """The messages that each process's current incarnation has delivered."""
-        self.received = self._note_received if trace_receives else None
+        self.received = self._record_received if trace_receives else None
 
     # Host callbacks
 
@@ -147,11 +147,11 @@ class OrderingGroup:
         """Record an indication."""
         self.indications.append((self._world.now_ns, me, indication))
         if isinstance(indication, Delivered):
-            self._note_delivered(me, indication)
+            self._record_delivered(me, indication)
         elif isinstance(indication, Sent):
-            self._note_sent(me, indication)
+            self._record_sent(me, indication)
         else:
-            self._note_discarded(me, indication)
+            self._record_discarded(me, indication)
 
     def crashed(self, me: ProcessId) -> None:
         """Mark the messages that the process has neither delivered nor discarded as `down`."""
@@ -195,7 +195,7 @@ class OrderingGroup:
 
     # Accounting
 
-    def _note_sent(self, me: ProcessId, sent: Sent) -> None:
+    def _record_sent(self, me: ProcessId, sent: Sent) -> None:
         vector = self._vectors[me]
         evidence = vector.copy()
         command = self.submitted[me].popleft()
@@ -232,7 +232,7 @@ class OrderingGroup:
             vector_clock=evidence,
         )
 
-    def _note_received(self, me: ProcessId, source: ProcessId, pdu: Any) -> None:
+    def _record_received(self, me: ProcessId, source: ProcessId, pdu: Any) -> None:
         self._event(
             me,
             EventKind.RECEIVE,
@@ -242,7 +242,7 @@ class OrderingGroup:
             payload_bytes=len(pdu.payload),
         )
 
-    def _note_delivered(self, me: ProcessId, delivered: Delivered) -> None:
+    def _record_delivered(self, me: ProcessId, delivered: Delivered) -> None:
         source, number = delivered.source, delivered.number
         self._event(
             me,
@@ -275,7 +275,7 @@ class OrderingGroup:
             vector[source] = max(vector[source], number + 1)
         self._on_delivered(me, delivered)
 
-    def _note_discarded(self, me: ProcessId, discarded: Discarded) -> None:
+    def _record_discarded(self, me: ProcessId, discarded: Discarded) -> None:
         source, number = discarded.source, discarded.number
         self._event(
             me,

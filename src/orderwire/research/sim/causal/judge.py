@@ -75,7 +75,7 @@ def judge(
         return _merged([oracle(history) for history in histories])
 
     order: dict[str, Oracle] = {"fifo-order": check_fifo_order, "causal-order": check_causal_order}
-    promised = _promised_orders(algorithm)
+    promised = _guaranteed_orders(algorithm)
     checks = [
         _check_accounting(events, findings),
         over_all(check_no_duplicates),
@@ -92,7 +92,7 @@ def judge(
     return Judgement(verdict=_overall(checks), checks=checks, control=control)
 
 
-def _promised_orders(algorithm: Algorithm) -> tuple[str, ...]:
+def _guaranteed_orders(algorithm: Algorithm) -> tuple[str, ...]:
     weaker = {"unordered": (), "fifo": ("fifo-order",)}
     if algorithm.expectation is None and algorithm.name in weaker:
         return weaker[algorithm.name]

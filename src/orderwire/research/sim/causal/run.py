@@ -147,7 +147,7 @@ class _Simulation:
             scenario.network,
             stream(seed, "network"),
             on_lost=group.copy_lost,
-            tell_lost=self._tell_lost,
+            tell_lost=self._notify_lost,
         )
         self._hosts = [self._host(ProcessId(me), record) for me in range(members)]
         for host in self._hosts:
@@ -341,7 +341,7 @@ class _Simulation:
         to = Destinations(everyone & ~(1 << me) or everyone)
         assert self._submit(me, Multicast(self._applications.payload(), to)), "must not be quiet"
 
-    def _tell_lost(self, source: int, to: int, incarnation: int, copy: int) -> None:
+    def _notify_lost(self, source: int, to: int, incarnation: int, copy: int) -> None:
         host = self._hosts[to]
         if host.running:
             self._group.note_loss_told(ProcessId(to), ProcessId(source))

@@ -34,7 +34,7 @@ class Applications:
         self._until_ns = until_ns
         self._left = workload.messages
         self._answers_left = workload.answers_max
-        self._chance = [stream(seed, f"workload/{me}") for me in range(members)]
+        self._rngs = [stream(seed, f"workload/{me}") for me in range(members)]
         self._reply_rngs = [stream(seed, f"answers/{me}") for me in range(members)]
         self._lifetime_rngs = [stream(seed, f"lifetimes/{me}") for me in range(members)]
         self._granule_ns = lcm(settings.tick_ns, grid_ns)
@@ -59,7 +59,7 @@ class Applications:
         if ratio and self._answers_left and self._reply_rngs[me].random() < ratio:
             self._answers_left -= 1
             world = self._world
-            world.at(world.now_ns, COMMAND, self._answer, me)
+            world.at(world.now_ns, COMMAND, self._send_reply, me)
 
     def live_alike(self) -> None:
         """Stop assigning per-message lifetimes."""
@@ -72,7 +72,7 @@ class Applications:
 
     def _plan(self, me: ProcessId) -> None:
         """Schedule the process's next multicast, or mark the process as finished."""
-        chance = self._chance[me]
+        chance = self._rngs[me]
         world = self._world
         gap_ns = 0
         if not world.now_ns or chance.random() >= self._workload.burst_ratio:
@@ -86,11 +86,11 @@ class Applications:
             self.open -= 1
 
     def _send(self, me: ProcessId, _: None) -> None:
-        to = self._draw(me, self._chance[me])
+        to = self._draw(me, self._rngs[me])
         self._submit(me, Multicast(self.payload(), to, self._own_lifetime_ns(me)))
         self._plan(me)
 
-    def _answer(self, me: ProcessId, _: None) -> None:
+    def _send_reply(self, me: ProcessId, _: None) -> None:
         to = self._draw(me, self._reply_rngs[me])
         self._submit(me, Multicast(self.payload(), to, self._own_lifetime_ns(me)))
 

@@ -87,7 +87,7 @@ class _UpkeepRun(LanRun):
         self._form = _Change(max(1, plan.update_bytes - BROADCAST_BYTES))
         super().__init__(scenario, seed)
         self._plan = plan
-        self.domain.listeners.append(self._note)
+        self.domain.listeners.append(self._record_propagation)
         self._subject = ""
         self._versions: dict[str, int] = {}
         """By receiver: when the subject's newest MAP was learned."""
@@ -99,7 +99,7 @@ class _UpkeepRun(LanRun):
         """Return the encoding of MAP changes."""
         return self._form
 
-    def _note(self, now_ns: int, address: str, indication: Any) -> None:
+    def _record_propagation(self, now_ns: int, address: str, indication: Any) -> None:
         if type(indication) is Learnt and indication.addr == self._subject:
             self._versions.setdefault(address, now_ns)
         elif type(indication) is Ended and indication.id == self._subject_id:

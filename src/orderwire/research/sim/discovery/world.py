@@ -117,7 +117,7 @@ class DiscoveryWorld:
         self.settings = settings
         self._bootstrap = bootstrap
         self._seed = seed
-        self._chance = stream(seed, "discovery/channel")
+        self._rng = stream(seed, "discovery/channel")
         self._delay_ns = delay_ns
         self._faults = faults if faults is not None else Faults()
         self._literal = literal
@@ -127,7 +127,7 @@ class DiscoveryWorld:
         self.seeds: tuple[Address, ...] = ()
         self._last_ns: dict[tuple[Address, Address], int] = {}
         self._side: dict[Address, int] = {}
-        self._silent: set[Address] = set()
+        self._unresponsive: set[Address] = set()
         self._epoch = 0
         self.sent = 0
         self.posted: list[Posted] = []
@@ -144,7 +144,7 @@ class DiscoveryWorld:
         """Start or reconnect the server. With `lost`, it restarts without its table."""
         process = self.processes.get(SERVER)
         if process is not None:
-            self._silent.discard(SERVER)
+            self._unresponsive.discard(SERVER)
             if not lost:
                 return
         self._epoch += 1
@@ -163,7 +163,7 @@ class DiscoveryWorld:
 
     def server_down(self) -> None:
         """Make the server unreachable; it keeps its table."""
-        self._silent.add(SERVER)
+        self._unresponsive.add(SERVER)
 
     def start(
         self,
@@ -211,7 +211,7 @@ class DiscoveryWorld:
         life = self.lives.get(address, 0)
         self.lives[address] = life + 1
         process = self.processes[address] = Process(address, core, life)
-        self._silent.discard(address)
+        self._unresponsive.discard(address)
         self._refused.discard(address)
         return process
 
@@ -220,11 +220,11 @@ class DiscoveryWorld:
         process = self.processes.pop(address)
         process.armed = NEVER
         if silent:
-            self._silent.add(address)
+            self._unresponsive.add(address)
             return
         for other in self.processes.values():
             if other.address != SERVER:
-                self._tell_unreachable(other, address)
+                self._report_unreachable(other, address)
 
     def command(self, address: Address, command: Command) -> None:
         """Give a participant a command."""
@@ -251,7 +251,7 @@ class DiscoveryWorld:
         """End loss and partitions, and bring the server back."""
         self._faults = Faults()
         self.heal()
-        self._silent.discard(SERVER)
+        self._unresponsive.discard(SERVER)
 
     def at(self, time_ns: int, act: Callable[[], object]) -> None:
         """Schedule `act` for `time_ns`."""
@@ -283,9 +283,9 @@ class DiscoveryWorld:
             and source.address != SERVER
         )
         lost = index in faults.dropped or (
-            faults.loss_ratio and self._chance.random() < faults.loss_ratio
+            faults.loss_ratio and self._rng.random() < faults.loss_ratio
         )
-        if cut or lost or to in self._silent:
+        if cut or lost or to in self._unresponsive:
             return
         pair = (source.address, to)
         arrival_ns = max(now + self._delay_ns(*pair), self._last_ns.get(pair, 0))
@@ -297,8 +297,8 @@ class DiscoveryWorld:
         source, to, life = ends
         process = self.processes.get(to)
         if process is None or process.life != life:
-            if to not in self._silent and self.processes.get(source.address) is source:
-                self._tell_unreachable(source, to)
+            if to not in self._unresponsive and self.processes.get(source.address) is source:
+                self._report_unreachable(source, to)
             return
         self.deliver(source.address, process, message)
 
@@ -310,7 +310,7 @@ class DiscoveryWorld:
         """Notify a process that its connection to a peer has ended."""
         self._unreachable(self.processes[address], peer)
 
-    def _tell_unreachable(self, process: Process, address: Address) -> None:
+    def _report_unreachable(self, process: Process, address: Address) -> None:
         delay_ns = self._delay_ns(address, process.address)
         when = self.world.now_ns + delay_ns
         self.world.at(when, ARRIVAL, self._unreachable, process, address)
@@ -326,7 +326,7 @@ class DiscoveryWorld:
                 self._send(process, effect.to, effect.message)
             else:
                 assert isinstance(effect, Indicate)
-                self._tell(process, effect.indication)
+                self._indicate(process, effect.indication)
         due = process.core.next_deadline()
         if due is not None and due < process.armed:
             process.armed = due
@@ -339,7 +339,7 @@ class DiscoveryWorld:
         process.armed = NEVER
         self._apply(process, process.core.wake(self.world.now_ns))
 
-    def _tell(self, process: Process, indication: Any) -> None:
+    def _indicate(self, process: Process, indication: Any) -> None:
         now = self.world.now_ns
         for listener in self.listeners:
             listener(now, process.address, indication)

@@ -115,7 +115,7 @@ class Host:
         self._clock = clock
         self._true_clock = isinstance(clock, TrueClock)
         self._family = family
-        self._tell = family.tell
+        self._indicate = family.tell
         self._received = family.received
         self._others = [ProcessId(other) for other in range(members) if other != me]
         self._granularity_ns = timer_granularity_ns
@@ -242,7 +242,7 @@ class Host:
                     encoded, data = pdu, self._encode(pdu)
                 self._send(effect.to, data, effect.via)
             elif isinstance(effect, Indicate):
-                self._tell(self.me, effect.indication)
+                self._indicate(self.me, effect.indication)
             elif isinstance(effect, Broadcast):
                 data = self._encode(effect.pdu)
                 encoded = effect.pdu

@@ -121,7 +121,7 @@ class Network:
         self._world = world
         self._members = members
         self._settings = settings
-        self._chance = chance
+        self._rng = chance
         self._draw = chance.random
         self._loss = settings.loss_ratio
         self._duplicate = settings.duplicate_ratio
@@ -130,7 +130,7 @@ class Network:
         self._grid_ns = settings.grid_ns
         self._plain = self._is_plain()
         self._on_lost = on_lost
-        self._tell_lost = tell_lost
+        self._notify_lost = tell_lost
         self._arrive: list[Arrive] = []
         self._uplink_free_ns = [0] * members
         special = {(each.source, each.to): each.delay for each in settings.links}
@@ -236,7 +236,7 @@ class Network:
         self._loss = self._duplicate = self._reorder = 0.0
         self._grid_ns = 1
         self._plain = self._is_plain()
-        usual = sampler(delay, self._chance)
+        usual = sampler(delay, self._rng)
         for source, links in enumerate(self._links):
             for to, link in enumerate(links):
                 link.delay = usual
@@ -344,4 +344,4 @@ class Network:
         source, to = ends
         incarnation, copy = which
         if self._links[source][to].incarnation == incarnation:
-            self._tell_lost(source, to, incarnation, copy)
+            self._notify_lost(source, to, incarnation, copy)

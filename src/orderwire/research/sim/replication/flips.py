@@ -47,7 +47,7 @@ class DamagedCluster(Cluster):
         """Clear `flipped` for each log that is valid again and has all committed records."""
         committed = max(broker.high_watermark for broker in self.brokers)
         for broker in self.brokers:
-            if broker.flipped and _is_whole(broker, committed):
+            if broker.flipped and _is_intact(broker, committed):
                 broker.flipped = False
 
     def _open(self, broker: Broker, now: Instant, found: str | None) -> Replica:
@@ -102,7 +102,7 @@ def _checked(replica: Replica, now: Instant) -> Effects:
     return []
 
 
-def _is_whole(broker: Broker, committed: int) -> bool:
+def _is_intact(broker: Broker, committed: int) -> bool:
     replica = broker.replica
     if replica is None or replica.status().get("is_blank") or replica.log.end_offset < committed:
         return False

@@ -76,7 +76,7 @@ class Move(msgspec.Struct, frozen=True, gc=False):
     """Whether it returned something."""
 
 
-class _Life(msgspec.Struct):
+class _ProcessState(msgspec.Struct):
     """A process's unpickled state."""
 
     storage: FaultyStorage
@@ -109,7 +109,7 @@ class Book:
 
     def begin(self, who: BrokerId) -> int:
         """Return the state of a machine with an empty disk and no process."""
-        return self._number(who, _Life(FaultyStorage()))
+        return self._number(who, _ProcessState(FaultyStorage()))
 
     def move(self, who: BrokerId, state: int, name: str, *arguments: Any) -> Move:
         """Return the outcome of a call, computing it unless it is cached."""
@@ -120,7 +120,7 @@ class Book:
         return found
 
     def _compute(self, who: BrokerId, state: int, name: str, arguments: tuple[Any, ...]) -> Move:
-        life: _Life = pickle.loads(self._pickled[state])
+        life: _ProcessState = pickle.loads(self._pickled[state])
         before = life.storage.disk.writes
         result: Any = None
         replica, now = life.replica, NOON
@@ -175,7 +175,7 @@ class Book:
             return asked.Tell(effect.to, letter)  # type: ignore[arg-type]
         return effect
 
-    def _number(self, who: BrokerId, life: _Life) -> int:
+    def _number(self, who: BrokerId, life: _ProcessState) -> int:
         reader = Reader(NOON, power=self._power)
         parts = (life.storage.disk, life.replica, life.work)
         read = fingerprint((who, *(reader.read(each) for each in parts)))
@@ -187,7 +187,7 @@ class Book:
         return number
 
     @staticmethod
-    def _facts(life: _Life) -> Facts:
+    def _facts(life: _ProcessState) -> Facts:
         replica, storage = life.replica, life.storage
         held, messages = main_log(storage), frozenset(messages_on(storage))
         if replica is None:
@@ -207,7 +207,7 @@ class Book:
 
     def read_log(self, state: int, at: int, bytes_max: int, end: int) -> bytes:
         """Read batches from the log of this state, as a fetch does."""
-        life: _Life = pickle.loads(self._pickled[state])
+        life: _ProcessState = pickle.loads(self._pickled[state])
         part = life.replica.log.read(at, bytes_max, end)
         assert isinstance(part, bytes), part
         return part

@@ -251,9 +251,9 @@ class Search(Walk):
                 break
             node = waiting.popleft()
             deepest = node.depth
-            self._back_to(node)
+            self._restore(node)
             for step, fault in list(self.steps()):
-                self._back_to(node)
+                self._restore(node)
                 kinds[step[0]] += 1
                 try:
                     self.take(step)
@@ -298,7 +298,7 @@ class Search(Walk):
             calls=world.book.calls,
         )
 
-    def _back_to(self, node: _Node) -> None:
+    def _restore(self, node: _Node) -> None:
         self.states.thaw(node.frozen)
         self.budget[:] = node.budget
 

@@ -90,9 +90,9 @@ class SearchedWorld(ReplicationWorld):
         self.verdict = 0
         self.breaches: list[Breach] = []
         self.acks_one_lost = False
-        super().__init__(make_replica, settings, world, on_event=self._judge)
+        super().__init__(make_replica, settings, world, on_event=self._check_event)
 
-    def _judge(self, event: told.Event) -> None:
+    def _check_event(self, event: told.Event) -> None:
         self.verdict, breaches = self.verdicts.take(self.verdict, event)
         self.breaches += breaches
 
@@ -142,7 +142,7 @@ class SearchedWorld(ReplicationWorld):
             (self.process(each).state, each.up, each.number in isr) for each in self.brokers
         )
         lost = self.power_failed or self.acks_one_lost
-        found = self.verdicts.look(self.verdict, (parts, lost), lambda: self._looks(lost))
+        found = self.verdicts.look(self.verdict, (parts, lost), lambda: self._observations(lost))
         end = self.verdicts.ends[self.verdict]
         for broker in self.brokers:
             facts = self.facts(broker)
@@ -154,7 +154,7 @@ class SearchedWorld(ReplicationWorld):
                 found.append(Breach("I3", said))
         return found
 
-    def _looks(self, lost: bool) -> list[told.Event]:
+    def _observations(self, lost: bool) -> list[told.Event]:
         events: list[told.Event] = []
         found: set[str] = set()
         for broker in self.brokers:

@@ -362,7 +362,7 @@ class TimedRun:
                 else:
                     del partition.pending[step]
             case "answer":
-                self._at(at_ns + costs.link_ns, self._answer, partition, step)
+                self._at(at_ns + costs.link_ns, self._receive_response, partition, step)
             case "zk":
                 self._at(at_ns + costs.zookeeper_ns, self._take, partition, step)
             case "read":
@@ -437,7 +437,7 @@ class TimedRun:
         machine = self.machines[producer.broker]
         self._at(self.now + self.costs.link_ns, self._arrive, machine, task)
 
-    def _answer(self, partition: TimedPartition, step: Step) -> None:
+    def _receive_response(self, partition: TimedPartition, step: Step) -> None:
         self._answers.append(self.now - self._sent_at[partition.number, step[1]])
         self._take(partition, step)
 

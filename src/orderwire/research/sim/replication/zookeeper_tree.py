@@ -85,7 +85,7 @@ class ZookeeperTree:
         for path in sorted(self._nodes):
             if self._nodes[path].owner == session:
                 self._drop(path, changed, [])
-        self._tell(changed)
+        self._trigger_watches(changed)
 
     def hints(self, session: int) -> list[Hint]:
         """Return and clear a session's pending notifications."""
@@ -138,7 +138,7 @@ class ZookeeperTree:
                     step()
                 return MultiFailure(index, done)
             made.append(done)
-        self._tell(changed)
+        self._trigger_watches(changed)
         return tuple(made)
 
     def _do(
@@ -220,7 +220,7 @@ class ZookeeperTree:
     def _put_back(node: _Node, data: bytes, version: int, modified_zxid: int) -> None:
         node.data, node.version, node.modified_zxid = data, version, modified_zxid
 
-    def _tell(self, changed: list[Hint]) -> None:
+    def _trigger_watches(self, changed: list[Hint]) -> None:
         for hint in changed:
             for session in self._watches.pop(hint, {}):
                 self._hints[session].append(hint)

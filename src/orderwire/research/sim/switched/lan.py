@@ -104,7 +104,7 @@ class Lan(Link):
             if settings.receive_buffer is None
             else settings.receive_buffer * settings.service_ns
         )
-        self._arrive = self._queue_at_receiver if settings.service_ns else self._hand_over
+        self._arrive = self._queue_at_receiver if settings.service_ns else self._deliver_frame
 
     def send_datagram(self, source: int, to: int, payload_bytes: int, item: Any) -> bool:
         """Send one datagram; return whether it fitted into the sender's queue."""
@@ -185,9 +185,9 @@ class Lan(Link):
             return
         self._served_ns[to] = served_ns = served_ns + self.settings.service_ns
         world = self.world
-        heappush(world.heap, (served_ns, ARRIVAL, world.sequence(), self._hand_over, to, frame))
+        heappush(world.heap, (served_ns, ARRIVAL, world.sequence(), self._deliver_frame, to, frame))
 
-    def _hand_over(self, to: int, frame: Frame) -> None:
+    def _deliver_frame(self, to: int, frame: Frame) -> None:
         if self.states[to]:
             self.counts[to].dropped_while_down += 1
             return

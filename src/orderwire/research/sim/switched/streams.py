@@ -66,7 +66,7 @@ class Streams(ABC):
         self._link = link
         self._world = link.world
         self._deliver = deliver
-        self._tell_broken = broken
+        self._report_broken = broken
         self._give_up_ns = give_up_ns
         self._ends: list[dict[int, Connection]] = [{} for _ in range(link.hosts)]
         self.opened = 0
@@ -87,7 +87,7 @@ class Streams(ABC):
         """Send on this pair's connection, or keep the message until it is open."""
         connection = self._ends[source].get(to)
         if connection is None:
-            assert self._tell_broken is not None, "streams need a callback `broken`"
+            assert self._report_broken is not None, "streams need a callback `broken`"
             connection = Connection(source, to, self._world.now_ns)
             self._ends[source][to] = connection
             self._send_syn(connection, 0)
@@ -223,8 +223,8 @@ class Streams(ABC):
 
     def _break(self, host: int, other: int, connection: Connection) -> None:
         """Drop the connection at `host` and call `broken`."""
-        assert self._tell_broken is not None
+        assert self._report_broken is not None
         del self._ends[host][other]
         connection.dead = True
         self.broke += 1
-        self._tell_broken(host, other)
+        self._report_broken(host, other)

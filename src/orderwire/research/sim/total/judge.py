@@ -30,7 +30,7 @@ class SelectiveTotalJudge:
         self, cores: dict[ProcessId, TotalOrder], buffers_max: int, promises: Promises
     ) -> None:
         self._cores = cores
-        self._promises = promises
+        self._guarantees = promises
         self._buffers_max = buffers_max
         self.violations: list[str] = []
         self.sent: dict[int, list[Message]] = {}
@@ -77,14 +77,14 @@ class SelectiveTotalJudge:
         if before and before[-1] > message[1]:
             self.violations.append(f"O1: {what} is delivered after {before[-1]} of its source")
         view = self._views.get(process, 0)
-        if self._promises.in_its_view and self._sent_in.get(message, view) != view:
+        if self._guarantees.in_its_view and self._sent_in.get(message, view) != view:
             self.violations.append(
                 f"O7: {what} was sent in view {self._sent_in[message]} and delivered in {view}"
             )
         here.add(message)
         log.append(message)
         self.latencies.append(now - indication.stamp)
-        if self._promises.atomic:
+        if self._guarantees.atomic:
             self._check_atomic(process, message, indication.destinations)
 
     def _check_atomic(self, process: ProcessId, message: Message, asked: int) -> None:
@@ -98,13 +98,13 @@ class SelectiveTotalJudge:
 
     def check_buffers(self, process: ProcessId) -> None:
         """Check the bound on buffers (O6)."""
-        used = self._cores[process].buffers_used if self._promises.bounded else 0
+        used = self._cores[process].buffers_used if self._guarantees.bounded else 0
         if used > self._buffers_max:
             self.violations.append(f"O6: {process} uses {used} buffers of {self._buffers_max}")
 
     def check_rest(self, survivors: set[int], *, at_rest: bool) -> None:
         """At the end of a run, check order (O2, O2'), liveness (O4) and agreement (O5)."""
-        if self._promises.one_order:
+        if self._guarantees.one_order:
             self._check_order(survivors)
         if not at_rest:
             self.violations.append("O4: the group does not become quiescent")
@@ -117,14 +117,14 @@ class SelectiveTotalJudge:
                 if not everywhere:
                     self.violations.append(f"O4: {message} is missing at {sorted(live - have)}")
                 continue
-            count = members_of(mask) if self._promises.uniform else live
+            count = members_of(mask) if self._guarantees.uniform else live
             anywhere = any(message in self._have.get(k, ()) for k in count)
             if anywhere and not everywhere:
                 self.violations.append(f"O5: {message} is missing at {sorted(live - have)}")
 
     def _check_order(self, survivors: set[int]) -> None:
         """Check O2 and O2'. Crashed members count only if the guarantee is uniform."""
-        everybody = self._promises.uniform
+        everybody = self._guarantees.uniform
         logs = Logs(
             sent=self.sent,
             received={k: v for k, v in self.delivered.items() if everybody or k in survivors},

@@ -97,7 +97,7 @@ Maker = Callable[..., TotalOrder]
 _EVERYTHING = Promises()
 _CONTROL = (Rst, RstPak, RstAck)
 _AS_ST: Mapping[type, type] = {NumberedRtx: Rtx, PutAgain: Data}
-_ASKING = (Nak, Blank, Named)
+_REPAIR_CONTROL_PDUS = (Nak, Blank, Named)
 
 
 def run(
@@ -137,11 +137,11 @@ class _Run:
         self._plan = plan
         self._trace = trace
         self._make = make
-        self._promises = promises
+        self._guarantees = promises
         self._cores: dict[ProcessId, TotalOrder] = {}
         settings = plan.settings
         physical = settings.buffers + settings.buffers // settings.headroom
-        self._judge = SelectiveTotalJudge(self._cores, physical, promises)
+        self._checker = SelectiveTotalJudge(self._cores, physical, promises)
         self._channel = SerialChannel(
             plan.channel,
             seed,
@@ -175,7 +175,7 @@ class _Run:
             channel.at(when, lambda s=source, m=mask: self._send(s, m))  # type: ignore[misc]
         for change in plan.changes:
             channel.at(change.at_ns, lambda c=change: self._change(c))  # type: ignore[misc]
-        if self._promises.rests:
+        if self._guarantees.rests:
             channel.run(rest_ns)
         else:
             asked_ns = max([when for when, _, _ in plan.messages], default=0)
@@ -186,18 +186,18 @@ class _Run:
                 until += 50 * SLOT_NS
                 channel.run(until)
         survivors = self._survivors()
-        idle = channel.is_idle if self._promises.rests else self._is_settled()
+        idle = channel.is_idle if self._guarantees.rests else self._is_settled()
         at_rest = idle and all(
             not core.is_recovering and not any(True for _ in core.waiting())
             for k, core in self._cores.items()
             if k in survivors
         )
-        self._judge.check_rest(survivors, at_rest=at_rest)
+        self._checker.check_rest(survivors, at_rest=at_rest)
         if self._trace is not None:
             self._trace.close(survivors if at_rest else set(), channel.now)
         return Outcome(
-            violations=tuple(self._judge.violations),
-            delivered=sum(map(len, self._judge.delivered.values())),
+            violations=tuple(self._checker.violations),
+            delivered=sum(map(len, self._checker.delivered.values())),
             recoveries=len(self._epochs),
             repeated=self._counts.get(Rtx, 0),
             nulls=self._counts.get(type(None), 0),
@@ -206,16 +206,16 @@ class _Run:
             rest_ns=channel.now,
             put_by_last=self._put_by_last,
             last_ns=self._last_ns,
-            latencies_ns=tuple(self._judge.latencies),
+            latencies_ns=tuple(self._checker.latencies),
             again=self._counts.get(Rtx, 0) + self._counts.get(Data, 0) - len(self._transmitted),
             control=sum(self._counts.get(form, 0) for form in _CONTROL),
-            asked=sum(self._counts.get(form, 0) for form in _ASKING),
+            asked=sum(self._counts.get(form, 0) for form in _REPAIR_CONTROL_PDUS),
             paused_ns=sum(end - begin for begin, end in self._paused.values()),
             behind=self._behind.receipts,
         )
 
     def _survivors(self) -> set[int]:
-        return {int(k) for k in self._members if k not in self._judge.crashed}
+        return {int(k) for k in self._members if k not in self._checker.crashed}
 
     def _is_settled(self) -> bool:
         live = [self._cores[ProcessId(k)] for k in sorted(self._survivors())]
@@ -233,18 +233,18 @@ class _Run:
 
     def _send(self, source: ProcessId, mask: Destinations) -> None:
         core = self._channel.cores.get(source)
-        if core is None or self._is_out(source):
+        if core is None or self._has_departed(source):
             return
         members = {m.process for m in self._cores[source].view.members}
         mask = destinations(k for k in members if mask >> k & 1)
         if mask:
             number = self._numbers.get(source, 0)
             self._numbers[source] = number + 1
-            self._judge.note_sent(source, number, mask)
+            self._checker.note_sent(source, number, mask)
             self._channel.submit(source, Multicast(b"", mask))
 
-    def _is_out(self, process: ProcessId) -> bool:
-        return process in self._judge.crashed or not self._cores[process].view.members
+    def _has_departed(self, process: ProcessId) -> bool:
+        return process in self._checker.crashed or not self._cores[process].view.members
 
     def _may_stop(self, change: Change) -> bool:
         """Whether a majority of every open view remains, so that the view service can continue."""
@@ -259,7 +259,7 @@ class _Run:
     def _epoch(self, process: ProcessId) -> Epoch:
         return cast(TachikawaST, self._cores[process]).epoch
 
-    def _note_installed(self, process: ProcessId, number: int) -> None:
+    def _record_installed(self, process: ProcessId, number: int) -> None:
         """Close the views before one that a majority of its members has installed."""
         here = self._installed.setdefault(number, set())
         here.add(process)
@@ -275,7 +275,7 @@ class _Run:
                 return
         self._leavers |= {Member(k): self._epoch(k) for k in change.leave}
         for process in (*change.crash, *change.leave):
-            self._judge.crashed.add(process)
+            self._checker.crashed.add(process)
             self._channel.remove(process)
         self._members = self._members.difference(change.crash, change.leave) | set(change.join)
         for process in change.join:
@@ -298,7 +298,7 @@ class _Run:
         self._counts[form] = self._counts.get(form, 0) + 1
         if form is Data:
             self._transmitted.add((source, pdu.number))
-            self._judge.note_put(source, pdu.number, pdu.epoch[0])
+            self._checker.note_put(source, pdu.number, pdu.epoch[0])
             self._behind.data(source, pdu)
         elif form in _CONTROL:
             begin, _ = self._paused.get(pdu.epoch, (now, now))
@@ -313,12 +313,12 @@ class _Run:
         if self._trace is not None:
             self._trace.indicate(process, indication, now)
         if isinstance(indication, Delivered):
-            self._judge.note_delivered(process, indication, now)
-            self._judge.check_buffers(process)
+            self._checker.note_delivered(process, indication, now)
+            self._checker.check_buffers(process)
             self._put_by_last, self._last_ns = self._channel.put, now
         elif isinstance(indication, Installed):
-            self._note_installed(process, indication.number)
-            self._judge.note_installed(process, indication.number)
+            self._record_installed(process, indication.number)
+            self._checker.note_installed(process, indication.number)
 
 
 # ---------------------------------------------------------------------- generators

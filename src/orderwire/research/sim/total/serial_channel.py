@@ -234,7 +234,7 @@ class SerialChannel:
                 self._take_turn(process, queue)
                 continue
             if pdu is self._place_form:
-                pdu = self._fill_place(process)
+                pdu = self._fill_reserved_slot(process)
                 if pdu is None:
                     continue
             self._busy = True
@@ -256,7 +256,7 @@ class SerialChannel:
         self._apply_effects(process, self.cores[process].turn(self.now))
         self._rearm(process)
 
-    def _fill_place(self, process: ProcessId) -> Any:
+    def _fill_reserved_slot(self, process: ProcessId) -> Any:
         """Return the PDU for a reserved queue position, or None if the core no longer needs it."""
         effects = self._numbered[process].fill_place(self.now)
         pdus = [effect.pdu for effect in effects if isinstance(effect, Broadcast)]
