@@ -9,7 +9,6 @@ from typing import Protocol
 
 from msgspec.structs import asdict, replace
 
-from orderwire.aio.net.allocator import retain_freed_memory
 from orderwire.kernel import BufferFullError, Instant, LocalProtocolError, MessageTooLargeError
 from orderwire.participant.durability import Persistent, SpoolSettings
 from orderwire.participant.envelopes import Envelope
@@ -46,8 +45,6 @@ WINDOWS_MAX = 256
 TRANSFERS_MAX = 4_096
 """Beyond these limits on unfinished work, triggers are refused and requests wait."""
 _FRAMING_BYTES, _HEADER_FRAMING_BYTES = 256, 10
-_RETAINED_BYTES = 24 << 20
-"""A few camera frames, whose buffers would otherwise be faulted in again and again."""
 
 
 class Uploader(Protocol):
@@ -98,7 +95,6 @@ class Ring(Storage):
     ) -> None:
         """Without kept topics in `role`, it only uploads from what earlier runs have kept."""
         super().__init__(appender.window_bytes)
-        retain_freed_memory(_RETAINED_BYTES)
         bytes_max, self.patterns = (role.ring_bytes, role.kept) if role else (0, ())
         self._store = RingStore(spool.directory / FOLDER, bytes_max, self.patterns)
         self._appender, self._wall, self._status = appender, wall, status
