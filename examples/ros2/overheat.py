@@ -33,7 +33,8 @@ images = DataWriter(camera, Topic(camera, "rt/camera/image", Image), QOS)
 heat = DataWriter(motor, Topic(motor, "rt/motor/heat", Heat), QOS)
 readings = DataReader(monitor, Topic(monitor, "rt/motor/heat", Heat), QOS)
 alarms = DataWriter(monitor, Topic(monitor, "rt/alarm", Alarm), QOS)
-while sum(len(each.get_matched_subscriptions()) for each in (images, heat, alarms)) < 4:
+writers = images, heat, alarms
+while sum(each.get_publication_matched_status().current_count for each in writers) < 4:
     time.sleep(0.1)  # until the bridge reads all three topics
 
 for celsius in range(15, 150):

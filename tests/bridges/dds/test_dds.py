@@ -107,7 +107,7 @@ def test_samples_go_out_without_loops_and_mismatches_are_reported(dds, bridge, a
 
     other = bridge("ros2", "--in=chat", "--out=chat")
     talker = matched(dds.writer("rt/chat"), 3)
-    until(lambda: len(theirs.get_matched_publications()) == 3)
+    until(lambda: theirs.get_subscription_matched_status().current_count == 3)
     writer.wait_matched(2, WAIT_S)
     talker.write(dds.types.String("in"))
     assert texts(ours, 2) == ["in", "in"]

@@ -41,7 +41,7 @@ def string_topic(name, **options):
 
 
 def matched(writer, count=1):
-    until(lambda: len(writer.get_matched_subscriptions()) >= count)
+    until(lambda: writer.get_publication_matched_status().current_count >= count)
     return writer
 
 

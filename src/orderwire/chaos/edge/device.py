@@ -142,7 +142,9 @@ class Robot(Device):
 
     def reaches_bridge(self) -> bool:
         """See `Device.reaches_bridge`."""
-        return all(each.get_matched_subscriptions() for each in self._writers.values())
+        return all(
+            each.get_publication_matched_status().current_count for each in self._writers.values()
+        )
 
     def publish(self, topic: str, filling: str) -> None:
         """See `Device.publish`."""
@@ -170,7 +172,7 @@ class Robot(Device):
         self._writers[EVENTS], heard = writer, 0
         while heard < _MATCHED_EVENTS:
             self.publish(EVENTS, "")
-            heard += bool(writer.get_matched_subscriptions())
+            heard += bool(writer.get_publication_matched_status().current_count)
             time.sleep(TICK_S)
 
     def _write(self, topic: str, sample: object) -> None:
