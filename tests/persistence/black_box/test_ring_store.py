@@ -230,6 +230,22 @@ def test_a_correction_of_the_clock_applies_to_earlier_samples_after_a_reboot(tmp
         assert camera.upload() == frames(1, 5)
 
 
+@pytest.mark.parametrize("is_trigger", [False, True])
+def test_a_window_across_a_reboot_does_not_date_the_earlier_boot_in_the_future(
+    tmp_path, is_trigger
+):
+    """The appender would conclude that this boot's clock was ahead, and change its times."""
+    with Camera(tmp_path) as camera:
+        camera.record(9)
+        camera.request(5, 30, is_trigger=is_trigger)
+    with Camera(tmp_path, 20, boot="second") as camera:
+        camera.record(20)
+        uploads = [each.found for each in camera.checkpoint().uploads.values()]
+        ends = {each.state.timeline.boot: each.stamp for each in uploads}
+        assert ends == {"first": time_of(9), "second": time_of(30)}
+        assert camera.upload() == frames(5, 9) + frames(21, 30)
+
+
 def test_the_ledger_does_not_grow_and_admits_what_it_has_forgotten(tmp_path, monkeypatch):
     monkeypatch.setattr(windows, "PAST_INTERVALS_MAX", 8)
     sizes = []

@@ -271,7 +271,7 @@ class RingStore:
             self._windows.schedule(window, stored_ns if has_ended else None)
             window.is_open = not has_ended
             self._is_changed |= has_ended or window.has_match
-        uploads = dict(self._describe_uploads())
+        uploads = dict(self._describe_uploads(now.timeline.boot))
         if self._is_changed:
             self._windows.trim()
             self._save()
@@ -283,11 +283,15 @@ class RingStore:
         write_ledger(self.directory, self._ledger)
         self._is_changed = False
 
-    def _describe_uploads(self) -> Iterator[tuple[int, Upload]]:
+    def _describe_uploads(self, boot: str) -> Iterator[tuple[int, Upload]]:
         for transfer in self._ledger.transfers.values():
             kept = self._files.streams[transfer.stream].state
             state = replace(kept, id=transfer.id, **asdict(transfer.progress))
-            found = Found(0, state, transfer.last - transfer.first + 1, transfer.end)
+            end, history = transfer.end, self._ledger.streams[transfer.stream]
+            if history.timeline.boot != boot:
+                # A stream that ended after the reboot would be taken for one with a wrong clock.
+                end = min(end, history.last_stamp)
+            found = Found(0, state, transfer.last - transfer.first + 1, end)
             yield transfer.id, Upload(found, transfer.start, self._windows.can_grow(transfer))
 
     def _view(self) -> View:
