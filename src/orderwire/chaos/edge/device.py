@@ -102,6 +102,11 @@ class Device(ABC):
         """Record the messages that have come back."""
 
 
+def _is_matched(writer: Any) -> bool:
+    """Listing the matches instead would raise IndexError if a reader matched during the call."""
+    return bool(writer.get_publication_matched_status().current_count)
+
+
 class Robot(Device):
     """A ROS 2 node: reliable, keep-last and volatile."""
 
@@ -142,9 +147,7 @@ class Robot(Device):
 
     def reaches_bridge(self) -> bool:
         """See `Device.reaches_bridge`."""
-        return all(
-            each.get_publication_matched_status().current_count for each in self._writers.values()
-        )
+        return all(_is_matched(each) for each in self._writers.values())
 
     def publish(self, topic: str, filling: str) -> None:
         """See `Device.publish`."""
@@ -172,7 +175,7 @@ class Robot(Device):
         self._writers[EVENTS], heard = writer, 0
         while heard < _MATCHED_EVENTS:
             self.publish(EVENTS, "")
-            heard += bool(writer.get_publication_matched_status().current_count)
+            heard += _is_matched(writer)
             time.sleep(TICK_S)
 
     def _write(self, topic: str, sample: object) -> None:
