@@ -5,6 +5,7 @@ import struct
 from types import SimpleNamespace
 
 import pytest
+from broker_harness.status import source_when
 from click.testing import CliRunner
 from web_harness.console import console
 
@@ -47,6 +48,7 @@ def system(tmp_path_factory):
         writer.write(b"after\n", key="fleet/moved")
         ana.writer(Topic("fleet/moved", Fifo(), durability=Persistent())).write(b"before\n")
         ana.flush()
+        source_when(broker.address, "ana")  # or its status producer could start during a test
         yield SimpleNamespace(api=api, broker=broker.address, reader=reader, writer=writer)
 
 
