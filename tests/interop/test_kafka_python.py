@@ -2,7 +2,9 @@
 
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from threading import Event
 from typing import Any
 
 import pytest
@@ -70,11 +72,27 @@ def read_to_end(broker: BrokerProcess, topic: str) -> list[bytes]:
 
 
 def poll_until(true: Callable[[], bool], *readers: KafkaConsumer) -> None:
-    until = time.monotonic() + SECONDS_MAX
-    while not true():
-        assert time.monotonic() < until, "it did not come true in time"
-        for reader in readers:
-            reader.poll(50)
+    """Poll each reader in its own thread.
+
+    The client discards a join that completes between two polls, and joins again. Readers that took
+    turns could therefore keep restarting each other's rebalance.
+    """
+    until, stop = time.monotonic() + SECONDS_MAX, Event()
+
+    def keep_polling(reader: KafkaConsumer) -> None:
+        while not stop.is_set():
+            reader.poll(500)
+
+    with ThreadPoolExecutor() as pool:
+        polling = [pool.submit(keep_polling, reader) for reader in readers]
+        try:
+            while not true():
+                assert time.monotonic() < until, "it did not come true in time"
+                time.sleep(0.01)
+        finally:
+            stop.set()
+            for each in polling:
+                each.result()
 
 
 def subscribe(reader: KafkaConsumer, topic: str) -> None:
