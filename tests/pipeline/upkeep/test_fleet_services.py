@@ -27,7 +27,8 @@ until = Poller(seconds=WAIT_S, interval_s=0.2).blocking
 def commands(heading, folder):
     """Save the files under a heading in `folder`, and return its shell blocks."""
     text = section("docs/guides/fleets.md", heading).replace("10.0.0.1", "127.0.0.1")
-    text = text.replace("/root", str(folder.parent)).replace("/etc/prometheus", str(folder))
+    text = text.replace("/var/backups/orderwire", str(folder.parent))
+    text = text.replace("/etc/prometheus", str(folder))
     blocks = snippets(relocated(text, folder).replace('"10s"', '"200ms"'))
     for each in blocks:
         if each.file:

@@ -147,7 +147,8 @@ def test_up_refuses_a_wrong_file_before_it_starts_anything(tmp_path, text, messa
 
 def local_blocks(text, folder, addresses):
     """Return the blocks of a text, with this folder and these addresses in place of its own."""
-    text = relocated(re.sub("/etc/prometheus|/root", "/etc/orderwire", text), folder)
+    text = re.sub("/etc/prometheus|/var/backups/orderwire", "/etc/orderwire", text)
+    text = relocated(text, folder)
     text = re.sub(r"127\.0\.0\.1:(\d+)", lambda found: addresses.get(found[1], found[0]), text)
     return snippets(text.replace(": 15s", ": 5s").replace('"10s"', '"200ms"'))
 
