@@ -654,7 +654,7 @@ class PartitionLog:
     def _cut_at(self, segment: Segment, position: int, end: int, now_ms: int) -> None:
         interval = self.config.index_interval_bytes
         keep = self._bases.index(segment.base_offset)
-        file = self._execute_cut(end, segment.base_offset, position, anew=False)
+        file = self._execute_cut(end, segment.base_offset, position, is_reset=False)
         segments = [*self._segments[:keep], segment.cut(file, end, self.epochs, interval)]
         self.epochs.cut(end)
         self._history.cut(self._bases[0], end)
@@ -666,7 +666,7 @@ class PartitionLog:
         """Remove all records and restart the log at this offset; durable on return."""
         self._check_usable()
         self.finish_swap()
-        file = self._execute_cut(offset, offset, 0, anew=True)
+        file = self._execute_cut(offset, offset, 0, is_reset=True)
         self.epochs = EpochHistory()
         self.start_offset = self._stored_start.offset = offset
         self.obsolete.clear()
@@ -682,9 +682,9 @@ class PartitionLog:
         self._history.snapshots = []
         self.compaction.clear()
 
-    def _execute_cut(self, end: int, base: int, size: int, *, anew: bool) -> LogFile:
+    def _execute_cut(self, end: int, base: int, size: int, *, is_reset: bool) -> LogFile:
         """Apply a cut to the files. A failure takes the log offline."""
-        cut = Cut(self._cuts + 1, end, base, size, anew)
+        cut = Cut(self._cuts + 1, end, base, size, is_reset)
         try:
             self._stored_start.withdraw(self.start_offset)
             for file in self._unsynced:
