@@ -20,6 +20,8 @@ ENDED_STREAMS_MAX = 4_096
 """A run lists this many of its failed streams and finished windows, and forgets older ones."""
 OVERWRITTEN, TRIGGER_STORM = "overwritten", "trigger_storm"
 """Reasons of a `Drop`: a window was requested too late, or its trigger was refused."""
+STARTUP = "startup"
+"""Reason of a `Drop`: a starting publisher sent the samples before it had matched the bridge."""
 
 _Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 _Signed = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
