@@ -92,14 +92,14 @@ class NodeGraph:
             if member := self._present.pop(handle, None):
                 member.left_ns = time.time_ns()
                 self._departed_s[member.endpoint.guid] = time.monotonic()
-                self._invalidate()
+                self.invalidate()
         elif (writes or not endpoint.bridge) and (role := self._role_of(endpoint.profile)):
             guid = endpoint.guid
             known = self._members.get(guid)
             name = known.node_name if known else self._names.pop(guid, "")
             self._members[guid] = self._present[handle] = _Member(endpoint, writes, role, name)
             self._departed_s.pop(guid, None)
-            self._invalidate()
+            self.invalidate()
 
     def assign(self, names: Mapping[str, str]) -> None:
         """Apply a result of `node_names`."""
@@ -109,7 +109,7 @@ class NodeGraph:
                 self._names[guid] = name
             elif member.node_name != name:
                 member.node_name = name
-                self._invalidate()
+                self.invalidate()
         while len(self._names) > NAMES_MAX:
             self._names.popitem(last=False)
 
@@ -120,7 +120,7 @@ class NodeGraph:
             if now_s < left_s + LINGER_S and len(self._departed_s) <= DEPARTED_MAX:
                 return
             del self._departed_s[guid], self._members[guid]
-            self._invalidate()
+            self.invalidate()
 
     def header(self, writer: str) -> bytes:
         """Return the header for the writer with this GUID. It is empty if there is none."""
@@ -129,7 +129,8 @@ class NodeGraph:
             value = self._headers[writer] = self._encode(writer)
         return value
 
-    def _invalidate(self) -> None:
+    def invalidate(self) -> None:
+        """Build the headers again. Call it when the result of `has_rows` changes."""
         self._edges = None
         self._headers.clear()
 
