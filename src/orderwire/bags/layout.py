@@ -26,6 +26,8 @@ LOOSE_BYTES = 4 << 20
 IDENTITY_BYTES = 1 << 20
 QOS = "offered_qos_profiles"
 """Key of a ROS 2 channel's metadata."""
+ROBOT = "orderwire.robot"
+"""Key of a channel's metadata: the prefix that `record --robot` has removed from its topic."""
 ROS2_START = MAGIC + struct.pack("<BQI4sI9s", 1, 21, 4, b"ros2", 9, b"orderwire")
 MIXED_START = MAGIC + struct.pack("<BQII13s", 1, 21, 0, 13, b"orderwire    ")
 """The second replaces the first if a recording has chunks when its first non-CDR topic appears."""

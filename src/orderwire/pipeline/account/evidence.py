@@ -57,6 +57,10 @@ class Backfill(NamedTuple):
     """The live rows up to this time were in the table by then, so the bag has not repeated them."""
 
 
+class BridgedBackfill(Backfill):
+    """One from `record --robot`. It lacks whatever the bridge has missed, so it closes no gap."""
+
+
 @dataclass(frozen=True, kw_only=True)
 class Evidence:
     """What is known about some Kafka topics. Anything about other topics is ignored."""

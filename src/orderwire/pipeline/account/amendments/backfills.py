@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from orderwire.kernel import NS_PER_MS
 from orderwire.kernel.names import overlap
-from orderwire.pipeline.account.evidence import Backfill, Evidence
+from orderwire.pipeline.account.evidence import Backfill, BridgedBackfill, Evidence
 from orderwire.pipeline.account.report import Gap
 from orderwire.pipeline.account.topics import Ingested
 
@@ -63,6 +63,7 @@ class _Robot:
             each
             for each in self.unused
             if gap.overlaps(each.start_ns, each.end_ns) and overlap(gap.topic, each.topic)
+            if not isinstance(each, BridgedBackfill)
         ]
         if not bags or gap.state not in ("lost", "unknown", "stopped"):
             return [gap]

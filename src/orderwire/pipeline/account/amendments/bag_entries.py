@@ -8,7 +8,7 @@ import msgspec
 
 from orderwire.kernel import NS_PER_S
 from orderwire.pipeline.account.amendments.entries import Entries
-from orderwire.pipeline.account.evidence import Backfill
+from orderwire.pipeline.account.evidence import Backfill, BridgedBackfill
 from orderwire.pipeline.lake import Lake
 
 SPLIT_NS = NS_PER_S
@@ -23,6 +23,8 @@ class BagEntry(msgspec.Struct, frozen=True):
     partition: int
     """The `_partition` of its rows."""
     entered_ms: int
+    is_bridged: bool = False
+    """Whether its messages came through the robot's bridge."""
 
 
 BAGS = Entries("_backfills", BagEntry)
@@ -47,7 +49,7 @@ def backfills_of(lake: Lake, changed_ms: Callable[[str], int | None]) -> list[Ba
         )
 
     return _joined(
-        each
+        BridgedBackfill(*each) if bag.is_bridged else each
         for bag in BAGS.load(lake).values()
         for each in bag.topics
         if not each.rows or has_rows(bag, each.table)
