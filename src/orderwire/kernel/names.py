@@ -27,6 +27,8 @@ def is_name(text: str) -> bool:
 
 def overlap(first: str, second: str) -> bool:
     """Whether some topic matches both patterns."""
+    if "*" not in first and "*" not in second:
+        return first == second
     a, b = [*first.split("/"), None], [*second.split("/"), None]
     reached = {(0, 0)}
     for i, x in enumerate(a):

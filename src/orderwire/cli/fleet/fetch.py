@@ -10,7 +10,7 @@ import msgspec
 from confluent_kafka import KafkaException
 
 from orderwire.cli.fleet.access import Access, append_record
-from orderwire.cli.incidents.output import gap_json, gap_table, gap_totals
+from orderwire.cli.incidents.output import gap_json, gap_table, gap_totals, has_only_startups
 from orderwire.cli.options.address import address_option
 from orderwire.cli.options.client_config import CLIENT_CONFIG
 from orderwire.cli.options.times import TIME_HELP, check_window, time_ns, time_text
@@ -243,6 +243,7 @@ def _report(robot: _Robot, request: Request, result: _Progress, *, as_json: bool
         emit(_describe(robot.name, result))
         if gaps:
             emit(gap_table(gaps))
+        if not has_only_startups(gaps):
             emit(f"Part of the window is or may be missing ({gap_totals(gaps)}).")
-    if gaps or not result.has_match:
+    if not has_only_startups(gaps) or not result.has_match:
         raise SystemExit(EXIT_FAILED)

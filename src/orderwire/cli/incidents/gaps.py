@@ -10,7 +10,7 @@ import msgspec
 from deltalake.exceptions import DeltaError
 from pyarrow import ArrowException
 
-from orderwire.cli.incidents.output import gap_json, gap_table, gap_totals
+from orderwire.cli.incidents.output import gap_json, gap_table, gap_totals, has_only_startups
 from orderwire.cli.options.paths import OVERWRITE, StoragePath, check_output
 from orderwire.cli.options.spark import JSON
 from orderwire.cli.options.times import TIME_HELP, check_window, time_ns, time_text
@@ -21,10 +21,13 @@ from orderwire.pipeline.account.amendments.explanations import EXPLANATIONS, exp
 from orderwire.pipeline.account.filters import select
 from orderwire.pipeline.account.lakes import find_gaps
 from orderwire.pipeline.account.report import INTENDED, Coverage, GapReport
+from orderwire.pipeline.account.startups import with_summed_startups
 from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.source.names import has_wildcard
 from orderwire.report.timeline import timeline_page
 
+STARTUPS_LISTED_MAX = 1_000
+"""With more, the JSON object and the timeline have one sum per topic."""
 _NAMES_SHOWN = 5
 LAKE = click.option(
     "--lake",
@@ -164,7 +167,8 @@ def some_names(names: set[str]) -> str:
 
 
 def _summary(report: GapReport) -> str:
-    verdict = f"Incomplete ({gap_totals(report.gaps)})." if report.gaps else "No gaps."
+    outcome = "No losses" if has_only_startups(report.gaps) else "Incomplete"
+    verdict = f"{outcome} ({gap_totals(report.gaps)})." if report.gaps else "No gaps."
     if not report.has_failures and any(
         it.explanation or it.state in INTENDED for it in report.gaps
     ):
@@ -177,11 +181,12 @@ def _summary(report: GapReport) -> str:
 
 def report_json(report: GapReport) -> dict[str, Any]:
     """Return the keys of the JSON object that describe a report."""
+    gaps = with_summed_startups(report.gaps, STARTUPS_LISTED_MAX)
     return {
         "as_of": time_text(report.as_of_ns),
         "complete": not report.gaps,
         "summary": _summary(report),
-        "gaps": [gap_json(gap) | {"table": gap.table} for gap in report.gaps],
+        "gaps": [gap_json(gap) | {"table": gap.table} for gap in gaps],
         "coverage": [_coverage_json(each) for each in report.coverage],
         "warnings": report.warnings,
     }

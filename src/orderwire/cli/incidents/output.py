@@ -7,8 +7,10 @@ from typing import Any
 from orderwire.cli.options.times import time_text
 from orderwire.cli.output import escape_controls
 from orderwire.pipeline.account.report import Explanation, Gap
+from orderwire.pipeline.account.startups import summed, with_summed_startups
 
 LINES_MAX = 200
+STARTUP_LINES_MAX = 20
 _COLUMNS = ("source", "topic", "start", "end", "state", "count", "reason")
 _OPTIONAL = ("table", "backfilled", "explanation")
 _WORST_FIRST = {
@@ -20,6 +22,7 @@ _WORST_FIRST = {
     "kept": "intervals kept at the source",
     "stopped": "orderly stops",
     "overwritten": "intervals overwritten without a request",
+    "startup": "samples missed at start-up",
 }
 
 
@@ -51,6 +54,11 @@ def explanation_json(explanation: Explanation) -> dict[str, Any]:
     }
 
 
+def has_only_startups(gaps: Sequence[Gap]) -> bool:
+    """Return whether a verdict should avoid calling anything incomplete."""
+    return all(gap.state == "startup" for gap in gaps)
+
+
 def gap_totals(gaps: Sequence[Gap]) -> str:
     """Return the sum for each state that occurs."""
     totals = Counter[str]()
@@ -61,6 +69,14 @@ def gap_totals(gaps: Sequence[Gap]) -> str:
     if any(gap.state == "duplicate" and gap.count is None for gap in gaps):
         totals["duplicate"] = sum(gap.state == "duplicate" for gap in gaps)
         labels["duplicate"] = "intervals with duplicates"
+    if startups := [gap for gap in gaps if gap.state == "startup"]:
+        total = summed(startups)
+        if total.count is None:
+            labels["startup"] = "start-ups that may lack samples"
+        else:
+            totals["startup"] = total.count
+        if total.is_lower_bound:
+            bounded.add("startup")
     return ", ".join(
         f"{label}: {'at least ' if state in bounded else ''}{totals[state]:,}"
         for state, label in labels.items()
@@ -80,7 +96,10 @@ def _cells(gap: Gap) -> dict[str, Any]:
 def gap_table(gaps: Sequence[Gap]) -> str:
     """Return aligned lines, the worst gaps first. No cell wraps, so that times can be copied."""
     states = list(_WORST_FIRST)
-    shown = sorted(gaps, key=lambda gap: (not gap.is_failure, states.index(gap.state)))[:LINES_MAX]
+    gaps = with_summed_startups(gaps, STARTUP_LINES_MAX)
+    others = sum(gap.state != "startup" for gap in gaps)
+    limit = min(LINES_MAX, others + STARTUP_LINES_MAX)
+    shown = sorted(gaps, key=lambda gap: (not gap.is_failure, states.index(gap.state)))[:limit]
     cells = [_cells(gap) for gap in shown]
     columns = [*_COLUMNS, *(name for name in _OPTIONAL if any(each[name] for each in cells))]
     rows = [columns]

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import click
 
 from orderwire.aio.net.deployment import ADDRESS_VARIABLE, address_from_environment
-from orderwire.cli.incidents.output import gap_json, gap_table, gap_totals
+from orderwire.cli.incidents.output import gap_json, gap_table, gap_totals, has_only_startups
 from orderwire.cli.options.joining import Joining
 from orderwire.cli.options.paths import check_output
 from orderwire.cli.options.times import check_window, time_text
@@ -23,8 +23,8 @@ from orderwire.participant.persistent.brokers import Brokers
 
 DISPLACED_NS = NS_PER_S
 """A log time that replay order raises by more than this causes a warning."""
-_NO_FAILURE = "stopped", "overwritten"
-"""States of gaps whose samples were never meant to reach the log."""
+_NO_FAILURE = "stopped", "overwritten", "startup"
+"""States of gaps whose samples were never meant, or never able, to reach the log."""
 
 
 class _Saved(NamedTuple):
@@ -142,6 +142,9 @@ def _report(file: str, request: Request, excerpt: Excerpt, saved: _Saved, *, as_
     verdict = "no gaps"
     if gaps:
         progress(gap_table(gaps))
-        verdict = f"part of the window is or may be missing ({gap_totals(gaps)})"
+        verdict = "part of the window is or may be missing"
+        if has_only_startups(gaps):
+            verdict = "no losses"
+        verdict += f" ({gap_totals(gaps)})"
     earlier = f" ({saved.latched} latched before the window)" if saved.latched else ""
     progress(f"{saved.samples} samples{earlier}, {saved.data_bytes} bytes, {verdict}")

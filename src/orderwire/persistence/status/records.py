@@ -95,6 +95,11 @@ class Drop(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_lower_bound: bool = False
     """Whether more than `count` may be missing."""
 
+    @property
+    def is_startup(self) -> bool:
+        """Whether it is listed, but is no loss. A hole in a stream is a loss for any reason."""
+        return self.reason == STARTUP and not self.stream
+
 
 class Backlog(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The samples that wait for the log, in the spool or in memory."""

@@ -35,13 +35,16 @@ def derive(evidence: Evidence) -> GapReport:
         account = SourceAccount(source, evidence, since_ms)
         gaps += account.gaps()
         ingested += account.covered()
+    # A start-up precedes its writer's first row, so it explains no jump and no duplicate.
+    startups = [gap for gap in gaps if gap.state == "startup"]
+    gaps = [gap for gap in gaps if gap.state != "startup"]
     gaps, ingested = (
         _with_publishers(gaps, evidence, topics),
         _since_upgrades(ingested, evidence.sources),
     )
     if evidence.backfills:
         gaps, ingested = with_backfills(gaps, ingested, evidence)
-    gaps = in_order(gap for gap in gaps if _is_relevant(gap, evidence))
+    gaps = in_order(gap for gap in gaps + startups if _is_relevant(gap, evidence))
     ingested = [each for each in ingested if not evidence.excludes(each.topic)]
     return GapReport(gaps=tuple(gaps), coverage=_coverage(ingested, gaps, evidence.sources))
 
@@ -149,7 +152,7 @@ def _coverage(
         else:
             unreported.add(key)
     for gap in gaps:
-        if gap.count is not None and gap.state != "duplicate":
+        if gap.count is not None and gap.state not in ("duplicate", "startup"):
             key = gap.source, gap.topic
             counts[key][gap.state] += gap.count
             times[key] += [time for time in (gap.start_ns, gap.end_ns) if time is not None]

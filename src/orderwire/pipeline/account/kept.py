@@ -3,6 +3,8 @@
 from collections import defaultdict
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
 from orderwire.kernel.intervals import Interval, difference
 from orderwire.kernel.names import overlap
 from orderwire.persistence.requests import Request
@@ -93,7 +95,7 @@ def window_losses(source: Source, request: Request) -> list[Gap]:
                     reason=drop.reason,
                     is_lower_bound=drop.count is not None and drop.is_lower_bound,
                 )
-                gaps.append(gap)
+                gaps.append(replace(gap, state="startup") if drop.is_startup else gap)
     for run, start_ns, end_ns, reason, excuse in source.uncovered():
         if run.ring and end_ns is not None and not excuse:
             gap = Gap(

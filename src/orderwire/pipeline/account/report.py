@@ -6,7 +6,15 @@ from typing import Literal
 import msgspec
 
 State = Literal[
-    "lost", "dead_letter", "pending", "unknown", "stopped", "duplicate", "kept", "overwritten"
+    "lost",
+    "dead_letter",
+    "pending",
+    "unknown",
+    "stopped",
+    "duplicate",
+    "kept",
+    "overwritten",
+    "startup",
 ]
 INTENDED: tuple[State, ...] = "stopped", "kept", "overwritten"
 """The states in which nothing was meant to reach the lake."""
@@ -40,7 +48,7 @@ class Gap(msgspec.Struct, frozen=True, kw_only=True):
     """None if the gap has not ended."""
     state: State
     count: int | None
-    """None if the state is `unknown` or `INTENDED`, and for duplicates that cannot be counted."""
+    """None if the state is `unknown` or `INTENDED`, and for uncounted duplicates and start-ups."""
     reason: str | None = None
     table: str = ""
     """The table that lacks the samples. Empty for the tables of a fleet."""

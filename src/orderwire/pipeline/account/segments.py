@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from orderwire.pipeline.account.arrivals import NOTHING, Arrivals, union
 from orderwire.pipeline.account.packing import FOLDER, CorruptAccountError
+from orderwire.pipeline.account.past_writers import without_past_writers
 from orderwire.trace.locations import Location, put
 
 RECENT_SPANS_MAX = 64
@@ -67,6 +68,8 @@ class Segments:
             if files[-1][0].endswith(_FULL):
                 break
             arrivals = union([self._read(files.pop()[0]), arrivals], marks_repeats=True)
+        if len(arrivals.series) > MERGED_SERIES_MAX:
+            arrivals = without_past_writers(arrivals, (self._read(name) for name, _ in files))
         name = f"{batch}.{uuid.uuid4().hex}"
         if len(arrivals.series) > MERGED_SERIES_MAX:
             name += _FULL

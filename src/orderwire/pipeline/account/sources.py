@@ -58,7 +58,11 @@ class SourceAccount:
         start_ns, end_ns = sorted((drop.start_ns, drop.end_ns))
         topics = [shown_topic(drop.topic)] if drop.topic else _topics_of(run)
         for gap in self._gaps(topics, start_ns, end_ns, drop.count, drop.reason):
-            yield replace(gap, is_lower_bound=gap.count is not None and run.undercounts(drop))
+            yield replace(
+                gap,
+                state="startup" if drop.is_startup else gap.state,
+                is_lower_bound=gap.count is not None and run.undercounts(drop),
+            )
 
     def _of_interval(self, interval: Uncovered) -> Iterator[Gap]:
         run, start_ns, end_ns, reason, excuse = interval

@@ -67,6 +67,10 @@ class Roster:
         """Return the latest losses of each source."""
         return [loss for own in self._summaries.values() for each in own for loss in each.losses]
 
+    def startups(self) -> list[Row]:
+        """Return what starting publishers have sent too early for each source's current runs."""
+        return [row for own in self._summaries.values() for each in own for row in each.startups]
+
     def kept(self) -> list[Row]:
         """Return the intervals that are only in the sources' rings."""
         return [row for own in self._summaries.values() for each in own for row in each.kept]

@@ -1,7 +1,7 @@
 """Turns a source's status records into its row. All times are converted to the brokers' clock."""
 
 import heapq
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from operator import itemgetter
@@ -78,6 +78,7 @@ class SourceSummary:
         }
         totals = past.including(source, {run.id for run in source.runs})
         self.losses = totals.losses
+        self.startups = [row for run in self._current for row in _startups(source.name, run)]
         self.kept = [row for run in self._current for row in _kept(source.name, run)]
         self.windows = [row for run in self._current for row in _windows(source.name, run)]
         self._fixed: Row = {
@@ -209,10 +210,31 @@ def _windows(name: str, run: Run) -> list[Row]:
     ]
 
 
+def _startups(name: str, run: Run) -> Iterator[Row]:
+    """Yield one sum per topic."""
+    by_topic = defaultdict(list)
+    for drop in run.drops():
+        if drop.is_startup:
+            by_topic[drop.topic].append(drop)
+    for topic, drops in by_topic.items():
+        count = sum(drop.count or 0 for drop in drops)
+        is_inexact = any(drop.count is None or drop.is_lower_bound for drop in drops)
+        yield {
+            "source": name,
+            "topic": topic,
+            "count": count or None,
+            "is_lower_bound": count > 0 and is_inexact,
+            "start_ms": _log_ms(run, min(drop.start_ns for drop in drops)),
+            "end_ms": _log_ms(run, max(drop.end_ns for drop in drops)),
+        }
+
+
 def _losses(source: Source) -> Iterator[tuple[Run, Row]]:
     """Yield the reported drops, and the intervals between two runs, each with its run."""
     for run in source.runs:
         for drop in run.drops():
+            if drop.is_startup:
+                continue
             yield (
                 run,
                 {

@@ -72,6 +72,7 @@ class Fleet:
         summary = _totals(sources, ingests) | {"warnings": list(requests.warnings)[:WARNINGS_MAX]}
         tables = {"sources": sources, "losses": self._roster.losses(), "ingests": ingests}
         tables |= {"kept": self._roster.kept(), "windows": self._roster.windows()}
+        tables["startups"] = self._roster.startups()
         return Snapshot(summary, tables)
 
     def _read_sources(self, follower: StatusFollower) -> list[Row]:

@@ -12,6 +12,8 @@ const ago = (seconds) => (seconds < 1 ? "just now" : `${duration(seconds)} ago`)
 const time = (ms) => utc(ms).slice(0, 19);
 const gaps = (n) => `${count(n)} ${n === 1 ? "gap" : "gaps"} of unknown size`;
 const state = (text, age) => [badge(text, TONES[text] ?? "warn"), TONES[text] !== "good" && line(`reported ${ago(age)}`)];
+const topicOrAny = (topic) => topic || h("span", { class: "muted" }, "any");
+const missing = (n, row) => (n == null ? "unknown" : `${row.is_lower_bound ? "≥ " : ""}${count(n)}`);
 const estimate = ({ backlog, estimated_backlog }) => `${estimated_backlog > backlog ? "≈ " : ""}${count(estimated_backlog)}`;
 
 const name = (source, row) => [
@@ -105,6 +107,22 @@ const windows = (source) => table({
   ],
 });
 
+const startups = (source) => table({
+  heading: "Missed while a node started",
+  path: "fleet/startups",
+  where: { source },
+  sort: "-end_ms",
+  size: 10,
+  nothing: () => empty("None since the bridge started", "A starting ROS 2 node can publish before it has discovered the bridge. Such samples do not count as lost."),
+  columns: [
+    ["Source", "source", null, "name"],
+    ["Topic", "topic", topicOrAny, "name"],
+    ["From (UTC)", "start_ms", time],
+    ["To (UTC)", "end_ms", time],
+    ["Samples", "count", missing, "number"],
+  ],
+});
+
 export function fleet({ source }) {
   const sources = table({
     heading: "Sources",
@@ -148,13 +166,13 @@ export function fleet({ source }) {
     nothing: () => empty("No reported losses", code("orderwire lake gaps"), " also finds those that no source has noticed."),
     columns: [
       ["Source", "source", null, "name"],
-      ["Topic", "topic", (topic) => topic || h("span", { class: "muted" }, "any"), "name"],
+      ["Topic", "topic", topicOrAny, "name"],
       ["From (UTC)", "start_ms", time],
       ["To (UTC)", "end_ms", time],
       ["Reason", "reason", null, "name"],
-      ["Samples", "count", (n, row) => (n == null ? "unknown" : `${row.is_lower_bound ? "≥ " : ""}${count(n)}`), "number"],
+      ["Samples", "count", missing, "number"],
     ],
   });
   const retiring = { node: h("p", { class: "muted" }, code("orderwire fleet retire NAME"), " removes a source that is no longer in use.") };
-  return { live: true, subject: "The brokers are", parts: source == null ? [headline(), sources, ingests, losses, lakeGaps(), unreadableLakes(), kept(), windows()] : [sources, losses, lakeGaps(source), kept(source), windows(source), retiring] };
+  return { live: true, subject: "The brokers are", parts: source == null ? [headline(), sources, ingests, losses, lakeGaps(), unreadableLakes(), kept(), windows(), startups()] : [sources, losses, lakeGaps(source), kept(source), windows(source), startups(source), retiring] };
 }

@@ -5,7 +5,7 @@ import { colour, drawLines } from "./plot.js";
 
 const MARKERS_MAX = 120;
 const BREAK_SPACINGS = 4;
-const GAP_TONES = { lost: "bad", dead_letter: "bad", duplicate: "bad", unknown: "warn", pending: "" };
+const GAP_TONES = { lost: "bad", dead_letter: "bad", duplicate: "bad", unknown: "warn", pending: "", startup: "" };
 const number = (value) => value?.toLocaleString("en", Math.abs(value) < 1e5 ? { maximumSignificantDigits: 5 } : { maximumFractionDigits: 0 }) ?? "–";
 const total = (values) => values.reduce((sum, value) => sum + value, 0);
 

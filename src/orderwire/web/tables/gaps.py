@@ -7,13 +7,15 @@ from orderwire.pipeline.account.amendments.explanations import EXPLANATIONS, exp
 from orderwire.pipeline.account.filters import select
 from orderwire.pipeline.account.lakes import combined, ingests_of, table_report
 from orderwire.pipeline.account.report import Gap, GapReport
+from orderwire.pipeline.account.startups import with_summed_startups
 from orderwire.web.polling import Row
 from orderwire.web.tables.queries import Table
 from orderwire.web.tables.schema import is_topic_column
 from orderwire.web.tables.view import View
 
 LISTED_MAX = 100
-"""The newest gaps are listed. All are shaded."""
+"""The newest gaps are listed. All are shaded, except start-ups."""
+STARTUPS_LISTED_MAX = 10
 SHADES_MAX = 500
 _TOPICS_MAX = 1_000
 
@@ -34,6 +36,7 @@ def read_gaps(table: Table, view: View) -> Row:
         end_ns=view.end * NS_PER_MS - 1,
     )
     newest = sorted(chosen.gaps, key=lambda gap: gap.bounds[::-1], reverse=True)
+    newest = with_summed_startups(newest, STARTUPS_LISTED_MAX)
     return {
         "has_account": bool(report.coverage or report.gaps),
         "warnings": report.warnings,
@@ -76,7 +79,7 @@ def _shades(gaps: list[Gap], view: View) -> list[list[float]]:
     """Clip the gaps to the view, and merge those that a chart could not draw apart."""
     apart_ms = (view.end - view.start) / SHADES_MAX
     shades: list[list[float]] = []
-    for start_ns, end_ns in sorted(gap.bounds for gap in gaps):
+    for start_ns, end_ns in sorted(gap.bounds for gap in gaps if gap.state != "startup"):
         start, end = max(view.start, start_ns / NS_PER_MS), min(view.end, end_ns / NS_PER_MS)
         if start - (shades[-1][1] if shades else -inf) > apart_ms:
             shades.append([start, end])
