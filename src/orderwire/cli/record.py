@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import ExitStack
+from pathlib import Path
 
 import click
 import msgspec
@@ -15,6 +16,7 @@ from orderwire.cli.running import first_of, run_until_stopped
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.mcap_files import McapRecorder
 from orderwire.cli.shell.names import EXCLUDE, WILDCARDS_HELP, bridged_name, reader_pattern
+from orderwire.cli.shell.robot_topics import RobotTopics, one_robot
 from orderwire.kernel.extras import optional_imports
 from orderwire.kernel.paths import local_path
 from orderwire.participant import Dropped, Fifo, Order, Sample
@@ -25,10 +27,6 @@ FLUSH_INTERVAL_S = 1.0
 """A crash costs at most what was read in this time."""
 _NOT_MISSED = ("unclaimed", "unsent", "unconfirmed")
 """Reasons of `Dropped` that follow from a reader leaving."""
-_RECORDERS: dict[str, type[Recorder] | type[McapRecorder]] = {
-    ".arrow": Recorder,
-    ".mcap": McapRecorder,
-}
 
 
 @click.command(epilog="Example: orderwire record talk.mcap --read 'chat/**'", cls=SectionedCommand)
@@ -44,6 +42,13 @@ _RECORDERS: dict[str, type[Recorder] | type[McapRecorder]] = {
     help=f"Record these topics ({WILDCARDS_HELP}). Repeatable.",
 )
 @EXCLUDE
+@click.option(
+    "--robot",
+    multiple=True,
+    metavar="PREFIX",
+    callback=one_robot,
+    help="Record only the robot with this bridge prefix, under its own topic names, such as /tf.",
+)
 @click.option("--count", type=click.IntRange(min=1), help="Stop after this many samples.")
 @click.option(
     "--seconds", type=click.FloatRange(min=0, min_open=True), help="Stop after this many seconds."
@@ -78,6 +83,7 @@ def command(
     end_ns: int | None = None,
     scan_all: bool = False,
     excluded: tuple[str, ...] = (),
+    robot: RobotTopics | None = None,
 ) -> None:
     """Record received samples in FILE, which ends in .mcap or .arrow. Only MCAP keeps schemas.
 
@@ -89,6 +95,9 @@ def command(
     replay order, and ends. The file begins with the last latched messages before the window, such
     as /tf_static. It exits with status 1 if part of the window has expired or is missing.
     """
+    if robot is not None:
+        patterns = tuple(map(robot.pattern, patterns))
+        excluded = tuple(map(robot.pattern, excluded))
     if start_ns is not None or end_ns is not None:
         if count is not None or seconds is not None:
             raise click.UsageError("--count and --seconds cannot be combined with --start or --end")
@@ -98,7 +107,9 @@ def command(
 
         read, left_out = [*map(bridged_name, patterns)], [*map(bridged_name, excluded)]
         request = Request(read, start_ns, end_ns, scan_all, left_out)
-        raise SystemExit(save_window(joining, file, request, overwrite=overwrite, as_json=as_json))
+        raise SystemExit(
+            save_window(joining, file, request, overwrite=overwrite, as_json=as_json, robot=robot)
+        )
     if scan_all:
         raise click.UsageError("--scan-all needs --start or --end")
     patterns = tuple(map(reader_pattern, patterns))
@@ -116,7 +127,7 @@ def command(
 
         participant = joining.participant(on_drop=on_drop)
         path = local_path(file)
-        if path.suffix not in _RECORDERS:
+        if path.suffix not in (".arrow", ".mcap"):
             raise RecordingError(
                 f"a recording is an Arrow file or an MCAP file: end {file!r} with .arrow or .mcap"
             )
@@ -126,18 +137,19 @@ def command(
         with ExitStack() as files:  # closed after the participant, whose callbacks write to it
             async with joined(participant, stop):
                 # Opened only now, so that a failure to join leaves an earlier recording intact.
-                recorder = _RECORDERS[path.suffix](path, order or Fifo(), overwrite=replace)
+                recorder = _open_recorder(path, order or Fifo(), robot, overwrite=replace)
                 files.enter_context(recorder)
 
                 def on_sample(sample: Sample, adopted: Order | None = None) -> None:
                     nonlocal warned
-                    if sample.topic in unwanted:
+                    saved = sample if robot is None else robot.renamed(sample)
+                    if saved is None or sample.topic in unwanted:
                         return
                     if not warned and sample.schema and sample.schema.encoding != "json":
                         warned = True
                         progress(f"warning: only .mcap keeps the schema of {sample.topic}")
                     if count is None or recorder.samples < count:
-                        recorder.add(sample, adopted)
+                        recorder.add(saved, adopted)
                     if count is not None and recorder.samples >= count:
                         stop.set()
 
@@ -162,6 +174,8 @@ def command(
                 counters = participant.counters
         if not recorder.samples and order is not None:
             progress(f"nothing was recorded; only writers with order {order.label} match (--order)")
+        if robot is not None:
+            _warn_of_playback(robot, recorder)
         summary = {
             "file": file,
             "samples": recorder.samples,
@@ -176,3 +190,19 @@ def command(
         return EXIT_GOOD
 
     run_until_stopped(work)
+
+
+def _open_recorder(
+    path: Path, order: Order, robot: RobotTopics | None, *, overwrite: bool
+) -> Recorder | McapRecorder:
+    if path.suffix == ".arrow":
+        return Recorder(path, order, overwrite=overwrite)
+    return McapRecorder(path, order, overwrite=overwrite, robot=robot.name if robot else None)
+
+
+def _warn_of_playback(robot: RobotTopics, recorder: Recorder | McapRecorder) -> None:
+    warnings = robot.warnings()
+    if isinstance(recorder, McapRecorder):
+        warnings += recorder.ros2_warnings()
+    for warning in warnings:
+        progress(f"warning: {warning}")

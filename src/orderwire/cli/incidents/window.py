@@ -14,6 +14,7 @@ from orderwire.cli.options.paths import check_output
 from orderwire.cli.options.times import check_window, time_text
 from orderwire.cli.output import EXIT_FAILED, EXIT_GOOD, emit_json, progress
 from orderwire.cli.shell.mcap_files import McapRecorder
+from orderwire.cli.shell.robot_topics import RobotTopics
 from orderwire.incidents.excerpt import END_WAIT_S, Excerpt, Request, read_window
 from orderwire.incidents.latched import is_latched
 from orderwire.kernel import NS_PER_S, LocalProtocolError, OrderwireError
@@ -36,7 +37,13 @@ class _Saved(NamedTuple):
 
 
 def save_window(
-    joining: Joining, file: str, request: Request, *, overwrite: bool, as_json: bool
+    joining: Joining,
+    file: str,
+    request: Request,
+    *,
+    overwrite: bool,
+    as_json: bool,
+    robot: RobotTopics | None = None,
 ) -> int:
     """Write the file completely or not at all, and return the exit status."""
     path = Path(file)
@@ -47,16 +54,18 @@ def save_window(
         order = joining.chosen_order() or Fifo()
         with (
             replacing(path, sync=True) as temporary,
-            McapRecorder(temporary, order) as recorder,
+            McapRecorder(temporary, order, robot=robot.name if robot else None) as recorder,
             read_window(_client_config(joining), request, progress) as excerpt,
         ):
-            saved = _write(recorder, excerpt)
+            saved = _write(recorder, _renamed(excerpt, robot) if robot else excerpt)
     except LocalProtocolError as error:
         raise click.UsageError(str(error)) from None
     except (OrderwireError, OSError) as error:
         raise click.ClickException(f"{file} was not written: {error}") from None
     finally:
         signal.signal(signal.SIGTERM, on_terminate)
+    if robot is not None:
+        excerpt.warnings.extend(robot.warnings() + recorder.ros2_warnings())
     _report(file, request, excerpt, saved, as_json=as_json)
     return EXIT_FAILED if any(gap.state not in _NO_FAILURE for gap in excerpt.gaps) else EXIT_GOOD
 
@@ -89,6 +98,13 @@ def _client_config(joining: Joining) -> dict[str, str]:
     return {**joining.client_config, "bootstrap.servers": servers}
 
 
+def _renamed(excerpt: Excerpt, robot: RobotTopics) -> Excerpt:
+    return excerpt._replace(
+        samples=filter(None, map(robot.renamed, excerpt.samples)),
+        latched=filter(None, map(robot.renamed, excerpt.latched)),
+    )
+
+
 def _write(recorder: McapRecorder, excerpt: Excerpt) -> _Saved:
     for sample in excerpt.latched:
         recorder.add(sample, is_latched=True)
@@ -109,7 +125,7 @@ def _report(file: str, request: Request, excerpt: Excerpt, saved: _Saved, *, as_
     if saved.displaced:
         warnings.append(
             f"{saved.displaced} samples follow later ones in replay order, as after a late upload, "
-            "so only their publish_time is exact. To play one robot, select it with --read"
+            "so only their publish_time is exact. To play one robot, select it with --robot"
         )
     for robot in sorted({gap.source for gap in gaps if gap.state == "kept"}):
         warnings.append(

@@ -2,7 +2,7 @@
 
 import hashlib
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 
 from orderwire.bags.blocks import Details
-from orderwire.bags.layout import QOS, BagError, Channel
+from orderwire.bags.layout import QOS, ROBOT, BagError, Channel
 from orderwire.bags.recorder import DURABILITY, ORDER, McapWriter
 from orderwire.bridges.adapter import is_last_value
 from orderwire.kernel import parsed
@@ -31,12 +31,16 @@ _TRANSFORMS = ("tf2_msgs/msg/TFMessage", "tf2_msgs/TFMessage", "tf/tfMessage")
 class McapRecorder(Closing):
     """Has the interface of `Recorder`."""
 
-    def __init__(self, path: Path, order: Order, *, overwrite: bool = True) -> None:
+    def __init__(
+        self, path: Path, order: Order, *, overwrite: bool = True, robot: str | None = None
+    ) -> None:
+        """`robot` is the prefix that has been removed from the samples' topics."""
         with optional_imports():
             import mcap  # noqa: F401  # before the file is replaced
 
         self.samples = self.data_bytes = 0
         self._order = order
+        self._robot = robot
         self._channels: dict[tuple[str, Schema | None, Order | None, bool], int] = {}
         self._failure: Exception | None = None
         self._file = path.open("wb" if overwrite else "xb")
@@ -53,6 +57,7 @@ class McapRecorder(Closing):
             if (channel := self._channels.get(key)) is None:
                 metadata = {ORDER: msgspec.json.encode(order or self._order).decode()}
                 metadata |= {DURABILITY: "transient-local"} if key[-1] else {}
+                metadata |= {ROBOT: self._robot} if self._robot else {}
                 channel = self._channels[key] = self._writer.add_channel(*key[:2], metadata)
             self._writer.add(
                 channel, sample.data, sample.delivered, sample.stamp, sample.number, details
@@ -62,6 +67,28 @@ class McapRecorder(Closing):
             return
         self.samples += 1
         self.data_bytes += len(sample.data)
+
+    def ros2_warnings(self) -> list[str]:
+        """Describe what rosbag2 cannot play. It has one encoding, and one publisher per topic."""
+        variants = defaultdict(set)
+        others = set()
+        for topic, schema, _, is_latched in self._channels:
+            if schema is not None and schema.encoding == "cdr":
+                variants[topic].add((schema, is_latched))
+            else:
+                others.add(topic)
+        warnings = [
+            f"/{topic} has several types, definitions or durabilities, and `ros2 bag play` uses "
+            "one for all its messages; save the times before and after a change separately"
+            for topic, own in variants.items()
+            if len(own) > 1
+        ]
+        if variants and others:
+            warnings.append(
+                "`ros2 bag play` refuses this file, because it also has topics without a ROS 2 "
+                f"type, such as {min(others)!r}; leave those out with --exclude"
+            )
+        return warnings
 
     def flush(self) -> None:
         """Write the buffered samples."""
