@@ -23,12 +23,13 @@ def _string(text):
 class RtpsWriter:
     """One writer of a keyed topic. It sends no key hash with its data."""
 
-    def __init__(self, stack, address, topic, type_name, *, exclusive=True):
+    def __init__(self, stack, address, topic, type_name, *, exclusive=True, prefix=_PREFIX):
         self._socket = stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))
         self._socket.bind((address, 0))
         self._locator = struct.pack("<iI12x", 1, self._socket.getsockname()[1])
         self._locator += socket.inet_aton(address)
         self._topic, self._type_name = topic, type_name
+        self._prefix = prefix
         self._entity = b"\0\0\1\2"
         self._exclusive = exclusive
         self._heartbeats = 0
@@ -38,7 +39,7 @@ class RtpsWriter:
         participant = {
             0x15: b"\2\3",  # protocol version
             0x16: b"\0\0",  # vendor
-            0x50: _PREFIX + b"\0\0\1\xc1",
+            0x50: self._prefix + b"\0\0\1\xc1",
             0x58: struct.pack("<I", 7),  # built-in endpoints
             0x31: self._locator,
             0x32: self._locator,
@@ -49,7 +50,7 @@ class RtpsWriter:
         available = struct.pack("<4x4siIiIi", _PUBLICATIONS, 0, 1, 0, 1, self._heartbeats)
         self._send(_HEARTBEAT, 1, available)
         publication = {
-            0x5A: _PREFIX + self._entity,
+            0x5A: self._prefix + self._entity,
             0x05: _string(self._topic),
             0x07: _string(self._type_name),
             0x1A: struct.pack("<IiI", 1, 0, 0),  # best effort
@@ -72,4 +73,4 @@ class RtpsWriter:
     def _send(self, kind, flags, body):
         now = struct.pack("<BBHII", _TIMESTAMP, 1, 8, int(time.time()), 0)
         submessage = struct.pack("<BBH", kind, flags, len(body)) + body
-        self._socket.sendto(b"RTPS\2\3\0\0" + _PREFIX + now + submessage, _DOMAIN_0)
+        self._socket.sendto(b"RTPS\2\3\0\0" + self._prefix + now + submessage, _DOMAIN_0)
