@@ -1,0 +1,2 @@
+string phase
+float64 resistance

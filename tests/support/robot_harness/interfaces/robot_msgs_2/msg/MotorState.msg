@@ -1,0 +1,5 @@
+std_msgs/Header header
+float32 current
+float32 temperature
+Winding[] windings
+uint16 faults
