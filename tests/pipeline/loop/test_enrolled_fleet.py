@@ -3,6 +3,7 @@
 import json
 import uuid
 from collections import Counter
+from datetime import date
 
 import pyarrow as pa
 import pytest
@@ -190,11 +191,23 @@ def test_a_robots_values_change_no_stored_type(site):
     assert site.gaps().total() == 0
 
 
+def ingest_typed(site, robot, value, **described):
+    schema = json.dumps({"type": "object", "properties": {"x": described}})
+    site.log(robot, "pos", value=json.dumps({"x": value}), headers={SCHEMA_HEADER: schema})
+    return site.ingest()
+
+
+def test_another_robots_schema_fills_a_stray_column(site):
+    ingest_typed(site, "good", 1, type="integer")
+    for _ in range(2):
+        assert ingest_typed(site, "bad", True, type="boolean") == {"pos": 1}
+    assert site.column("pos", "x") == [1, None, None]
+    assert site.column("pos", "x__boolean") == [None, True, True]
+
+
 def test_a_schema_changes_no_stored_type_until_the_operator_retries(site):
-    for robot, kind, value in (("good", "integer", "1"), ("bad", "boolean", "true")):
-        schema = json.dumps({"type": "object", "properties": {"x": {"type": kind}}})
-        site.log(robot, "pos", value=f'{{"x": {value}}}', headers={SCHEMA_HEADER: schema})
-        site.ingest()
-    assert (site.column("pos", "x"), site.gaps().total()) == ([1], 1)
+    ingest_typed(site, "good", "2024-01-31", type="string", format="date")
+    ingest_typed(site, "bad", True, type="boolean")
+    assert (site.column("pos", "x"), site.gaps().total()) == ([date(2024, 1, 31)], 1)
     assert site.ingest(retry_dead_letters=True) == {"pos": 1}
-    assert site.column("pos", "x") == ["1", "true"]
+    assert site.column("pos", "x") == ['"2024-01-31"', "true"]

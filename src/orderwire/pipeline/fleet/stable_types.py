@@ -16,7 +16,7 @@ _Path = tuple[str | None, ...]
 
 @dataclass
 class StableLanding(Landing):
-    """Decodes a column that a batch would change as a declared one, so misfits are dead letters."""
+    """Freezes each column that a batch would change, so that misfits go to stray columns."""
 
     keeps_types: bool = False
     """Whether to do so. A number can always become a wider number."""
@@ -34,24 +34,15 @@ class StableLanding(Landing):
         while True:
             start = task.kind
             for path in sorted(self._kept, key=len):
-                start = _with_part(start, path, _declared(self._kept[path]))
+                start = _with_part(start, path, structs.replace(self._kept[path], frozen=True))
             kind, reports = super().infer(replace(task, kind=start), parts)
             changes = dict(_changes(self.kind, kind)) if self.keeps_types else {}
             if changes.keys() <= self._kept.keys():
                 break
             self._kept |= changes
         for path, stored in self._kept.items():
-            flags = {
-                "declared": stored.declared,
-                "widens": stored.widens,
-                "written": stored.written,
-            }
-            kind = _with_part(kind, path, structs.replace(_part(kind, path), **flags))
+            kind = _with_part(kind, path, structs.replace(_part(kind, path), frozen=stored.frozen))
         return kind, reports
-
-
-def _declared(kind: Kind) -> Kind:
-    return structs.replace(kind, declared=True, widens=False, written=False)
 
 
 def _changes(stored: Kind, new: Kind, path: _Path = ()) -> Iterator[tuple[_Path, Kind]]:

@@ -79,10 +79,10 @@ class Decoder:
         self._counted = 0
         self._use(kind)
 
-    def declare(self, kind: Kind, *, text: bool = True) -> None:
+    def declare(self, kind: Kind, *, text: bool = True, is_ros: bool = False) -> None:
         """Add the fields of a writer's schema, whose values are JSON if `text`."""
         if kind.fields:
-            if (writer := Writer(kind, text)) not in self.writers:
+            if (writer := Writer(kind, text, is_ros)) not in self.writers:
                 self.writers.append(writer)
             evolved = with_writer(self.kind, writer, declared_only=self._declared_only)
             if evolved != self.kind:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from orderwire.pipeline.typed import kinds
+from orderwire.pipeline.typed import kinds, versions
 from orderwire.pipeline.typed.kinds import INTEGERS, TEMPORAL, UNKNOWN, Kind
 
 UNWRAPPED = Kind("json", union=True)
@@ -25,11 +25,18 @@ class Writer(NamedTuple):
     kind: Kind
     text: bool
     """Its values are JSON."""
+    is_ros: bool = False
+    """Its retyped fields follow the rules of `versions`."""
+
+    def keyed_for(self, stored: Kind) -> Kind:
+        """Return its type with the keys that its fields have in a table's type."""
+        written = kinds.respelled(self.kind, stored, text=self.text)
+        return versions.with_strays(written, stored) if self.is_ros else written
 
 
 def with_writer(stored: Kind, writer: Writer, *, declared_only: bool = False) -> Kind:
     """Return the type of a table that also holds a writer's records."""
-    written = kinds.as_written(kinds.respelled(writer.kind, stored, text=writer.text))
+    written = kinds.as_written(writer.keyed_for(stored))
     evolved = _evolved(stored, written, kinds.RESERVED)
     return kinds.declared_part(evolved) if declared_only else evolved
 

@@ -294,7 +294,8 @@ class Landing:
             # Schemas come first, so that no value decides a type that one of them gives.
             if typed != (typed := self._with_writers(typed, reports, task)):
                 kind = typed
-            in_order = (done[each] for each in parts)
+                done = {each: done[each] for each in done if not _is_overruled(done[each], kind)}
+            in_order = (done[each] for each in parts if each in done)
             reached = [(sum(report.files.values()), report.kinds[-1]) for report in in_order]
             kind = column_limit.combined(kind, reached)
             kind = self._with_writers(kind, reports, task)
@@ -315,6 +316,14 @@ class Landing:
         for column, name in sorted({each for report in reports for each in report.inexact}):
             kind = evolution.loosened(kind, column, name)
         return kind
+
+
+def _is_overruled(report: Decoded, typed: Kind) -> bool:
+    """Return whether a task has chosen other stray columns for a ROS type than the batch."""
+    return any(
+        writer.is_ros and writer.keyed_for(report.kinds[-1]) != writer.keyed_for(typed)
+        for writer in report.writers
+    )
 
 
 keep_released_names(__name__)

@@ -122,20 +122,33 @@ def _times_in_fields(fields: pa.Table) -> list[np.ndarray]:
     """Recognise ROS messages and Debezium's envelopes by their fields, in any encoding."""
     found = []
     for stamp in (("header", "stamp"), ("stamp",)):
-        seconds = _integer_field(fields, *stamp, "sec")
-        nanoseconds = _integer_field(fields, *stamp, "nanosec")
+        seconds = _stamp_field(fields, *stamp, "sec")
+        nanoseconds = _stamp_field(fields, *stamp, "nanosec")
         if seconds is not None and nanoseconds is not None:
             fraction = _integers(nanoseconds) // 1_000
             is_valid = (fraction >= 0) & (fraction < SECOND)
             found.append(np.where(is_valid, _scaled(seconds, SECOND) + fraction, MISSING))
     for envelope in ((), ("payload",)):
         for name, unit in (("ts_us", 1), ("ts_ms", _MILLISECOND)):
-            if (changed := _integer_field(fields, *envelope, "source", name)) is not None:
+            changed = _field(fields, *envelope, "source", name)
+            if changed is not None and pa.types.is_integer(changed.type):
                 found.append(_scaled(changed, unit))
     return found
 
 
-def _integer_field(fields: pa.Table, column: str, *path: str) -> "pa.ChunkedArray | None":
+def _stamp_field(fields: pa.Table, *path: str) -> "pa.ChunkedArray | None":
+    """Return a field's whole numbers. Another version of the type may have widened its column."""
+    values = _field(fields, *path)
+    if values is None or pa.types.is_integer(values.type):
+        return values
+    if not (pa.types.is_floating(values.type) or pa.types.is_decimal(values.type)):
+        return None
+    numbers = values.cast(pa.float64())
+    is_whole = pc.and_(pc.equal(pc.floor(numbers), numbers), pc.less(pc.abs(numbers), 2.0**53))
+    return pc.if_else(is_whole, numbers, None).cast(pa.int64())
+
+
+def _field(fields: pa.Table, column: str, *path: str) -> "pa.ChunkedArray | None":
     if fields.schema.get_field_index(column) < 0:
         return None
     values = fields[column]
@@ -143,7 +156,7 @@ def _integer_field(fields: pa.Table, column: str, *path: str) -> "pa.ChunkedArra
         if not pa.types.is_struct(values.type) or values.type.get_field_index(name) < 0:
             return None
         values = pc.struct_field(values, name)
-    return values if pa.types.is_integer(values.type) else None
+    return values
 
 
 def _header_texts(records: pa.RecordBatch, name: str, pattern: str) -> pa.Array:

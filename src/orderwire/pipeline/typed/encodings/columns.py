@@ -75,6 +75,8 @@ class Reader(NamedTuple):
     """How the records name their schema."""
     definitions: tuple[Schema, ...] = ()
     """For a ROS 2 type: the reader's definition, then others for the payloads that it rejects."""
+    is_ros: bool = False
+    """See `Writer.is_ros`."""
 
 
 class _TooWideError(Exception):

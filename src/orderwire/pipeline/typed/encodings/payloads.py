@@ -8,10 +8,11 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from orderwire.pipeline.errors import OptionError
-from orderwire.pipeline.typed import advice, evolution, kinds
+from orderwire.pipeline.typed import advice, evolution, kinds, versions
 from orderwire.pipeline.typed.decoder import PIECES, Decoder, stored_column
 from orderwire.pipeline.typed.encodings.columns import Reader, Rows
 from orderwire.pipeline.typed.encodings.readers import reader_of
+from orderwire.pipeline.typed.inference import screening
 from orderwire.pipeline.typed.inference.places import Places
 from orderwire.pipeline.typed.kinds import EPOCH_MICROSECONDS, Kind, Notation
 from orderwire.pipeline.typed.rewrites import ColumnPath, InexactError, converted, plain
@@ -51,7 +52,7 @@ class PayloadDecoder(Decoder):
         """Like `decode`, for values that the groups divide among them."""
         for reader, _, _ in groups:
             if isinstance(reader, Reader):
-                self.declare(reader.kind, text=reader.read is None)
+                self.declare(reader.kind, text=reader.read is None, is_ros=reader.is_ros)
         earlier_notes, self._places = self.notes, places or self._next_places(len(values))
         while True:
             before, self.notes = self.kind, earlier_notes.copy()
@@ -103,7 +104,8 @@ class PayloadDecoder(Decoder):
                 )
             return
         found = Rows(np.arange(len(rows)), np.zeros(len(rows), bool))
-        own, written = reader.kind, kinds.respelled(reader.kind, self.kind)
+        own = reader.kind
+        written = evolution.Writer(own, text=False, is_ros=reader.is_ros).keyed_for(self.kind)
         try:
             records = reader.read(payloads, found)
             if (aligned := evolution.aligned(written, self.kind)) != written:
@@ -114,7 +116,7 @@ class PayloadDecoder(Decoder):
                 return  # `decode_groups` starts again
             if definitions := reader.definitions:
                 for schema, chosen in _by_definition(payloads, rows, definitions, reasons).items():
-                    self.declare((other := reader_of(schema)).kind, text=False)
+                    self.declare((other := reader_of(schema)).kind, text=False, is_ros=True)
                     yield from self._group(values, Group(other, np.array(chosen), skip), reasons)
                 return
             if len(rows) == 1:
@@ -129,9 +131,14 @@ class PayloadDecoder(Decoder):
             fields = _fields(records, written, self.kind)
         except (pa.ArrowException, ValueError, OverflowError):
             # The rules for JSON decide whether a value fits, widens its column or is rejected.
-            texts = [to_json(plain(each, own)) for each in records.to_pylist()]
+            shared = versions.with_strays_hidden(own)  # JSON cannot name a stray column
+            found.lossy[:] |= shared != own
+            texts = [to_json(plain(each, shared)) for each in records.to_pylist()]
             yield self._from_json(pa.array(texts, pa.binary()), whole, rows, reasons, found.lossy)
         else:
+            if self._has_strays:
+                for column, count in screening.counted(fields, self.kind):
+                    self.notes[advice.STRAY + column] += count
             yield pa.table([*fields, pc.if_else(found.lossy, whole, None)], self._schema), rows
 
     def _loosen(self, column: ColumnPath, name: str) -> bool:

@@ -60,7 +60,7 @@ def reader_of(schema: Schema, indexes: Sequence[int] = (0,), *, framed: bool = F
     def read(payloads: pa.Array, rows: Rows) -> pa.Array:
         return column.build(list(map(decode, payloads.to_pylist())), rows)
 
-    return Reader(column.kind, read, name=schema.name)
+    return Reader(column.kind, read, name=schema.name, is_ros=True)
 
 
 def _title(definition: bytes) -> str:
