@@ -15,7 +15,8 @@ class BridgeCommand(ConfiguredCommand):
     """A subcommand of `orderwire bridge`."""
 
     def __init__(self, *arguments: Any, **settings: Any) -> None:
-        sections = {"Black box and uplink": "--keep* --upload-on --before --after --upload-kbit"}
+        flags = "--keep* --upload-on --upload-when --before --after --upload-kbit"
+        sections = {"Black box and uplink": flags}
         settings["sections"] = sections | (settings.get("sections") or {})
         super().__init__(*arguments, **settings)
 
