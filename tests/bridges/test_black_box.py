@@ -21,6 +21,7 @@ from orderwire.bridges.inbound import Inbound
 from orderwire.bridges.report import Report
 from orderwire.cli.main import main
 from orderwire.cli.options.times import time_text
+from orderwire.participant.persistent.ring import recorder
 from orderwire.participant.persistent.ring.ledger import read_ledger
 from orderwire.participant.persistent.status.run import BridgeRole
 from orderwire.persistence.records import decode_header
@@ -38,14 +39,15 @@ def log(tmp_path_factory):
 
 
 @asynccontextmanager
-async def recording(brokers, spool, prefix, after_ns=0):
+async def recording(brokers, spool, prefix, after_ns=0, before_ns=MINUTE_NS, alarms=("alarm",)):
     """Yield a bridge's input, its report, and a function that writes a message."""
     bridge, report = Participant("bridge", brokers=brokers, spool=spool), Report()
     patterns = (f"{prefix}/**",)
     bridge.declare_bridge(BridgeRole("mqtt", prefix, patterns, "", (f"{prefix}/kept/*",), 1 << 20))
     async with bridge, asyncio.timeout(WAIT_S):
         report.recording.begin(bridge.start_status(), prefix)
-        box = BlackBox(bridge, Triggers((f"{prefix}/alarm",), MINUTE_NS, after_ns), report)
+        triggers = Triggers(tuple(f"{prefix}/{each}" for each in alarms), before_ns, after_ns)
+        box = BlackBox(bridge, triggers, report)
         inbound = Inbound(bridge, Fifo(), Persistent(), report, prefix=prefix, black_box=box)
         report.recording.connected()
         yield (
@@ -138,6 +140,84 @@ def test_a_stuck_trigger_ends_its_window_also_on_a_fast_link(tmp_path, log, monk
 
 
 @pytest.mark.extended
+def test_alarms_that_lie_apart_are_no_storm(tmp_path, log, monkeypatch):
+    monkeypatch.setattr(black_box, "STORM_NS", 0)
+
+    async def run():
+        async with recording(log, tmp_path, "r6", before_ns=1) as (inbound, report, write):
+            for _ in range(3):
+                write("alarm", b"1")
+                await inbound.flush()
+        return report.events
+
+    assert asyncio.run(run())["in", "trigger"] == 3
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("minutes", [0, 9])
+def test_a_window_has_its_kept_trigger_and_the_time_after_it(tmp_path, log, minutes):
+    robot, after_ns = f"after{minutes}", minutes * MINUTE_NS
+
+    async def run():
+        async with recording(log, tmp_path, robot, after_ns, alarms=["kept/alarm"]) as running:
+            inbound, _, write = running
+            write("kept/camera", b"before")
+            write("kept/alarm", b"1")
+            await inbound.flush()
+            write("kept/camera", b"after")
+            await inbound.participant.ring().sync()
+            await inbound.participant.flush()
+
+    asyncio.run(run())
+    (window,) = read_ledger(tmp_path / "ring").windows.values()
+    assert window.end - window.start == MINUTE_NS + after_ns
+    assert values(log, f"{robot}.kept.alarm") == [b"1"]
+    assert values(log, f"{robot}.kept.camera") == [b"before"] + [b"after"] * bool(minutes)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("limit", ["storm", "ring", "queue"])
+def test_a_noisy_trigger_does_not_silence_another(tmp_path, log, monkeypatch, limit):
+    if limit == "storm":
+        monkeypatch.setattr(black_box, "STORM_NS", 0)
+    if limit == "queue":
+        monkeypatch.setattr(recorder, "WINDOWS_MAX", 1)
+    offline, alarms = free_members("a")["a"], ["noise", "alarm"]
+
+    async def run():
+        async with recording(offline, tmp_path, limit, alarms=alarms) as (inbound, report, write):
+            while report.events["in", "trigger_refused"] < 3:
+                write("kept/camera", bytes(20_000))
+                write("noise", b"1")
+                await inbound.flush()
+            write("kept/camera", b"incident")
+            write("alarm", b"1")
+            await inbound.flush()
+        async with Participant("other", brokers=log, spool=tmp_path) as other:
+            await other.flush(WAIT_S)
+
+    asyncio.run(run())
+    assert values(log, f"{limit}.kept.camera")[-1] == b"incident"
+    assert not drops(source_when(log, limit))
+
+
+@pytest.mark.extended
+def test_a_condition_in_the_configuration_file_selects_and_watches_its_topic(stack, tmp_path, log):
+    server, file = Mosquitto(stack, tmp_path), tmp_path / "bridge.toml"
+    file.write_text('keep = "camera"\nbefore = 600\nupload-when = ["oven/+.heat > 80"]')
+    options = ["mqtt", f"--url={server.url}", f"--brokers={log}", "--durability=persistent"]
+    bridge = Bridge(stack, tmp_path, *options, "--prefix=r7", f"--config={file}")
+    bridge.wait_for("connected to")
+    server.publish("camera", "-m", "frame")
+    for topic in "oven/1", "oven/2":
+        server.publish(topic, lines=[json.dumps({"heat": each}) for each in (20, 81, 90, 95)])
+    until(lambda: bridge.count("in", "forwarded") == 8, seconds=WAIT_S)
+    assert bridge.count("in", "trigger") == 2
+    source_when(log, "r7", is_uploaded)
+    assert values(log, "r7.camera") == [b"frame"]
+
+
+@pytest.mark.extended
 @pytest.mark.timeout(240)
 def test_fetches_work_in_any_order_and_while_the_robot_is_off(stack, tmp_path, log):
     server = Mosquitto(stack, tmp_path)
@@ -208,6 +288,10 @@ def test_a_kill_during_a_slow_upload_neither_loses_nor_repeats_a_frame(stack, tm
         ("--keep=a --durability=volatile", "--keep has no effect without --durability persistent"),
         ("--in=a --keep-mib=5", "--keep-mib has no effect without --keep"),
         ("--in=a --upload-on=b", "--upload-on has no effect without --keep"),
+        ("--in=a --upload-when=b.c>1", "--upload-when has no effect without --keep"),
+        ("--keep=a --upload-when=b.c=1", "'b.c=1': = is no comparison"),
+        ("--keep=a --upload-when=b*.c>1", "each wildcard as a whole level"),
+        ("--keep=a --upload-when=b.c>1 --exclude=b", "--exclude leaves out 'b'"),
         ("--keep=a --before=5", "--before has no effect without --upload-on"),
         ("--keep=a --upload-on=b --after=nan", "nan is not a number"),
         ("--keep=a --upload-on=b --before=0 --after=0", "give the window a length"),

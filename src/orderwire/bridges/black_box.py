@@ -1,31 +1,37 @@
-"""`--keep` and `--upload-on`: which messages go to the ring, and which windows are uploaded.
+"""`--keep` and its triggers: which messages go to the ring, and which windows are uploaded.
 
 A trigger message is held until its window is on disk, so that a crash does not leave a logged alarm
-without its window. `HOLD_S` bounds that delay. If the ring cannot take another window, or an alarm
-is stuck, the trigger is refused: its message is still logged, and the status reports a
-`trigger_storm`.
+without its window. `HOLD_S` bounds that delay. A trigger that fires too often is refused: its
+message is still logged, and the status reports a `trigger_storm` for the time that no window has.
 """
 
 import asyncio
 import math
+import time
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from orderwire.bridges.report import Report
+from orderwire.bridges.triggers.limits import Shares, Storms
+from orderwire.bridges.triggers.rules import Check, ConditionRule, Firing, TopicRule
+from orderwire.bridges.triggers.syntax import Condition
 from orderwire.kernel import NS_PER_S, BufferFullError, LocalProtocolError, MessageTooLargeError
+from orderwire.kernel.intervals import Interval, difference, union
 from orderwire.participant import Participant, Topic
 from orderwire.participant.durability import Persistent
 from orderwire.participant.envelopes import Envelope
 from orderwire.participant.persistent.ring.ledger import Window, offset_ns
-from orderwire.participant.persistent.ring.recorder import KeptTopic
+from orderwire.participant.persistent.ring.recorder import WINDOWS_MAX, KeptTopic
 from orderwire.participant.persistent.ring.windows import LINGER_NS, new_id
 from orderwire.participant.topics import Patterns
 from orderwire.persistence.names import shared_name
+from orderwire.persistence.records import DDS_SAMPLE_HEADER
 from orderwire.persistence.status.records import OVERWRITTEN, TRIGGER_STORM, Drop
 from orderwire.schemas import Schema
 
 TOPICS_MAX = 1_024
 STORM_NS = 600 * NS_PER_S
-"""Triggers whose windows have overlapped for this long are refused until they pause."""
+"""A trigger whose windows have overlapped for this long is refused until it pauses."""
 HOLD_S = 1.0
 """How long a trigger message waits at most until its window is on disk."""
 _NEEDED_BY_EVERY_WINDOW = ("tf_static", "robot_description")
@@ -33,29 +39,53 @@ _NEEDED_BY_EVERY_WINDOW = ("tf_static", "robot_description")
 
 
 class Triggers(NamedTuple):
-    """The options `--upload-on`, `--before` and `--after`. The patterns have the prefix."""
+    """`--upload-on`, `--before`, `--after` and `--upload-when`. The topics have the prefix."""
 
     patterns: tuple[str, ...]
     before_ns: int
     after_ns: int
+    conditions: tuple[Condition, ...] = ()
+
+
+class TriggerState:
+    """What the triggers remember, also when the bridge joins again."""
+
+    def __init__(self, triggers: Triggers, report: Report) -> None:
+        self.rules: list[TopicRule | ConditionRule] = [
+            *map(TopicRule, triggers.patterns),
+            *(ConditionRule(each, report) for each in dict.fromkeys(triggers.conditions)),
+        ]
+        self.storms = Storms(triggers.before_ns + triggers.after_ns, STORM_NS)
+        has_one_topic = len(triggers.patterns) == 1 and "*" not in triggers.patterns[0]
+        self.shares = Shares(is_single=has_one_topic and not triggers.conditions)
 
 
 class BlackBox:
     """Serves one participant of a bridge, which must have a ring."""
 
-    def __init__(self, participant: Participant, triggers: Triggers, report: Report) -> None:
+    def __init__(
+        self,
+        participant: Participant,
+        triggers: Triggers,
+        report: Report,
+        state: TriggerState | None = None,
+    ) -> None:
         ring = participant.ring()
         assert ring is not None
         self.ring, self._source, self._report = ring, participant.name, report
-        self._kept, self.trigger_topics = Patterns(ring.patterns), Patterns(triggers.patterns)
+        self._kept = Patterns(ring.patterns)
+        self._state = state or TriggerState(triggers, report)
         self._before_ns, self._after_ns = triggers.before_ns, triggers.after_ns
         self._topics: dict[tuple[str, Schema | None], KeptTopic] = {}
         self._loop = asyncio.get_running_loop()
         self._window: Window | None = None
         """That of the last trigger that was accepted."""
         self._opened_at = -math.inf
-        self._series_began_ns = self._triggered_ns = -math.inf
+        self._refused: list[Interval] = []
+        """The stamps that refused triggers asked for, while another window may still get them."""
+        self._refused_timeline = ring.now().timeline
         ring.on_loss = self._count_loss
+        ring.on_checkpoint = self._follow_ring
 
     def kept_topic(self, name: str, topic: Topic) -> KeptTopic | None:
         """Return what `keep` needs, if `--keep` selects this name. `topic` would upload it."""
@@ -93,42 +123,69 @@ class BlackBox:
         is_unstored = self.ring.checkpointed_at <= self._opened_at
         return is_unstored and self._loop.time() < self._opened_at + HOLD_S
 
-    def trigger(self) -> None:
+    def checks(self, name: str, schema: Schema | None) -> tuple[Check, ...]:
+        """Return what `watch` needs for a topic, which is empty unless it can trigger."""
+        rules = self._state.rules
+        return tuple(each.check_for(name, schema) for each in rules if each.pattern.matches(name))
+
+    def watch(self, checks: Sequence[Check], data: bytes, headers: Mapping[str, bytes]) -> None:
+        """Open a window if this message fires a trigger."""
+        publisher = headers.get(DDS_SAMPLE_HEADER, b"").partition(b":")[0]
+        for check in checks:
+            if (firing := check(publisher, data)) is not None:
+                self._trigger(firing)
+
+    def _trigger(self, firing: Firing) -> None:
         """Request the window around the present time."""
-        timeline, stamp, running_ns = self.ring.now()
-        if running_ns > self._triggered_ns + self._before_ns + self._after_ns:
-            self._series_began_ns = running_ns
-        self._triggered_ns = running_ns
+        timeline, stamp, _ = self.ring.now()
+        if timeline != self._refused_timeline:
+            self._report_refused(None)
+            self._refused_timeline = timeline
         start, end = stamp - self._before_ns, stamp + self._after_ns
         last = self._window if self._window and self._window.timeline == timeline else None
-        if refusal := self._refusal(running_ns):
+        uncovered = start if last is None else max(start, last.end + 1)
+        if refusal := self._refusal(firing):
             self._report.events["in", "trigger_refused"] += 1
             self._report.warn(
-                f"ignoring triggers, because {refusal}; `orderwire fleet fetch` can still get "
-                "their windows from the ring"
+                f"ignoring triggers of {firing.trigger.rule} that fire too often, because "
+                f"{refusal}; `orderwire fleet fetch` can still get their windows from the ring"
             )
-            start = start if last is None else max(start, last.end + 1)
-            by_ns = offset_ns(timeline)
-            for pattern in self.ring.patterns:
-                self.ring.report(Drop(pattern, TRIGGER_STORM, start + by_ns, end + by_ns, None))
+            self._refused = union([*self._refused, (uncovered, end)])
             return
         self._report.events["in", "trigger"] += 1
+        self._refused = difference(self._refused, [(start, end)])
         if last is not None and start <= last.end and stamp < last.end + LINGER_NS:
             last.end = max(last.end, end)
             self.ring.add_window(last, is_urgent=False)
         else:
-            self._window = Window(new_id(), start, end, is_trigger=True, timeline=timeline)
+            last = self._window = Window(new_id(), start, end, is_trigger=True, timeline=timeline)
             self._opened_at = self._loop.time()
-            self.ring.add_window(self._window, is_urgent=True)
+            self.ring.add_window(last, is_urgent=True)
+        self._state.shares.add(firing.trigger, last.id, end - uncovered)
 
-    def _refusal(self, running_ns: int) -> str:
-        if self.ring.is_mostly_pinned:
-            return "most of the ring waits for its upload"
-        if self.ring.is_busy:
+    def _refusal(self, firing: Firing) -> str:
+        if storm := self._state.storms.refusal(firing, time.monotonic_ns()):
+            return storm
+        if self._state.shares.is_exhausted(firing.trigger, self.ring.load):
+            return "their share of the ring waits for its upload"
+        if len(self.ring.unfinished) >= 2 * WINDOWS_MAX:  # each restart renews the shares
             return "too many windows wait for their upload"
-        if running_ns > self._series_began_ns + STORM_NS:
-            return f"their windows have overlapped for {STORM_NS // NS_PER_S} s"
         return ""
+
+    def _follow_ring(self, is_closing: bool) -> None:
+        self._state.shares.keep_only(self.ring.unfinished)
+        self._report_refused(None if is_closing else self.ring.now().stamp - self._before_ns)
+
+    def _report_refused(self, until: int | None) -> None:
+        """Report the refused times up to this stamp, or all of them."""
+        if not self._refused:
+            return
+        later = [] if until is None else difference(self._refused, [(self._refused[0][0], until)])
+        by_ns = offset_ns(self._refused_timeline)
+        for start, end in difference(self._refused, later):
+            for pattern in self.ring.patterns:
+                self.ring.report(Drop(pattern, TRIGGER_STORM, start + by_ns, end + by_ns, None))
+        self._refused = later
 
     def _count_loss(self, loss: Drop) -> None:
         if loss.reason == TRIGGER_STORM:

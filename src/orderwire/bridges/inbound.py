@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from orderwire.bridges.black_box import BlackBox
 from orderwire.bridges.refusals import Refusal, Write
 from orderwire.bridges.report import WATCH_S, Report
+from orderwire.bridges.triggers.rules import Check
 from orderwire.kernel import (
     BufferFullError,
     ClosedError,
@@ -67,7 +68,7 @@ class Channel:
 
     __slots__ = (
         "appends",
-        "is_trigger",
+        "checks",
         "kept",
         "name",
         "oversize",
@@ -91,7 +92,8 @@ class Channel:
         self.refusal: Refusal | None = None
         self.kept: KeptTopic | None = None
         """If set, its messages go to the ring instead of a writer."""
-        self.is_trigger = False
+        self.checks: tuple[Check, ...] = ()
+        """Decide whether a message opens a window of the black box."""
 
 
 class Shortcut(NamedTuple):
@@ -184,7 +186,7 @@ class Inbound:
         channel = self._new_channel(self.full_name(name), durability, schema)
         if self._black_box is not None:
             channel.kept = self._black_box.kept_topic(channel.name, channel.topic)
-            channel.is_trigger = channel.name in self._black_box.trigger_topics
+            channel.checks = self._black_box.checks(channel.name, schema)
         return channel
 
     def _new_channel(self, name: str, durability: Durability, schema: Schema | None) -> Channel:
@@ -250,8 +252,8 @@ class Inbound:
         """
         if self._prefix:
             headers = (headers or {}) | self._prefix_header
-        if channel.is_trigger and self._black_box is not None:
-            self._black_box.trigger()
+        if channel.checks and channel.kept is None:
+            self._watch(channel, data, headers)
         if channel.shared is not None:
             name, shared = channel.name.encode(), channel.shared
             is_latched = key is not None and DDS_SAMPLE_HEADER in (headers or ())
@@ -262,12 +264,18 @@ class Inbound:
                 channel = self._large_channel(channel.name, shared) if is_separate else shared
         if self.backlog or not self._write(channel, data, key, headers, keep):
             self.backlog.append((channel, data, key, headers, keep))
+        if channel.checks and channel.kept is not None:  # only now, so that its window has it
+            self._watch(channel, data, headers)
+
+    def _watch(self, channel: Channel, data: bytes, headers: dict[str, bytes] | None) -> None:
+        assert self._black_box is not None
+        self._black_box.watch(channel.checks, data, headers or {})
 
     def shortcut(self, channel: Channel, headers: dict[str, bytes]) -> Shortcut | None:
         """Prepare `write_directly` for a topic's messages with these headers, if it is possible."""
         if not self.persistent or sum(map(len, headers.values())) > _SHORTCUT_HEADER_BYTES_MAX:
             return None
-        if channel.kept is not None or channel.is_trigger:
+        if channel.kept is not None or channel.checks:
             return None
         if self._prefix:
             headers = headers | self._prefix_header

@@ -24,6 +24,7 @@ from orderwire.persistence.names import split_key
 from orderwire.persistence.records import DDS_SAMPLE_HEADER, PARTITION, RecordHeader
 from orderwire.persistence.status.records import StreamStatus
 from orderwire.persistence.status.runs import Run, Source
+from orderwire.pipeline.account.report import Gap
 from orderwire.pipeline.source.kafka_client import KafkaClient, Polled
 from orderwire.pipeline.source.offsets import Bounds, OffsetRange, TopicPartition
 
@@ -170,6 +171,10 @@ class LatchedSearch:
             if stream.has_latched and stream.last <= SPARSE_SAMPLES_MAX:
                 yield from self._read_holes(stream)
         yield from self._read_recent()
+
+    def pending(self) -> list[Gap]:
+        """Return the latched samples for the window that a ring has yet to upload."""
+        return []
 
     def unfinished(self) -> list[str]:
         """Return the Kafka topics whose unread records may have further latched samples."""

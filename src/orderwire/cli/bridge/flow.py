@@ -8,6 +8,7 @@ import click
 import msgspec
 
 from orderwire.bridges.adapter import Selection
+from orderwire.bridges.triggers.syntax import Condition
 from orderwire.cli.bridge.keeping import Keeping, keeps_topics
 from orderwire.cli.options.persistence import (
     BRIDGE_RECORD_MIB,
@@ -66,26 +67,31 @@ class Flow(msgspec.Struct, frozen=True, kw_only=True):
             raise click.BadParameter(str(error), param_hint="--kafka-topic") from None
 
     def with_kept_patterns(self, translate: Callable[[str], str]) -> "Flow":
-        """Return a copy that has `--keep` and `--upload-on` in Orderwire's notation."""
+        """Return a copy with the topics of `--keep` and its triggers in Orderwire's notation."""
         try:
             keep = Selection([*map(translate, self.keeping.keep)]).patterns
             upload_on = Selection([*map(translate, self.keeping.upload_on)]).patterns
         except LocalProtocolError as error:
             raise click.BadParameter(str(error), param_hint="--keep or --upload-on") from None
-        keeping = msgspec.structs.replace(self.keeping, keep=keep, upload_on=upload_on)
+        upload_when = tuple(_translated(each, translate) for each in self.keeping.upload_when)
+        keeping = msgspec.structs.replace(
+            self.keeping, keep=keep, upload_on=upload_on, upload_when=upload_when
+        )
         return msgspec.structs.replace(self, keeping=keeping)
 
     def selections(self, translate: Callable[[str], str] = str) -> tuple[Selection, Selection]:
         """Return `--in` and `--out`. `translate` accepts the other system's notation.
 
-        `--keep` and `--upload-on` imply `--in`.
+        `--keep`, `--upload-on` and `--upload-when` imply `--in`.
         """
         excluded = [*map(translate, self.excluded)]
         incoming = [*map(translate, self.patterns_in)]
-        for pattern in map(translate, (*self.keeping.keep, *self.keeping.upload_on)):
+        watched = [each.topic for each in self.keeping.upload_when]
+        for pattern in map(translate, (*self.keeping.keep, *self.keeping.upload_on, *watched)):
             if all(Selection((), excluded).excludes(name) for name in instances(pattern)):
                 raise click.UsageError(
-                    f"--exclude leaves out {pattern!r} of --keep or --upload-on; remove one of them"
+                    f"--exclude leaves out {pattern!r} of --keep, --upload-on or --upload-when; "
+                    "remove one of them"
                 )
             if not all(name in Selection(incoming) for name in instances(pattern)):
                 incoming.append(pattern)
@@ -93,6 +99,14 @@ class Flow(msgspec.Struct, frozen=True, kw_only=True):
             Selection(incoming, excluded),
             Selection([*map(translate, self.patterns_out)], excluded),
         )
+
+
+def _translated(condition: Condition, translate: Callable[[str], str]) -> Condition:
+    try:
+        (topic,) = Selection([translate(condition.topic)]).patterns
+    except LocalProtocolError as error:
+        raise click.BadParameter(str(error), param_hint="--upload-when") from None
+    return condition._replace(topic=topic)
 
 
 def _prefix(_context: click.Context, _option: click.Parameter, text: str | None) -> str:

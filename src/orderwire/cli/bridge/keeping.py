@@ -6,7 +6,8 @@ from collections.abc import Callable
 import click
 import msgspec
 
-from orderwire.kernel import NS_PER_S
+from orderwire.bridges.triggers.syntax import Condition, parse_condition
+from orderwire.kernel import NS_PER_S, LocalProtocolError
 
 KEEP_MIB_DEFAULT = 10_240
 BEFORE_S_DEFAULT, AFTER_S_DEFAULT = 10.0, 5.0
@@ -21,6 +22,7 @@ class Keeping(msgspec.Struct, frozen=True, kw_only=True):
     keep: tuple[str, ...] = ()
     keep_mib: int | None = None
     upload_on: tuple[str, ...] = ()
+    upload_when: tuple[Condition, ...] = ()
     before: float | None = None
     after: float | None = None
     upload_kbit: int | None = None
@@ -44,16 +46,32 @@ class Keeping(msgspec.Struct, frozen=True, kw_only=True):
 
     def check(self) -> None:
         """Raise `click.UsageError` for options that do not fit together."""
-        for flag, value in (("--keep-mib", self.keep_mib), ("--upload-on", self.upload_on)):
+        for flag, value in (
+            ("--keep-mib", self.keep_mib),
+            ("--upload-on", self.upload_on),
+            ("--upload-when", self.upload_when),
+        ):
             if value and not self.keep:
                 raise click.UsageError(f"{flag} has no effect without --keep PATTERN")
         for flag, seconds in (("--before", self.before), ("--after", self.after)):
             if seconds is not None and math.isnan(seconds):
                 raise click.BadParameter("nan is not a number", param_hint=flag)
-            if seconds is not None and not self.upload_on:
-                raise click.UsageError(f"{flag} has no effect without --upload-on TOPIC")
+            if seconds is not None and not (self.upload_on or self.upload_when):
+                raise click.UsageError(f"{flag} has no effect without --upload-on or --upload-when")
         if not any(self.window_ns):
             raise click.UsageError("--before and --after are both 0; give the window a length")
+
+
+def _conditions(
+    _context: click.Context, _option: click.Parameter, texts: tuple[str, ...]
+) -> tuple[Condition, ...]:
+    conditions = []
+    for text in texts:
+        try:
+            conditions.append(parse_condition(text))
+        except LocalProtocolError as error:
+            raise click.BadParameter(f"{text!r}: {error}") from None
+    return tuple(conditions)
 
 
 _OPTIONS = (
@@ -62,7 +80,7 @@ _OPTIONS = (
         multiple=True,
         metavar="PATTERN",
         help="Record these topics into a ring in the spool's directory, and upload only the "
-        "windows that --upload-on or `orderwire fleet fetch` asks for. Repeatable.",
+        "windows that a trigger or `orderwire fleet fetch` asks for. Repeatable.",
     ),
     click.option(
         "--keep-mib",
@@ -75,6 +93,15 @@ _OPTIONS = (
         multiple=True,
         metavar="TOPIC",
         help="Upload the kept topics around each message of this topic or pattern. Repeatable.",
+    ),
+    click.option(
+        "--upload-when",
+        multiple=True,
+        metavar="CONDITION",
+        callback=_conditions,
+        help="Upload them around each message with which a condition becomes true for its "
+        "publisher, such as '/e_stop.data == true' or '/diagnostics.status[:].level >= 2'. "
+        "Repeatable.",
     ),
     click.option(
         "--before",

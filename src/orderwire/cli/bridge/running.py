@@ -15,7 +15,7 @@ from orderwire.aio.monitoring.families import Family, Source, by, gauge
 from orderwire.aio.net.deployment import address_from_environment
 from orderwire.aio.net.renewal import Watched
 from orderwire.bridges.adapter import Adapter
-from orderwire.bridges.black_box import BlackBox, Triggers
+from orderwire.bridges.black_box import BlackBox, Triggers, TriggerState
 from orderwire.bridges.host import is_shutting_down
 from orderwire.bridges.inbound import Inbound, shared_pattern
 from orderwire.bridges.outbound import Outbound, send_log
@@ -26,11 +26,12 @@ from orderwire.cli.bridge.flow import Flow as Flow
 from orderwire.cli.bridge.flow import carries_topics as carries_topics
 from orderwire.cli.bridge.naming import default_name
 from orderwire.cli.bridge.spooling import source_options, with_default_spool
+from orderwire.cli.bridge.supervision import run_supervised
 from orderwire.cli.options.joining import Joining, tell_drop
 from orderwire.cli.options.protection import credentials
 from orderwire.cli.output import EXIT_FAILED, EXIT_GOOD, log_to_stderr, progress
 from orderwire.cli.pubsub import joined, subscribe
-from orderwire.cli.running import first_of, run_until_stopped
+from orderwire.cli.running import first_of
 from orderwire.kernel import (
     MembershipLostError,
     MessagesDroppedError,
@@ -100,7 +101,7 @@ def run_bridge(joining: Joining, flow: Flow, create: Callable[[], Adapter]) -> N
         progress(f"stopped: {bridge.report.summary()}")
         return EXIT_FAILED if bridge.report.has_loss else EXIT_GOOD
 
-    run_until_stopped(work)
+    run_supervised(work)
 
 
 def _report_interpreted() -> None:
@@ -185,7 +186,9 @@ class _Bridge:
             upload_bytes_per_s=keeping.upload_kbit and keeping.upload_kbit * 1_000 / 8,
         )
         triggers = tuple(prefix + each for each in keeping.upload_on)
-        self._triggers = Triggers(triggers, *keeping.window_ns)
+        conditions = tuple(each._replace(topic=prefix + each.topic) for each in keeping.upload_when)
+        self._triggers = Triggers(triggers, *keeping.window_ns, conditions)
+        self._trigger_state = TriggerState(self._triggers, adapter.report)
         self._flow, self._adapter, self._stop = flow, adapter, stop
         self.report = adapter.report
         self._order = joining.chosen_order()
@@ -293,7 +296,9 @@ class _Bridge:
             self._flow.prefix,
             self._adapter.topics_in.patterns,
         )
-        black_box = BlackBox(participant, self._triggers, self.report) if self._role.kept else None
+        black_box = None
+        if self._role.kept:
+            black_box = BlackBox(participant, self._triggers, self.report, self._trigger_state)
         return Inbound(
             participant,
             order,

@@ -40,10 +40,9 @@ CHECKPOINT_S = 1.0
 UNSTORED_BYTES = 4 << 20
 """With more in memory, samples do not wait for the sync interval."""
 BUFFER_BYTES_MAX = 128 << 20
-PINNED_SHARE_MAX = 0.75
 WINDOWS_MAX = 256
-TRANSFERS_MAX = 4_096
-"""Beyond these limits on unfinished work, triggers are refused and requests wait."""
+TRANSFERS_MAX = 16_384
+"""The size of the queue of unfinished work. Beyond it, requests wait."""
 _FRAMING_BYTES, _HEADER_FRAMING_BYTES = 256, 10
 
 
@@ -104,10 +103,16 @@ class Ring(Storage):
         """After the last request in `add_window`."""
         self.on_loss: Callable[[Drop], None] = lambda _: None
         """Called for each loss that the ring has put into the status."""
+        self.on_checkpoint: Callable[[bool], None] = lambda _: None
+        """Called after each checkpoint, with whether the ring is closing."""
         self.checkpointed_at = -math.inf
         """The loop's time before which all windows were stored, or failed to be."""
         self.unstored = self.waiting_bytes = 0
-        self.is_busy = self.is_mostly_pinned = False
+        self.is_busy = False
+        self.load = 0.0
+        """The share of the ring or of its queue, whichever is higher, that waits for an upload."""
+        self.unfinished: set[int] = set()
+        """The ids of the windows that are open or wait for their upload."""
         self._entries: list[Entry] = []
         self._unstored_bytes = 0
         self._windows: dict[int, Window] = {}
@@ -190,6 +195,7 @@ class Ring(Storage):
     def add_window(self, window: Window, *, is_urgent: bool) -> None:
         """Queue a new window, or the later end of a known one."""
         self._windows[window.id] = replace(window)
+        self.unfinished.add(window.id)
         if is_urgent:
             self._checkpoint_at = 0.0
             self.wake()
@@ -248,6 +254,7 @@ class Ring(Storage):
         if has_checkpoint:
             await self._checkpoint(now)
             self.checkpointed_at = began
+            self.on_checkpoint(self._is_closing)
 
     async def _append(self, entries: list[Entry], now: Moment) -> None:
         try:
@@ -281,9 +288,11 @@ class Ring(Storage):
             self._losses_serial = self._status.next_serial
             self.report(loss)
         self._status.set_ring(view.ring, view.kept, view.windows)
-        unfinished = sum(each.is_open or each.waiting > 0 for each in view.windows)
-        self.is_busy = unfinished >= WINDOWS_MAX or len(view.uploads) >= TRANSFERS_MAX
-        self.is_mostly_pinned = view.pinned_share > PINNED_SHARE_MAX
+        self.unfinished = {each.id for each in view.windows if each.is_open or each.waiting}
+        self.unfinished.update(self._windows)
+        queue_share = max(len(self.unfinished) / WINDOWS_MAX, len(view.uploads) / TRANSFERS_MAX)
+        self.is_busy = queue_share >= 1
+        self.load = max(queue_share, view.pinned_share)
         self.waiting_bytes = view.waiting_bytes
         self._update_backlogs(view)
         if not self._is_closing:

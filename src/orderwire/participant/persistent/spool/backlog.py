@@ -105,6 +105,10 @@ class Backlog:
         self.offsets: dict[int, int] | None = None
         """By partition, the offset from which the log may have samples after `acknowledged`. `None`
         means that it has none, so that there is nothing to search for."""
+        self.last_offsets: dict[int, int] = {}
+        """`offsets` as of the last acknowledgement."""
+        self.latched_writer: str | None = None
+        """Set if it uploads a latched writer's samples from the ring."""
         self.topic_id = ""
         """The id of the Kafka topic to which `offsets` refer. A recreated topic has another one."""
         self.arrival_limit_ms = 0
@@ -139,6 +143,7 @@ class Backlog:
         self.oldest_stamp = found.stamp
         self.acknowledged = self.sent = state.acknowledged
         self.offsets, self.topic_id, self._routing = state.offsets, state.topic_id, state.routing
+        self.last_offsets = state.offsets or {}
         self.arrival_limit_ms = state.arrival_limit_ms
         return self
 
@@ -347,7 +352,7 @@ class Backlog:
             self.sent_bytes -= sent.size
             complete.append(sent.losses)
         if complete:
-            self.offsets = dict(upload.offsets or {})
+            self.offsets = self.last_offsets = dict(upload.offsets or {})
             self.release(self.acknowledged)
         if self._logged and self.acknowledged >= max(self._logged.values()):
             self._logged = {}

@@ -1,0 +1,199 @@
+"""Applies a condition to the payloads of one type: CDR with a definition, or else JSON."""
+
+import codecs
+import json
+import math
+import struct
+from collections.abc import Callable, Sequence
+from functools import lru_cache
+from typing import Any
+
+from orderwire.bridges.triggers.syntax import COMPARISONS, EVERY_ITEM, Condition, Scalar, Step
+from orderwire.schemas import Schema, SchemaError
+from orderwire.schemas.fields import FieldType
+
+_CACHED_TYPES = 64
+
+
+class CdrEvaluator:
+    """Checks the path and the literal against a type once."""
+
+    def __init__(self, condition: Condition, schema: Schema) -> None:
+        """Raises `SchemaError` if the condition does not fit the type."""
+        kind = _kind_at(condition.path, schema)
+        self._literal = _as_kind(condition, kind)
+        self._compare = COMPARISONS[condition.comparison]
+        self._path = condition.path
+        self._is_numeric_array = condition.path[-1] is EVERY_ITEM and kind != "string"
+        self._name = schema.name
+        self._decode = _view_decoder(schema)
+
+    def matches(self, payload: bytes) -> int | None:
+        """See `_count`. Raises `SchemaError`."""
+        try:
+            message = self._decode(payload)
+        except Exception:  # the library raises anything from `AssertionError` to `struct.error`
+            raise SchemaError(f"they do not decode as {self._name}") from None
+        if self._is_numeric_array:
+            return sum(map(self._has_match, _select(message, self._path[:-1])))
+        values = _select(message, self._path)
+        return _count(values, self._path, self._compare, self._literal)
+
+    def _has_match(self, array: Any) -> bool:
+        is_number = array == array
+        return bool((self._compare(array, self._literal) & is_number).any())
+
+
+class JsonEvaluator:
+    """Without a type, only each message can show whether it has the path."""
+
+    def __init__(self, condition: Condition) -> None:
+        self._literal = condition.literal
+        self._compare = COMPARISONS[condition.comparison]
+        self._path = condition.path
+
+    def matches(self, payload: bytes) -> int | None:
+        """See `_count`. Raises `SchemaError`."""
+        if not payload:  # it clears a retained message
+            return 0
+        values = _select(self._decode(payload), self._path)
+        expected = _json_kind(self._literal)
+        fitting = [each for each in values if each is None or _json_kind(each) == expected]
+        if values and not fitting:
+            raise SchemaError(f"the path leads to {_json_kind(values[0])} instead of {expected}")
+        return _count(fitting, self._path, self._compare, self._literal)
+
+    def _decode(self, payload: bytes) -> Any:
+        text = payload.removeprefix(codecs.BOM_UTF8).decode(errors="replace").strip()
+        if not self._path and isinstance(self._literal, str) and not text.startswith('"'):
+            return text
+        try:
+            return json.loads(text)
+        except (ValueError, RecursionError):
+            raise SchemaError("they are not JSON") from None
+
+
+class _Absent:
+    """In place of a value that a JSON message lacks."""
+
+
+def _select(message: Any, path: Sequence[Step]) -> list[Any]:
+    values = [message]
+    for step in path:
+        values = [child for value in values for child in _children(value, step)]
+    return values
+
+
+def _children(value: Any, step: Step) -> Any:
+    if value is None:
+        return [None]
+    if isinstance(step, str):
+        return [value.get(step, _Absent) if isinstance(value, dict) else _Absent]
+    if value is _Absent or isinstance(value, dict | str | int | float):
+        return [_Absent]
+    if step is None:
+        return value
+    return [value[step]] if -len(value) <= step < len(value) else []
+
+
+def _count(
+    values: list[Any], path: Sequence[Step], compare: Callable[[Any, Any], Any], literal: Scalar
+) -> int | None:
+    """Return how many values match, or `None` if there are only NaN and null.
+
+    The items of an array of scalars, such as the ranges of a scan, count as one.
+    """
+    known = [each for each in values if each is not None and each == each]
+    if values and not known:
+        return None
+    count = sum(bool(compare(each, literal)) for each in known)
+    return min(count, 1) if path and path[-1] is EVERY_ITEM else count
+
+
+def _json_kind(value: Any) -> str:
+    match value:
+        case bool():
+            return "true or false"
+        case int() | float():
+            return "a number"
+        case str():
+            return "text in quotes"
+        case list():
+            return "an array"
+        case dict():
+            return "an object"
+    return "nothing"
+
+
+def _kind_at(path: Sequence[Step], schema: Schema) -> str:
+    """Return the kind of the scalar to which a path leads."""
+    field = schema.field_type()
+    where = schema.name
+    for step in path:
+        if isinstance(step, str):
+            field = _field_of(field, step, where)
+            where += f".{step}"
+        elif (item := _item_of(field)) is not None:
+            field = item
+            where += f"[{':' if step is EVERY_ITEM else step}]"
+        else:
+            raise SchemaError(f"{where} is not an array")
+    _refuse_array(field, where)
+    if field.kind == "struct":
+        names = ", ".join(f".{name}" for name, _ in field.fields)
+        advice = f"add one of {names}" if names else "it has no fields, so use --upload-on"
+        raise SchemaError(f"{where} is a message; {advice}")
+    return field.kind
+
+
+def _field_of(parent: FieldType, name: str, where: str) -> FieldType:
+    _refuse_array(parent, where)
+    fields = dict(parent.fields)
+    if name not in fields:
+        others = f", only {', '.join(fields)}" if fields else ""
+        raise SchemaError(f"{where} has no field {name!r}{others}")
+    return fields[name]
+
+
+def _item_of(field: FieldType) -> FieldType | None:
+    return FieldType("uint8") if field.kind == "bytes" else field.item
+
+
+def _refuse_array(field: FieldType, where: str) -> None:
+    if _item_of(field) is not None:
+        raise SchemaError(f"{where} is an array; add [:] for any item, or an index such as [0]")
+
+
+def _as_kind(condition: Condition, kind: str) -> Scalar:
+    """Return the literal as a field of this kind would store it."""
+    literal = condition.literal
+    expected = _json_kind({"bool": True, "string": ""}.get(kind, 0))
+    if _json_kind(literal) != expected:
+        raise SchemaError(f"the field has the type {kind}; compare it with {expected}")
+    if isinstance(literal, bool | str):
+        return literal
+    if not _can_store(kind, literal) and condition.comparison in ("==", "!="):
+        raise SchemaError(f"the field has the type {kind}, so it never equals {literal}")
+    if kind == "float32":
+        return _as_float32(literal)
+    return float(literal) if kind == "float64" else literal
+
+
+def _can_store(kind: str, number: float) -> bool:
+    if kind.startswith("float"):
+        return True
+    size: int = 2 ** int(kind.partition("int")[2])
+    lowest = 0 if kind.startswith("u") else -size // 2
+    return number == int(number) and lowest <= number < lowest + size
+
+
+def _as_float32(number: float) -> float:
+    try:
+        return float(struct.unpack("<f", struct.pack("<f", float(number)))[0])
+    except OverflowError:
+        return math.copysign(math.inf, number)
+
+
+@lru_cache(_CACHED_TYPES)
+def _view_decoder(schema: Schema) -> Callable[[bytes], Any]:
+    return schema.decoder()
