@@ -70,6 +70,7 @@ class DdsAdapter(Adapter):
         reads = (position, *topics_out.patterns) if position else ()
         self._origins, self._receiver = Origins(domain_id, origin, reads), Receiver()
         self._progress = Progress(self.report)
+        self._receiver.on_forget = self._progress.forget
         self._known = KnownTopics(self.report)
         self._max_age_s = max_age_s
         self.holds_writers = not max_age_s

@@ -7,7 +7,7 @@ cdef enum:
     PACKET_AT = 48
     PREFIX_AT = 8
     ENTITY_AT = 12
-    SLOTS = 4093
+    SLOT_PAIRS = 32749
 
 cdef struct Fragment:
     uint8_t *message
@@ -67,7 +67,10 @@ cdef inline Serdata *_from_ser(
     trailer.sequence = <int64_t>numbering.high << 32 | numbering.low
 
     cdef uint32_t mixed = trailer.guid[0] ^ trailer.guid[1] ^ trailer.guid[2] ^ trailer.guid[3]
-    cdef Writer *writer = operations.slots[mixed % <uint32_t>SLOTS]
+    cdef Writer **pair = operations.slots + 2 * (mixed % <uint32_t>SLOT_PAIRS)
+    cdef Writer *writer = pair[0]
+    if writer != NULL and memcmp(writer.guid, trailer.guid, sizeof(trailer.guid)):
+        writer = pair[1]
     if (
         kind != DATA
         or fragment.key_at

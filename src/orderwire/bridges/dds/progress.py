@@ -5,7 +5,6 @@ The file may be older than the log, so after a kill the count is an upper bound.
 
 import asyncio
 import time
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Container
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -15,7 +14,6 @@ from msgspec import field
 from msgspec.structs import replace
 
 from orderwire.aio.net.clock import GroupClock
-from orderwire.bridges.dds.receiver import WRITERS_MAX
 from orderwire.bridges.report import Report
 from orderwire.bridges.state_files import Checked, read_state, write_state
 from orderwire.kernel import NS_PER_S
@@ -23,6 +21,8 @@ from orderwire.kernel.parsing import UNREADABLE
 
 FILE = "dds-writers.json"
 SAVE_S = 0.5
+SAVED_WRITERS_PER_S = 100
+"""A larger file is saved less often, so that a large robot does not wear out its disk."""
 GONE_S = 15.0
 """A writer of the previous run that has not been discovered by then has left."""
 
@@ -71,7 +71,7 @@ class Progress:
     def __init__(self, report: Report) -> None:
         self._report = report
         self._path: Path | None = None
-        self._seen: OrderedDict[str, None] = OrderedDict()
+        self._seen: set[str] = set()
         self._stored: Writers = {}
         self._inherited: set[str] = set()
         """Writers of the previous run from which no sample has come."""
@@ -112,6 +112,10 @@ class Progress:
         """Return whether this process or the previous one has followed a writer's numbers."""
         return guid in self._seen or bool(self._stored.get(guid, ("", 0))[1])
 
+    def forget(self, guid: str) -> None:
+        """Record that the receiver no longer has a departed writer's numbers."""
+        self._seen.discard(guid)
+
     def first_sample(
         self, guid: str, sequence: int, *, has_history: bool, is_exact: bool = True, name: str = ""
     ) -> None:
@@ -122,9 +126,7 @@ class Progress:
         """
         if guid in self._seen:  # the receiver counts across a rejoin
             return
-        self._seen[guid] = None
-        if len(self._seen) > WRITERS_MAX:
-            self._seen.popitem(last=False)
+        self._seen.add(guid)
         self._inherited.discard(guid)
         topic, last = self._stored.get(guid, ("", 0))
         if (missed := sequence - last - 1) > 0 and last:
@@ -163,7 +165,7 @@ class Progress:
                 self._inherited &= present.keys()
             saved = self._update(present, stopped=False)
             await asyncio.wrap_future(self._disk.submit(self._write, saved))
-            await asyncio.sleep(interval_s)
+            await asyncio.sleep(max(interval_s, len(present) / SAVED_WRITERS_PER_S))
 
     def stop(self, present: Writers, inexact: Container[str] = ()) -> None:
         """Record that this run ends in order. Later samples of `inexact` writers may be counted."""

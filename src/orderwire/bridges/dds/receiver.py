@@ -15,16 +15,18 @@ import sys
 import threading
 import time
 import zlib
-from collections import OrderedDict
+from collections import OrderedDict, defaultdict
+from collections.abc import Callable
 from ctypes import c_int, c_int64, c_size_t, c_void_p
 from typing import Any, TypeAlias
 
 from orderwire.bridges.dds import fast_path
+from orderwire.bridges.dds.endpoints import Profile
 
 VERSION = "11.0.1"
 """Of the cyclonedds package, whose wheels contain the same version of Cyclone DDS."""
-WRITERS_MAX = 65_536
-"""Writers whose last sequence number is remembered, also after they have left."""
+DEPARTED_MAX = 8_192
+"""Writers whose last sequence number is remembered after they have left, in case they return."""
 HISTORY_S = 10.0
 """How long after a writer's first sample its transient-local history may still arrive."""
 BUSY_S, YIELD_S = 0.002, 0.00005
@@ -57,12 +59,14 @@ _SUBMESSAGE = struct.Struct("=12x4siI")
 _BUFFER, _HASH = struct.Struct("PN"), struct.Struct("I")
 _HASH_AT, _DATA_AT, _KEY_AT = 8, 64, 80
 """Offsets in `struct ddspy_serdata`."""
+_BASE_HASH_AT = 16
+"""The offset of serdata_basehash in `struct ddsi_sertype`."""
 _KEY_BYTES = 16
 _INFO = struct.Struct("=12x?3xq8xQ24x")
 """`dds_sample_info_t`: valid_data, source_timestamp and publication_handle."""
 _GUID = struct.Struct("=4I")
-_SLOTS = 4_093
-"""Size of the table in which the fast path finds a writer."""
+_SLOT_PAIRS = 32_749
+"""Size of the table in which the fast path finds a writer. Two writers can have one index."""
 _DESERIALISE = c_void_p, c_void_p, c_int, c_void_p, c_size_t
 _EMPTY_KEY = ctypes.create_string_buffer(b"\0\1\0\0", 8)
 
@@ -82,7 +86,7 @@ class RemoteWriter(ctypes.Structure):
     def start(self, guid: bytes, sequence: int, history_s: float) -> None:
         """Prepare for the first sample, which has this number."""
         first, second, third, entity = self.guid = _GUID.unpack(guid)
-        self.slot = (first ^ second ^ third ^ entity) % _SLOTS
+        self.slot = 2 * ((first ^ second ^ third ^ entity) % _SLOT_PAIRS)
         self.sequence = self.with_data = sequence - 1
         self.arrived = self.missing = self.disposals = 0
         self.accounted = 0
@@ -104,6 +108,34 @@ def writer_id(guid: str) -> bytes:
     return _GUID.pack(*struct.unpack(">4I", bytes.fromhex(guid)))
 
 
+class Disposals:
+    """Counts each topic's disposals with only a key hash, whose writer and number are not passed.
+
+    A counter belongs to a sertype, so the next topic of that type reuses it. Topics without a key
+    have no disposals, and share one.
+    """
+
+    def __init__(self) -> None:
+        self._keyless = c_int64()
+        self._used: dict[tuple[str, str], c_int64] = {}
+        self._unused: dict[str, list[c_int64]] = defaultdict(list)
+
+    def counter(self, profile: Profile) -> c_int64:
+        """Return the counter of a topic and type."""
+        if not profile.keyed:
+            return self._keyless
+        key = profile.topic, profile.type_name
+        if key not in self._used:
+            unused = self._unused[profile.type_name]
+            self._used[key] = unused.pop() if unused else c_int64()
+        return self._used[key]
+
+    def release(self, profile: Profile) -> None:
+        """Record that the last reader or writer of a topic and type is deleted."""
+        if (counter := self._used.pop((profile.topic, profile.type_name), None)) is not None:
+            self._unused[profile.type_name].append(counter)
+
+
 class Receiver:
     """Follows each writer's sequence numbers, also from one `Node` to the next."""
 
@@ -116,20 +148,25 @@ class Receiver:
             )
         if (ctypes.sizeof(c_void_p), sys.byteorder) != (8, "little"):
             raise OSError("the DDS bridge needs a 64-bit little-endian system")
-        self._writers: OrderedDict[bytes, RemoteWriter] = OrderedDict()
-        self._slots = (c_void_p * _SLOTS)()
+        self.disposals = Disposals()
+        self.on_forget: Callable[[str], None] = lambda _: None
+        """Receives the GUID of a departed writer whose numbers are no longer remembered."""
+        self._writers: dict[bytes, RemoteWriter] = {}
+        self._present: set[str] = set()
+        self._departed: OrderedDict[str, None] = OrderedDict()
+        self._spare: list[RemoteWriter] = []
+        """Those of forgotten writers. They are reused, because a slot may still point to them."""
+        self._slots = (c_void_p * (2 * _SLOT_PAIRS))()
         self._serdata = (c_void_p * TAKE_MAX)()
         self._infos = ctypes.create_string_buffer(_INFO.size * TAKE_MAX)
         self._has_other_layout = False
-        self._disposals: dict[str, c_int64] = {}
-        """By topic: those with only a key hash, whose writer and number Cyclone does not pass."""
         self._memory = memoryview((ctypes.c_char * sys.maxsize).from_address(0)).cast("B")
         """The address space. `struct` reads it several times faster than ctypes."""
         self._thread = threading.local()
         self._arrived, self._cpu_s = False, 0.0
 
     def install(
-        self, library: Any, operations: Any, topic: str, *, instances: bool, gaps: bool
+        self, library: Any, operations: Any, disposals: c_int64, *, instances: bool, gaps: bool
     ) -> tuple[Any, ...]:
         """Change a copy of a type's operations, and return the callbacks, which must stay alive.
 
@@ -138,7 +175,6 @@ class Receiver:
         """
         memory, thread = self._memory, self._thread
         writers, slots = self._writers, self._slots
-        disposals = self._disposals.setdefault(topic, c_int64())
         original = operations[_FROM_SER]
         copy = ctypes.PYFUNCTYPE(*_DESERIALISE)(original)
         copy_vector = ctypes.PYFUNCTYPE(c_void_p, c_void_p, c_int, c_size_t, c_void_p, c_size_t)(
@@ -146,11 +182,13 @@ class Receiver:
         )
         resize = ctypes.PYFUNCTYPE(c_void_p, c_void_p, c_size_t)(("dds_realloc", library))
 
-        def set_key(serdata: int, key: bytes) -> None:
+        def set_key(sertype: int, serdata: int, key: bytes) -> None:
             address = resize(_BUFFER.unpack_from(memory, serdata + _KEY_AT)[0], _KEY_BYTES)
             memory[address : address + _KEY_BYTES] = key
             _BUFFER.pack_into(memory, serdata + _KEY_AT, address, _KEY_BYTES)
-            _HASH.pack_into(memory, serdata + _HASH_AT, zlib.crc32(key))
+            # One key in many topics must not have one hash; see `sertypes`.
+            [base_hash] = _HASH.unpack_from(memory, sertype + _BASE_HASH_AT)
+            _HASH.pack_into(memory, serdata + _HASH_AT, base_hash ^ zlib.crc32(key))
 
         def from_ser(sertype: int, kind: int, fragment: int, size: int) -> int | None:
             if not thread.__dict__:  # otherwise every call creates and deletes a thread state
@@ -170,10 +208,14 @@ class Receiver:
             guid, sequence = _PREFIX.unpack_from(memory, packet)[0] + entity, high << 32 | low
             if (writer := writers.get(guid)) is None:
                 writer = self._add_writer(guid, sequence, HISTORY_S if gaps else 0)
-            slots[writer.slot] = ctypes.addressof(writer)
+            if slots[writer.slot] != (address := ctypes.addressof(writer)):
+                slots[writer.slot + 1] = slots[writer.slot]
+                slots[writer.slot] = address
             if sequence >= writer.sequence:
                 if (skipped := sequence - writer.sequence - 1) > 0:
-                    writer.missing += max(0, skipped - (disposals.value - writer.disposals))
+                    # The topic may have got another counter while the writer was away.
+                    disposed = max(0, disposals.value - writer.disposals)
+                    writer.missing += max(0, skipped - disposed)
                 writer.sequence, writer.disposals = sequence, disposals.value
                 if kind != _KEY_ONLY and sequence > writer.with_data:
                     writer.with_data = sequence
@@ -182,7 +224,7 @@ class Receiver:
             label = guid, key, sequence, writer.arrived, writer.missing
             TRAILER.pack_into(memory, data + size, *label)
             if instances:
-                set_key(serdata, key or guid)
+                set_key(sertype, serdata, key or guid)
             return serdata
 
         def from_keyhash(sertype: int, key_at: int) -> int | None:
@@ -191,7 +233,7 @@ class Receiver:
             vector = _BUFFER.pack(ctypes.addressof(_EMPTY_KEY), size)
             serdata: int | None = copy_vector(sertype, _KEY_ONLY, 1, vector, size)
             if serdata is not None and instances:
-                set_key(serdata, bytes(memory[key_at : key_at + _KEY_BYTES]))
+                set_key(sertype, serdata, bytes(memory[key_at : key_at + _KEY_BYTES]))
             return serdata
 
         callbacks = {
@@ -207,13 +249,30 @@ class Receiver:
         return tuple(callbacks.values())
 
     def _add_writer(self, guid: bytes, sequence: int, history_s: float) -> RemoteWriter:
-        if len(self._writers) < WRITERS_MAX:
-            writer = RemoteWriter()
-        else:  # reused, not freed, because a slot may point to it
-            _, writer = self._writers.popitem(last=False)
+        writer = self._spare.pop() if self._spare else RemoteWriter()
         writer.start(guid, sequence, history_s)
         self._writers[guid] = writer
         return writer
+
+    def set_present(self, guid: str, is_present: bool) -> None:
+        """Record that a writer has appeared or left."""
+        if is_present:
+            self._present.add(guid)
+            self._departed.pop(guid, None)
+            return
+        self._present.discard(guid)
+        self._departed[guid] = None
+        while len(self._departed) > DEPARTED_MAX:
+            oldest, _ = self._departed.popitem(last=False)
+            if writer := self._writers.pop(writer_id(oldest), None):
+                writer.guid = 0, 0, 0, 0
+                self._spare.append(writer)
+                self.on_forget(oldest)
+
+    def retire_all(self) -> None:
+        """Record that the node has closed, so that no writer is known to be present."""
+        self._departed.update(dict.fromkeys(self._present))
+        self._present.clear()
 
     def writer(self, guid: bytes) -> RemoteWriter | None:
         """Return the writer with this id, if anything has arrived from it."""

@@ -1,0 +1,214 @@
+"""The readers, writers and participants that DDS discovery reports.
+
+This module uses Cyclone's public C interface. The cyclonedds package converts every QoS policy of
+every endpoint, which is slow, and it never frees the copies of user data and partitions.
+"""
+
+import ctypes
+from ctypes import POINTER, byref, c_char_p, c_int, c_int64, c_size_t, c_uint32, c_uint64, c_void_p
+from typing import Any, NamedTuple
+
+import msgspec
+
+from orderwire.persistence.node_graph import participant_of
+
+BRIDGE = "orderwirebridge"
+"""Key in USER_DATA whose value names the bridge. ROS 2 accepts only letters and digits in keys."""
+ORIGINS = "orderwireorigins"
+"""Key in a participant's USER_DATA whose value lists a bridge's names for the domain."""
+TYPE_HASH = "typehash"
+INFINITE_NS = 2**63 - 1
+
+_TOPICS = {"participants": 0x7FFF0001, "writers": 0x7FFF0003, "readers": 0x7FFF0004}
+_ALIVE = 16
+_KEYED_KINDS = (0x02, 0x07)
+"""The last byte of the GUID of a writer or reader with a key (RTPS 9.3.1.2)."""
+_RELIABLE = _EXCLUSIVE = _KEEP_ALL = 1
+_VOLATILE = _XCDR1 = 0
+
+
+class Profile(msgspec.Struct, frozen=True, kw_only=True):
+    """What decides whether a reader and a writer match."""
+
+    topic: str
+    type_name: str
+    keyed: bool = False
+    reliable: bool = True
+    durable: bool = False
+    exclusive: bool = False
+    partitions: tuple[str, ...] = ()
+    xcdr2: bool = False
+    """A writer uses XCDR2, or a reader accepts nothing else."""
+    type_hash: str = ""
+
+
+class Endpoint(msgspec.Struct, frozen=True):
+    """A discovered reader or writer."""
+
+    handle: int
+    guid: str
+    profile: Profile
+    depth: int
+    """Samples that a writer keeps per instance: -1 for all, and 1 if it does not advertise that."""
+    bridge: str
+    """The name of the bridge that it belongs to, if any."""
+    has_lifespan: bool = False
+    created_ns: int = 0
+    """When it was announced, by its own host's clock."""
+
+
+class Change(NamedTuple):
+    """A sample of a built-in topic. One sample can report both an arrival and its departure."""
+
+    handle: int
+    guid: str
+    is_alive: bool
+    user_data: dict[str, str] | None = None
+    """Of a participant that has appeared."""
+    endpoint: Endpoint | None = None
+    """One of another participant that has appeared."""
+
+
+class _SampleInfo(ctypes.Structure):
+    _fields_ = (
+        ("sample_and_view_state", c_int * 2),
+        ("instance_state", c_int),
+        ("valid_data", ctypes.c_bool),
+        ("source_timestamp", c_int64),
+        ("instance_handle", c_uint64),
+        ("publication_handle", c_uint64),
+        ("counts_and_ranks", c_uint32 * 5),
+    )
+
+
+class _ParticipantSample(ctypes.Structure):
+    _fields_ = (("key", ctypes.c_uint8 * 16), ("qos", c_void_p))
+
+
+class _EndpointSample(ctypes.Structure):
+    _fields_ = (
+        ("key", ctypes.c_uint8 * 16),
+        ("participant_key", ctypes.c_uint8 * 16),
+        ("participant_instance_handle", c_uint64),
+        ("topic_name", c_char_p),
+        ("type_name", c_char_p),
+        ("qos", c_void_p),
+    )
+
+
+class BuiltinReader:
+    """Reads the built-in topic of `participants`, `writers` or `readers`."""
+
+    def __init__(self, library: Any, participant: Any, topic: str) -> None:
+        """`library` is a `ctypes.PyDLL`, because releasing the GIL for each policy is slow."""
+        self.id: int = library.dds_create_reader(participant._ref, _TOPICS[topic], None, None)
+        self.was_empty = False
+        """Whether the last `take` found nothing."""
+        self._library = library
+        self._topic = topic
+        self._own = participant_of(participant.guid.hex)
+
+    def take(self) -> Change | None:
+        """Remove and return the next change, if there is one."""
+        loan, info = c_void_p(), _SampleInfo()
+        count = self._library.dds_take(self.id, byref(loan), byref(info), c_size_t(1), 1)
+        self.was_empty = count < 1
+        if self.was_empty:
+            return None
+        assert loan.value
+        try:
+            return self._change(loan.value, info)
+        finally:
+            self._library.dds_return_loan(self.id, byref(loan), count)
+
+    def _change(self, address: int, info: _SampleInfo) -> Change:
+        layout = _ParticipantSample if self._topic == "participants" else _EndpointSample
+        sample = layout.from_address(address)
+        guid = bytes(sample.key).hex()
+        change = Change(info.instance_handle, guid, info.instance_state == _ALIVE)
+        if not info.valid_data:
+            return change
+        qos = _Qos(self._library, sample.qos)
+        user_data = qos.user_data()
+        if layout is _ParticipantSample:
+            return change._replace(user_data=user_data)
+        if participant_of(guid) == self._own:
+            return change
+        profile = Profile(
+            topic=sample.topic_name.decode(errors="replace"),
+            type_name=sample.type_name.decode(errors="replace"),
+            keyed=sample.key[-1] & 0x3F in _KEYED_KINDS,
+            reliable=qos.is_reliable(),
+            durable=qos.is_durable(),
+            exclusive=qos.is_exclusive(),
+            partitions=qos.partitions(),
+            xcdr2=self._topic == "readers" and not qos.accepts_xcdr1(),
+            type_hash=user_data.get(TYPE_HASH, ""),
+        )
+        endpoint = Endpoint(
+            change.handle,
+            guid,
+            profile,
+            depth=qos.depth(),
+            bridge=user_data.get(BRIDGE, ""),
+            has_lifespan=qos.has_lifespan(),
+            created_ns=info.source_timestamp,
+        )
+        return change._replace(endpoint=endpoint)
+
+
+class _Qos:
+    """A `dds_qos_t`. Cyclone leaves a result at its initial value if the policy is absent."""
+
+    def __init__(self, library: Any, address: int) -> None:
+        self._library = library
+        self._qos = c_void_p(address)
+
+    def is_reliable(self) -> bool:
+        kind = c_int()
+        self._library.dds_qget_reliability(self._qos, byref(kind), None)
+        return kind.value == _RELIABLE
+
+    def is_durable(self) -> bool:
+        kind = c_int(_VOLATILE)
+        self._library.dds_qget_durability(self._qos, byref(kind))
+        return kind.value != _VOLATILE
+
+    def is_exclusive(self) -> bool:
+        kind = c_int()
+        self._library.dds_qget_ownership(self._qos, byref(kind))
+        return kind.value == _EXCLUSIVE
+
+    def depth(self) -> int:
+        kind, depth = c_int(), c_int(1)
+        self._library.dds_qget_history(self._qos, byref(kind), byref(depth))
+        return -1 if kind.value == _KEEP_ALL else depth.value
+
+    def has_lifespan(self) -> bool:
+        lifespan = c_int64(INFINITE_NS)
+        self._library.dds_qget_lifespan(self._qos, byref(lifespan))
+        return lifespan.value < INFINITE_NS
+
+    def user_data(self) -> dict[str, str]:
+        data, size = c_void_p(), c_size_t()
+        self._library.dds_qget_userdata(self._qos, byref(data), byref(size))
+        text = ctypes.string_at(data, size.value).decode(errors="replace")
+        self._library.dds_free(data)
+        return {key: value for key, _, value in (each.partition("=") for each in text.split(";"))}
+
+    def partitions(self) -> tuple[str, ...]:
+        count, addresses = c_uint32(), POINTER(c_void_p)()
+        self._library.dds_qget_partition(self._qos, byref(count), byref(addresses))
+        names = []
+        for address in addresses[: count.value]:
+            names.append(ctypes.string_at(address).decode(errors="replace"))
+            self._library.dds_free(c_void_p(address))
+        self._library.dds_free(addresses)
+        return tuple(sorted(names))
+
+    def accepts_xcdr1(self) -> bool:
+        count, values = c_uint32(), POINTER(ctypes.c_int16)()
+        self._library.dds_qget_data_representation(self._qos, byref(count), byref(values))
+        accepted = values[: count.value]
+        self._library.dds_free(values)
+        return not accepted or _XCDR1 in accepted
