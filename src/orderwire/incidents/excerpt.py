@@ -86,6 +86,7 @@ def read_window(
                 streams = [each for source in sources for each in source.streams().values()]
                 scan.run(bounds, streams, everything=request.scan_all)
                 gaps = _gaps(request, span, selection, scan, sources)
+                gaps += latched.pending()
                 warnings = _warnings(scan, latched, statuses.unreadable)
                 if statuses.unreadable:
                     gaps.append(unknown("", "**", request.start_ns, span.end_ns, "status_missing"))

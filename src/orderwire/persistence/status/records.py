@@ -47,6 +47,15 @@ class Identity(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A hash of the spool's path; 0 without a spool."""
 
 
+class LatchedUpload(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Locates a latched writer's samples from a ring, which may be uploaded days late."""
+
+    writer: _Name
+    """A DDS writer's GUID. Empty for retained MQTT messages."""
+    offsets: tuple[tuple[_Count, _Count], ...] = ()
+    """Partitions and offsets. The last acknowledged sample is at one of them, or soon after it."""
+
+
 class StreamStatus(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The progress of one stream."""
 
@@ -68,6 +77,7 @@ class StreamStatus(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether an earlier run wrote it and left it in the spool."""
     is_window: bool = False
     """Whether it uploads a topic's kept samples from `first_ns` to `last_ns`."""
+    latched: LatchedUpload | None = None
 
 
 class Drop(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -122,6 +132,8 @@ class Continuity(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether the run stopped because the machine was shutting down, if the system could say."""
     renamed_from: tuple[_Count, ...] = ()
     """The last run under each former name of the source."""
+    rejoined: bool = False
+    """Whether the same process had the previous run, so that its latched samples still apply."""
 
 
 class KeptInterval(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -10,7 +10,12 @@ from orderwire.participant.persistent.status.drops import DropLog
 from orderwire.participant.persistent.status.pages import Slots
 from orderwire.participant.persistent.stream import Stream
 from orderwire.persistence.names import parse_shared
-from orderwire.persistence.status.records import ENDED_STREAMS_MAX, Drop, StreamStatus
+from orderwire.persistence.status.records import (
+    ENDED_STREAMS_MAX,
+    Drop,
+    LatchedUpload,
+    StreamStatus,
+)
 
 if TYPE_CHECKING:
     from orderwire.participant.persistent.spool.backlog import Backlog
@@ -49,6 +54,8 @@ class StreamTable:
         self._drops, self._is_bridge = drops, is_bridge
         self._watched: dict[_Watched, None] = {}
         self._failed: deque[int] = deque()
+        self._ended_latched: deque[int] = deque()
+        """They have their own limit, so that a camera's windows do not displace a calibration."""
         self._written_by_failed = 0
 
     def add(self, stream: Stream, backlog: "Backlog | None", now_ns: int) -> None:
@@ -109,6 +116,7 @@ class StreamTable:
             held=stored if stream.failure else last,
             first_ns=first_ns,
             last_ns=end_ns(stream) - origin_ns if last else first_ns,
+            latched=_latched_upload(backlog),
         )
         if not stream.failure:
             watched.unstored_ns = _oldest_in_memory_ns(stream) - origin_ns
@@ -123,9 +131,10 @@ class StreamTable:
         if not self.slots[watched.slot].last:
             self.slots.pop(watched.slot)
             return
-        self._failed.append(watched.slot)
-        if len(self._failed) > FAILED_MAX:
-            self.slots.pop(self._failed.popleft())
+        ended = self._failed if self.slots[watched.slot].latched is None else self._ended_latched
+        ended.append(watched.slot)
+        if len(ended) > FAILED_MAX:
+            self.slots.pop(ended.popleft())
 
 
 def holes(stream: Stream, reason: str, start_ns: int, last_ns: int, sequences: range) -> Drop:
@@ -141,6 +150,12 @@ def holes(stream: Stream, reason: str, start_ns: int, last_ns: int, sequences: r
         first=sequences[0],
         last=sequences[-1],
     )
+
+
+def _latched_upload(backlog: "Backlog | None") -> LatchedUpload | None:
+    if backlog is None or backlog.latched_writer is None:
+        return None
+    return LatchedUpload(backlog.latched_writer, tuple(backlog.last_offsets.items()))
 
 
 def _oldest_in_memory_ns(stream: Stream) -> int:
