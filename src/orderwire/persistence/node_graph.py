@@ -15,6 +15,8 @@ from orderwire.kernel.parsing import UNREADABLE
 
 GRAPH_HEADER = "dds-graph"
 VERSION = b"\x01"
+REVISION = 1
+"""Counts the additions to this version, which its earlier readers ignore."""
 REPEAT_NS = 10 * NS_PER_S
 """A sample without the header follows one of its writer that has it by less than this."""
 ENCODED_BYTES_MAX = 8_192
@@ -22,6 +24,15 @@ DECODED_BYTES_MAX = 1 << 20
 _PARTICIPANT_DIGITS = 24
 
 _Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+
+
+class LatchedWriter(msgspec.Struct, frozen=True, array_like=True):
+    """A transient-local writer whose last message a node may hold."""
+
+    guid: str
+    node: str
+    created_ns: _Count
+    """No bridge has logged a sample of it before this time."""
 
 
 class Input(msgspec.Struct, frozen=True, array_like=True):
@@ -37,6 +48,12 @@ class Input(msgspec.Struct, frozen=True, array_like=True):
     """The writers that the node cannot read, because of their partition or QoS."""
     writers: dict[str, _Count] = {}
     """If the topic may have no rows to carry their own graphs: each writer's index in `nodes`."""
+    is_heartbeat: bool = False
+    is_from_listener: bool = False
+    """Whether a tf listener reads it, which may belong to another node of the process."""
+    latched: tuple[LatchedWriter, ...] = ()
+    since_ns: _Count = 0
+    """When a volatile reader of latched writers started. It has none of their earlier messages."""
 
 
 class GraphNode(msgspec.Struct, frozen=True, array_like=True):
@@ -50,6 +67,8 @@ class Graph(msgspec.Struct, frozen=True, array_like=True):
     """The node that wrote the sample, followed by those that `Input.writers` refers to."""
 
     nodes: Annotated[tuple[GraphNode, ...], msgspec.Meta(min_length=1)]
+    revision: _Count = 0
+    """In revision 0, which release 0.6.0 writes, each input ends with `writers`."""
 
 
 def participant_of(guid: str) -> str:

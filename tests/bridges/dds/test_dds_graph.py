@@ -1,21 +1,27 @@
 """The node graph that a DDS bridge logs with its samples."""
 
+import gc
 import math
+import time
+import tracemalloc
 import uuid
 import zlib
+from types import SimpleNamespace
 
+import msgspec
 import pytest
+from bridge_harness.discovered import BOND, Domain
 from bridge_harness.traced_robot import entities_type
 
-from orderwire.bridges.dds.cyclone import Endpoint, Profile
-from orderwire.bridges.dds.graph import DEPARTED_MAX, HeaderSchedule, NodeGraph, TopicRole
+from orderwire.bridges.dds import graph
+from orderwire.bridges.dds.graph import DEPARTED_MAX, HeaderSchedule
 from orderwire.bridges.dds.ros_nodes import node_names
-from orderwire.bridges.report import Report
 from orderwire.persistence.node_graph import (
     REPEAT_NS,
     Graph,
     GraphNode,
     Input,
+    LatchedWriter,
     decode_graph,
     encode_graph,
 )
@@ -26,35 +32,10 @@ VERSION_1 = bytes.fromhex(
 )
 
 
-class Domain:
-    """All topics but `raw` are recorded."""
-
-    def __init__(self):
-        def is_recorded(profile):
-            return profile.topic != "rt/raw"
-
-        def role(profile):
-            return TopicRole(profile.topic.removeprefix("rt/"), is_recorded(profile))
-
-        self.graph, self.handles = NodeGraph(role, is_recorded, Report()), {}
-
-    def add(self, process, node, verb, topic, **qos):
-        handle = len(self.handles)
-        guid, profile = (
-            f"{process:024}{handle:08}",
-            Profile(topic=f"rt/{topic}", type_name="T", **qos),
-        )
-        self.handles[guid] = handle
-        if node:
-            self.graph.assign({guid: node})
-        self.graph.update(handle, Endpoint(handle, guid, profile, 1, ""), verb == "writes")
-        return guid
-
-    def remove(self, guid):
-        self.graph.update(self.handles[guid], None, False)
-
-    def nodes(self, writer):
-        return decode_graph(self.graph.header(writer)).nodes
+REVISION_1 = bytes.fromhex(
+    "01789c9b3471d252fdc4dce49c49339724e5e7a51c3e30a1e1f0a1090c335796a4c5179724966426"
+    "83840e1d9e38f9a6422201b04c3f37bf34af84959d11003fe026ae"
+)
 
 
 def test_version_1_is_read_and_anything_else_is_ignored():
@@ -89,7 +70,8 @@ def test_a_participant_is_the_node_until_ros_names_one():
     writer = domain.add(1, "", "writes", "cmd")
     assert domain.nodes(writer) == (GraphNode("", (Input("scan"), Input("tf"), Input("voltage"))),)
     domain.graph.assign({writer: "/a"})
-    assert domain.nodes(writer) == (GraphNode("/a", (Input("scan"), Input("tf"))),)
+    tf = Input("tf", is_from_listener=True)
+    assert domain.nodes(writer) == (GraphNode("/a", (Input("scan"), tf)),)
 
 
 def test_unmatched_writers_and_the_nodes_behind_an_unrecorded_topic_are_listed():
@@ -142,3 +124,141 @@ def test_the_header_follows_a_change_an_interval_a_clock_step_and_a_large_sample
         (b"two", 9, 100_000, True),
     ]:
         assert schedule.is_due(header, timestamp, size) == is_due
+
+
+def test_revision_1_only_adds_trailing_items():
+    latched = (LatchedWriter("a" * 32, "/mount", 5),)
+    tf = Input("tf_static", is_from_listener=True, latched=latched, since_ns=7)
+    expected = Graph((GraphNode("/amcl", (Input("bond", is_heartbeat=True), tf)),), 1)
+    assert decode_graph(REVISION_1) == expected
+    value = encode_graph(expected)
+    [[name, inputs]], *_ = msgspec.msgpack.decode(zlib.decompress(value[1:]))
+    assert (value[0], name, inputs[0][:5]) == (1, "/amcl", ["bond", True, None, [], {}])
+
+
+def test_nav2s_map_has_no_upstream_and_its_controller_keeps_tf():
+    domain = Domain(unrecorded=["bond"])
+    writers = domain.add_nav2()
+    [map_server] = domain.nodes(writers["/map_server", "map"])
+    assert map_server.inputs == (Input("bond", False, is_heartbeat=True),)
+    inputs = domain.inputs(writers["/controller_server", "cmd_vel_nav"])
+    assert [name for name, it in inputs.items() if it.is_from_listener] == ["tf", "tf_static"]
+    assert domain.inputs(writers["/amcl", "tf"])["tf"] == Input("tf")
+
+
+def test_the_only_node_of_a_process_owns_its_listener():
+    domain = Domain()
+    domain.add(1, "/transform_listener_impl_5f", "reads", "tf")
+    writer = domain.add(1, "/a", "writes", "pose", durable=True)
+    assert domain.inputs(writer) == {"tf": Input("tf")}
+
+
+@pytest.mark.parametrize(
+    ("topic", "type_name", "is_heartbeat"),
+    [
+        ("robot1/bond", BOND, True),
+        ("supervision", BOND, True),
+        ("system/node_heartbeats", "T", True),
+        ("pulse", "std_msgs::msg::dds_::Header_", True),
+        ("peers", "acme::msg::dds_::Heartbeat_", True),
+        ("tf", "tf2_msgs::msg::dds_::TFMessage_", False),
+        ("e_stop", "std_msgs::msg::dds_::Empty_", False),
+        ("heartbeat_lost", "T", False),
+        ("bond/force", "T", False),
+    ],
+)
+def test_which_shared_topics_are_heartbeats(topic, type_name, is_heartbeat):
+    domain = Domain()
+    for node in "/a", "/b", "/c":
+        domain.add(1, node, "reads", topic, type_name)
+        writer = domain.add(1, node, "writes", topic, type_name)
+    assert domain.inputs(writer)[topic].is_heartbeat == is_heartbeat
+
+
+def test_a_heartbeat_is_a_real_input_of_a_watchdog():
+    domain = Domain()
+    domain.add(1, "/a", "writes", "heartbeat")
+    domain.add(1, "/watchdog", "reads", "heartbeat")
+    writer = domain.add(1, "/watchdog", "writes", "e_stop")
+    assert domain.inputs(writer) == {"heartbeat": Input("heartbeat")}
+
+
+def test_a_reader_keeps_the_latched_writers_that_it_has_met():
+    domain = Domain()
+    domain.remove(domain.add(2, "/too_early", "writes", "map", durable=True))
+    domain.add(1, "/a", "reads", "map", durable=True)
+    writer = domain.add(1, "/a", "writes", "cmd")
+    assert domain.inputs(writer)["map"].latched == ()
+    once = domain.add(3, "/once", "writes", "map", created_ns=5, durable=True)
+    domain.remove(once)
+    domain.graph.expire(math.inf)
+    assert domain.inputs(writer)["map"].latched == (LatchedWriter(once, "/once", 5),)
+
+
+def test_a_header_follows_the_changes_upstream():
+    domain = Domain()
+    domain.add(1, "/a", "reads", "raw")
+    writer = domain.add(1, "/a", "writes", "cmd")
+    assert len(domain.nodes(writer)) == 1
+    upstream = domain.add(2, "", "writes", "raw")
+    assert domain.nodes(writer)[1] == GraphNode("")
+    domain.graph.assign({upstream: "/b"})
+    assert domain.nodes(writer)[1] == GraphNode("/b")
+    domain.add(2, "/b", "reads", "scan")
+    assert domain.nodes(writer)[1] == GraphNode("/b", (Input("scan"),))
+    domain.unrecorded.clear()
+    domain.graph.invalidate()
+    assert len(domain.nodes(writer)) == 1
+
+
+def test_a_tool_rebuilds_no_header():
+    domain = Domain()
+    writer = domain.add_nav2()["/amcl", "tf"]
+    header = domain.graph.header(writer)
+    domain.remove(domain.add(9, "/_ros2cli_9", "reads", "scan"))
+    domain.remove(domain.add(9, "/_ros2cli_9", "writes", "rosout"))
+    assert domain.graph.header(writer) is header
+
+
+def test_a_large_header_changes_at_a_limited_rate(monkeypatch):
+    now_s = 0
+    clock = SimpleNamespace(monotonic=lambda: now_s, time_ns=time.time_ns)
+    monkeypatch.setattr(graph, "time", clock)
+    domain = Domain()
+    writer = domain.add(1, "/a", "writes", "cmd")
+    headers = set()
+    for number in range(500):
+        now_s += 0.01
+        domain.add(1, "/a", "reads", f"t{number}")
+        if number >= 100:
+            headers.add(domain.graph.header(writer))
+    assert len(headers) == 3
+    now_s += graph.HOLD_MAX_S
+    assert len(domain.inputs(writer)) == 500
+
+
+def test_processes_and_topics_that_come_and_go_leave_nothing_behind():
+    domain = Domain()
+    domain.add(0, "/a", "reads", "raw")
+    lasting = domain.add(0, "/a", "writes", "cmd")
+
+    def memory_after(numbers):
+        for number in numbers:
+            for process in 0, number:
+                reader = domain.add(process, f"/n{number}", "reads", f"t{number}")
+                writer = domain.add(process, f"/n{number}", "writes", "raw", durable=True)
+                assert domain.graph.header(writer)
+                domain.remove(reader)
+                domain.remove(writer)
+        assert len(domain.graph.header(lasting)) < 1_000
+        domain.graph.expire(math.inf)
+        gc.collect()
+        own = tracemalloc.Filter(True, "*/dds/graph*")
+        return len(tracemalloc.take_snapshot().filter_traces([own]).traces)
+
+    tracemalloc.start()
+    try:
+        blocks = memory_after(range(1, 100))
+        assert memory_after(range(100, 300)) < blocks + 100
+    finally:
+        tracemalloc.stop()

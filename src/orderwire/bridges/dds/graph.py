@@ -7,26 +7,18 @@ search for causes stops at that node.
 """
 
 import time
-from collections import OrderedDict, defaultdict
+from collections import OrderedDict
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
-from fnmatch import fnmatchcase
-from itertools import product
-from typing import NamedTuple
+from dataclasses import dataclass, field
+from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
-from orderwire.bridges.dds import ros_nodes
 from orderwire.bridges.dds.cyclone import Endpoint, Profile
+from orderwire.bridges.dds.graph_edges import IGNORED, Edges, Member, Origin
+from orderwire.bridges.dds.graph_edges import TopicRole as TopicRole
 from orderwire.bridges.report import Report
-from orderwire.persistence.node_graph import (
-    REPEAT_NS,
-    Graph,
-    GraphNode,
-    Input,
-    encode_graph,
-    participant_of,
-)
+from orderwire.persistence.node_graph import REPEAT_NS, REVISION, Graph, GraphNode, encode_graph
 
 LINGER_S = 600.0
 """How long an endpoint stays after it has left, because a node may still use what it has read."""
@@ -35,37 +27,24 @@ NAMES_MAX = 16_384
 """Assignments to nodes that are remembered for endpoints which discovery has not reported yet."""
 REPEAT_RATIO = 200
 """The header is also repeated after this many times its size in payloads, as on each image."""
-_IGNORED = {"rt/clock", "rt/rosout", "rt/parameter_events", ros_nodes.TOPIC}
-"""These would connect every node with every other."""
-_TF_LISTENER = "/transform_listener_impl_"
-"""tf2 reads /tf in a node of its own, on behalf of some other node in its process."""
+ITEMS_MAX = 1_024
+"""The inputs and writers of several nodes in one header."""
+SMALL_ITEMS_MAX = 64
+"""A header with up to this many follows each change at once."""
+HOLD_PER_ITEM_S = 0.01
+"""A larger one stays for this long per item, which limits the time and bytes that changes cost."""
+HOLD_MAX_S = 5.0
 
 
-class TopicRole(NamedTuple):
-    """What the bridge does with a DDS topic."""
+@dataclass
+class _Header:
+    """The header of the writers with one origin."""
 
-    name: str
-    is_recorded: bool
-
-
-class _NodeId(NamedTuple):
-    participant: str
-    name: str
-
-
-@dataclass(slots=True)
-class _Member:
-    """A reader or writer."""
-
-    endpoint: Endpoint
-    writes: bool
-    role: TopicRole
-    node_name: str
-    left_ns: int | None = None
-
-    @property
-    def node(self) -> _NodeId:
-        return _NodeId(participant_of(self.endpoint.guid), self.node_name)
+    value: bytes = b""
+    checked_revision: int = -1
+    revisions: dict[str, int] = field(default_factory=dict)
+    """Of the participants that it describes."""
+    held_until_s: float = 0.0
 
 
 class NodeGraph:
@@ -78,28 +57,47 @@ class NodeGraph:
         report: Report,
     ) -> None:
         """`role_of` is `None` for a hidden topic. `has_rows`: a writer's samples reach a table."""
-        self._role_of, self._has_rows, self._report = role_of, has_rows, report
-        self._members: dict[str, _Member] = {}
-        self._present: dict[int, _Member] = {}
+        self._role_of, self._report = role_of, report
+        self._members: dict[str, Member] = {}
+        self._present: dict[int, Member] = {}
         self._departed_s: OrderedDict[str, float] = OrderedDict()
         self._names: OrderedDict[str, str] = OrderedDict()
-        self._edges: _Edges | None = None
-        self._headers: dict[str, bytes] = {}
+        self._edges = Edges(has_rows)
+        self._by_writer: dict[str, _Header] = {}
+        self._by_origin: WeakValueDictionary[Origin, _Header] = WeakValueDictionary()
 
     def update(self, handle: int, endpoint: Endpoint | None, writes: bool) -> None:
         """Apply a result of `Node.discovered`."""
         if endpoint is None:
             if member := self._present.pop(handle, None):
+                self._edges.discard(member)
                 member.left_ns = time.time_ns()
+                self._edges.add(member)
                 self._departed_s[member.endpoint.guid] = time.monotonic()
-                self.invalidate()
-        elif (writes or not endpoint.bridge) and (role := self._role_of(endpoint.profile)):
-            guid = endpoint.guid
-            known = self._members.get(guid)
-            name = known.node_name if known else self._names.pop(guid, "")
-            self._members[guid] = self._present[handle] = _Member(endpoint, writes, role, name)
+            return
+        is_relevant = writes or not (endpoint.bridge or endpoint.profile.topic in IGNORED)
+        if is_relevant and (role := self._role_of(endpoint.profile)):
+            self._present[handle] = self._add(endpoint, writes, role)
+
+    def _add(self, endpoint: Endpoint, writes: bool, role: TopicRole) -> Member:
+        guid = endpoint.guid
+        if member := self._members.get(guid):  # it is back, or has changed its QoS
+            self._detach(member)
+            self._present.pop(member.endpoint.handle, None)
             self._departed_s.pop(guid, None)
-            self.invalidate()
+            member.endpoint = replace(endpoint, created_ns=member.endpoint.created_ns)
+            member.left_ns = None
+        else:
+            now_ns = time.time_ns()
+            created_ns = endpoint.created_ns if 0 < endpoint.created_ns < now_ns else now_ns
+            member = Member(endpoint, writes, role, self._names.pop(guid, ""), created_ns)
+            self._members[guid] = member
+        self._edges.add(member)
+        return member
+
+    def _detach(self, member: Member) -> None:
+        self._edges.discard(member)
+        self._by_writer.pop(member.endpoint.guid, None)
 
     def assign(self, names: Mapping[str, str]) -> None:
         """Apply a result of `node_names`."""
@@ -108,8 +106,9 @@ class NodeGraph:
             if member is None:
                 self._names[guid] = name
             elif member.node_name != name:
+                self._detach(member)
                 member.node_name = name
-                self.invalidate()
+                self._edges.add(member)
         while len(self._names) > NAMES_MAX:
             self._names.popitem(last=False)
 
@@ -119,103 +118,75 @@ class NodeGraph:
             guid, left_s = next(iter(self._departed_s.items()))
             if now_s < left_s + LINGER_S and len(self._departed_s) <= DEPARTED_MAX:
                 return
-            del self._departed_s[guid], self._members[guid]
-            self.invalidate()
-
-    def header(self, writer: str) -> bytes:
-        """Return the header for the writer with this GUID. It is empty if there is none."""
-        value = self._headers.get(writer)
-        if value is None:
-            value = self._headers[writer] = self._encode(writer)
-        return value
+            del self._departed_s[guid]
+            self._detach(self._members.pop(guid))
 
     def invalidate(self) -> None:
         """Build the headers again. Call it when the result of `has_rows` changes."""
-        self._edges = None
-        self._headers.clear()
+        self._edges.invalidate()
 
-    def _encode(self, writer: str) -> bytes:
-        member = self._members.get(writer)
-        if member is None or member.endpoint.bridge:
-            return b""
-        edges = self._edges = self._edges or _Edges(self._members, self._has_rows)
-        node = member.node
-        value = encode_graph(edges.upstream(node)) or encode_graph(edges.alone(node))
+    def header(self, writer: str) -> bytes:
+        """Return the header for the writer with this GUID. It is empty if there is none."""
+        header = self._by_writer.get(writer)
+        if header is None:
+            member = self._members.get(writer)
+            if member is None or member.endpoint.bridge:
+                return b""
+            header = self._by_origin.setdefault(member.origin, _Header())
+            self._by_writer[writer] = header
+        revision = self._edges.revision
+        if header.checked_revision != revision and time.monotonic() >= header.held_until_s:
+            header.checked_revision = revision
+            current = {each: self._edges.revision_of(each) for each in header.revisions}
+            if not current or current != header.revisions:
+                self._build(header, self._members[writer].origin)
+        return header.value
+
+    def _build(self, header: _Header, origin: Origin) -> None:
+        nodes, items = self._upstream(origin)
+        value = None
+        if items <= ITEMS_MAX:
+            value = encode_graph(Graph(tuple(nodes.values()), REVISION))
+        header.value = value or self._encode_alone(origin)
+        header.revisions = {it.participant: self._edges.revision_of(it.participant) for it in nodes}
+        if items > SMALL_ITEMS_MAX:
+            header.held_until_s = time.monotonic() + min(items * HOLD_PER_ITEM_S, HOLD_MAX_S)
+
+    def _upstream(self, first: Origin) -> tuple[dict[Origin, GraphNode], int]:
+        """Return a node and those that reach it through topics without rows, and count the items.
+
+        The result is incomplete if they exceed `ITEMS_MAX`.
+        """
+        order = [first]
+        indexes = {first: 0}
+        nodes = {}
+        items = 0
+        for origin in order:
+            inputs = []
+            for each, without_rows in self._edges.of(origin):
+                for upstream in without_rows.values():
+                    if upstream not in indexes:
+                        indexes[upstream] = len(order)
+                        order.append(upstream)
+                writers = {guid: indexes[upstream] for guid, upstream in without_rows.items()}
+                inputs.append(replace(each, writers=writers))
+                items += 1 + len(writers) + len(each.unmatched) + len(each.latched)
+                if items > ITEMS_MAX:
+                    break
+            nodes[origin] = GraphNode(origin.node_name, tuple(inputs))
+            if items > ITEMS_MAX:
+                break
+        return nodes, items
+
+    def _encode_alone(self, origin: Origin) -> bytes:
+        node = GraphNode(origin.node_name, tuple(edge.input for edge in self._edges.of(origin)))
+        value = encode_graph(Graph((node,), REVISION))
         if value is None:
             self._report.warn(
-                f"the node that writes {member.role.name!r} reads too many topics to log them, so "
-                "`orderwire lake causes` stops there"
+                f"the node {origin.node_name or origin.participant!r} reads too many topics to log "
+                "them, so `orderwire lake causes` stops there"
             )
         return value or b""
-
-
-class _Edges:
-    """The inputs of the nodes, until the graph changes."""
-
-    def __init__(self, members: Mapping[str, _Member], has_rows: Callable[[Profile], bool]) -> None:
-        self._has_rows = has_rows
-        self._writers: dict[str, list[_Member]] = defaultdict(list)
-        self._readers: dict[str, list[_Member]] = defaultdict(list)
-        self._known: dict[_NodeId, list[tuple[Input, list[_Member]]]] = {}
-        for member in members.values():
-            if member.writes:
-                self._writers[member.role.name].append(member)
-            elif member.endpoint.profile.topic not in _IGNORED:
-                self._readers[member.node.participant].append(member)
-
-    def alone(self, node: _NodeId) -> Graph:
-        """Return a graph of only this node."""
-        inputs = tuple(each for each, _ in self._inputs(node))
-        return Graph((GraphNode(node.name, inputs),))
-
-    def upstream(self, first: _NodeId) -> Graph:
-        """Return a node, and the nodes that reach it through topics without rows."""
-        order, nodes = [first], []
-        indexes = {first: 0}
-        for node in order:
-            inputs = []
-            for each, writers in self._inputs(node):
-                for writer in writers:
-                    if writer.node not in indexes:
-                        indexes[writer.node] = len(order)
-                        order.append(writer.node)
-                described = {writer.endpoint.guid: indexes[writer.node] for writer in writers}
-                inputs.append(replace(each, writers=described))
-            nodes.append(GraphNode(node.name, tuple(inputs)))
-        return Graph(tuple(nodes))
-
-    def _inputs(self, node: _NodeId) -> list[tuple[Input, list[_Member]]]:
-        if node not in self._known:
-            by_topic = defaultdict(list)
-            for reader in self._readers[node.participant]:
-                if node.name in ("", reader.node_name) or _TF_LISTENER in reader.node_name:
-                    by_topic[reader.role.name].append(reader)
-            self._known[node] = [self._input(by_topic[topic]) for topic in sorted(by_topic)]
-        return self._known[node]
-
-    def _input(self, readers: list[_Member]) -> tuple[Input, list[_Member]]:
-        """Describe one node's readers of a topic. Also return the writers without rows."""
-        role, unmatched, without_rows = readers[0].role, [], []
-        for writer in self._writers[role.name]:
-            offered = writer.endpoint.profile
-            if not any(_matches(offered, reader.endpoint.profile) for reader in readers):
-                unmatched.append(writer.endpoint.guid)
-            elif not self._has_rows(offered):
-                without_rows.append(writer)
-        left_ns = [reader.left_ns for reader in readers if reader.left_ns is not None]
-        until_ns = max(left_ns) if len(left_ns) == len(readers) else None
-        return Input(role.name, role.is_recorded, until_ns, tuple(unmatched)), without_rows
-
-
-def _matches(writer: Profile, reader: Profile) -> bool:
-    """False only if DDS cannot match them. With XTypes, types of different names may match."""
-    partitions = product(writer.partitions or [""], reader.partitions or [""])
-    return (
-        writer.reliable >= reader.reliable
-        and writer.durable >= reader.durable
-        and writer.exclusive == reader.exclusive
-        and any(a == b or fnmatchcase(a, b) or fnmatchcase(b, a) for a, b in partitions)
-    )
 
 
 class HeaderSchedule:

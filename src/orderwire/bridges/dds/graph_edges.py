@@ -1,0 +1,269 @@
+"""The inputs of each node. A discovery event touches only the processes that it concerns."""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from itertools import product
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from orderwire.bridges.dds import ros_nodes
+from orderwire.bridges.dds.cyclone import Endpoint, Profile
+from orderwire.persistence.heartbeats import is_heartbeat
+from orderwire.persistence.node_graph import Input, LatchedWriter, participant_of
+
+DEPARTED_READERS_MAX = 64
+"""Per node."""
+DEPARTED_WRITERS_MAX = 16
+"""Per topic."""
+DEPARTED_LATCHED_MAX = 4
+"""Per reader. They never expire, because its node may still use their last messages."""
+IGNORED = {"rt/clock", "rt/rosout", "rt/parameter_events", ros_nodes.TOPIC}
+"""These would connect every node with every other."""
+_TF_LISTENER = "/transform_listener_impl_"
+"""tf2 reads /tf in a node of its own, on behalf of some other node in its process."""
+
+
+class TopicRole(NamedTuple):
+    """What the bridge does with a DDS topic."""
+
+    name: str
+    is_recorded: bool
+
+
+class Origin(NamedTuple):
+    """The writers that have the same inputs."""
+
+    participant: str
+    node_name: str
+    is_latched: bool
+
+
+@dataclass(slots=True, eq=False)
+class Member:
+    """A reader or writer."""
+
+    endpoint: Endpoint
+    writes: bool
+    role: TopicRole
+    node_name: str
+    created_ns: int
+    left_ns: int | None = None
+    departed_latched: tuple["Member", ...] = ()
+    """Of a reader: the latched writers that have left while it was reading them."""
+
+    @property
+    def participant(self) -> str:
+        """Identifies its process."""
+        return participant_of(self.endpoint.guid)
+
+    @property
+    def origin(self) -> Origin:
+        """Of a writer."""
+        return Origin(self.participant, self.node_name, self.endpoint.profile.durable)
+
+
+class Edge(NamedTuple):
+    """An input, and those of its writers whose samples reach no table, by GUID."""
+
+    input: Input
+    without_rows: dict[str, Origin]
+
+
+class _Groups:
+    """Members by a name, in the order of their last change."""
+
+    def __init__(self) -> None:
+        self.by_name: dict[str, dict[Member, None]] = {}
+
+    def of(self, name: str) -> Iterator[Member]:
+        return iter(self.by_name.get(name, ()))
+
+    def add(self, name: str, member: Member) -> None:
+        self.by_name.setdefault(name, {})[member] = None
+
+    def discard(self, name: str, member: Member) -> None:
+        group = self.by_name.get(name, {})
+        group.pop(member, None)
+        if not group:
+            self.by_name.pop(name, None)
+
+    def surplus(self, name: str, limit: int) -> list[Member]:
+        return list(self.of(name))[:-limit]
+
+
+@dataclass(slots=True)
+class _Process:
+    """A participant with readers. They are grouped by node name."""
+
+    readers: _Groups = field(default_factory=_Groups)
+    departed: _Groups = field(default_factory=_Groups)
+    edges: dict[tuple[str, str], Edge] = field(default_factory=dict)
+    """By node name and topic, until they change."""
+    revision: int = 0
+
+
+class Edges:
+    """Indexes the readers and writers. To change a member, discard it and add it again."""
+
+    def __init__(self, has_rows: Callable[[Profile], bool]) -> None:
+        self.revision = 0
+        """Increases when the inputs of any node may have changed."""
+        self._has_rows = has_rows
+        self._processes: dict[str, _Process] = {}
+        self._readers = _Groups()
+        self._writers = _Groups()
+        self._departed_writers = _Groups()
+
+    def add(self, member: Member) -> None:
+        """Add a member. One that has left may displace the one that left first."""
+        topic = member.role.name
+        surplus = []
+        if member.writes:
+            self._writers.add(topic, member)
+            if member.left_ns is not None:
+                self._keep_if_latched(member)
+                self._departed_writers.add(topic, member)
+                surplus = self._departed_writers.surplus(topic, DEPARTED_WRITERS_MAX)
+        else:
+            self._readers.add(topic, member)
+            process = self._processes.setdefault(member.participant, _Process())
+            process.readers.add(member.node_name, member)
+            if member.left_ns is not None:
+                process.departed.add(member.node_name, member)
+                surplus = process.departed.surplus(member.node_name, DEPARTED_READERS_MAX)
+        self._touch(member)
+        for each in surplus:
+            self.discard(each)
+
+    def discard(self, member: Member) -> None:
+        """Remove a member, if it is here."""
+        self._touch(member)
+        for by_topic in self._readers, self._writers, self._departed_writers:
+            by_topic.discard(member.role.name, member)
+        if process := self._processes.get(member.participant):
+            process.readers.discard(member.node_name, member)
+            process.departed.discard(member.node_name, member)
+            if not process.readers.by_name:
+                del self._processes[member.participant]
+
+    def invalidate(self) -> None:
+        """Compute all inputs again when they are needed."""
+        self.revision += 1
+        for process in self._processes.values():
+            process.edges.clear()
+            process.revision = self.revision
+
+    def revision_of(self, participant: str) -> int:
+        """Return a number that changes with the inputs of a participant's nodes."""
+        process = self._processes.get(participant)
+        return process.revision if process else 0
+
+    def of(self, origin: Origin) -> list[Edge]:
+        """Return the inputs of some writers, sorted by topic."""
+        process = self._processes.get(origin.participant)
+        if process is None:
+            return []
+        edges = self._own_edges(process, origin.node_name)
+        if origin.node_name:
+            edges = edges + self._listener_edges(process, origin, edges)
+        return sorted(edges, key=lambda edge: edge.input.topic)
+
+    def _touch(self, member: Member) -> None:
+        for reader in self._readers.of(member.role.name) if member.writes else [member]:
+            if process := self._processes.get(reader.participant):
+                self.revision += 1
+                process.revision = self.revision
+                process.edges.pop((reader.node_name, reader.role.name), None)
+                process.edges.pop(("", reader.role.name), None)
+
+    def _keep_if_latched(self, writer: Member) -> None:
+        offered = writer.endpoint.profile
+        if not offered.durable:
+            return
+        for reader in self._readers.of(writer.role.name):
+            is_reading = reader.left_ns is None and _matches(offered, reader.endpoint.profile)
+            if is_reading and writer not in reader.departed_latched:
+                reader.departed_latched = (*reader.departed_latched, writer)[-DEPARTED_LATCHED_MAX:]
+
+    def _own_edges(self, process: _Process, node_name: str) -> list[Edge]:
+        by_topic = defaultdict(list)
+        for name in [node_name] if node_name else process.readers.by_name:
+            for reader in process.readers.of(name):
+                by_topic[reader.role.name].append(reader)
+        for topic, readers in by_topic.items():
+            if (node_name, topic) not in process.edges:
+                process.edges[node_name, topic] = self._edge(readers)
+        return [process.edges[node_name, topic] for topic in by_topic]
+
+    def _listener_edges(self, process: _Process, origin: Origin, own: list[Edge]) -> list[Edge]:
+        """Return what the process's tf listeners add. Discovery does not show their owners."""
+        names = process.readers.by_name.keys()
+        listeners = sorted(name for name in names if _TF_LISTENER in name)
+        is_shared = bool(names - {"", origin.node_name, *listeners})
+        is_static = origin.is_latched and all(edge.input.is_heartbeat for edge in own)
+        if is_shared and is_static:  # such as a map server's map
+            return []
+        added = {}
+        for listener in listeners:
+            for each, without_rows in self._own_edges(process, listener):
+                if each.topic not in added or each.until_ns is None:
+                    marked = replace(each, is_from_listener=is_shared)
+                    added[each.topic] = Edge(marked, without_rows)
+        for edge in own:
+            added.pop(edge.input.topic, None)
+        return list(added.values())
+
+    def _edge(self, readers: list[Member]) -> Edge:
+        """Describe one node's readers of a topic."""
+        role = readers[0].role
+        left_ns = [reader.left_ns for reader in readers if reader.left_ns is not None]
+        until_ns = max(left_ns) if len(left_ns) == len(readers) else None
+        writers = sorted(self._writers.of(role.name), key=lambda each: each.endpoint.guid)
+        if _reads_heartbeats(readers[0], writers):
+            return Edge(Input(role.name, role.is_recorded, until_ns, is_heartbeat=True), {})
+
+        requests = {reader.endpoint.profile for reader in readers}
+        matched, unmatched = [], []
+        for writer in writers:
+            if any(_matches(writer.endpoint.profile, each) for each in requests):
+                matched.append(writer)
+            else:
+                unmatched.append(writer.endpoint.guid)
+        latched = _latched_writers(readers, matched)
+        described = Input(role.name, role.is_recorded, until_ns, tuple(unmatched), latched=latched)
+        if latched and not any(each.durable for each in requests):
+            since_ns = min(reader.endpoint.created_ns for reader in readers)
+            described = replace(described, since_ns=max(0, since_ns))
+        without_rows = [each for each in matched if not self._has_rows(each.endpoint.profile)]
+        return Edge(described, {each.endpoint.guid: each.origin for each in without_rows})
+
+
+def _reads_heartbeats(reader: Member, writers: list[Member]) -> bool:
+    also_writes = any(
+        each.node_name == reader.node_name and each.participant == reader.participant
+        for each in writers
+    )
+    type_name = reader.endpoint.profile.type_name
+    return is_heartbeat(reader.role.name, type_name, also_writes=also_writes)
+
+
+def _latched_writers(readers: list[Member], matched: list[Member]) -> tuple[LatchedWriter, ...]:
+    writers = {each for each in matched if each.endpoint.profile.durable and each.left_ns is None}
+    for reader in readers:
+        writers.update(reader.departed_latched)
+    described = [LatchedWriter(it.endpoint.guid, it.node_name, it.created_ns) for it in writers]
+    return tuple(sorted(described, key=lambda each: each.guid))
+
+
+def _matches(writer: Profile, reader: Profile) -> bool:
+    """False only if DDS cannot match them. With XTypes, types of different names may match."""
+    partitions = product(writer.partitions or [""], reader.partitions or [""])
+    return (
+        writer.reliable >= reader.reliable
+        and writer.durable >= reader.durable
+        and writer.exclusive == reader.exclusive
+        and any(a == b or fnmatchcase(a, b) or fnmatchcase(b, a) for a, b in partitions)
+    )
