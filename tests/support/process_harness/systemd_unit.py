@@ -29,13 +29,20 @@ def relocated(text, folder):
     return text.replace("/opt/orderwire/bin", str(Path(sys.executable).parent))
 
 
+def service_settings(name, folder):
+    """Return the section `Service` of `orderwire@NAME`, with its drop-in files."""
+    unit = configparser.ConfigParser(interpolation=None)
+    for path in (TEMPLATE, *sorted(TEMPLATE.parent.glob(f"orderwire@{name}.service.d/*.conf"))):
+        unit.read_string(relocated(path.read_text().replace("%i", name), folder))
+    return unit["Service"]
+
+
 class Unit:
     """`orderwire@NAME`, whose file is `folder/NAME.toml`."""
 
     def __init__(self, stack, folder, name):
-        unit = configparser.ConfigParser(interpolation=None)
-        unit.read_string(relocated(TEMPLATE.read_text().replace("%i", name), folder))
-        self.state = folder / unit["Service"]["StateDirectory"]
+        service = service_settings(name, folder)
+        self.state = folder / service["StateDirectory"]
         self.journal = folder / f"{name}.journal"
         private = folder / f"{name}-tmp"
         folders = {"STATE_DIRECTORY": self.state, "HOME": folder / "home", "TMPDIR": private}
@@ -43,7 +50,7 @@ class Unit:
             each.mkdir(parents=True, exist_ok=True)
         env = folders | {"PATH": os.environ["PATH"], "ORDERWIRE_RUNTIME_DIR": private}
         sandbox = program("unshare"), "--mount", "--propagation=private", "sh", "-ec", SANDBOX
-        command = [*sandbox, *unit["Service"]["ExecStart"].split()]
+        command = [*sandbox, *service["ExecStart"].split()]
         with self.journal.open("w") as output:
             self.process = subprocess.Popen(
                 command, env=env, stdin=subprocess.DEVNULL, stdout=output, stderr=output
