@@ -76,6 +76,21 @@ async def test_a_refused_topic_is_dropped_and_retried_without_the_adapter_flushi
 
 
 @asynchronous
+async def test_closing_a_channel_loses_no_waiting_message_and_leaves_no_writer(brokers):
+    async with member(brokers) as ana:
+        inbound = Inbound(ana, Fifo(), Persistent(), report := Report())
+        channel, payloads = inbound.channel("closed", Volatile()), [b"1", bytes(700_000), b"2"]
+        for payload in payloads:
+            inbound.write(channel, payload)
+        assert inbound.backlog
+        inbound.close(channel)
+        await inbound.flush()
+        assert (inbound.topics, inbound.unstored) == (0, 0)
+    assert values(brokers, "closed") == payloads
+    assert not report.dropped
+
+
+@asynchronous
 async def test_a_warning_precedes_thousands_of_kafka_topics(brokers, monkeypatch, caplog):
     monkeypatch.setattr("orderwire.bridges.inbound.KAFKA_TOPICS_WARNING", 3)
     async with member(brokers) as ana:

@@ -24,18 +24,20 @@ from orderwire.participant.persistent.ring.ledger import Window, offset_ns
 from orderwire.participant.persistent.ring.recorder import WINDOWS_MAX, KeptTopic
 from orderwire.participant.persistent.ring.windows import LINGER_NS, new_id
 from orderwire.participant.topics import Patterns
-from orderwire.persistence.names import shared_name
+from orderwire.persistence.latching import latched_writer
+from orderwire.persistence.names import shared_name, split_key
 from orderwire.persistence.records import DDS_SAMPLE_HEADER
 from orderwire.persistence.status.records import OVERWRITTEN, TRIGGER_STORM, Drop
 from orderwire.schemas import Schema
 
-TOPICS_MAX = 1_024
+TOPICS_MAX = 8_192
+"""Kept topics that have not been closed."""
 STORM_NS = 600 * NS_PER_S
 """A trigger whose windows have overlapped for this long is refused until it pauses."""
 HOLD_S = 1.0
 """How long a trigger message waits at most until its window is on disk."""
-_NEEDED_BY_EVERY_WINDOW = ("tf_static", "robot_description")
-"""ROS 2 publishes these once, so the ring would overwrite them. No wildcard keeps them."""
+_DESCRIBE_THE_ROBOT = ("tf_static", "robot_description")
+"""No wildcard keeps them, because live viewers and the tables need them outside windows too."""
 
 
 class Triggers(NamedTuple):
@@ -76,7 +78,7 @@ class BlackBox:
         self._kept = Patterns(ring.patterns)
         self._state = state or TriggerState(triggers, report)
         self._before_ns, self._after_ns = triggers.before_ns, triggers.after_ns
-        self._topics: dict[tuple[str, Schema | None], KeptTopic] = {}
+        self._topics: dict[str, dict[Schema | None, KeptTopic]] = {}
         self._loop = asyncio.get_running_loop()
         self._window: Window | None = None
         """That of the last trigger that was accepted."""
@@ -89,28 +91,42 @@ class BlackBox:
 
     def kept_topic(self, name: str, topic: Topic) -> KeptTopic | None:
         """Return what `keep` needs, if `--keep` selects this name. `topic` would upload it."""
-        is_exempt = name.rpartition("/")[2] in _NEEDED_BY_EVERY_WINDOW
+        is_exempt = name.rpartition("/")[2] in _DESCRIBE_THE_ROBOT
         if name not in (self.ring.patterns if is_exempt else self._kept):
             return None
-        if (name, topic.schema) not in self._topics:
-            if len(self._topics) >= TOPICS_MAX:
-                self._report.warn(f"--keep has matched {TOPICS_MAX} topics; uploading further ones")
-                return None
+        if name not in self._topics and len(self._topics) >= TOPICS_MAX:
+            self._report.warn(f"--keep has matched {TOPICS_MAX} topics; uploading further ones")
+            return None
+        by_schema = self._topics.setdefault(name, {})
+        if topic.schema not in by_schema:
             assert isinstance(topic.durability, Persistent)
             stream_name = _stream_name(name, topic, topic.durability.kafka_topic)
-            self._topics[name, topic.schema] = self.ring.topic(
+            by_schema[topic.schema] = self.ring.topic(
                 name, stream_name, self._source, topic.durability, topic.schema
             )
-        return self._topics[name, topic.schema]
+        return by_schema[topic.schema]
+
+    def close_topic(self, topic: KeptTopic) -> None:
+        """Forget a topic whose writers have left. The ring still has its messages."""
+        name = topic.template.name
+        by_schema = self._topics.get(name, {})
+        by_schema.pop(topic.template.schema, None)
+        if not by_schema:
+            self._topics.pop(name, None)
+            self.ring.end_topic(name)
 
     def keep(self, topic: KeptTopic, envelope: Envelope) -> bool:
         """Write a message to the ring, or count it as dropped. Return False if it has to wait."""
+        name, key = topic.template.name, envelope.key
+        if topic.template.durability.kafka_topic:
+            _, key = split_key(key)
+        if (writer := latched_writer(name, key, envelope.headers or {})) is not None:
+            topic = topic.of_latched(writer)
         try:
             self.ring.write(topic, envelope)
         except BufferFullError:
             return False
         except LocalProtocolError as error:
-            name = topic.template.name
             reason = "too_large" if isinstance(error, MessageTooLargeError) else "invalid"
             self._report.lose(name, reason, f"dropping messages of {name!r}: {error}")
         else:

@@ -57,6 +57,8 @@ KAFKA_TOPICS_WARNING = 500
 """The number of persistent topics at which the bridge warns."""
 LARGE_TOPICS_MAX = 64
 """Topics with large messages that get writers of their own in a shared Kafka topic."""
+LATCHED_TOPICS_MAX = 128
+"""The same for latched DDS topics. Further ones share a writer per type, apart from the others."""
 _SMALL_BYTES_MAX = SMALL_RECORD_BYTES_MAX * 3 // 4
 """Leaves space for a record's headers."""
 _HOLD_PAUSE_S = 0.02
@@ -154,6 +156,9 @@ class Inbound:
         spooled = participant.spooled_patterns() if self.shares_log else set()
         self._large = {pattern.removesuffix("/**") for pattern in spooled}
         """These keep their own writers after a restart, so that their messages stay in order."""
+        self._latched: set[str] = set()
+        self._latched_shared: dict[Channel, Channel] = {}
+        """By the channel of a pattern, the one for its latched topics without their own."""
         self._separates_large = self.shares_log and participant.spool is not None
         self.persistent = isinstance(durability, Persistent)
         self.source_waits = True
@@ -169,6 +174,8 @@ class Inbound:
         """The channels that have a writer, in the order in which they were opened."""
         self._unflushed: dict[_Appends, None] = {}
         self._holding: dict[Channel, Refusal] = {}
+        self._closing: set[Channel] = set()
+        """Closed channels whose waiting messages may open a writer again."""
         self._dequeued = 0
         self._flushed_at = 0.0
         self._log_accepts = False
@@ -210,13 +217,9 @@ class Inbound:
         """Return the channel of a topic with large messages.
 
         A writer's samples are uploaded in order, so they would delay the pattern's other topics.
-        A latched DDS topic also gets one, so that status records show where its messages are.
         """
-        pattern, durability = f"{name}/**", shared.topic.durability
-        assert isinstance(durability, Persistent)
         if name not in self._large:
-            fits = len(f"{pattern} in {durability.kafka_topic}".encode()) <= NAME_BYTES_MAX
-            if not (self._separates_large and fits):
+            if not self._can_separate(name, shared):
                 return shared
             if len(self._large) >= LARGE_TOPICS_MAX + len(self._patterns):
                 self._report.warn(
@@ -225,7 +228,36 @@ class Inbound:
                 )
                 return shared
             self._large.add(name)
-        return self._shared_channel(pattern, durability, shared.topic.schema)
+        return self._own_channel(name, shared)
+
+    def _latched_channel(self, name: str, shared: Channel, *, is_large: bool) -> Channel:
+        """Return a channel with few messages, so that status records show where those are."""
+        if name in self._latched:
+            return self._own_channel(name, shared)
+        if len(self._latched) < LATCHED_TOPICS_MAX and self._can_separate(name, shared):
+            self._latched.add(name)
+            self._large.discard(name)
+            return self._own_channel(name, shared)
+        if is_large and (own := self._large_channel(name, shared)) is not shared:
+            return own
+        if not self._separates_large:
+            return shared
+        if shared not in self._latched_shared:
+            durability = shared.topic.durability
+            assert isinstance(durability, Persistent)
+            # Equal topics share a stream. This setting differs, and concerns only readers.
+            distinct = replace(durability, cause_timeout_ms=durability.cause_timeout_ms + 1)
+            self._latched_shared[shared] = Channel(replace(shared.topic, durability=distinct))
+        return self._latched_shared[shared]
+
+    def _can_separate(self, name: str, shared: Channel) -> bool:
+        durability = shared.topic.durability
+        assert isinstance(durability, Persistent)
+        fits = len(f"{name}/** in {durability.kafka_topic}".encode()) <= NAME_BYTES_MAX
+        return self._separates_large and fits
+
+    def _own_channel(self, name: str, shared: Channel) -> Channel:
+        return self._shared_channel(f"{name}/**", shared.topic.durability, shared.topic.schema)
 
     def _describe(self, name: str, durability: Durability, schema: Schema | None) -> Channel:
         if self.durability is not None and type(self.durability) is not type(durability):
@@ -252,6 +284,8 @@ class Inbound:
         """
         if self._prefix:
             headers = (headers or {}) | self._prefix_header
+        if self._closing:
+            self._closing.discard(channel)
         if channel.checks and channel.kept is None:
             self._watch(channel, data, headers)
         if channel.shared is not None:
@@ -260,8 +294,10 @@ class Inbound:
             key = name if key is None else b"%s %s" % (name, key)
             if channel.kept is None:
                 is_large = len(data) > _SMALL_BYTES_MAX or channel.name in self._large
-                is_separate = is_large or (is_latched and len(self._large) < LARGE_TOPICS_MAX // 2)
-                channel = self._large_channel(channel.name, shared) if is_separate else shared
+                if is_latched or channel.name in self._latched:
+                    channel = self._latched_channel(channel.name, shared, is_large=is_large)
+                else:
+                    channel = self._large_channel(channel.name, shared) if is_large else shared
         if self.backlog or not self._write(channel, data, key, headers, keep):
             self.backlog.append((channel, data, key, headers, keep))
         if channel.checks and channel.kept is not None:  # only now, so that its window has it
@@ -394,7 +430,7 @@ class Inbound:
                 f"over {WRITERS_MAX} topics: closing the oldest writers, which discards their last "
                 "values; divide the topics among several bridges"
             )
-            self.close(next(iter(self._open)))
+            self._close_writer(next(iter(self._open)))
         channel.writer = self.participant.writer(channel.topic)
         if isinstance(channel.topic.durability, Persistent):
             channel.unchecked_bytes = RECORD_BYTES_DEFAULT // 2
@@ -409,7 +445,26 @@ class Inbound:
         return channel.writer
 
     def close(self, channel: Channel) -> None:
-        """Close a topic's writer and discard its last values. The next write opens another."""
+        """Release all that a topic has, and discard its last values. A write opens it again.
+
+        Its messages so far are still written and flushed.
+        """
+        self._close_writer(channel)
+        if channel.kept is not None and self._black_box is not None:
+            self._black_box.close_topic(channel.kept)
+        elif channel.shared is None:
+            self._closing.add(channel)
+
+    def _finish_closing(self) -> None:
+        in_use = {channel for channel, *_ in self.backlog}
+        in_use.update(self._holding, (each.channel for each in self._unflushed))
+        for channel in self._closing - in_use:
+            self._close_writer(channel)
+            if channel.oversize is not None:
+                self._close_writer(channel.oversize)
+        self._closing &= in_use
+
+    def _close_writer(self, channel: Channel) -> None:
         if channel.writer is not None:
             channel.writer.close()
             channel.writer = channel.appends = None
@@ -418,7 +473,7 @@ class Inbound:
     def clear(self, channel: Channel) -> None:
         """Discard the last values of a `TransientLocal` topic."""
         if isinstance(channel.topic.durability, TransientLocal):
-            self.close(channel)
+            self._close_writer(channel)
 
     async def drain(self) -> None:
         """Wait until the backlog has been written."""
@@ -463,6 +518,8 @@ class Inbound:
                 with self._report.waiting("kept messages wait for the disk", receives=True):
                     await self._black_box.ring.flush()
             self._report.recording.stored_s = self._flushed_at
+            if self._closing:
+                self._finish_closing()
 
     async def _flush_appends(self) -> None:
         """Wait until the written messages may be acknowledged, or their append has failed."""
@@ -491,7 +548,7 @@ class Inbound:
         appends.failed, channel = True, appends.channel
         self._unflushed.pop(appends, None)
         if channel.writer is appends.writer:
-            self.close(channel)
+            self._close_writer(channel)
         missing = error.unacknowledged - len(appends.unflushed)
         text, since_s = _not_logged(channel), self._report.recording.stored_s
         self._report.lose(channel.name, "not_logged", text, max(0, missing), since_s)

@@ -4,12 +4,16 @@ They may be days older, so the log is not read back to them. Status records give
 each stream of a bridge begins and ends, and the brokers' time index finds those places. A stream's
 sequence numbers then show whether further records lie in between.
 
-A latched stream with up to `SPARSE_SAMPLES_MAX` earlier samples is read completely. For longer
-ones, such as an MQTT pattern in a shared Kafka topic, the search reads back from the window. Both
-steps have a budget, so a sample can be missed. That causes a warning only for a stream in which
-some latched sample was found.
+A latched stream with up to `SPARSE_SAMPLES_MAX` earlier samples per writer is read completely. For
+longer ones, such as an MQTT pattern in a shared Kafka topic, the search reads back from the window.
+Both steps have a budget, so a sample can be missed. That causes a warning only for a stream in
+which some latched sample was found.
+
+A ring uploads a latched sample when the first window needs it, which no time index shows. The
+status of such an upload has its offsets.
 """
 
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing
@@ -20,8 +24,12 @@ import msgspec
 
 from orderwire.incidents.reading import header_of, offsets_at
 from orderwire.kernel import NS_PER_S
-from orderwire.persistence.names import split_key
-from orderwire.persistence.records import DDS_SAMPLE_HEADER, PARTITION, RecordHeader
+from orderwire.kernel.intervals import Interval, union
+from orderwire.persistence.latching import is_latched as is_latched
+from orderwire.persistence.latching import is_retained as is_retained
+from orderwire.persistence.latching import latched_writer
+from orderwire.persistence.names import parse_shared, split_key
+from orderwire.persistence.records import PARTITION, RecordHeader
 from orderwire.persistence.status.records import StreamStatus
 from orderwire.persistence.status.runs import Run, Source
 from orderwire.pipeline.account.report import Gap
@@ -33,24 +41,17 @@ RECENT_RECORDS, RECENT_BYTES = 100_000, 64 << 20
 LOCATED_RECORDS, LOCATED_BYTES = 2_000_000, 2 << 30
 """Limits of the search at and between the ends of streams."""
 SPARSE_SAMPLES_MAX = 1_000
-"""A latched stream with up to this many samples before the window is read completely."""
+SPARSE_WRITERS_MAX = 100
+"""A stream is read completely if it has up to that many earlier samples per latched DDS writer."""
 OPENING_NS = 10 * NS_PER_S
 """A bridge receives the existing latched samples within this time of a stream's beginning."""
 _MARGIN_NS = NS_PER_S
 _STEP_MIN, _STEP_MAX = 16, 16_384
-_RETAIN_HEADER = "mqtt-retain"
-_EXPIRING = "rosout"
-"""ROS 2's log is transient-local, but its messages have a lifespan of seconds."""
 
 
-def is_retained(headers: Mapping[str, bytes | None]) -> bool:
-    """Return whether a sample is a bridged MQTT message with the retain flag."""
-    return headers.get(_RETAIN_HEADER) == b"1"
-
-
-def is_latched(key: bytes | None, headers: Mapping[str, bytes | None]) -> bool:
-    """Return whether it is retained, or from a transient-local DDS writer, which has a key."""
-    return is_retained(headers) or (key is not None and DDS_SAMPLE_HEADER in headers)
+def _topic_of(status: StreamStatus) -> str:
+    shared = parse_shared(status.topic)
+    return status.topic if shared is None else shared[0].removesuffix("/**")
 
 
 class _Budget(msgspec.Struct):
@@ -70,9 +71,17 @@ class _Stream(msgspec.Struct):
     last: int
     """The number of the last one, as far as it is known."""
     highest: int = 0
-    has_latched: bool = False
     offsets: dict[int, int] = {}
-    """By sequence number, up to `SPARSE_SAMPLES_MAX`."""
+    """By sequence number. Of a stream without latched samples, only the first ones."""
+    writers: set[str] = set()
+
+    @property
+    def is_sparse(self) -> bool:
+        return self.last <= SPARSE_SAMPLES_MAX * len(self.writers)
+
+    @property
+    def has_latched(self) -> bool:
+        return bool(self.writers)
 
     @property
     def home(self) -> TopicPartition:
@@ -86,8 +95,24 @@ class _Stream(msgspec.Struct):
     def is_whole(self) -> bool:
         return len(self.offsets) >= self.last
 
+    def may_have_other_topics(self, name: str) -> bool:
+        return not self.is_mqtt and _topic_of(self.status) != name
+
+    def add_writer(self, writer: str) -> None:
+        if len(self.writers) < SPARSE_WRITERS_MAX:
+            self.writers.add(writer)
+
     def has(self, sequence: int) -> bool:
         return sequence in self.offsets or sequence == self.highest
+
+
+class _Upload(msgspec.Struct):
+    """The last stream before the window in which a ring has uploaded a latched writer's samples."""
+
+    source: str
+    topic: str
+    status: StreamStatus
+    is_found: bool = False
 
 
 class LatchedSearch:
@@ -103,6 +128,7 @@ class LatchedSearch:
         self._client, self._matches, self._start_ns = client, matches, start_ns
         self._streams: dict[int, _Stream] = {}
         """By id, the bridges' selected streams that began before the window."""
+        self._uploads: dict[int, _Upload] = {}
         self._outdated: set[int] = set()
         """The streams of runs whose latched samples no longer apply when the window starts."""
         self._with_latched: set[str] = set()
@@ -115,6 +141,7 @@ class LatchedSearch:
         self._budget = _Budget(LOCATED_RECORDS, LOCATED_BYTES)
         for source in sources:
             self._add_streams(source)
+            self._add_uploads(source)
 
     def _add_streams(self, source: Source) -> None:
         statuses = source.streams()
@@ -122,18 +149,44 @@ class LatchedSearch:
             if not run.identity.kind:
                 continue
             if self._is_outdated(source, run):
-                self._outdated.update(each.id for each in run.streams() if not each.inherited)
+                own = [each for each in run.streams() if not (each.inherited or each.latched)]
+                self._outdated.update(each.id for each in own)
             for status in (statuses[each.id] for each in run.streams()):
                 is_earlier = status.first_ns < self._start_ns and status.id not in self._outdated
                 if is_earlier and self._matches(status.topic) and not status.is_window:
                     last = status.acknowledged if status.last_ns < self._start_ns else 0
                     self._streams[status.id] = _Stream(status, run.identity.kind == "mqtt", last)
 
+    def _add_uploads(self, source: Source) -> None:
+        """The run that has received a sample decides whether it applies, not its uploader."""
+        statuses = source.streams()
+        outdated_ns: dict[int, int] = {}
+        for run in source.runs:
+            if self._is_outdated(source, run):
+                successor = source.successors.get(run.id)
+                end_ns = successor.heartbeat.started_ns if successor else self._start_ns
+                outdated_ns[run.identity.spool] = end_ns
+        newest: dict[tuple[str, str], _Upload] = {}
+        for run in source.runs:
+            for status in (statuses[each.id] for each in run.streams()):
+                if status.latched is None:
+                    continue
+                topic = _topic_of(status)
+                if status.first_ns < outdated_ns.get(run.identity.spool, 0):
+                    self._outdated.add(status.id)
+                elif status.last_ns < self._start_ns and self._matches(topic):
+                    known = newest.get((topic, status.latched.writer))
+                    if known is None or known.status.last_ns < status.last_ns:
+                        newest[topic, status.latched.writer] = _Upload(source.name, topic, status)
+        self._uploads |= {each.status.id: each for each in newest.values()}
+
     def _is_outdated(self, source: Source, run: Run) -> bool:
         """A restarted DDS bridge logs the present latched samples again; an MQTT one does not."""
         if source.has_ended and source.runs[-1].heartbeat.time_ns < self._start_ns:
             return True
         successor = source.successors.get(run.id)
+        while successor is not None and successor.heartbeat.continuity.rejoined:
+            successor = source.successors.get(successor.id)
         if successor is None or run.identity.kind == "mqtt":
             return False
         return successor.heartbeat.started_ns <= self._start_ns
@@ -145,47 +198,82 @@ class LatchedSearch:
         name, key = header.topic, record.key()
         if "*" in name:
             name, key = split_key(key)
-        is_wanted = (
-            is_latched(key, dict(record.headers() or ()))
-            and name.rpartition("/")[2] != _EXPIRING
-            and self._matches(name)
-        )
+        writer = latched_writer(name, key, dict(record.headers() or ()))
+        is_wanted = writer is not None and self._matches(name)
+        if (upload := self._uploads.get(header.stream)) is not None:
+            upload.is_found |= header.sequence >= upload.status.last
         if is_wanted:
             self._with_latched.add(record.topic())
         if (stream := self._streams.get(header.stream)) is not None:
-            stream.has_latched |= is_wanted
+            if writer is not None and (is_wanted or stream.may_have_other_topics(name)):
+                stream.add_writer(writer)
             stream.highest = max(stream.highest, header.sequence)
             stream.last = max(stream.last, header.sequence)
-            if header.sequence <= SPARSE_SAMPLES_MAX and record.partition() == PARTITION:
+            limit = SPARSE_SAMPLES_MAX * (SPARSE_WRITERS_MAX if stream.has_latched else 1)
+            if header.sequence <= limit and record.partition() == PARTITION:
                 stream.offsets[header.sequence] = record.offset()
         return is_wanted
 
     def records(self, bounds: Bounds, floors: Mapping[TopicPartition, int]) -> Iterator[Polled]:
         """Yield further such records, in any order. The scan has read from `floors` on."""
         self._bounds, self._floors = bounds, dict(floors)
+        yield from self._read_uploads()
         streams = [each for each in self._streams.values() if self._has_several_values(each)]
         streams.sort(key=lambda each: each.status.first_ns, reverse=True)
         for stream in streams:
             yield from self._read_ends(stream)
-        for stream in streams:
-            if stream.has_latched and stream.last <= SPARSE_SAMPLES_MAX:
+        for stream in sorted(streams, key=lambda each: each.last):
+            if stream.is_sparse:
                 yield from self._read_holes(stream)
         yield from self._read_recent()
 
     def pending(self) -> list[Gap]:
         """Return the latched samples for the window that a ring has yet to upload."""
-        return []
+        return [
+            Gap(
+                source=each.source,
+                topic=each.topic,
+                start_ns=each.status.first_ns,
+                end_ns=self._start_ns,
+                state="pending",
+                count=1,
+            )
+            for each in self._uploads.values()
+            if not each.is_found and each.status.acknowledged < each.status.held
+        ]
 
     def unfinished(self) -> list[str]:
         """Return the Kafka topics whose unread records may have further latched samples."""
-        return sorted(
-            {
-                each.status.kafka_topic
-                for each in self._streams.values()
-                if each.has_latched or (self._budget.is_spent and not each.highest)
-                if self._has_several_values(each) and self._has_unread(each)
-            }
-        )
+        logs = {
+            each.status.kafka_topic
+            for each in self._streams.values()
+            if each.has_latched or (self._budget.is_spent and not each.highest)
+            if self._has_several_values(each) and self._has_unread(each)
+        }
+        return sorted(logs | {each.status.kafka_topic for each in self._missing_uploads()})
+
+    def _missing_uploads(self) -> list[_Upload]:
+        uploads = self._uploads.values()
+        return [
+            it for it in uploads if not it.is_found and it.status.acknowledged >= it.status.held
+        ]
+
+    def _read_uploads(self) -> Iterator[Polled]:
+        """Read ever further from their offsets, which are exact unless the bridge has crashed."""
+        step = _STEP_MIN
+        while step <= _STEP_MAX and not self._budget.is_spent:
+            wanted: dict[TopicPartition, list[Interval]] = defaultdict(list)
+            for upload in self._missing_uploads():
+                assert upload.status.latched is not None
+                for partition, offset in upload.status.latched.offsets:
+                    where = TopicPartition(upload.status.kafka_topic, partition)
+                    if where in self._bounds:
+                        low, high = self._bounds[where]
+                        wanted[where].append((max(low, offset), min(high, offset + step) - 1))
+            for where, intervals in wanted.items():
+                for first, last in union(intervals):
+                    yield from self._read([OffsetRange(*where, first, last + 1)], self._budget)
+            step *= 4
 
     def _has_several_values(self, stream: _Stream) -> bool:
         """Otherwise it is a DDS topic that is not latched, or a single MQTT topic."""
@@ -223,11 +311,13 @@ class LatchedSearch:
 
     def _read_holes(self, stream: _Stream) -> Iterator[Polled]:
         """Read back from each record whose predecessor is missing."""
+        known = sorted(stream.offsets)
         for missing in range(stream.last - 1, 0, -1):
             if stream.has(missing) or (end := stream.offsets.get(missing + 1)) is None:
                 continue
-            earlier = [offset for number, offset in stream.offsets.items() if number < missing]
-            floor, step = max(earlier, default=self._bounds[stream.home].low), _STEP_MIN
+            count = bisect_left(known, missing)
+            floor = stream.offsets[known[count - 1]] if count else self._bounds[stream.home].low
+            step = _STEP_MIN
             while end > floor and not stream.has(missing) and not self._budget.is_spent:
                 wanted = OffsetRange(*stream.home, max(floor, end - step), end)
                 yield from self._read([wanted], self._budget, partial(stream.has, missing))

@@ -9,6 +9,7 @@ from broker_harness.dated_log import ns, window
 from broker_harness.persistent_topics import produce
 from click.testing import CliRunner
 from mcap.reader import make_reader
+from msgspec.structs import replace
 
 from orderwire.bridges.mqtt.properties import RETAIN
 from orderwire.cli.main import main
@@ -16,9 +17,11 @@ from orderwire.incidents import latched, scan
 from orderwire.persistence.names import ALIASES_TOPIC, kafka_name, shared_name
 from orderwire.persistence.records import DDS_SAMPLE_HEADER, HEADER, RecordHeader, encode_header
 from orderwire.persistence.status.records import (
+    Continuity,
     Heartbeat,
     Identity,
     KeptInterval,
+    LatchedUpload,
     Page,
     RingStatus,
     StreamStatus,
@@ -67,12 +70,14 @@ class Robot:
         for log in {log for _, log, _ in records}:
             produce(self.brokers, log, [record for _, its, record in records if its == log])
 
-    def end_run(self, start, end, **page):
+    def end_run(self, start, end, *, rejoined=False, **page):
         run, streams, self.streams = secrets.randbits(62), tuple(self.streams), []
         identity = Identity(self.name, self.kind, (f"{self.name}/**",))
         status = (
             Page(run, 1, 0, streams, (), identity, **page),
-            Heartbeat(run, 1, "stopped", ns(start), ns(end), 1),
+            Heartbeat(
+                run, 1, "stopped", ns(start), ns(end), 1, continuity=Continuity(rejoined=rejoined)
+            ),
         )
         logged = {"timestamp": ns(end) // 10**6}
         records = [{"key": status_key(it), "value": encode_status(it), **logged} for it in status]
@@ -89,7 +94,7 @@ class Robot:
             messages = [message for *_, message in make_reader(stream).iter_messages()]
         for each in messages:
             assert each.publish_time == ns(int(each.data))
-            assert abs(each.log_time - max(each.publish_time, ns(start))) < 100
+            assert abs(each.log_time - max(each.publish_time, ns(start))) <= self.summary["latched"]
         return [int(each.data) for each in messages]
 
     def was_warned(self, text):
@@ -143,6 +148,40 @@ def test_samples_in_the_middle_of_a_stream_count_and_those_of_an_earlier_run_do_
     )
     robot.end_run(-2_000, 99)
     assert robot.record(0, 3) == robot.record(0, 3, "--scan-all") == [-2_000, -1_000, -1, 0, 1, 2]
+
+
+def test_a_bridge_that_joins_again_keeps_its_latched_samples(robot):
+    robot.upload(robot.stream("map", [-90], {-90: "a"}))
+    robot.end_run(-90, -50)
+    robot.upload(robot.stream("tf", range(-49, 9)))
+    robot.end_run(-49, 9, rejoined=True)
+    assert robot.record(0, 1) == [-90, 0]
+
+
+def test_a_stream_with_thousands_of_latched_writers_is_read_completely(robot):
+    writers = {second: str(second) for second in range(-3_000, -1_000)}
+    robot.upload(robot.stream("tf", range(-3_000, 9)), robot.stream("maps", writers, writers))
+    robot.end_run(-3_000, 9)
+    assert robot.record(0, 1) == [*writers, 0]
+    assert not robot.was_warned("latched")
+
+
+@pytest.mark.parametrize("is_pending", [False, True])
+def test_a_rings_latched_sample_is_found_by_its_offset_or_is_pending(robot, reads, is_pending):
+    robot.end_run(-5_000, -4_001)
+    ticks = robot.stream("tf", range(-4_000, 9))
+    robot.upload(ticks[:2_000])
+    for offset, (second, writer) in enumerate([(-4_500, "gone"), (-3_999, "a")], 2_000):
+        records = robot.stream("map", [second], {second: writer}, is_window=True)
+        located = LatchedUpload(writer, ((0, offset),))
+        status = replace(robot.streams.pop(), latched=located, acknowledged=int(not is_pending))
+        robot.streams.append(status)
+        robot.upload([] if is_pending else records)
+    robot.upload(ticks[2_000:])
+    robot.end_run(-4_000, 9)
+    assert robot.record(0, 1, status=int(is_pending)) == ([0] if is_pending else [-3_999, 0])
+    assert [gap["state"] for gap in robot.summary["gaps"]] == ["pending"] * is_pending
+    assert len(reads) < 100
 
 
 def test_a_latched_sample_that_was_uploaded_late_is_found(robot):

@@ -26,12 +26,13 @@ def time_of(second):
 class Camera:
     """Writes frame N at second N."""
 
-    def __init__(self, directory, second=0, boot="first"):
+    def __init__(self, directory, second=0, boot="first", session=0):
         self.second, self.losses, self.refused = second, [], []
         self.timeline = TimelineState(boot, 0, ((1, 0),))
         self._began = second
         self.store = RingStore(directory, LIMIT, ("**",))
-        self.store.open(time_of(second))
+        self._session = session
+        self.store.open(time_of(second), session)
         self.checkpoint()
 
     def __enter__(self):
@@ -44,13 +45,16 @@ class Camera:
     def now(self):
         return Moment(self.timeline, time_of(self.second), (self.second - self._began) * SECOND)
 
-    def record(self, count, topics=("camera",), size=FRAME_BYTES):
+    def record(self, count, topics=("camera",), size=FRAME_BYTES, latched=None):
         state = asdict(Model(0).update(1).state) | {"timeline": self.timeline, "offsets": None}
+        if latched is not None:
+            state |= {"latched_writer": latched, "session": self._session}
         for _ in range(count):
             self.second += 1
             envelope = Envelope((b"frame %d " % self.second).ljust(size, b"."))
             templates = [
-                replace(KeptState(name=name, **state), id=hash(name), topic=name) for name in topics
+                replace(KeptState(name=name, **state), id=hash((name, latched)), topic=name)
+                for name in topics
             ]
             entries = [
                 Entry(each, envelope, time_of(self.second), size + 300) for each in templates

@@ -196,4 +196,6 @@ def _as_float32(number: float) -> float:
 
 @lru_cache(_CACHED_TYPES)
 def _view_decoder(schema: Schema) -> Callable[[bytes], Any]:
-    return schema.decoder()
+    from orderwire.schemas.cdr import view_decoder  # an MQTT bridge has no rosbags
+
+    return view_decoder(schema.name, schema.schema_encoding, schema.definition)

@@ -195,7 +195,7 @@ class _Bridge:
         self._outbound = Outbound(adapter, flow.prefix)
         self._inbound: Inbound | None = None
         self._readers: list[Reader] = []
-        self._has_joined = False
+        self._has_joined = self._has_recorded = False
 
     def unready(self) -> list[str]:
         problems = self._inbound.participant.unready() if self._inbound else []
@@ -288,9 +288,12 @@ class _Bridge:
         durability = DURABILITIES.get(self._flow.durability or "")
         if isinstance(durability, Persistent):
             durability = self._flow.persistent()
-            self.report.recording.begin(participant.start_status(), self._flow.prefix)
+            run = participant.start_status()
+            self.report.recording.begin(run, self._flow.prefix)
             if (spool := participant.spool) is not None:
                 self.report.recording.take_over(spool.directory, self._adapter.topics_in.patterns)
+            run.continuity = msgspec.structs.replace(run.continuity, rejoined=self._has_recorded)
+            self._has_recorded = True
         order, prefix, patterns = (
             self._order or Fifo(),
             self._flow.prefix,

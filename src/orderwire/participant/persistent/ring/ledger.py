@@ -8,6 +8,7 @@ A *stamp* is a group time. Adding the `offset_ns` of its timeline gives the reco
 
 import logging
 import zlib
+from functools import lru_cache
 from pathlib import Path
 
 import msgspec
@@ -39,6 +40,19 @@ class History(msgspec.Struct, array_like=True):
     """Between two samples. It gives a lower bound for the samples in an overwritten interval."""
     requested: list[Interval] = []
     """The stamps whose samples are in a transfer or a reported loss. None is requested twice."""
+
+    def is_requested(self, stamp: int) -> bool:
+        """Return whether `requested` includes a stamp."""
+        return any(start <= stamp <= end for start, end in reversed(self.requested))
+
+
+class Latch(msgspec.Struct, array_like=True):
+    """Marks a kept stream as that of one latched writer. See `KeptState` for the first fields."""
+
+    writer: str
+    session: int
+    end: int | None = None
+    """The stamp after which the stream's last sample is no longer valid."""
 
 
 class Window(msgspec.Struct, array_like=True):
@@ -105,8 +119,11 @@ class Ledger(msgspec.Struct):
     position: RequestPosition = RequestPosition()
     forgotten_ns: int | None = None
     """Up to this record time, it is no longer known which overwritten samples were uploaded."""
+    latches: dict[int, Latch] = {}
+    """By stream. Release 0.6.0 ignores and drops them; the segments then restore them."""
 
 
+@lru_cache(1_024)
 def offset_ns(timeline: TimelineState) -> int:
     """Return record time minus stamp."""
     return Timeline(timeline).record_ns(1, 0)

@@ -5,6 +5,7 @@ import logging
 import math
 from collections import defaultdict
 from collections.abc import Callable
+from copy import copy
 from typing import Protocol
 
 from msgspec.structs import asdict, replace
@@ -43,6 +44,10 @@ BUFFER_BYTES_MAX = 128 << 20
 WINDOWS_MAX = 256
 TRANSFERS_MAX = 16_384
 """The size of the queue of unfinished work. Beyond it, requests wait."""
+LATCHED_WRITERS_MAX = 256
+"""Per topic. With more, the next sample of the least recently active one starts a new stream."""
+SESSION = new_id()
+"""Identifies this process. A bridge that joins again gets no latched sample a second time."""
 _FRAMING_BYTES, _HEADER_FRAMING_BYTES = 256, 10
 
 
@@ -68,6 +73,19 @@ class KeptTopic:
         """That of the template's timeline. A step of the group time starts a new stream."""
         self.stamp = 0
         self._overhead = _FRAMING_BYTES + len(encode_header(stream.header) + stream.schema_header)
+        self._writers: dict[str, KeptTopic] = {}
+
+    def of_latched(self, writer: str) -> "KeptTopic":
+        """Return the topic for one latched writer's samples, which get a stream of their own."""
+        if (own := self._writers.pop(writer, None)) is None:
+            own = copy(self)
+            own.template = replace(self.template, latched_writer=writer, session=SESSION)
+            own.group_origin_ns = None
+            own._writers = {}
+        self._writers[writer] = own
+        if len(self._writers) > LATCHED_WRITERS_MAX:
+            del self._writers[next(iter(self._writers))]
+        return own
 
     def record_bytes(self, envelope: Envelope) -> int:
         """Return the most that a sample's record can take. Raises if the log would refuse it."""
@@ -116,6 +134,7 @@ class Ring(Storage):
         self._entries: list[Entry] = []
         self._unstored_bytes = 0
         self._windows: dict[int, Window] = {}
+        self._ended_ns: dict[str, int] = {}
         self._backlogs: dict[int, Backlog] = {}
         self._started: set[int] = set()
         self._problems: dict[str, str] = {}
@@ -128,7 +147,9 @@ class Ring(Storage):
         """Raises OSError. Call `close` in either case."""
         now = self.now()
         try:
-            position = await self.call(self._store.open, now.stamp + offset_ns(now.timeline))
+            position = await self.call(
+                self._store.open, now.stamp + offset_ns(now.timeline), SESSION
+            )
         except OSError as error:
             raise OSError(self._store.describe_error(error)) from None
         self.position = self._given_position = position
@@ -192,6 +213,11 @@ class Ring(Storage):
         if len(self._entries) == 1 or self._unstored_bytes >= UNSTORED_BYTES:
             self.wake()
 
+    def end_topic(self, name: str) -> None:
+        """Let no later window include the topic's latched samples so far."""
+        now = self.now()
+        self._ended_ns[name] = now.stamp + offset_ns(now.timeline)
+
     def add_window(self, window: Window, *, is_urgent: bool) -> None:
         """Queue a new window, or the later end of a known one."""
         self._windows[window.id] = replace(window)
@@ -243,6 +269,7 @@ class Ring(Storage):
         began, now = self._loop.time(), self.now()
         entries, windows = self._entries, list(self._windows.values())
         self._entries, self._windows, self._is_awaited = [], {}, False
+        ended_ns, self._ended_ns = self._ended_ns, {}
         if has_checkpoint := bool(windows) or self._is_closing or began >= self._checkpoint_at:
             self._checkpoint_at = began + CHECKPOINT_S
         if windows or self.position != self._given_position:
@@ -251,6 +278,8 @@ class Ring(Storage):
         if entries:
             self._store_at = began + self._sync_s
             await self._append(entries, now)
+        if ended_ns:
+            await self.call(self._store.end_topics, ended_ns)
         if has_checkpoint:
             await self._checkpoint(now)
             self.checkpointed_at = began
@@ -308,6 +337,8 @@ class Ring(Storage):
             if (backlog := self._backlogs.get(transfer_id)) is None:
                 backlog = Backlog.inherited(found, self._appender.incoming, self._wall)
                 backlog.oldest_stamp, backlog.source.is_background = start, True
+                assert isinstance(found.state, KeptState)
+                backlog.latched_writer = found.state.latched_writer
                 start_ns = self._status.monotonic_ns(backlog.oldest_stored_ns)
                 self._status.streams.add(backlog.source, backlog, start_ns)
                 self._backlogs[transfer_id] = backlog
@@ -317,11 +348,12 @@ class Ring(Storage):
 
     def _start_uploads(self) -> None:
         """Upload each topic's windows in turn, so that the first is whole as early as possible."""
-        busy_topics = set()
+        busy = set()
         for transfer_id, backlog in self._backlogs.items():
-            is_next = transfer_id in self._started or backlog.source.topic not in busy_topics
+            queue = backlog.source.topic, backlog.source.schema, backlog.latched_writer
+            is_next = transfer_id in self._started or queue not in busy
             if is_next and backlog.acknowledged < backlog.end:
-                busy_topics.add(backlog.source.topic)
+                busy.add(queue)
                 self._started.add(transfer_id)
                 self._appender.upload_window(backlog)
 

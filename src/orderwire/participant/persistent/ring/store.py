@@ -17,6 +17,7 @@ from msgspec.structs import asdict, replace
 from orderwire.kernel import Instant
 from orderwire.participant.envelopes import Envelope
 from orderwire.participant.persistent.ring.files import KeptState, RingFiles
+from orderwire.participant.persistent.ring.latched import LatchedStreams, Spared
 from orderwire.participant.persistent.ring.ledger import (
     History,
     Ledger,
@@ -29,6 +30,7 @@ from orderwire.participant.persistent.ring.ledger import (
 )
 from orderwire.participant.persistent.ring.windows import LINGER_NS, Windows, new_id
 from orderwire.participant.persistent.spool.samples import into_chunks
+from orderwire.participant.persistent.spool.segment import FrameSegment
 from orderwire.participant.persistent.spool.state import Chunk, Found
 from orderwire.participant.persistent.timeline import TimelineState
 from orderwire.participant.transient.history import Kept
@@ -95,24 +97,28 @@ class RingStore:
         self._files = RingFiles(directory, bytes_max)
         self._ledger = Ledger()
         self._windows = Windows(self._ledger, self._files, patterns)
+        self._latched = LatchedStreams(self._ledger, self._files)
         self._current: dict[int, int] = {}
         """By the id of a template, the stream that its samples continue."""
         self._uploads: dict[int, Upload] = {}
         self._shown_losses = 0
         self._is_changed = True
 
-    def open(self, now_ns: int) -> RequestPosition:
+    def open(self, now_ns: int, session: int = 0) -> RequestPosition:
         """Become the owner, and read what earlier processes have left."""
         stored = read_ledger(self.directory)
         is_whole = self._files.open()
         ledger = self._ledger = stored or Ledger()
         self._windows = Windows(ledger, self._files, self._patterns)
+        self._latched = LatchedStreams(ledger, self._files)
         # An earlier run may have reported them, and no sample may be counted twice.
         ledger.losses = [replace(each, count=None) for each in ledger.losses]
         for stream_id in self._files.streams:
             history = self._update_history(stream_id)
             if stored is None:  # any of its samples may have been waiting for an upload
                 self._add_unreadable(history, history.first_stamp, history.last_stamp)
+        self._latched.follow(list(self._files.streams))
+        self._latched.end_other_sessions(session, now_ns)
         if not is_whole:
             ledger.losses += [
                 Drop(each, UNREADABLE_REASON, now_ns, now_ns, None) for each in self._patterns
@@ -139,6 +145,11 @@ class RingStore:
         for window in windows:
             self._windows.add(window)
         self._ledger.position, self._is_changed = position, True
+
+    def end_topics(self, times_ns: Mapping[str, int]) -> None:
+        """See `LatchedStreams.end_topics`."""
+        self._latched.end_topics(times_ns)
+        self._is_changed = True
 
     def append(self, entries: Sequence[Entry], now: Moment) -> list[Refused]:
         """Store samples, and return those for which that was impossible. It does not raise."""
@@ -171,17 +182,43 @@ class RingStore:
     def _make_space(self, size: int) -> bool:
         if not self._files.check_presence():
             self._save()
+        if not self._files.prepare(size):
+            return True
         for window in self._windows.open_windows():
             self._windows.schedule(window)
-        victims = self._files.victims(size, self._windows.pinned())
+        victims = self._choose_victims(size)
         if victims is None:
             return False
         if any(map(self._files.has_newest, victims)):
             with contextlib.suppress(OSError):  # on a full disk, only the removal can help
                 self._save()
-        for segment in victims:
-            self._files.remove(segment)
+            self._is_changed = True  # so that the next checkpoint forgets their streams
+        for segment in sorted(victims, key=lambda each: len(victims[each])):  # copies need space
+            self._overwrite(segment, victims[segment])
         return True
+
+    def _choose_victims(self, size: int) -> dict[FrameSegment, list[Spared]] | None:
+        """Take further segments until there is space also for the samples that must stay."""
+        pinned = self._windows.pinned()
+        reserve = 0
+        while (segments := self._files.victims(size + reserve, pinned)) is not None:
+            victims: dict[FrameSegment, list[Spared]] = {each: [] for each in segments}
+            spared = self._latched.spared(segments)
+            for each in spared:
+                victims[each.segment].append(each)
+            spared_bytes = sum(each.size for each in spared)
+            if spared_bytes <= reserve:
+                return victims
+            reserve = spared_bytes
+        return None
+
+    def _overwrite(self, segment: FrameSegment, spared: list[Spared]) -> None:
+        try:
+            self._files.shrink(segment, [each.history.id for each in spared])
+        except OSError:
+            if any(each.is_waiting for each in spared):
+                raise
+            self._files.remove(segment)  # the windows that need them report their loss
 
     def _commit(self, entries: Sequence[Entry], present: TimelineState) -> None:
         by_template = defaultdict(list)
@@ -196,6 +233,7 @@ class RingStore:
         for template_id, (state, _) in zip(by_template, additions, strict=True):
             self._current[template_id] = state.id
             self._update_history(state.id)
+        self._latched.follow([state.id for state, _ in additions])
 
     def _numbered(
         self, entries: list[Entry], stream_id: int, present: TimelineState
@@ -268,12 +306,17 @@ class RingStore:
         for window in self._windows.open_windows():
             has_ended = _has_ended(window, now)
             stored_ns = now.stamp + offset_ns(now.timeline)
+            samples = window.samples
+            if has_ended or window.start + offset_ns(window.timeline) <= stored_ns:
+                self._windows.schedule_latched(window, is_final=has_ended)
+            self._is_changed |= window.samples > samples
             self._windows.schedule(window, stored_ns if has_ended else None)
             window.is_open = not has_ended
             self._is_changed |= has_ended or window.has_match
         uploads = dict(self._describe_uploads(now.timeline.boot))
         if self._is_changed:
             self._windows.trim()
+            self._current = {key: it for key, it in self._current.items() if it in ledger.streams}
             self._save()
         self._uploads = uploads
         return self._view()
@@ -298,14 +341,16 @@ class RingStore:
         files, losses = self._files, self._ledger.losses[self._shown_losses :]
         self._shown_losses += len(losses)
         transfers = self._ledger.transfers.values()
+        waiting_bytes = sum(files.streams[it.stream].size_of(it.waiting) for it in transfers)
+        pinned_bytes = sum(each.size for each in self._windows.pinned())
         return View(
             uploads=self._uploads,
             losses=losses,
             ring=RingStatus(self._patterns, files.used_bytes, files.capacity),
             kept=self._windows.unrequested(),
             windows=list(self._windows.statuses()),
-            pinned_share=sum(each.size for each in self._windows.pinned()) / max(1, files.capacity),
-            waiting_bytes=sum(files.streams[it.stream].size_of(it.waiting) for it in transfers),
+            pinned_share=max(pinned_bytes, waiting_bytes) / max(1, files.capacity),
+            waiting_bytes=waiting_bytes,
         )
 
     def load(self, requests: Sequence[tuple[int, int, int]]) -> list[list[Chunk]]:

@@ -4,9 +4,10 @@ Each stamp of a kept stream is scheduled at most once, however many windows incl
 overlapping triggers, repeated requests and the replay of an open window after a crash harmless.
 """
 
+import math
 import secrets
-from collections import defaultdict
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from orderwire.kernel import NS_PER_S
 from orderwire.kernel.intervals import Interval, difference, union
@@ -40,6 +41,16 @@ def new_id() -> int:
     return secrets.randbelow(2**63 - 1) + 1
 
 
+class _Waiting(NamedTuple):
+    """An unfinished transfer, with the record times of the windows that may wait for it."""
+
+    start_ns: int
+    end_ns: float
+    history: History
+    samples: int
+    size: int
+
+
 class Windows:
     """Changes a ledger in memory. Its methods may read segments, and raise OSError."""
 
@@ -67,6 +78,8 @@ class Windows:
 
     def schedule(self, window: Window, stored_ns: int | None = None) -> None:
         """Request a window's stored samples. No further ones are older than `stored_ns`."""
+        transfers = self._ledger.transfers.values()
+        growing = {(each.stream, each.end + 1): each for each in transfers if self.can_grow(each)}
         for history in self._ledger.streams.values():
             if (stamps := _stamps_of(window, history)) is None:
                 continue
@@ -74,28 +87,57 @@ class Windows:
             if stored_ns is not None:
                 known = max(known, stored_ns - offset_ns(history.timeline))
             for piece in difference([(stamps[0], min(stamps[1], known))], history.requested):
-                if not self._extend_transfer(window, history, *piece):
+                adjacent = growing.get((history.id, piece[0]))
+                if adjacent is None or not self._extend_transfer(window, adjacent, piece[1]):
                     self._add_transfers(window, history, *piece)
                     self._add_losses(history, *piece)
                 history.requested = union([*history.requested, piece])
+
+    def schedule_latched(self, window: Window, *, is_final: bool) -> None:
+        """Request each latched writer's last sample before a window that has started.
+
+        This ignores the window's topics, because a camera's frames need its calibration.
+        """
+        start_ns = window.start + offset_ns(window.timeline)
+        for stream_id, latch in self._ledger.latches.items():
+            history = self._ledger.streams[stream_id]
+            start = start_ns - offset_ns(history.timeline)
+            is_valid = history.first_stamp < start and (latch.end is None or start <= latch.end)
+            if not (is_valid and _is_comparable(window, history)):
+                continue
+            window.has_match |= bool(window.topics) and _selects(window, history.name)
+            if not self._schedule_last(window, history, start) and is_final:
+                end_ns = window.end + offset_ns(window.timeline)
+                self._ledger.losses.append(Drop(history.name, OVERWRITTEN, start_ns, end_ns, None))
+
+    def _schedule_last(self, window: Window, history: History, before: int) -> bool:
+        """Return False if the last sample before a stamp was overwritten without an upload."""
+        end = min(before - 1, history.last_stamp)
+        stream = self._files.streams.get(history.id)
+        present = [it.start for it in stream.present() if it.start <= end] if stream else []
+        gone = [each.end for each in self._files.overwritten(history) if each.start <= end]
+        if gone and (not present or present[-1] < gone[-1]):
+            return history.is_requested(min(end, gone[-1]))
+        assert stream is not None
+        stamp = stream.stamp_before(before)
+        if not history.is_requested(stamp):
+            self._add_transfers(window, history, stamp, end)
+            history.requested = union([*history.requested, (stamp, end)])
+        return True
 
     def can_grow(self, transfer: Transfer) -> bool:
         """Return whether a transfer may get further samples."""
         window = self._ledger.windows.get(transfer.window)
         return window is not None and window.is_open
 
-    def _extend_transfer(self, window: Window, history: History, start: int, end: int) -> bool:
-        for transfer in reversed(self._ledger.transfers.values()):
-            is_adjacent = (transfer.stream, transfer.end + 1) == (history.id, start)
-            if is_adjacent and self.can_grow(transfer):
-                stream = self._files.streams[history.id]
-                if not stream.parts_with(range(transfer.last, transfer.last + 2)):
-                    return False
-                last = max(transfer.last, stream.last_until(end))
-                window.samples += last - transfer.last
-                transfer.window, transfer.last, transfer.end = window.id, last, end
-                return True
-        return False
+    def _extend_transfer(self, window: Window, transfer: Transfer, end: int) -> bool:
+        stream = self._files.streams[transfer.stream]
+        if not stream.parts_with(range(transfer.last, transfer.last + 2)):
+            return False
+        last = max(transfer.last, stream.last_until(end))
+        window.samples += last - transfer.last
+        transfer.window, transfer.last, transfer.end = window.id, last, end
+        return True
 
     def _add_transfers(self, window: Window, history: History, start: int, end: int) -> None:
         if (stream := self._files.streams.get(history.id)) is None:
@@ -130,11 +172,12 @@ class Windows:
             self._ledger.losses.append(loss)
 
     def pinned(self) -> set[FrameSegment]:
-        """Return the segments with samples that wait for their upload."""
+        """Return the segments with samples that wait for their upload, and cannot be spared."""
         return {
             part.segment
             for transfer in self._ledger.transfers.values()
             for part in self._files.streams[transfer.stream].parts_with(transfer.waiting)
+            if transfer.stream not in self._ledger.latches or transfer.waiting[0] != part.span.last
         }
 
     def trim(self) -> None:
@@ -155,7 +198,10 @@ class Windows:
         for history in past[:-PAST_STREAMS_MAX]:
             self._forget(history, history.last_stamp)
             del ledger.streams[history.id]
+            ledger.latches.pop(history.id, None)
         for history in ledger.streams.values():
+            if len(history.requested) <= PAST_INTERVALS_MAX:
+                continue
             oldest = next(self._files.overwritten(history), None)
             if oldest is not None and oldest.first == 1:
                 gone = [each for each in history.requested if each[1] <= oldest.end]
@@ -169,29 +215,35 @@ class Windows:
 
     def statuses(self) -> Iterator[WindowStatus]:
         """Yield the progress of each window."""
-        ledger, by_stream = self._ledger, defaultdict(list)
-        for transfer in ledger.transfers.values():
-            size = self._files.streams[transfer.stream].size_of(transfer.waiting)
-            by_stream[transfer.stream].append((transfer, size))
-        for window in ledger.windows.values():
+        waiting = list(self._waiting())
+        for window in self._ledger.windows.values():
+            start_ns = window.start + offset_ns(window.timeline)
+            end_ns = window.end + offset_ns(window.timeline)
             overlapping = [
-                (transfer, size)
-                for stream_id, transfers in by_stream.items()
-                if (stamps := _stamps_of(window, ledger.streams[stream_id]))
-                for transfer, size in transfers
-                if transfer.start <= stamps[1] and stamps[0] <= transfer.end
+                each
+                for each in waiting
+                if each.start_ns <= end_ns and start_ns <= each.end_ns
+                if each.end_ns == math.inf or _stamps_of(window, each.history)
             ]
             yield WindowStatus(
                 id=window.id,
-                start_ns=window.start + offset_ns(window.timeline),
-                end_ns=window.end + offset_ns(window.timeline),
+                start_ns=start_ns,
+                end_ns=end_ns,
                 is_trigger=window.is_trigger,
                 is_open=window.is_open,
                 has_match=window.has_match,
                 samples=window.samples,
-                waiting=sum(len(transfer.waiting) for transfer, _ in overlapping),
-                waiting_bytes=sum(size for _, size in overlapping),
+                waiting=sum(each.samples for each in overlapping),
+                waiting_bytes=sum(each.size for each in overlapping),
             )
+
+    def _waiting(self) -> Iterator[_Waiting]:
+        for transfer in self._ledger.transfers.values():
+            history = self._ledger.streams[transfer.stream]
+            by_ns = offset_ns(history.timeline)
+            end_ns = math.inf if history.id in self._ledger.latches else transfer.end + by_ns
+            size = self._files.streams[history.id].size_of(transfer.waiting)
+            yield _Waiting(transfer.start + by_ns, end_ns, history, len(transfer.waiting), size)
 
     def unrequested(self) -> list[KeptInterval]:
         """Return the times that no window has asked for."""
@@ -211,13 +263,17 @@ def _selects(window: Window, topic: str) -> bool:
     return not window.topics or any(overlap(pattern, topic) for pattern in window.topics)
 
 
+def _is_comparable(window: Window, history: History) -> bool:
+    """Without a clock, every boot has the same times."""
+    is_other_boot = window.is_trigger and window.timeline.boot != history.timeline.boot
+    return not is_other_boot or window.start + offset_ns(window.timeline) >= UNSET_BEFORE_NS
+
+
 def _stamps_of(window: Window, history: History) -> Interval | None:
     """Return a window in a stream's stamps, if it concerns the samples so far."""
-    window_ns = offset_ns(window.timeline)
-    is_other_boot = window.is_trigger and window.timeline.boot != history.timeline.boot
-    if is_other_boot and window.start + window_ns < UNSET_BEFORE_NS:
-        return None  # without a clock, every boot has the same times
-    by_ns = window_ns - offset_ns(history.timeline)
+    if not _is_comparable(window, history):
+        return None
+    by_ns = offset_ns(window.timeline) - offset_ns(history.timeline)
     start, end = max(window.start + by_ns, history.first_stamp), window.end + by_ns
     has_overlap = start <= min(end, history.last_stamp)
     return (start, end) if has_overlap and _selects(window, history.name) else None
