@@ -2,21 +2,14 @@
 
 import os
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from functools import cache
+from functools import cache, lru_cache
 from itertools import islice
 from pathlib import Path
-from typing import NamedTuple
-
-from rosbags.interfaces import Nodetype
 
 from orderwire.schemas.choice import Choice
 from orderwire.schemas.definitions import (
-    EMPTY,
-    SEPARATOR,
-    Fields,
-    element,
     full_name,
     interface_of,
     parse_idl,
@@ -33,22 +26,15 @@ from orderwire.schemas.ros2_standard import (
     release_from_environment,
     standard_text,
 )
+from orderwire.schemas.ros2_text import Closure, Definition, schema_of
 from orderwire.schemas.schema import Schema
 
 PAYLOADS_MAX = 1_000
 """How many of a recording's payloads are read to choose their definition."""
+COMBINATIONS_MAX = 256
+"""How many combinations of the versions of a type's parts are compared with a hash."""
 _SUFFIXES = (".msg", ".srv", ".action", ".idl")
-_IDL_NAMES = {"bool": "boolean", "byte": "octet", "float32": "float", "float64": "double"}
-
-
-class _Definition(NamedTuple):
-    fields: Fields
-    msg: str | None
-    """The text of its `.msg` file, if it has one."""
-
-
-_Closure = dict[str, _Definition]
-"""A type, followed by all that it uses."""
+_STRUCT = re.compile(r"\bstruct\s+(\w+)")
 
 
 class _UnknownTypeError(SchemaError):
@@ -68,29 +54,51 @@ class Ros2Types:
 
     def __init__(self, paths: Iterable[str | os.PathLike[str]] = ()) -> None:
         self._release = release_from_environment()
-        self._interfaces: dict[str, Path] = {}
-        self._idl: list[Path] = []
-        """Files are parsed on demand, because a ROS installation has thousands."""
-        self._given: dict[str, _Definition | None] = {}
+        self._paths = [*map(Path, [paths] if isinstance(paths, str | os.PathLike) else paths)]
+        self._interfaces: dict[str, list[Path]] = {}
+        """The files of each name. The first is the default."""
+        self._idl: dict[str, list[Path]] = {}
+        """By struct name. Files are parsed on demand, because a ROS installation has thousands."""
+        self._given: dict[str, Definition | None] = {}
         self._candidates: dict[tuple[str, str], list[Schema]] = {}
-        for path in map(Path, [paths] if isinstance(paths, str | os.PathLike) else paths):
-            found = sorted(path.rglob("*")) if path.is_dir() else [path] * path.exists()
-            if not (files := [each for each in found if each.suffix.lower() in _SUFFIXES]):
+        for path in self._paths:
+            if not self._search(path):
                 raise SchemaError(
                     f"{path} is not a .msg or .idl file, a .srv or .action file, or a folder that "
                     "has one"
                 )
-            for file in files:
-                kind, folder = file.suffix.lower().removeprefix("."), file.absolute().parent
-                if kind == "idl":
-                    self._idl.append(file)
-                else:
-                    package = (folder.parent if folder.name == kind else folder).name
-                    self._interfaces[f"{package}/{kind}/{file.stem}"] = file
+
+    def _search(self, path: Path) -> bool:
+        """Add the files at or below a path, and return whether there are any."""
+        found = sorted(path.rglob("*")) if path.is_dir() else [path] * path.exists()
+        files = [each for each in found if each.suffix.lower() in _SUFFIXES]
+        for file in files:
+            kind, folder = file.suffix.lower().removeprefix("."), file.absolute().parent
+            if kind == "idl":
+                with suppress(OSError):  # its types are then reported as unknown
+                    for struct in set(_STRUCT.findall(_text(file))):
+                        self._idl.setdefault(struct, []).append(file)
+            else:
+                package = (folder.parent if folder.name == kind else folder).name
+                self.add(f"{package}/{kind}/{file.stem}", file)
+        return bool(files)
+
+    def searched_again(self) -> "Ros2Types":
+        """Internal: return the types at the same paths now. An update may have removed a path."""
+        types = Ros2Types()
+        types._paths = self._paths
+        for path in self._paths:
+            with suppress(OSError):
+                types._search(path)
+        return types
 
     def add(self, name: str, file: Path) -> None:
         """Internal: take a type from a `.msg`, `.srv` or `.action` file in any folder."""
-        self._interfaces[interface_of(name)] = file
+        self._interfaces.setdefault(interface_of(name), []).insert(0, file)
+        self.reread()
+
+    def reread(self) -> None:
+        """Internal: read each file again when it is next needed."""
         self._given.clear()
         self._candidates.clear()
 
@@ -100,18 +108,41 @@ class Ros2Types:
 
     def schema(self, name: str) -> Schema:
         """Return a type with its dependencies: as `ros2msg` if all have a `.msg` file."""
-        return _schema(self._default(name))
+        return schema_of(self._default(name))
 
     def type_hash(self, name: str) -> str:
         """Return the `RIHS01_` hash that ROS 2 advertises for a type."""
         return _hash(self._default(name))
 
     def with_hash(self, name: str, type_hash: str) -> Schema | None:
-        """Return the version of a type that has this hash, if it is known."""
-        for _, types in self._versions(name, DEFAULT_RELEASE):
-            if _hash(types) == type_hash:
-                return _schema(types)
+        """Return the version of a type that has this hash, if it is known.
+
+        This reads the files again, and considers every file and release that defines a part.
+        """
+        versions_of = cache(self._every_version)
+        exact = name.replace("::", "/")
+        root = exact if versions_of(exact) else full_name(name)
+        for types in islice(_combinations({}, [root], versions_of), COMBINATIONS_MAX):
+            with suppress(SchemaError):
+                if types and _hash(types) == type_hash:
+                    return schema_of(types)
         return None
+
+    def _every_version(self, name: str) -> list[Definition]:
+        """Return the different definitions of one type, without those of unusable files."""
+        found = []
+        for file in self._interfaces.get(interface_of(name)) or self._idl_files(name):
+            with suppress(OSError, SchemaError):
+                found.append(_read(file, name))
+        found += [_built_in(name, release) for release in (DEFAULT_RELEASE, *RELEASES)]
+        versions: list[Definition] = []
+        for each in filter(None, found):
+            if all(each.fields != other.fields for other in versions):
+                versions.append(each)
+        return versions
+
+    def _idl_files(self, name: str) -> list[Path]:
+        return self._idl.get(name.rpartition("/")[2], [])
 
     def candidates(self, name: str, release: str | None = None) -> list[Schema]:
         """Return the versions that a writer without a type hash may have, most likely first."""
@@ -120,7 +151,7 @@ class Ros2Types:
             (_, first), *others = self._versions(name, release)
             # Lyrical changed a type without changing its size, so no payload could rule it out.
             likely = [first, *(types for each, types in others if each <= DEFAULT_RELEASE)]
-            self._candidates[name, release] = list(dict.fromkeys(map(_schema, likely)))
+            self._candidates[name, release] = list(dict.fromkeys(map(schema_of, likely)))
         return self._candidates[name, release]
 
     def fitting(self, name: str, payloads: Iterable[bytes]) -> Schema:
@@ -136,11 +167,11 @@ class Ros2Types:
                 break
         return choice.schema
 
-    def _default(self, name: str) -> _Closure:
+    def _default(self, name: str) -> Closure:
         _, types = next(self._versions(name, self._release or DEFAULT_RELEASE))
         return types
 
-    def _versions(self, name: str, first: str) -> Iterator[tuple[str, _Closure]]:
+    def _versions(self, name: str, first: str) -> Iterator[tuple[str, Closure]]:
         """Yield at least one release that has a type, with its definition there."""
         releases = dict.fromkeys([first, *RELEASES])
         reasons = []
@@ -152,7 +183,7 @@ class Ros2Types:
         if len(reasons) == len(releases):
             raise SchemaError(reasons[0])
 
-    def _closure(self, name: str, release: str) -> _Closure:
+    def _closure(self, name: str, release: str) -> Closure:
         exact = name.replace("::", "/")  # plain IDL has no `msg` module
         names = [exact if self._find(exact, release) else full_name(name)]
         types = {}
@@ -167,19 +198,14 @@ class Ros2Types:
             names += [n for n in dict.fromkeys(references(definition.fields)) if n not in names]
         return types
 
-    def _find(self, name: str, release: str) -> _Definition | None:
+    def _find(self, name: str, release: str) -> Definition | None:
         if name not in self._given:
             self._given[name] = self._load(name)
-        if given := self._given[name]:
-            return given
-        if (text := standard_text(name, release)) is not None:
-            return _standard(name, text)
-        implied = implied_fields(name)
-        return None if implied is None else _Definition(implied, None)
+        return self._given[name] or _built_in(name, release)
 
-    def _load(self, name: str) -> _Definition | None:
+    def _load(self, name: str) -> Definition | None:
         own = self._interfaces.get(interface_of(name))
-        for file in [own] if own else self._idl:
+        for file in own[:1] if own else self._idl_files(name):
             try:
                 if definition := _read(file, name):
                     return definition
@@ -188,59 +214,56 @@ class Ros2Types:
         return None
 
 
-def _read(file: Path, name: str) -> _Definition | None:
+def _combinations(
+    chosen: Closure, needed: list[str], versions_of: Callable[[str], list[Definition]]
+) -> Iterator[Closure | None]:
+    """Yield each way to add the needed types and their parts, or None where a part is unknown."""
+    needed = [each for each in needed if each not in chosen]
+    if not needed:
+        yield chosen
+        return
+    name, *others = needed
+    if not versions_of(name):
+        yield None
+    for version in versions_of(name):
+        parts = references(version.fields)
+        yield from _combinations(chosen | {name: version}, others + parts, versions_of)
+
+
+def _text(file: Path) -> str:
+    return file.read_text("utf-8-sig", errors="replace")
+
+
+def _read(file: Path, name: str) -> Definition | None:
     """Return a type if this file defines it."""
-    text = file.read_text("utf-8-sig", errors="replace")
-    match file.suffix.lower():
+    return _parse(name, file.suffix.lower(), _text(file))
+
+
+@lru_cache(1_024)
+def _parse(name: str, suffix: str, text: str) -> Definition | None:
+    match suffix:
         case ".msg":
-            return _Definition(parse_msg(name, text)[name], text.rstrip("\n") + "\n")
+            return Definition(parse_msg(name, text)[name], text.rstrip("\n") + "\n")
         case ".idl":
-            is_declared = re.search(rf"\bstruct\s+{re.escape(name.rpartition('/')[2])}\b", text)
-            types = parse_idl(text) if is_declared else {}
+            types = parse_idl(text)
         case _:
             types = parse_msg(interface_of(name), text)
             if len(types) == 1:
                 raise SchemaError("it has no line --- between its parts")
-    return _Definition(types[name], None) if name in types else None
+    return Definition(types[name], None) if name in types else None
+
+
+def _built_in(name: str, release: str) -> Definition | None:
+    if (text := standard_text(name, release)) is not None:
+        return _standard(name, text)
+    implied = implied_fields(name)
+    return None if implied is None else Definition(implied, None)
 
 
 @cache
-def _standard(name: str, text: str) -> _Definition:
-    return _Definition(parse_msg(name, text)[name], text)
+def _standard(name: str, text: str) -> Definition:
+    return Definition(parse_msg(name, text)[name], text)
 
 
-def _hash(types: _Closure) -> str:
+def _hash(types: Closure) -> str:
     return hash_of({name: each.fields for name, each in types.items()})
-
-
-def _schema(types: _Closure) -> Schema:
-    root, *others = types
-    if all(each.msg is not None for each in types.values()):
-        encoding, text = "ros2msg", f"{types[root].msg}"
-        for other in others:
-            text += f"{SEPARATOR}MSG: {other.replace('/msg/', '/')}\n{types[other].msg}"
-    else:
-        encoding = "ros2idl"
-        text = "".join(f"{SEPARATOR}IDL: {n}\n{_idl(n, d.fields)}" for n, d in types.items())
-    return Schema(root, "cdr", encoding, text.encode())
-
-
-def _idl(name: str, fields: Fields) -> str:
-    """Write one type as IDL that needs no include files, typedefs or constants."""
-    *modules, struct = name.split("/")
-    used = dict.fromkeys(references(fields))
-    lines = [f'#include "{each}.idl"' for each in used]
-    lines += [*(f"module {each} {{" for each in modules), f"struct {struct} {{"]
-    for field, description in fields or EMPTY:
-        node, argument = element(description)
-        if node == Nodetype.NAME:
-            kind = argument.replace("/", "::")
-        else:
-            kind = _IDL_NAMES.get(argument[0], argument[0])
-            kind += f"<{argument[1]}> " if argument[1] else ""
-        if description[0] == Nodetype.ARRAY:
-            field += f"[{description[1][1]}]"
-        elif description[0] == Nodetype.SEQUENCE:
-            kind = f"sequence<{kind}{f', {description[1][1]}' if description[1][1] else ''}>"
-        lines.append(f"  {kind.rstrip()} {field};")
-    return "\n".join([*lines, *["};"] * (len(modules) + 1), ""])

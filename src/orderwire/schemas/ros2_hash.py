@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import keyword
 from collections.abc import Mapping
 from typing import Any
 
@@ -18,6 +19,7 @@ _BASE_TYPES = (
 )
 _BASE_IDS = {name: number for number, name in enumerate(_BASE_TYPES, start=2)}
 _BOUNDED_IDS = {"string": 21, "wstring": 22}
+_BASE_NAMES = {number: name for name, number in (*_BASE_IDS.items(), *_BOUNDED_IDS.items())}
 _ARRAY, _BOUNDED_SEQUENCE, _UNBOUNDED_SEQUENCE = 48, 96, 144
 
 
@@ -33,10 +35,18 @@ def hash_of(types: Mapping[str, Fields]) -> str:
 
 def _message(name: str, fields: Fields) -> dict[str, Any]:
     try:
-        described = [{"name": field, "type": _field_type(each)} for field, each in fields or EMPTY]
+        described = [
+            {"name": _declared(field), "type": _field_type(each)} for field, each in fields or EMPTY
+        ]
     except KeyError as error:
         raise SchemaError(f"cannot hash {name}: unsupported type {error}") from None
     return {"type_name": name, "fields": described}
+
+
+def _declared(field: str) -> str:
+    """rosbags appends an underscore to a Python keyword. No name in ROS 2 ends with one."""
+    bare = field.removesuffix("_")
+    return bare if keyword.iskeyword(bare) else field
 
 
 def _field_type(description: Any) -> dict[str, Any]:
@@ -59,3 +69,27 @@ def _field_type(description: Any) -> dict[str, Any]:
         "string_capacity": string_capacity,
         "nested_type_name": argument if node == Nodetype.NAME else "",
     }
+
+
+def described_fields(message: Any) -> Fields:
+    """Convert a decoded `IndividualTypeDescription`. Raises SchemaError."""
+    fields: Fields = []
+    for field in message["fields"]:
+        described = field["type"]
+        item_id = described["type_id"] % _ARRAY
+        container = described["type_id"] - item_id
+        description: Any
+        if item_id == _NESTED:
+            description = Nodetype.NAME, described["nested_type_name"]
+        elif item_id in _BASE_NAMES:
+            description = Nodetype.BASE, (_BASE_NAMES[item_id], described["string_capacity"])
+        else:
+            raise SchemaError(
+                f"the field {field['name']!r} of {message['type_name']!r} has the unsupported "
+                f"type id {described['type_id']}"
+            )
+        if container:
+            node = Nodetype.ARRAY if container == _ARRAY else Nodetype.SEQUENCE
+            description = node, (description, described["capacity"])
+        fields.append((field["name"], description))
+    return fields

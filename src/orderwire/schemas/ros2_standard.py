@@ -2,7 +2,7 @@
 
 import os
 import re
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any
 
 from rosbags.interfaces import Nodetype
@@ -39,6 +39,7 @@ def _store(release: str) -> Any:
     return get_typestore(Stores(f"ros2_{release}"))
 
 
+@lru_cache(4_096)
 def standard_text(name: str, release: str) -> str | None:
     """Return a standard type as a `.msg` file, or None if the release lacks it."""
     store, default = _store(release), _store(DEFAULT_RELEASE)

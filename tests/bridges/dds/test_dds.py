@@ -13,6 +13,7 @@ from view_cluster import until
 
 from orderwire import Fifo, Persistent, Schema, Topic, TransientLocal
 from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.schemas.ros2 import Ros2Types
 from orderwire.sync import Participant
 
 pytestmark = pytest.mark.extended
@@ -26,7 +27,7 @@ def test_writers_of_any_qos_arrive_once_with_their_schema(dds, bridge, ana):
     live = ana.reader("robot/*", order=Fifo())
     running = bridge("ros2", "--in=/robot/**", "--in=/tf_static")
 
-    type_hash = b"typehash=RIHS01_1234;"
+    type_hash = f"typehash={Ros2Types().type_hash('sensor_msgs/msg/Imu')};".encode()
     imu = matched(dds.writer("rt/robot/imu", policy.Userdata(type_hash), data_type=dds.types.Imu))
     message = dds.types.Imu(linear_acceleration=dds.types.Vector3(x=9.5))
     imu.write(message, timestamp=123)
@@ -36,7 +37,6 @@ def test_writers_of_any_qos_arrive_once_with_their_schema(dds, bridge, ana):
     assert sample.headers["dds-timestamp"] == b"123"
     ours = imu.get_matched_subscription_data(imu.get_matched_subscriptions()[0])
     assert ours.qos[policy.Userdata].data.startswith(type_hash)
-    running.wait_for("another definition of sensor_msgs/msg/Imu")
 
     sensor = matched(dds.writer("rt/robot/mixed", policy.Reliability.BestEffort))
     reliable = matched(dds.writer("rt/robot/mixed"), 2)

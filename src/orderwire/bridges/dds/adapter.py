@@ -28,6 +28,8 @@ _LOG = logging.getLogger(__name__)
 CHECK_S = 1.0
 DISCOVERY_S = 3.0
 """How long samples from the log or from other bridges wait for DDS discovery after a start."""
+SLICE_S = 0.02
+"""Discovery pauses after this time, so that running publishers are read while a robot starts."""
 BATCH_S = 0.002
 """Pause after taking samples, so that a fast topic is read in batches."""
 QUIET_S, CATCH_UP_S = 0.25, 1.0
@@ -168,7 +170,7 @@ class DdsAdapter(Adapter):
         if not self._stopping:
             with contextlib.suppress(OSError):
                 self._incoming.take_ready(self._node.ready(0), time.monotonic())
-        held = len(self._incoming.merge.release(math.inf))
+        held = len(self._incoming.merge.release(math.inf)) + self._incoming.lookups.discard()
         self.report.drop("in", "stopped", "samples were still being merged", held)
         if self._stopping:
             self._progress.stop(self._incoming.writers(), self._incoming.writers_with_losses())
@@ -200,18 +202,20 @@ class DdsAdapter(Adapter):
             incoming.release(now)
             if now >= check_at:
                 self._discover(node, incoming, outgoing)
-                self._known.save()
+                self._known.save_if_due()
                 incoming.check(now, self._merge_s)
                 outgoing.check(now)
                 check_at = now + CHECK_S
+            elif incoming.is_trimming:
+                incoming.trim()
             if (draining := self._drain(inbound)) and incoming.can_pause:
                 while not draining.done() and incoming.can_pause:
                     await asyncio.wait([draining], timeout=MATCH_S)
                     self._discover(node, incoming, outgoing)
-            elif taken:
+            elif taken or incoming.is_trimming:
                 await asyncio.sleep(0 if taken >= _BUSY_SAMPLES else min(BATCH_S, self._merge_s))
             else:
-                until = min(incoming.merge.due_s or check_at, check_at)
+                until = min(incoming.merge.due_s or check_at, incoming.lookups.due_s, check_at)
                 await loop.run_in_executor(waiter, node.ready, max(0, until - time.monotonic()))
         if self._draining is not None:
             await self._draining
@@ -228,10 +232,12 @@ class DdsAdapter(Adapter):
 
     def _discover(self, node: Node, incoming: Incoming, outgoing: Outgoing) -> None:
         """Follow the domain's changes. The bridge is not ready before it has found a peer."""
-        incoming.discover()
-        outgoing.discover()
+        slice_s = math.inf if self._stopping else SLICE_S
+        incoming.discover(time.monotonic() + slice_s)
+        outgoing.discover(time.monotonic() + slice_s)
         has_peers, has_topics = bool(node.peers), incoming.has_found or outgoing.has_found
-        if (has_peers and has_topics) or time.monotonic() >= self._discovered_at:
+        has_found_all = has_peers and has_topics and not node.is_discovering
+        if has_found_all or time.monotonic() >= self._discovered_at:
             if report_peers(
                 self.report,
                 self._domain_id,

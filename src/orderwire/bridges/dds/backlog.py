@@ -31,6 +31,8 @@ class Shares:
         while len(self._waiting) > count:
             topic, size = self._waiting.popleft()
             self._bytes[topic] -= size
+            if not self._bytes[topic]:
+                del self._bytes[topic]
             self._free += size
 
     def fits(self, topic: str, size: int) -> bool:

@@ -14,17 +14,21 @@ import math
 import time
 from collections import deque
 from collections.abc import Iterable
-from operator import length_hint
+from operator import attrgetter, length_hint
 
 from msgspec.structs import replace
 
 from orderwire.bridges.adapter import VIA, Selection
 from orderwire.bridges.dds.backlog import Shares
+from orderwire.bridges.dds.channels import DEPTH_MAX as DEPTH_MAX
+from orderwire.bridges.dds.channels import Channels
 from orderwire.bridges.dds.cyclone import MATCH_S, Endpoint, Node, Profile, policy_name
+from orderwire.bridges.dds.definitions.lookups import Lookups
 from orderwire.bridges.dds.graph import NodeGraph, TopicRole
 from orderwire.bridges.dds.known_topics import KnownTopics
 from orderwire.bridges.dds.merge import Merge
 from orderwire.bridges.dds.naming import Naming
+from orderwire.bridges.dds.node_starts import CREATED_BY_EVERY_NODE, NodeStarts, is_discovery_delay
 from orderwire.bridges.dds.origins import participant_origin
 from orderwire.bridges.dds.progress import Progress, Writers
 from orderwire.bridges.dds.readers import READER_LARGE_SAMPLES_MAX as READER_LARGE_SAMPLES_MAX
@@ -32,25 +36,27 @@ from orderwire.bridges.dds.readers import READER_SAMPLES_MAX as READER_SAMPLES_M
 from orderwire.bridges.dds.readers import Readers
 from orderwire.bridges.dds.receiver import Taken
 from orderwire.bridges.dds.ros_nodes import RosNodes
-from orderwire.bridges.dds.source import Source
-from orderwire.bridges.inbound import Channel, Inbound
+from orderwire.bridges.dds.source import Merged, Source
+from orderwire.bridges.dds.topic_limit import TopicLimit
+from orderwire.bridges.inbound import Inbound
 from orderwire.bridges.report import Report
 from orderwire.kernel import NS_PER_S
-from orderwire.participant.durability import TransientLocal, Volatile
 from orderwire.persistence.node_graph import GRAPH_HEADER
-from orderwire.persistence.records import DDS_SAMPLE_HEADER
-from orderwire.schemas import Schema
+from orderwire.persistence.records import DDS_SAMPLE_HEADER, DDS_TYPE_HEADER
+from orderwire.persistence.status.records import STARTUP
 
 TIMESTAMP = "dds-timestamp"
 """Header with the source timestamp, in decimal nanoseconds since the Unix epoch."""
-DEPTH_MAX = 1 << 18
-"""Samples per key for late readers. The size limit of a history, which warns, applies first."""
 FORGET_S = 5.0
 """How long after a writer has left its samples are still recognised."""
 SHORT_LIVED_S = 3.0
 """A writer that leaves sooner may have published before it had discovered the bridge."""
 EARLY_SAMPLES_MAX = 64
-_CREATED_BY_EVERY_NODE = ("rt/parameter_events", "rt/rosout")
+_NUMBER = attrgetter("number")
+_STARTUP_NOTE = (
+    "a starting node published, or may have published, before it had discovered the bridge; "
+    "`orderwire lake gaps` lists that as `startup`"
+)
 
 
 class Incoming:
@@ -69,7 +75,7 @@ class Incoming:
         known: KnownTopics | None = None,
     ) -> None:
         """`origins` name the DDS domain in each sample's headers."""
-        self.merge: Merge[tuple[Source, bytes, bytes | None, int, int]] = Merge(delay_s)
+        self.merge: Merge[Merged] = Merge(delay_s)
         self._progress = progress or Progress(report)
         self._origins, self._shares = origins, Shares()
         self._node, self._inbound, self._topics = node, inbound, topics
@@ -78,17 +84,19 @@ class Incoming:
         self._readers = Readers(node, known, report)
         self._sources: dict[int, Source] = {}
         """By the writer's handle. One that has left stays for `FORGET_S`, for its last samples."""
-        self._channels: dict[tuple[str, Schema], Channel] = {}
+        self._channels = Channels(inbound)
+        self._limit = TopicLimit(report)
+        self._starts = NodeStarts()
+        self.lookups = Lookups(node, naming, report, is_recording=inbound.persistent)
+        self.is_trimming = False
+        """Whether `trim` has more readers to delete."""
         self._checked_s = deque([time.monotonic()], maxlen=2)
         """The last checks. It takes two to find that a sample has expired."""
         self.has_found = False
         """Whether a selected topic has had a DDS writer or reader."""
-        self._kept_topics: set[str] = set()
-        """The DDS topics whose samples go to the ring."""
         self._graph = NodeGraph(self._role, self._has_rows, report)
         self._ros_nodes = RosNodes(node, report)
-        if inbound.persistent:
-            node.on_endpoint = self._update_graph
+        node.on_endpoint = self._notice
         for profile in known.profiles:
             if self._selected(profile.topic):
                 self._readers.open_ahead(profile)
@@ -96,9 +104,10 @@ class Incoming:
     def write_to(self, inbound: Inbound) -> None:
         """Continue with another participant, also for the samples that are being merged."""
         self._inbound = inbound
-        self._channels.clear()
+        self._channels = Channels(inbound)
         for source in self._sources.values():
-            source.channel = self._channel(source.name, source.endpoint, source.definition.schema)
+            schema = source.definition.schema
+            source.channel = self._channels.acquire(source.name, source.endpoint, schema)
 
     def _selected(self, dds_topic: str) -> str | None:
         """Return the topic's name in Orderwire, if `--in` selects it."""
@@ -110,15 +119,17 @@ class Incoming:
         return TopicRole(self._inbound.full_name(name), name in self._topics) if name else None
 
     def _has_rows(self, writer: Profile) -> bool:
-        """Kept samples may stay on the robot, and those of an unknown type are dead letters."""
-        if not self._selected(writer.topic) or writer.topic in self._kept_topics:
-            return False
-        return bool(self._naming.schema(writer.type_name).schema_encoding)
+        return self._channels.has_rows(self._naming.topic(writer.topic) or "")
 
-    def _update_graph(self, handle: int, endpoint: Endpoint | None, writes: bool) -> None:
-        self._graph.update(handle, endpoint, writes)
+    def _notice(self, handle: int, endpoint: Endpoint | None, writes: bool) -> None:
+        """Consider any reader or writer, whether or not its topic is selected."""
+        self.lookups.service.update(handle, endpoint, writes)
+        if self._inbound.persistent:
+            self._graph.update(handle, endpoint, writes)
         if writes and endpoint is not None:
-            self._ros_nodes.notice(endpoint.profile)
+            self._starts.notice(endpoint)
+            if self._inbound.persistent:
+                self._ros_nodes.notice(endpoint.profile)
 
     def expect(self, subscriber: Endpoint) -> None:
         """Subscribe to a topic that an application reads, before its first writer appears."""
@@ -128,57 +139,59 @@ class Incoming:
             if not self._readers.has_topic(profile.topic):
                 self._readers.open_ahead(replace(profile, xcdr2=False))
 
-    def discover(self) -> None:
-        """Follow the writers that have appeared or left."""
-        for handle, endpoint in self._node.discovered(writers=True):
-            source = self._sources.get(handle)
+    def discover(self, until_s: float = math.inf) -> None:
+        """Follow the writers that have appeared or left. See `Node.discovered` for `until_s`."""
+        for handle, endpoint in self._node.discovered(writers=True, until_s=until_s):
             if endpoint is None:
-                if source is not None:
+                self._limit.leave(handle)
+                if source := self._sources.get(handle):
                     source.left_at = time.monotonic()
-            elif source is not None:  # it is back after a network outage, or has changed its QoS
-                source.left_at, source.is_accounted = None, False
-                if endpoint.has_lifespan and not source.endpoint.has_lifespan:
-                    source.endpoint, source.waits, source.plain = endpoint, False, False
-                    if writer := self._node.receiver.writer(source.writer):
-                        writer.accounted = writer.arrived
-            elif name := self._selected(endpoint.profile.topic):
-                try:
-                    self._add(name, endpoint)
-                except OSError as error:
-                    self._report.mismatch(str(error))
+            elif self._selected(endpoint.profile.topic) and self._limit.admit(endpoint):
+                self._follow(endpoint)
+        self.lookups.take_responses()
         for names in self._ros_nodes.take():
             self._graph.assign(names)
         self._graph.expire(time.monotonic())
 
+    def _follow(self, endpoint: Endpoint) -> None:
+        source = self._sources.get(endpoint.handle)
+        if source is not None:  # it is back after a network outage, or has changed its QoS
+            source.left_at, source.is_accounted = None, False
+            if endpoint.has_lifespan and not source.endpoint.has_lifespan:
+                source.endpoint, source.waits, source.plain = endpoint, False, False
+                if writer := self._node.receiver.writer(source.writer):
+                    writer.accounted = writer.arrived
+        elif not self._is_own_bridge(endpoint):
+            try:
+                self._add(endpoint)
+            except OSError as error:
+                self._report.mismatch(str(error))
+
     def _is_own_bridge(self, endpoint: Endpoint) -> bool:
         return bool(endpoint.bridge) and endpoint.bridge in self._inbound.participant.members
 
-    def _add(self, name: str, endpoint: Endpoint) -> None:
-        if self._is_own_bridge(endpoint):
-            return
+    def _add(self, endpoint: Endpoint) -> None:
         profile = endpoint.profile
+        name = self._naming.topic(profile.topic)
+        assert name
         reader = self._readers.acquire(profile)
         self.has_found = True
         definition = self._naming.writer_type(profile.topic, profile.type_name, profile.type_hash)
-        channel = self._channel(name, endpoint, definition.schema)
-        if channel.kept is not None:
-            self._kept_topics.add(profile.topic)
+        channel = self._channels.acquire(name, endpoint, definition.schema)
         via = b" ".join([*self._origins, participant_origin(endpoint.guid)])
         source = Source(name, endpoint, reader, definition, channel, via)
         source.instances = profile.keyed and profile.durable and not self._inbound.persistent
         source.was_found_late = not self._report.recording.is_starting
+        source.is_of_starting_node = self._starts.includes(endpoint)
         self._sources[endpoint.handle] = source
+        if not definition.is_known:
+            self.lookups.add(source)
 
-    def _channel(self, name: str, endpoint: Endpoint, schema: Schema) -> Channel:
-        if endpoint.profile.durable and not self._inbound.persistent:
-            depth = DEPTH_MAX if endpoint.depth < 1 else min(endpoint.depth, DEPTH_MAX)
-            return self._inbound.channel(name, TransientLocal(depth), schema)
-        shared = self._inbound.channel(name, Volatile(), schema)
-        return self._channels.setdefault((name, schema), shared)
-
-    def _close_history(self, source: Source) -> None:
-        if source.key and not self._inbound.persistent:
-            self._inbound.close(source.channel)
+    def _change_channel(self, source: Source) -> None:
+        """Give a writer's further samples the present schema of its `definition`."""
+        self._channels.release(source.channel)
+        schema = source.definition.schema
+        source.channel = self._channels.acquire(source.name, source.endpoint, schema)
 
     @property
     def can_pause(self) -> bool:
@@ -190,8 +203,8 @@ class Incoming:
 
     def take_ready(self, ready: Iterable[int], now_s: float) -> int:
         """Take from these readers, oldest first: a new one may lack a writer's first samples."""
-        in_order = [*filter(set(ready).__contains__, self._readers.by_id)]
-        return sum(self.take(each, now_s) for each in in_order)
+        readers = sorted(filter(None, map(self._readers.by_id.get, ready)), key=_NUMBER)
+        return sum(self.take(each.id, now_s) for each in readers)
 
     def take(self, reader_id: int, now_s: float) -> int:
         """Move a reader's samples to the merge, and return how many there were."""
@@ -234,8 +247,10 @@ class Incoming:
     def _admit(self, reader_id: int, sample: Taken) -> Source | None:
         """Return the sample's writer, unless the sample is a duplicate or a bridge's."""
         data, handle, _, (_, _, sequence, _, _) = sample
-        if handle not in self._sources:
-            self.discover()
+        while handle not in self._sources:
+            self.discover(until_s=0)
+            if not self._node.is_discovering:
+                break
         source = self._sources.get(handle)
         if source is None or self._is_own_bridge(source.endpoint):
             return None
@@ -256,8 +271,7 @@ class Incoming:
         self._count_skipped(source, sample)
         endpoint, definition = source.endpoint, source.definition
         if not definition.is_settled and definition.check(data):
-            self._close_history(source)
-            source.channel = self._channel(source.name, endpoint, definition.schema)
+            self._change_channel(source)
         needs_checks = endpoint.bridge or endpoint.has_lifespan or not definition.is_settled
         source.plain = source.started and not needs_checks
         return source
@@ -288,14 +302,20 @@ class Incoming:
         is_new = recording.had_started(created_s)
         is_in_run = self._inbound.persistent and (is_new or source.was_found_late)
         if first > 1 and is_in_run and not self._progress.knows(endpoint.guid):
-            text = (
-                f"a writer of {profile.topic!r} published before it had matched the bridge; let it "
-                "wait for its subscribers, or make it transient-local"
-            )
+            found_s, received_s = source.found_at - created_s, time.monotonic() - created_s
+            is_brief = is_discovery_delay(profile.topic, first - 1, found_s, received_s)
+            if source.is_of_starting_node and is_brief:
+                reason, text = STARTUP, _STARTUP_NOTE
+            else:
+                reason = "earlier"
+                text = (
+                    f"a writer of {profile.topic!r} published before it had matched the bridge; "
+                    "let it wait for its subscribers, or make it transient-local"
+                )
             # Disposals take numbers too, and an older writer may have published before this run.
             is_exact = is_new and not (profile.keyed or profile.exclusive)
             since_s = max(created_s, recording.unread_since_s)
-            self._report.miss(name, "earlier", text, first - 1 if is_exact else None, since_s)
+            self._report.miss(name, reason, text, first - 1 if is_exact else None, since_s)
             first = 1
         self._progress.first_sample(
             endpoint.guid,
@@ -317,16 +337,44 @@ class Incoming:
         self._report.lose(name, "lost", text, count, since_s, is_lower_bound=not timestamp)
 
     def release(self, now_s: float) -> None:
-        """Write the samples that are due."""
-        write, backlog, merge = self._inbound.write, self._inbound.backlog, self.merge
+        """Write the samples that are due. `now_s` is infinite if the bridge is stopping."""
+        self._write(self.merge.release(now_s))
+        self._report.events["in", "late"] += self.merge.late
+        self.merge.late = 0
+        if now_s >= self.lookups.due_s:
+            for source, held in self.lookups.poll(is_stopping=now_s == math.inf):
+                if source.definition.is_known:
+                    self._apply_definition(source, held)
+                elif source.key and not self._inbound.persistent:
+                    self.lookups.remove(source)  # another channel would lack its last values
+                self._report.events["in", "late"] += len(held)
+                self._write(held)
+
+    def _apply_definition(self, source: Source, held: list[Merged]) -> None:
+        """Use the definition that a lookup has found."""
+        for _, data, *_ in held:
+            if not source.definition.is_settled:
+                source.definition.check(data)
+        source.plain = False
+        self._change_channel(source)
+        self._graph.invalidate()
+
+    def _write(self, samples: list[Merged]) -> None:
+        write, backlog = self._inbound.write, self._inbound.backlog
         self._shares.keep_last(len(backlog))
         is_logged = self._inbound.persistent
-        due = iter(merge.release(now_s))
+        due = iter(samples)
         try:
-            for source, data, key, timestamp, sequence in due:
+            for sample in due:
+                source, data, key, timestamp, sequence = sample
+                if source.is_waiting:
+                    self.lookups.hold(sample)
+                    continue
                 source.released = sequence
                 if not backlog or self._reserve(source.channel.name, len(data)):
                     headers = {TIMESTAMP: b"%d" % timestamp, VIA: source.via}
+                    if type_header := source.definition.header:
+                        headers[DDS_TYPE_HEADER] = type_header
                     if is_logged:
                         headers[DDS_SAMPLE_HEADER] = source.number_format % sequence
                         graph = self._graph.header(source.endpoint.guid)
@@ -337,8 +385,6 @@ class Incoming:
             text = "samples were still being merged"
             self._report.drop("in", "stopped", text, 1 + length_hint(due))
             raise
-        self._report.events["in", "late"] += merge.late
-        merge.late = 0
 
     def _reserve(self, topic: str, size: int) -> bool:
         """Return whether a sample may join the backlog, and otherwise count it as dropped."""
@@ -377,7 +423,7 @@ class Incoming:
                 has_ended = now_s > source.left_at + MATCH_S or linger_s == math.inf
                 if has_ended and not source.is_accounted:
                     self._account_for_end(source, source.left_at - source.found_at, now_s)
-                if now_s > source.left_at + FORGET_S + linger_s:
+                if now_s > source.left_at + FORGET_S + linger_s and not source.is_waiting:
                     self._forget(handle, source)
             elif source.check_at < now_s:
                 source.check_at, entity = math.inf, source.reader.entity
@@ -391,9 +437,15 @@ class Incoming:
             name = self._inbound.full_name(self._naming.topic(reader.profile.topic) or "")
             reader.count_losses(self._report, name, self._checked_s[0])
         self._checked_s.append(now_s)
+        for endpoint in self._limit.retry():
+            self._follow(endpoint)
+        self.trim()
+
+    def trim(self) -> None:
+        """Delete some of the readers that are no longer needed."""
         topics = {each.reader.profile.topic for each in self._sources.values()}
         waiting = {each.reader.profile.topic for each in self._sources.values() if not each.started}
-        self._readers.trim(topics - waiting)
+        self.is_trimming = not self._readers.trim(topics - waiting)
 
     def _count_expired(self, source: Source, now_s: float) -> None:
         """Count the expired samples that no later sample has revealed."""
@@ -417,7 +469,13 @@ class Incoming:
         self._accept(source.early, source.reader_id, now_s)
         writer = self._node.receiver.writer(source.writer)
         if writer is None:
-            if life_s < SHORT_LIVED_S and profile.topic not in _CREATED_BY_EVERY_NODE:
+            if life_s >= SHORT_LIVED_S or profile.topic in CREATED_BY_EVERY_NODE:
+                return
+            if source.is_of_starting_node:
+                self._report.miss(
+                    source.channel.name, STARTUP, _STARTUP_NOTE, None, source.found_at
+                )
+            else:
                 self._report.gap(
                     f"a writer of {profile.topic!r} left after {life_s:.1f} s, and no sample of it "
                     "reached the bridge; if it published any, let it wait for all its subscribers",
@@ -436,7 +494,8 @@ class Incoming:
 
     def _forget(self, handle: int, source: Source) -> None:
         del self._sources[handle]
-        self._close_history(source)
+        self.lookups.remove(source)
+        self._channels.release(source.channel)
         self._readers.release(source.reader)
 
 

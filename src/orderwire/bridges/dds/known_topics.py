@@ -8,6 +8,7 @@ head start.
 
 import contextlib
 import hashlib
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Literal
@@ -23,6 +24,8 @@ from orderwire.kernel.parsing import UNREADABLE
 FILE = "dds-topics.json"
 TOPICS_MAX = 1_024
 """Topics that are remembered, and readers that are kept without a writer."""
+SAVED_TOPICS_PER_S = 20
+"""A larger file is saved less often, so that changing topics do not wear out the disk."""
 
 
 class Saved(Checked, frozen=True):
@@ -53,6 +56,7 @@ class KnownTopics:
         self._path: Path | None = None
         self._changed = False
         """Whether `save` has to write the file. A failed write sets it again."""
+        self._save_at = 0.0
         self._disk = ThreadPoolExecutor(1, "orderwire-dds-topics")
 
     @property
@@ -87,6 +91,12 @@ class KnownTopics:
         for profile in saved.topics:
             self.add(profile)
         self._changed = False
+
+    def save_if_due(self) -> None:
+        """Like `save`, unless the last change was saved too recently."""
+        if self._changed and time.monotonic() >= self._save_at:
+            self._save_at = time.monotonic() + len(self._profiles) / SAVED_TOPICS_PER_S
+            self.save()
 
     def save(self) -> None:
         """Write the file in a worker thread, if the topics have changed."""

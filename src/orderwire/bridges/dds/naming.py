@@ -4,12 +4,18 @@ import contextlib
 import os
 import re
 from collections.abc import Iterable
+from typing import NamedTuple
 
+from orderwire.bridges.dds.endpoints import Profile
 from orderwire.bridges.names import topic_name
 from orderwire.bridges.report import Report
+from orderwire.persistence.records import TYPE_VERIFIED
 from orderwire.schemas import Schema, SchemaError
 from orderwire.schemas.choice import Choice
 
+VERIFIED_MAX = 4_096
+"""Definitions that are remembered by their type hash."""
+_TYPE_HASH = re.compile(r"RIHS01_(?!0+$)[0-9a-f]{1,64}")
 _ROS_TOPIC = "rt/"
 _ROS_TYPE = re.compile(r"(\w+)::(\w+)::dds_::(\w+)_")
 _ROS_NAME = re.compile(r"[A-Za-z_]\w*(/[A-Za-z_]\w*)*", re.ASCII)
@@ -22,21 +28,44 @@ def schema_name(type_name: str) -> str:
     return type_name.removeprefix("::").replace("::", "/")
 
 
+class TypeId(NamedTuple):
+    """One version of a type."""
+
+    name: str
+    type_hash: str
+    """Empty if the endpoint has none that can be compared, as up to Humble."""
+
+
+def type_id(profile: Profile) -> TypeId:
+    """Return the type of a reader or writer."""
+    return _type_id(profile.type_name, profile.type_hash)
+
+
+def _type_id(type_name: str, type_hash: str) -> TypeId:
+    return TypeId(schema_name(type_name), type_hash if _TYPE_HASH.fullmatch(type_hash) else "")
+
+
 class WriterType:
     """The definition of one writer's type, which may differ between releases of ROS 2.
 
     Attributes:
         schema (Schema): The best guess so far.
+        is_known (bool): Whether `schema` has a definition.
         is_settled (bool): Whether further samples need no `check`.
+        header (bytes): The value of `DDS_TYPE_HEADER`. It is empty without a type hash.
     """
 
     def __init__(
-        self, dds_topic: str, candidates: list[Schema], report: Report, *, is_settled: bool
+        self, dds_topic: str, wanted: TypeId, candidates: list[Schema], report: Report
     ) -> None:
         self._dds_topic, self._report = dds_topic, report
-        self._choice = Choice(candidates)
+        self._choice = Choice(candidates or [Schema(wanted.name, "cdr")])
         self._has_failed = False
-        self.schema, self.is_settled = self._choice.schema, is_settled
+        self.schema = self._choice.schema
+        self.is_known = bool(candidates)
+        self.is_settled = bool(wanted.type_hash) or not candidates
+        is_verified = wanted.type_hash and candidates
+        self.header = TYPE_VERIFIED if is_verified else wanted.type_hash.encode()
 
     def check(self, payload: bytes) -> bool:
         """Return whether this sample has changed `schema`. Warns if no definition decodes it."""
@@ -62,8 +91,11 @@ class Naming:
         from orderwire.schemas.ros2 import Ros2Types  # imports rosbags
 
         self._ros, self._report = ros, report
-        self._types = Ros2Types(paths)
-        self._schemas: dict[str, Schema] = {}
+        paths = list(paths)
+        self.has_files = bool(paths)
+        self.types = Ros2Types(paths)
+        self.types.schema("std_msgs/msg/Header")  # loads the standard types before samples arrive
+        self._verified: dict[TypeId, Schema] = {}
 
     def topic(self, dds_topic: str) -> str | None:
         """Return the Orderwire name, or None if the topic is hidden."""
@@ -82,34 +114,58 @@ class Naming:
 
     def schema(self, type_name: str) -> Schema:
         """Return a type's schema, which has only a name if the type is unknown."""
-        if type_name not in self._schemas:
-            name = schema_name(type_name)
-            try:
-                self._schemas[type_name] = self._types.schema(name)
-            except SchemaError as error:
-                self._report.warn(f"{type_name} passes as bytes: {error} (--types)")
-                self._schemas[type_name] = Schema(name, "cdr")
-        return self._schemas[type_name]
+        name = schema_name(type_name)
+        try:
+            return self.types.schema(name)
+        except SchemaError as error:
+            self._report.warn(f"{type_name} passes as bytes: {error} (--types)")
+            return Schema(name, "cdr")
 
     def writer_type(self, dds_topic: str, type_name: str, type_hash: str) -> WriterType:
         """Choose a writer's definition by its type hash, or prepare to do so by its samples."""
-        default = self.schema(type_name)
-        if not default.schema_encoding:
-            return WriterType(dds_topic, [default], self._report, is_settled=True)
-        candidates = [default]
-        with contextlib.suppress(SchemaError):  # a file that only another release needs is invalid
-            if type_hash and (exact := self._types.with_hash(default.name, type_hash)):
-                return WriterType(dds_topic, [exact], self._report, is_settled=True)
-            candidates = self._types.candidates(default.name)
-        if type_hash:
-            self._report.warn(
-                f"the writer of {dds_topic!r} has another definition of {default.name}, so its "
-                "samples may not decode; give its .msg file with --types"
+        wanted = _type_id(type_name, type_hash)
+        return WriterType(dds_topic, wanted, self.definitions(wanted), self._report)
+
+    def definitions(self, wanted: TypeId) -> list[Schema]:
+        """Return the definitions that a new writer may have. None has another type hash."""
+        if wanted in self._verified:
+            return [self._verified[wanted]]
+        found = []
+        with contextlib.suppress(SchemaError):  # `warn_of_bytes` gives the reason
+            if not wanted.type_hash:
+                if self.has_files:  # the writer may belong to a node that was just updated
+                    self.types.reread()
+                found = [self.types.schema(wanted.name)]
+                # This fails if a file that only another release needs is invalid.
+                found = self.types.candidates(wanted.name)
+            elif exact := self.types.with_hash(wanted.name, wanted.type_hash):
+                self.learn(wanted, exact)
+                found = [exact]
+        return found
+
+    def learn(self, described: TypeId, schema: Schema) -> None:
+        """Remember the definition that has this type hash."""
+        self._verified.setdefault(described, schema)
+        if len(self._verified) > VERIFIED_MAX:
+            del self._verified[next(iter(self._verified))]
+
+    def is_verified(self, wanted: TypeId) -> bool:
+        """Return whether a definition with this type hash has been found."""
+        return wanted in self._verified
+
+    def warn_of_bytes(self, writer: Profile) -> None:
+        """Explain why a writer's samples have no definition."""
+        self.types.reread()
+        local = self.schema(writer.type_name)  # which warns if there is none
+        if local.schema_encoding:
+            self._report.mismatch(
+                f"a writer has another definition of {local.name} ({type_id(writer).type_hash}), "
+                "and no node has described it, so it passes as bytes; give its .msg file with "
+                "--types"
             )
-        return WriterType(dds_topic, candidates, self._report, is_settled=False)
 
     def type_hash(self, type_name: str) -> str:
         """Return ROS 2's hash of the local definition, or "" if there is none."""
         with contextlib.suppress(SchemaError):
-            return self._types.type_hash(schema_name(type_name))
+            return self.types.type_hash(schema_name(type_name))
         return ""

@@ -1,6 +1,7 @@
 """From Orderwire to DDS readers."""
 
 import asyncio
+import math
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -18,6 +19,8 @@ from orderwire.participant import Sample
 
 LAST_VALUES_MAX = 64
 """Keys per topic whose last value is offered to late DDS readers."""
+DESERTED_MAX = 1_024
+"""Topics whose writers stay after their last reader has left."""
 WAITING_THREADS_MAX = 1_024
 """Writers that can wait for acknowledgements at once. Threads start on demand."""
 _ENCAPSULATIONS = b"\0\x01", b"\0\x03", b"\0\x07", b"\0\x09", b"\0\x0b"
@@ -31,13 +34,12 @@ def _is_cdr(data: bytes) -> bool:
 class _Target:
     """The DDS writers of one topic and type: one per last value, since DDS keeps one per writer."""
 
-    def __init__(self, profile: Profile) -> None:
+    def __init__(self, name: str, profile: Profile) -> None:
+        self.name = name
         self.profile = profile
         self.schema_name = schema_name(profile.type_name)
         self.writers: dict[bytes | None, Sender] = {}
         self.readers = 0
-        self.is_deserted = False
-        """Whether it has had readers, and all of them have left or are out of reach."""
 
 
 class Outgoing:
@@ -69,24 +71,27 @@ class Outgoing:
         self._node, self._topics, self._naming, self._report = node, topics, naming, report
         self._targets: dict[str, dict[str, _Target]] = {}
         """By Orderwire topic and DDS type."""
+        self._deserted: dict[_Target, None] = {}
+        """Those whose readers have all left or are out of reach, longest first."""
         self._last: dict[str, dict[bytes | None, Sample]] = {}
         self._unchecked: dict[int, tuple[_Target, float]] = {}
         self.bridges: set[str] = set()
         """The bridges that read this DDS domain. What they write is here already."""
 
-    def discover(self) -> None:
-        """Serve the readers that have appeared."""
+    def discover(self, until_s: float = math.inf) -> None:
+        """Serve the readers that have appeared. See `Node.discovered` for `until_s`."""
         for guid, bridge, origins in self._node.participants():
             if bridge:
                 self.bridges.add(bridge)
             if self._origins is not None:
                 self._origins.learn([participant_origin(guid), *origins])
-        for handle, endpoint in self._node.discovered(writers=False):
+        for handle, endpoint in self._node.discovered(writers=False, until_s=until_s):
             if endpoint is None:
                 self._unchecked.pop(handle, None)
                 if target := self._readers.pop(handle, None):
                     target.readers -= 1
-                    target.is_deserted = not target.readers
+                    if not target.readers:
+                        self._desert(target)
                 continue
             if self._on_reader is not None:
                 self._on_reader(endpoint)
@@ -94,6 +99,20 @@ class Outgoing:
                 self.bridges.add(endpoint.bridge)
             if (name := self._naming.topic(endpoint.profile.topic)) and name in self._topics:
                 self._serve(name, endpoint)
+
+    def _desert(self, target: _Target) -> None:
+        """Delete the writers that have lacked a reader for longest, if there are too many."""
+        self._deserted[target] = None
+        if len(self._deserted) <= DESERTED_MAX:
+            return
+        oldest = next(iter(self._deserted))
+        del self._deserted[oldest], self._targets[oldest.name][oldest.profile.type_name]
+        if not self._targets[oldest.name]:
+            del self._targets[oldest.name]
+        for sender in oldest.writers.values():
+            sender.stop()
+            self._node.delete(sender.entity)
+            self._report.events["out", "unread"] += len(sender.waiting)
 
     def _serve(self, name: str, reader: Endpoint) -> None:
         wanted = reader.profile
@@ -115,14 +134,15 @@ class Outgoing:
         if reader.handle not in self._readers:
             self._readers[reader.handle] = target
             target.readers += 1
-            target.is_deserted = False
+            self._deserted.pop(target, None)
             self.has_found = True
         if target.writers:
             self._unchecked[reader.handle] = target, time.monotonic() + MATCH_S
 
     def _open(self, name: str, profile: Profile) -> _Target:
         """Create a topic's writers, or replace them."""
-        target = self._targets.setdefault(name, {}).setdefault(profile.type_name, _Target(profile))
+        targets = self._targets.setdefault(name, {})
+        target = targets.setdefault(profile.type_name, _Target(name, profile))
         target.profile = profile
         waiting: dict[bytes | None, list[bytes]] = {}
         while target.writers:
@@ -191,7 +211,7 @@ class Outgoing:
         for target in self._targets.get(name, {}).values():
             if self._fits(sample, target) and self._write(sample, target, kept=kept):
                 is_sent = True
-                is_read |= not target.is_deserted
+                is_read |= target not in self._deserted
         if kept:
             self._remember(sample)
         if is_sent or name not in self._targets:

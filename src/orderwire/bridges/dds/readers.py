@@ -1,6 +1,8 @@
 """The bridge's DDS readers, which outlast their writers so that the next one matches at once."""
 
+import itertools
 import re
+import time
 from typing import Any
 
 from orderwire.bridges.dds.cyclone import Node, Profile
@@ -9,14 +11,18 @@ from orderwire.bridges.report import Report
 
 READER_SAMPLES_MAX, READER_LARGE_SAMPLES_MAX = 4_096, 64
 """Cyclone limits a reader's cache only by count, so types that tend to be large get less."""
+TRIM_S = 0.05
+"""Deleting a reader waits for Cyclone's threads, so one `trim` stops after this time."""
 _LARGE_TYPES = re.compile("Image|PointCloud|OccupancyGrid|Costmap|Octomap")
 
 
 class Reader:
     """Serves the writers with one profile. Others may match it too."""
 
-    def __init__(self, entity: Any, profile: Profile) -> None:
+    def __init__(self, entity: Any, profile: Profile, number: int) -> None:
         self.entity, self.profile = entity, profile
+        self.number = number
+        """Higher for a newer reader."""
         self.id: int = entity._ref
         self.writers = 0
         self.not_taken = 0
@@ -52,7 +58,7 @@ class Readers:
     def __init__(self, node: Node, known: KnownTopics, report: Report) -> None:
         self._node, self._known, self._report = node, known, report
         self.by_id: dict[int, Reader] = {}
-        """Oldest first."""
+        self._numbers = itertools.count()
         self._by_topic: dict[str, dict[Profile, Reader]] = {}
         self._idle: dict[Reader, None] = {}
         """Those without a writer, longest first."""
@@ -83,20 +89,33 @@ class Readers:
             except OSError as error:
                 self._report.mismatch(str(error))
 
-    def trim(self, served: set[str]) -> None:
+    def trim(self, served: set[str]) -> bool:
         """Delete the idle readers beyond the limit, and those that no writer is known to need.
 
-        `served` are the DDS topics whose writers all deliver to their own readers.
+        `served` are the DDS topics whose writers all deliver to their own readers. Returns
+        whether it has finished.
         """
+        end_s = time.monotonic() + TRIM_S
         for reader in list(self._idle):
             profile = reader.profile
-            is_superseded = profile.topic in served and profile not in self._known
-            if is_superseded or len(self._idle) > TOPICS_MAX:
-                del self._idle[reader], self.by_id[reader.id]
-                del self._by_topic[profile.topic][profile]
-                if not self._by_topic[profile.topic]:
-                    del self._by_topic[profile.topic]
-                self._node.delete(reader.entity)
+            if profile.topic in served:
+                is_unused = profile not in self._known or len(self._idle) > TOPICS_MAX
+            else:  # it may already hold samples of a writer that is about to be discovered
+                is_surplus = len(self._idle) > TOPICS_MAX
+                is_unused = is_surplus and not self._node.matched_writers(reader.id)
+            if is_unused:
+                self._delete(reader)
+                if time.monotonic() > end_s:
+                    return False
+        return True
+
+    def _delete(self, reader: Reader) -> None:
+        profile = reader.profile
+        del self._idle[reader], self.by_id[reader.id]
+        del self._by_topic[profile.topic][profile]
+        if not self._by_topic[profile.topic]:
+            del self._by_topic[profile.topic]
+        self._node.delete(reader.entity)
 
     def _open(self, profile: Profile) -> Reader:
         if reader := self._by_topic.get(profile.topic, {}).get(profile):
@@ -105,7 +124,7 @@ class Readers:
         limit = READER_LARGE_SAMPLES_MAX if is_large else READER_SAMPLES_MAX
         if not profile.reliable:  # it also receives what the topic's reliable reader holds
             limit *= 2
-        reader = Reader(self._node.reader(profile, limit), profile)
+        reader = Reader(self._node.reader(profile, limit), profile, next(self._numbers))
         self._by_topic.setdefault(profile.topic, {})[profile] = reader
         self.by_id[reader.id] = reader
         self._idle[reader] = None

@@ -1,6 +1,7 @@
 """What the bridge knows about a DDS writer that it reads."""
 
 import time
+from typing import TypeAlias
 
 from orderwire.bridges.dds.cyclone import MATCH_S, Endpoint
 from orderwire.bridges.dds.graph import HeaderSchedule
@@ -55,6 +56,9 @@ class Source:
         self.found_at = time.monotonic()
         self.was_found_late = False
         """Whether the bridge had finished starting by then."""
+        self.is_of_starting_node = False
+        self.is_waiting = False
+        """Whether its samples are held until the definition of its type arrives."""
         self.check_at = self.found_at + MATCH_S
         self.is_accounted = False
         """Whether it has left, and its last samples have been forwarded or reported."""
@@ -70,3 +74,7 @@ class Source:
         if timestamp_ns >= created_ns and not 0 <= now_ns - timestamp_ns <= _WAIT_NS:
             now_ns = timestamp_ns
         return min(self.found_at, time.monotonic() - (now_ns - created_ns) / NS_PER_S)
+
+
+Merged: TypeAlias = tuple[Source, bytes, bytes | None, int, int]
+"""A sample's writer, data, key, source timestamp and sequence number."""

@@ -1,0 +1,61 @@
+"""The channels to which the samples of DDS writers go, and when they are closed."""
+
+from collections import Counter
+
+from orderwire.bridges.dds.cyclone import Endpoint
+from orderwire.bridges.inbound import Channel, Inbound
+from orderwire.participant.durability import TransientLocal, Volatile
+from orderwire.schemas import Schema
+
+DEPTH_MAX = 1 << 18
+"""Samples per key for late readers. The size limit of a history, which warns, applies first."""
+IDLE_MAX = 1_024
+"""Channels that stay open without a writer, so that a restarted node continues their streams."""
+
+
+class Channels:
+    """The writers of one topic and definition share a channel, unless each has its own history."""
+
+    def __init__(self, inbound: Inbound) -> None:
+        self._inbound = inbound
+        self._by_topic: dict[str, dict[Schema, Channel]] = {}
+        self._keys: dict[Channel, tuple[str, Schema]] = {}
+        self._writers: Counter[Channel] = Counter()
+        self._idle: dict[Channel, None] = {}
+        """Longest first."""
+
+    def acquire(self, name: str, writer: Endpoint, schema: Schema) -> Channel:
+        """Return the channel for a writer of the topic with this name in Orderwire."""
+        if writer.profile.durable and not self._inbound.persistent:
+            depth = DEPTH_MAX if writer.depth < 1 else min(writer.depth, DEPTH_MAX)
+            return self._inbound.channel(name, TransientLocal(depth), schema)
+        channels = self._by_topic.setdefault(name, {})
+        if (channel := channels.get(schema)) is None:
+            channel = channels[schema] = self._inbound.channel(name, Volatile(), schema)
+            self._keys[channel] = name, schema
+        self._writers[channel] += 1
+        self._idle.pop(channel, None)
+        return channel
+
+    def release(self, channel: Channel) -> None:
+        """Record that a writer no longer uses its channel."""
+        if channel not in self._keys:
+            self._inbound.close(channel)
+            return
+        self._writers[channel] -= 1
+        if not self._writers[channel]:
+            self._idle[channel] = None
+        if len(self._idle) > IDLE_MAX:
+            self._close(next(iter(self._idle)))
+
+    def has_rows(self, name: str) -> bool:
+        """Kept samples may stay on the robot, and those of an unknown type are dead letters."""
+        channels = self._by_topic.get(name, {})
+        return any(schema.schema_encoding and not each.kept for schema, each in channels.items())
+
+    def _close(self, channel: Channel) -> None:
+        name, schema = self._keys.pop(channel)
+        del self._idle[channel], self._writers[channel], self._by_topic[name][schema]
+        if not self._by_topic[name]:
+            del self._by_topic[name]
+        self._inbound.close(channel)

@@ -1,0 +1,1 @@
+"""Finds the definitions of types that the bridge does not know when their writer appears."""

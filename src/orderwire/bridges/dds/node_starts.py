@@ -1,0 +1,52 @@
+"""Recognises the samples that a starting ROS 2 node publishes before it has found the bridge.
+
+No subscriber can receive those, so they are listed without counting as a failure. That excuse needs
+evidence: the writer was created with a node, and it was not out of reach for long.
+"""
+
+from collections import OrderedDict
+
+from orderwire.bridges.dds.cyclone import Endpoint
+from orderwire.kernel import NS_PER_S
+from orderwire.persistence.node_graph import participant_of
+
+CREATED_BY_EVERY_NODE = ("rt/parameter_events", "rt/rosout")
+CONFIGURE_NS = 30 * NS_PER_S
+"""How long a node may take to create its publishers, as a lifecycle node does when configured."""
+DISCOVERY_S = 10.0
+"""How long discovery may take on a robot that starts all its nodes at once."""
+PARTICIPANTS_MAX = 4_096
+
+
+class NodeStarts:
+    """Remembers when each process last created a node, by that process's own clock."""
+
+    def __init__(self) -> None:
+        self._started_ns: OrderedDict[str, int] = OrderedDict()
+
+    def notice(self, writer: Endpoint) -> None:
+        """Consider a writer that has appeared."""
+        if writer.profile.topic in CREATED_BY_EVERY_NODE:
+            participant = participant_of(writer.guid)
+            before_ns = self._started_ns.pop(participant, 0)
+            self._started_ns[participant] = max(before_ns, writer.created_ns)
+            if len(self._started_ns) > PARTICIPANTS_MAX:
+                self._started_ns.popitem(last=False)
+
+    def includes(self, writer: Endpoint) -> bool:
+        """Return whether a writer that has just appeared was created by a starting node."""
+        if writer.profile.topic in CREATED_BY_EVERY_NODE:
+            return True
+        started_ns = self._started_ns.get(participant_of(writer.guid))
+        return started_ns is not None and abs(writer.created_ns - started_ns) <= CONFIGURE_NS
+
+
+def is_discovery_delay(dds_topic: str, missed: int, found_s: float, received_s: float) -> bool:
+    """Return whether ordinary discovery explains why a writer's first samples are missing.
+
+    `found_s` and `received_s` are the writer's age at its discovery and at its first received
+    sample. A slow topic's second sample, or a node's next parameter event, can come much later.
+    """
+    if missed == 1 or dds_topic in CREATED_BY_EVERY_NODE:
+        return found_s <= DISCOVERY_S
+    return received_s <= DISCOVERY_S
