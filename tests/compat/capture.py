@@ -18,12 +18,12 @@ import lzma
 import shutil
 import sys
 import tarfile
-import tempfile
 import time
 import tomllib
 from pathlib import Path
 
 import capture_fleet
+import capture_incidents
 import capture_recorder
 import released
 from bag_harness import TEXT, text, write_mcap
@@ -196,12 +196,9 @@ def tables(folder):
                 released.produce_json(address, name, *rows)
                 printed += run_on_spark("ingest", "--bootstrap", address, *target)
         messages = [("/robot/text", TEXT, 1_000 + n, text(n)) for n in range(12)]
-        # Not in `folder`, because ingest stores a bag's absolute path in its rows.
-        bags = Path(tempfile.mkdtemp(prefix="orderwire-bags-"))
-        try:
-            bag = run_on_spark("ingest", *lake, "--file", write_mcap(bags / "a.mcap", messages))
-        finally:
-            shutil.move(bags, folder / "bags")
+        bags = folder / "bags"
+        bags.mkdir()
+        bag = run_on_spark("ingest", *lake, "--file", write_mcap(bags / "a.mcap", messages))
     lake = Lake(folder / "lake")
     return {
         "lake": {name: digest(lake.read_arrow(name)) for name in lake.tables()},
@@ -330,6 +327,17 @@ def keys(folder):
     }
 
 
+@contextlib.contextmanager
+def scratch_folder():
+    """Logs and tables store absolute paths, so use the same one on every machine. Needs root."""
+    folder = Path("/srv/fixture")
+    folder.mkdir()
+    try:
+        yield folder
+    finally:
+        shutil.rmtree(folder)
+
+
 def without_owner(entry):
     entry.uid, entry.gid, entry.uname, entry.gname = 0, 0, "", ""
     return entry
@@ -344,14 +352,13 @@ if __name__ == "__main__":
     parts = dict.fromkeys(released.DEPLOYMENTS, deployment)
     parts |= {part.__name__: part for part in (interface, keys, files, history, typed, tables)}
     parts |= {part.__name__: part for part in (up, partitions, inputs, certificates)}
-    parts |= {part.__name__: part for part in (*capture_recorder.PARTS, *capture_fleet.PARTS)}
+    for module in (capture_recorder, capture_fleet, capture_incidents):
+        parts |= {part.__name__: part for part in module.PARTS}
     for name in sys.argv[2:] or parts:
-        with tempfile.TemporaryDirectory() as scratch:
-            data = Path(scratch) / name
+        with scratch_folder() as scratch:
+            data = scratch / name
             content = json.dumps(parts[name](data), sort_keys=True)
             (target / f"{name}.json.xz").write_bytes(lzma.compress(content.encode()))
-            for commit in data.glob("**/_delta_log/*.json"):  # its history names the location
-                commit.write_text(commit.read_text().replace(scratch, ""))
             for lock in data.glob("**/_locks/*"):  # names the host
                 lock.write_text("")
             for log in data.glob("*.log"):  # a process's log, which names paths

@@ -202,7 +202,10 @@ def _stop_hosts(deployment, servers, folder):
 
 
 def hosts(folder):
-    """The directories of three hosts, with three samples of the persistent topic `log`."""
+    """The directories of three hosts, with three samples of the persistent topic `log`.
+
+    Since 0.6.0, the hosts have also rotated their credentials.
+    """
     folder.mkdir()
     with network(1) as [machine]:
         deployment = LocalHosts(machine, folder)
@@ -210,6 +213,8 @@ def hosts(folder):
         options = ("--replication=3", "--config=retention.ms=-1", ADDRESS)
         deployment.run("topic", "create", "log", *options)
         _write_log(deployment, ADDRESS, "123")
+        rotation = deployment.start("cluster", "rotate-credentials", "--data=0")
+        assert rotation.wait(10 * TIMEOUT_S) == 0
         return _stop_hosts(deployment, servers, folder)
 
 

@@ -18,18 +18,11 @@ each_account = pytest.mark.parametrize("release", releases_with("account"))
 each_lake = pytest.mark.parametrize("name", fleet.ACCOUNT_LAKES)
 
 
-def with_keys_of(old_rows, new_rows):
-    return [{key: new[key] for key in old} for old, new in zip(old_rows, new_rows, strict=True)]
-
-
 @each_account
 @each_lake
 def test_a_lake_reports_the_gaps_that_its_release_reported(name, release, tmp_path):
-    found = fleet.reported_gaps(unpack("account", tmp_path, release) / name)
-    wanted = expected("account", release)[name]
-    for table in ("gaps", "coverage"):
-        found[table] = with_keys_of(wanted[table], found[table])
-    assert found == wanted
+    lake = unpack("account", tmp_path, release) / name
+    fleet.assert_same_gaps(lake, expected("account", release)[name])
 
 
 @pytest.fixture(scope="module", params=releases_with("account"))

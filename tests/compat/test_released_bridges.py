@@ -56,6 +56,7 @@ def account(lake, pattern):
     return Lake(lake).rows("raw_messages"), losses
 
 
+@pytest.mark.ci_cases
 def test_a_ros2_bridge_keeps_its_name_spool_topics_and_writers(release, host, tmp_path):
     state = released.unpack("bridges", tmp_path, release) / "ros2"
     with contextlib.ExitStack() as stack:
@@ -72,6 +73,7 @@ def test_a_ros2_bridge_keeps_its_name_spool_topics_and_writers(release, host, tm
     assert account(tmp_path / "lake", "fleet/**") == (7, [("lost", 2), ("restart", 3)])
 
 
+@pytest.mark.ci_cases
 def test_an_mqtt_bridge_keeps_its_name_spool_session_and_sequences(release, host, tmp_path):
     state = released.unpack("bridges", tmp_path, release) / "mqtt"
     wanted = expected("bridges", release)

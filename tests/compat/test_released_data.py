@@ -81,7 +81,7 @@ def test_records_offsets_users_and_acls(deployment, tmp_path):
 
 
 @pytest.mark.extended
-@pytest.mark.ci_cases("standalone-0.5.0", "active-standby-0.2.0")
+@pytest.mark.ci_cases("standalone-0.6.0", "active-standby-0.2.0")
 @pytest.mark.parametrize(
     ("deployment", "release"),
     [
@@ -384,7 +384,7 @@ def has_unfinished_batch(lake):
     return any(lake.glob("_fleet/staged/*/*.arrow"))
 
 
-@pytest.mark.ci_cases("*-0.5.0", "fleet-interrupted-0.4.0")
+@pytest.mark.ci_cases("*-0.6.0", "migrated-*", "fleet-interrupted-0.4.0")
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("fixture", "name", "release"),

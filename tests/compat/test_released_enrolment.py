@@ -38,6 +38,7 @@ def producer_of(name, brokers, **settings):
     return Producer({"bootstrap.servers": brokers, "log_level": 0, **login, **settings})
 
 
+@pytest.mark.ci_cases("0.6.0")
 def test_a_robot_uploads_its_backlog_and_its_table_continues(brokers):
     fleet.drive_enrolled(brokers, "r1", [])
     fleet.ingest_enrolled(brokers)  # before any write, which would store the schema again
@@ -55,6 +56,7 @@ def test_a_robot_uploads_its_backlog_and_its_table_continues(brokers):
     assert all(each.has_status for each in report.coverage)
 
 
+@pytest.mark.ci_cases("0.6.0-*")
 @pytest.mark.parametrize("kind", ["orderwire_source", "_orderwire_status", "_orderwire_schemas"])
 def test_a_robot_cannot_write_to_the_topics_of_another(kind, brokers):
     producer, errors = producer_of("r1", brokers), []
@@ -63,6 +65,7 @@ def test_a_robot_cannot_write_to_the_topics_of_another(kind, brokers):
     assert errors == [KafkaError.TOPIC_AUTHORIZATION_FAILED]
 
 
+@pytest.mark.ci_cases("0.6.0")
 def test_a_revoked_robot_stays_revoked(brokers):
     errors = []
     producer = producer_of("r2", brokers, error_cb=lambda error: errors.append(error.code()))
@@ -72,6 +75,7 @@ def test_a_revoked_robot_stays_revoked(brokers):
 
 
 @pytest.mark.timeout(240)
+@pytest.mark.parametrize("deployment", ["0.5.0"], indirect=True)  # later enrolments grant it
 def test_a_robot_gets_the_right_to_read_its_requests_with_the_first_fetch(brokers, tmp_path):
     options = ["--prefix=fleet/r1", "--kafka-topic=orderwire_source.fleet.r1", "--keep=camera"]
     options += [f"--brokers={brokers}", "--client-config=r1.properties", "--durability=persistent"]

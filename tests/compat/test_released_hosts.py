@@ -11,11 +11,11 @@ from public_interface import json_keys
 pytestmark = [pytest.mark.network, pytest.mark.extended]
 each_deployment = pytest.mark.parametrize(
     ("name", "release"),
-    [(name, release) for name in ("grown", "hosts") for release in released.releases_with(name)],
+    [(name, release) for name in ("hosts", "grown") for release in released.releases_with(name)],
 )
 
 
-@pytest.mark.ci_cases
+@pytest.mark.ci_cases("grown-*")
 @each_deployment
 def test_the_directories_of_three_hosts(name, release, tmp_path):
     with network(1) as [machine]:

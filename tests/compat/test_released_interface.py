@@ -17,6 +17,7 @@ from orderwire.cli.main import main
 ON_SPARK = (
     released_outputs.spark_outputs,
     released_outputs.ingest_outputs,
+    released_outputs.causes_outputs,
     released_outputs.demo_outputs,
 )
 each_release = pytest.mark.parametrize("release", released.RELEASES)

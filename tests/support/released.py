@@ -36,6 +36,7 @@ COMMITS = {
     "0.3.0": "2b146da0",
     "0.4.0": "1935c058",
     "0.5.0": "99adb1c4",
+    "0.6.0": "0dbb9951",
 }
 RELEASES = tuple(COMMITS)
 DEPLOYMENTS = ("standalone", *(mode.value for mode in Mode))

@@ -38,6 +38,15 @@ def reported_gaps(lake):
     return {key: report[key] for key in ("gaps", "coverage", "as_of", "warnings")}
 
 
+def assert_same_gaps(lake, wanted):
+    """Compare with an earlier release's `reported_gaps`, whose rows may have fewer keys."""
+    found = reported_gaps(lake)
+    for table in ("gaps", "coverage"):
+        pairs = zip(wanted[table], found[table], strict=True)
+        found[table] = [{key: new[key] for key in old} for old, new in pairs]
+    assert found == wanted, (found, wanted)
+
+
 def read_properties(path):
     return dict(line.split("=", 1) for line in Path(path).read_text().splitlines())
 
@@ -50,9 +59,9 @@ def start_secured_broker(*options):
     return start_broker(Path("broker").resolve(), *options)
 
 
-def unpack_enrolled(folder, release):
-    """Unpack the fixture `enrolled`, with certificates that are valid today."""
-    enrolled = released.unpack("enrolled", folder, release)
+def unpack_enrolled(folder, release, fixture="enrolled"):
+    """Unpack the fixture `enrolled` or `restored`, with certificates that are valid today."""
+    enrolled = released.unpack(fixture, folder, release)
     for name in ("ca", "server"):
         released.redate(enrolled / "keys", name)
     return enrolled

@@ -14,15 +14,31 @@ import pytest
 from bag_harness import TEXT, text
 from bridge_harness import released_bridges
 from bridge_harness.released_robots import publish_dds, start_broker
+from lake_harness import gap_commands
+from lake_harness.bridged_rows import fill_pipeline
+from lake_harness.recorders import at
 from loopback import free_members
 from namespaces import network
 from polling import Poller
 from public_interface import json_keys
+from release_harness import black_box
 from release_harness.fleet import ADMIN, ingest_account, start_secured_broker, unpack_enrolled
-from released import FIXTURES, TIMEOUT_S, finish, get, run, serving, spark_commands, spawn, unpack
+from released import (
+    FIXTURES,
+    TIMEOUT_S,
+    expected,
+    finish,
+    get,
+    run,
+    serving,
+    spark_commands,
+    spawn,
+    unpack,
+)
 from web_harness.console import console
 
 from orderwire import Fifo, Topic, sync
+from orderwire.pipeline import Lake
 
 until = Poller(seconds=TIMEOUT_S, interval_s=0.1).blocking
 
@@ -245,6 +261,51 @@ def bridge_outputs(files):
             yield f"bridge {name} GET", {"healthz": get(f"http://{bridge.http}/healthz")}
 
 
+def administration_outputs(files):
+    with start_broker(unpack("shared", files, "0.4.0")) as broker:
+        source = ("--bootstrap", broker.address)
+        yield "position list", run("position", "list", *source)
+        yield "position delete", run("position", "delete", "status", *source)
+        yield "topic alter", run("topic", "alter", "fleet", "--config=retention.bytes=9", *source)
+        yield "topic delete-records", run("topic", "delete-records", "fleet", "--all", *source)
+    data = unpack("restored", files, "0.6.0") / "broker"
+    yield "fleet restored", run("fleet", "restored", "--data", data)
+
+
+def amendment_outputs(files):
+    lake = unpack("amended", files, "0.6.0") / "fleet"
+    yield "lake gaps", run("lake", "gaps", "--lake", lake, status=1)
+    with console(f"--lake={lake}") as api:
+        yield "GET api/tables", api.get("tables")
+        view = {"lake": lake, "table": "heat", "column": "n"}
+        view |= {"start": at(0) // 10**6, "end": at(20) // 10**6}
+        for reader in ("columns", "extent", "devices", "history", "gaps"):
+            yield f"GET api/tables/{reader}", api.get(f"tables/{reader}", **view)
+    explain = ("lake", "explain", "--lake", lake)
+    added = run(*explain, "--source=plant/r1", *gap_commands.window(14, 16), "--reason=test")
+    yield "lake explain", added
+    yield "lake explain --list", run(*explain, "--list")
+    yield "lake explain --withdraw", run(*explain, "--withdraw", added[0]["added"][0]["id"])
+    yield "lake erase --before", run("lake", "erase", "--lake", lake, "--before=2024-01-01")
+
+
+def ring_outputs(files):
+    folder = unpack("ring", files, "0.6.0")
+    fetch = black_box.fetch_command(*expected("ring", "0.6.0")["unrequested"])
+    with network(1) as [host], host.entered(), contextlib.ExitStack() as stack:
+        stack.enter_context(start_broker(folder / "broker", listen=released_bridges.BROKERS))
+        yield "fleet fetch --no-wait", run(*fetch, "--no-wait")
+        robot = black_box.Robot(stack, host, folder / "spool")
+        yield "fleet fetch", run(*fetch, "--wait")
+        yield "bridge --keep GET metrics", metric_names(robot.bridge.http)
+
+
+def causes_outputs(files):
+    fill_pipeline(Lake(files / "causes"), 1, 10)
+    selection = ("--lake", files / "causes", "--table=alarm", "--where=n = 5")
+    yield "lake causes", finish(spawn("lake", "causes", *selection))
+
+
 def demo_outputs(files):
     yield "demo", finish(spawn("demo", "--folder", files / "demo"), seconds=10 * TIMEOUT_S)
 
@@ -264,6 +325,10 @@ OUTPUTS = (
     fleet_outputs,
     ingest_outputs,
     bridge_outputs,
+    administration_outputs,
+    amendment_outputs,
+    ring_outputs,
+    causes_outputs,
     demo_outputs,
 )
 

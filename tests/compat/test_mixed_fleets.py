@@ -1,0 +1,58 @@
+"""A robot of the previous release works with a server of this one, and the reverse."""
+
+import contextlib
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import released
+from bridge_harness.released_bridges import BROKERS
+from namespaces import network
+from release_harness import black_box
+
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
+RUN_COMMANDS = """
+import json, sys, released
+print(json.dumps([released.run_inline(*each)[-1] for each in json.loads(sys.argv[1])]))
+"""
+
+
+def environment(source):
+    return os.environ | {"PYTHONPATH": f"{source}:{Path(released.__file__).parent}"}
+
+
+def run_commands(env, *commands):
+    """Run them in one process, and return their results. Each must exit with status 0."""
+    program = [sys.executable, "-c", RUN_COMMANDS, json.dumps(commands)]
+    return json.loads(subprocess.check_output(program, env=env, timeout=2 * released.TIMEOUT_S))
+
+
+@pytest.mark.parametrize("older", ["robot", "server"])
+def test_triggered_and_fetched_windows_become_rows_without_gaps(older, tmp_path):
+    envs = dict.fromkeys(["robot", "server"], environment(Path(__file__).parents[2] / "src"))
+    envs[older] = environment(released.check_out(released.RELEASES[-1], tmp_path))
+    lake = tmp_path / "lake"
+    with network(1) as [host], host.entered(), contextlib.ExitStack() as stack:
+        options = f"--listen={BROKERS}", f"--data={tmp_path / 'broker'}", "--json"
+        broker = host.python("-m", "orderwire", "broker", *options, env=envs["server"])
+        assert broker.stdout.readline()
+        robot = black_box.Robot(stack, host, tmp_path / "spool", envs["robot"])
+        robot.film(1, 2, 3)
+        robot.raise_alarm(1)
+        black_box.wait_for_windows(1)
+        robot.film(4)
+        fetched, _, report = run_commands(
+            envs["server"],
+            [*black_box.fetch_command(*robot.film(5, 6)), "--wait"],
+            [*black_box.INGEST, f"--lake={lake}"],
+            ["lake", "gaps", f"--lake={lake}"],
+        )
+        assert robot.bridge.stop() == 0
+    assert (fetched["samples"], fetched["complete"]) == (2, True)
+    assert black_box.numbers(lake, "camera") == [1, 2, 3, 5, 6]
+    assert black_box.numbers(lake, "alarm") == [1]
+    assert {gap["state"] for gap in report["gaps"]} == {"kept"}
+    assert report["warnings"] == []
