@@ -15,6 +15,7 @@ from rosbags.typesys import Stores, get_typestore
 
 from orderwire import Schema, SchemaError
 from orderwire.schemas import FieldType, json_text, jsonable
+from orderwire.schemas.choice import Choice
 from orderwire.schemas.ros2 import Ros2Types
 
 SEPARATOR = "=" * 80 + "\n"
@@ -207,3 +208,34 @@ def test_the_schema_of_a_dataclass_identifies_what_json_writes_as_text():
         "either": "json",
         "parent": "json",
     }
+
+
+@pytest.mark.parametrize(
+    ("fields", "body", "spare"),
+    [
+        ("float64[] a", bytes(4), 4),
+        ("float64[] a\nint64[] b", bytes(8), 8),
+        ("wstring a", bytes(4), 4),
+        ("int32 n\nfloat64[] a", bytes(8), 0),
+        ("float32[] a", bytes(4), 0),
+    ],
+)
+def test_only_the_spare_bytes_of_ros_are_accepted(fields, body, spare):
+    schema = msg(fields)
+    for count in range(16):
+        payload = CDR + body + b"\xff" * count
+        if count < 4 or count == spare:
+            assert schema.decode(payload) == schema.decode(CDR + body)
+        else:
+            with pytest.raises(SchemaError, match=f"{count} bytes follow its last field"):
+                schema.decode(payload)
+
+
+@pytest.mark.parametrize("actual", [0, 1])
+def test_a_choice_stays_open_while_spare_bytes_may_be_a_field(actual):
+    versions = [msg("float64[] a"), msg("float64[] a\nint32 n")]
+    choice = Choice(versions)
+    choice.check(CDR + bytes(8))
+    assert (choice.schema, choice.is_settled) == (versions[1], False)
+    choice.check(versions[actual].encode({"a": [1.0]}))
+    assert (choice.schema, choice.is_settled) == (versions[actual], True)

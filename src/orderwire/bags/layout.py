@@ -2,6 +2,7 @@
 
 import hashlib
 import io
+import re
 import struct
 import zlib
 from bisect import bisect_left, bisect_right
@@ -15,6 +16,7 @@ import msgspec
 from orderwire.kernel import OrderwireError
 from orderwire.kernel.extras import optional_imports
 from orderwire.schemas import Schema
+from orderwire.schemas.verification import is_type_hash
 
 MAGIC = b"\x89MCAP0\r\n"
 RECORD = struct.Struct("<BQ")
@@ -26,6 +28,8 @@ LOOSE_BYTES = 4 << 20
 IDENTITY_BYTES = 1 << 20
 QOS = "offered_qos_profiles"
 """Key of a ROS 2 channel's metadata."""
+TYPE_HASH = "topic_type_hash"
+"""Key of a ROS 2 channel's metadata since Iron."""
 ROBOT = "orderwire.robot"
 """Key of a channel's metadata: the prefix that `record --robot` has removed from its topic."""
 ROS2_START = MAGIC + struct.pack("<BQI4sI9s", 1, 21, 4, b"ros2", 9, b"orderwire")
@@ -39,6 +43,8 @@ _FOOTER = struct.Struct("<9xQ8xI")
 _END_BYTES_MAX = 64
 """A longer record is not the end of the data section, whatever its opcode."""
 _DETAILS_PREFIX = struct.pack("<I", len(DETAILS_NAME)) + DETAILS_NAME.encode()
+_CHAR_FIELD = re.compile(rb"^[ \t]*char[ \t\[]", re.MULTILINE)
+"""The library rosbags, which converts many bags, hashes such a type differently from ROS 2."""
 _NEVER = 2**64
 
 
@@ -68,6 +74,14 @@ class Channel(msgspec.Struct, frozen=True, eq=False):
     topic: str
     schema: Schema | None
     metadata: Mapping[str, str]
+
+    @property
+    def type_hash(self) -> str:
+        """Internal: the hash of the publishers' ROS 2 type, or "" if it is not known."""
+        stored = self.metadata.get(TYPE_HASH, "")
+        if self.schema is None or self.schema.encoding != "cdr" or not is_type_hash(stored):
+            return ""
+        return "" if _CHAR_FIELD.search(self.schema.definition) else stored
 
 
 class Definitions(msgspec.Struct):

@@ -4,17 +4,20 @@ import heapq
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing, suppress
+from functools import lru_cache
 from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
 from orderwire._moved import keep_released_names
-from orderwire.bags.blocks import Details, Record
+from orderwire.bags.blocks import NO_DETAILS, Details, Record
 from orderwire.bags.files import NO_FILES, BagFile, by_topic, reconcile
 from orderwire.bags.layout import QOS, BagError, Block, Channel, Layout
 from orderwire.bags.recorder import ORDER
 from orderwire.bags.rosbag2 import METADATA, Manifest, read_manifest
-from orderwire.schemas import SchemaError
+from orderwire.persistence.records import DDS_TYPE_HEADER, TYPE_VERIFIED
+from orderwire.schemas import Schema, SchemaError
+from orderwire.schemas.verification import definition_hash
 
 
 class Message(NamedTuple):
@@ -36,6 +39,26 @@ def open_bag(path: Path) -> "RosBag":
     return RosBag(path)
 
 
+def _standard(name: str, type_hash: str) -> Schema | None:
+    from orderwire.schemas.ros2 import Ros2Types  # imports rosbags
+
+    with suppress(SchemaError):
+        return Ros2Types().with_hash(name, type_hash)
+    return None
+
+
+@lru_cache(4_096)
+def _default_details(channel: Channel) -> Details:
+    """Pass a stored type hash on as a bridge does."""
+    if not (channel.schema and channel.type_hash):
+        return NO_DETAILS
+    value = channel.type_hash.encode()
+    with suppress(ModuleNotFoundError):
+        if definition_hash(channel.schema) == channel.type_hash:
+            value = TYPE_VERIFIED
+    return Details(headers={DDS_TYPE_HEADER: value})
+
+
 class _Part(NamedTuple):
     file: BagFile
     layout: Layout
@@ -48,7 +71,7 @@ class McapBag:
 
     Attributes:
         counts: The channels that have messages, and how many.
-        notices: Unfinished files.
+        notices: Unfinished files, and definitions that were left out.
         damage: The parts that were skipped so far. After the last message, it also has what the
             files announce but lack.
     """
@@ -95,12 +118,32 @@ class McapBag:
         schema, metadata = channel.schema, dict(channel.metadata)
         if offered := self._manifest.qos.get(channel.topic):
             metadata[QOS] = offered
-        if schema and schema.encoding == "cdr" and not schema.definition and ORDER not in metadata:
+        if schema and channel.type_hash:
+            with suppress(ModuleNotFoundError):
+                schema = self._verified(schema, channel)
+        elif (
+            schema and schema.encoding == "cdr" and not schema.definition and ORDER not in metadata
+        ):
             with suppress(SchemaError, ModuleNotFoundError):
                 from orderwire.schemas.ros2 import Ros2Types  # imports rosbags
 
                 schema = Ros2Types().fitting(schema.name, payloads)
         return Channel(channel.topic, schema, metadata)
+
+    def _verified(self, stored: Schema, channel: Channel) -> Schema:
+        """A recorder stores its own host's definition, which may not be the publisher's."""
+        own_hash = definition_hash(stored)
+        if own_hash == channel.type_hash:
+            return stored
+        if standard := _standard(stored.name, channel.type_hash):
+            return standard
+        if own_hash is None:
+            return stored
+        self.notices.append(
+            f"topic {channel.topic!r} is read without the bag's definition of {stored.name!r}, "
+            "because its publisher had another version"
+        )
+        return Schema(stored.name, stored.encoding)
 
     def _payloads(self, part: _Part, channel_id: int) -> Iterator[bytes]:
         for block in part.layout.blocks:
@@ -135,7 +178,8 @@ class McapBag:
                     self.damage[problem] = None
                     continue
                 read[index][record.channel_id] += 1
-                message = Message(channel, record.log_time, record.data, details)
+                own = _default_details(channel) if details == NO_DETAILS else details
+                message = Message(channel, record.log_time, record.data, own)
                 heapq.heappush(heap, (record.log_time, index, block.offset, at, message))
         self._reconcile(read)
         while heap:

@@ -14,7 +14,7 @@ from typing import Any
 
 from orderwire.bags.blocks import Record, reading
 from orderwire.bags.compression import decompress_message
-from orderwire.bags.layout import LOOSE_BYTES, QOS, Block, Channel, Definitions, Layout
+from orderwire.bags.layout import LOOSE_BYTES, QOS, TYPE_HASH, Block, Channel, Definitions, Layout
 from orderwire.schemas import Schema
 
 MAGIC = b"SQLite format 3\0"
@@ -143,5 +143,8 @@ def _channels(database: sqlite3.Connection) -> dict[int, Channel]:
         # A service's events are described under the name of the service.
         defined = definitions.get(kind) or definitions.get(kind.removesuffix("_Event"), ())
         schema = Schema(kind, text(row["serialization_format"]), *defined)
-        channels[row["id"]] = Channel(text(row["name"]), schema, {QOS: text(row.get(QOS))})
+        metadata = {QOS: text(row.get(QOS))}
+        if type_hash := text(row.get("type_description_hash")):
+            metadata[TYPE_HASH] = type_hash
+        channels[row["id"]] = Channel(text(row["name"]), schema, metadata)
     return channels

@@ -51,6 +51,7 @@ _FILE_OPTIONS = (
     "files",
     "types",
     "robot",
+    "retry_dead_letters",
     "lake_path",
     "master",
     "memory_mib",
@@ -145,6 +146,7 @@ def _ingest_files(
     lake_path: str,
     master: str,
     as_json: bool,
+    retry: bool,
 ) -> None:
     from orderwire.pipeline.bags.ingest import find_files, find_types, ingest_files, robot_name
     from orderwire.pipeline.errors import OptionError
@@ -157,7 +159,8 @@ def _ingest_files(
     except OptionError as error:
         raise click.UsageError(str(error)) from None
     with session("ingest", master) as spark:
-        done = ingest_files(spark, lake := Lake(lake_path), files, types, robot=robot)
+        lake = Lake(lake_path)
+        done = ingest_files(spark, lake, files, types, robot=robot, retry_dead_letters=retry)
         versions = {name: lake.delta(name).version() for name in lake.tables()}
     if as_json:
         counts = {"added": done.rows, "raw": done.raw, "versions": versions}
@@ -356,9 +359,7 @@ def _ingest_files(
     type=click.IntRange(0),
     help="Fail, without committing the batch, beyond this many dead letters in this run.",
 )
-@click.option(
-    "--retry-dead-letters", is_flag=True, help="First decode the topics' dead letters again."
-)
+@click.option("--retry-dead-letters", is_flag=True, help="First decode the dead letters again.")
 @click.option(
     "--partition-by",
     metavar="COLUMN",
@@ -500,7 +501,8 @@ def command(
     context = click.get_current_context()
     check_options(context)
     if files:
-        _ingest_files(files, types, robot, lake_path, master, as_json)
+        retry = context.params["retry_dead_letters"]
+        _ingest_files(files, types, robot, lake_path, master, as_json, retry)
         return
     table = _table_name(context.params)
     typed_options = {name: allowed.pop(name, None) for name in _TYPED_OPTIONS}

@@ -12,12 +12,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 from rosbags.interfaces import Nodetype
-from rosbags.serde import SerdeError
 from rosbags.typesys import Stores, get_typestore
 
 from orderwire.schemas import wide_strings
+from orderwire.schemas.cdr_payloads import ROOT, STRING, WSTRING, Payloads, Strings
 from orderwire.schemas.definitions import Fields, element, full_name, parse_idl, parse_msg, sections
-from orderwire.schemas.fields import Codec, FieldType, SchemaError, bounded
+from orderwire.schemas.fields import Codec, FieldType, Fit, SchemaError, bounded
+from orderwire.schemas.ros2_hash import hash_of
 from orderwire.schemas.ros2_standard import implied_fields
 
 UNROLLED_MAX = 2_500
@@ -29,13 +30,18 @@ _KINDS = {
     "byte": "uint8",
     "char": "uint8",
 }
-_WSTRING = "generated/msg/WString"
 _UINT8 = Nodetype.BASE, ("uint8", 0)
 _ROS1_TIMES: dict[str, Fields] = {
     f"builtin_interfaces/msg/{name}": [(n, (Nodetype.BASE, (kind, 0))) for n in ("sec", "nanosec")]
     for name, kind in (("Time", "uint32"), ("Duration", "int32"))
 }
 """rosbags reads `time` and `duration` as the types of ROS 2, whose signs differ."""
+
+
+class _Parsed(NamedTuple):
+    root: str
+    types: dict[str, Fields]
+    ros1: bool
 
 
 class _Type(NamedTuple):
@@ -48,57 +54,61 @@ class _Type(NamedTuple):
 
 def codec(name: str, schema_encoding: str, definition: bytes) -> Codec:
     """Parse concatenated `.msg` or `.idl` files."""
+    build = cache(partial(_Builder, _parsed(name, schema_encoding, definition)))
+    builder = build(Strings())
+    root, store = builder.root, builder.store
+    if schema_encoding == "ros1msg":
+        return Codec(
+            lambda payload: store.deserialize_ros1(memoryview(payload), ROOT),
+            lambda value: bytes(store.serialize_ros1(root.prepare(value), ROOT)),
+            lambda: root.field_type,
+        )
+    read = Payloads(lambda strings: build(strings).store).read
+    return Codec(
+        lambda payload: read(payload, Fit.ESTIMATED)[0],
+        lambda value: bytes(store.serialize_cdr(root.prepare(value), ROOT)),
+        lambda: root.field_type,
+        read,
+    )
+
+
+def view_decoder(name: str, schema_encoding: str, definition: bytes) -> Callable[[bytes], Any]:
+    """Return a CDR decoder that ignores spare bytes, and leaves numbers in NumPy arrays."""
+    parsed = _parsed(name, schema_encoding, definition)
+    read = Payloads(lambda strings: _Builder(parsed, strings, keeps_views=True).store).read
+    return lambda payload: read(payload, Fit.VERIFIED)[0]
+
+
+def type_hash(name: str, schema_encoding: str, definition: bytes) -> str:
+    """Return the `RIHS01_` hash of a definition."""
+    return hash_of(_Builder(_parsed(name, schema_encoding, definition), Strings()).used_types())
+
+
+def _parsed(name: str, schema_encoding: str, definition: bytes) -> _Parsed:
     ros1 = schema_encoding == "ros1msg"
     types = dict(_ROS1_TIMES) if ros1 else {}
     for section, text in sections(name, definition.decode(errors="replace")):
         types |= parse_idl(text) if schema_encoding == "ros2idl" else parse_msg(section, text)
-    root = name if name in types else full_name(name)
-    builder = _Builder(types, ros1, wide_strings.ROS)
-    built = builder.codec(root)
-    if _WSTRING not in builder.store.types:
-        return built
-
-    @cache
-    def codec_for(layout: wide_strings.Layout) -> Codec:
-        return built if layout is wide_strings.ROS else _Builder(types, ros1, layout).codec(root)
-
-    return built._replace(decode=partial(_decode_wide, codec_for))
-
-
-def _decode_wide(codec_for: Callable[[wide_strings.Layout], Codec], payload: bytes) -> Any:
-    """Only a payload's length shows how its writer encodes a `wstring`."""
-    padding = int.from_bytes(payload[3:4]) & 3  # which the header may declare
-    reasons = []
-    for layout in wide_strings.layouts(little_endian=payload[1:2] == b"\1"):
-        try:
-            return codec_for(layout).decode(payload[: len(payload) - padding])
-        except SerdeError as error:
-            reasons.append(str(error))
-    raise SchemaError(reasons[0])
+    return _Parsed(name if name in types else full_name(name), types, ros1)
 
 
 class _Builder:
     """Fills a type store whose messages are decoded to dictionaries."""
 
-    def __init__(self, types: Mapping[str, Fields], ros1: bool, wide: wide_strings.Layout) -> None:
-        self._ros1, self._wide = ros1, wide
+    def __init__(self, parsed: _Parsed, strings: Strings, *, keeps_views: bool = False) -> None:
+        self._ros1 = parsed.ros1
+        self._strings = strings
+        self._keeps_views = keeps_views
         self.store: Any = get_typestore(Stores.EMPTY)
-        self._types = {name: each[1] for name, each in self.store.fielddefs.items()} | dict(types)
+        self._types = {name: each[1] for name, each in self.store.fielddefs.items()} | parsed.types
         self._built: dict[str, _Type | None] = {}
         self._unrolled = 0
+        self.root = self.message(parsed.root)
+        bounded(self.root.field_type)
+        self.store.get_msgdef(ROOT)
 
-    def codec(self, name: str) -> Codec:
-        root = self.message(name)
-        bounded(root.field_type)
-        store, generated = self.store, root.description[1]
-        store.get_msgdef(generated)
-        deserialize = store.deserialize_ros1 if self._ros1 else store.deserialize_cdr
-        serialize = store.serialize_ros1 if self._ros1 else store.serialize_cdr
-        return Codec(
-            lambda payload: deserialize(memoryview(payload), generated),
-            lambda value: bytes(serialize(root.prepare(value), generated)),
-            lambda: root.field_type,
-        )
+    def used_types(self) -> dict[str, Fields]:
+        return {name: self._types[name] for name in self._built}
 
     def message(self, name: str) -> _Type:
         if name in self._built:
@@ -109,8 +119,8 @@ class _Builder:
             if (implied := implied_fields(name)) is None:
                 raise SchemaError(f"it lacks the definition of {name}")
             self._types[name] = implied
+        generated = f"generated/msg/T{len(self._built)}" if self._built else ROOT
         self._built[name] = None
-        generated = f"generated/msg/T{len(self._built)}"
         declared = [each for each in self._types[name] if each[0] != _PLACEHOLDER]
         fields = {field: self._field(description) for field, description in declared}
         if len(fields) < len(declared):
@@ -118,7 +128,7 @@ class _Builder:
         described = [(f"f{n}", each.description) for n, each in enumerate(fields.values())]
         empty = _PLACEHOLDER if self._ros1 else "f0"  # which takes no byte in ROS 1
         self.store.fielddefs[generated] = [], described or [(empty, _UINT8)]
-        self.store.types[generated] = _constructor(fields)
+        self.store.types[generated] = _constructor(fields, self._keeps_views)
 
         def prepare(value: Any) -> Any:
             if not isinstance(value := {} if value is None else value, dict):
@@ -132,16 +142,17 @@ class _Builder:
         built = self._built[name] = _Type((Nodetype.NAME, generated), field_type, prepare)
         return built
 
+    def _string_of_units(self, name: str, unit: str, to_text: Callable[[Any], str]) -> _Type:
+        """Give rosbags a message with a sequence in place of a string that it cannot read."""
+        units = Nodetype.SEQUENCE, ((Nodetype.BASE, (unit, 0)), 0)
+        self.store.fielddefs[name] = [], [("units", units)]
+        self.store.types[name] = to_text
+        return _scalar("string")._replace(description=(Nodetype.NAME, name))
+
     def _wide_string(self) -> _Type:
-        """rosbags has no `wstring`, so it gets a message that holds the sequence of units."""
-        units = Nodetype.SEQUENCE, ((Nodetype.BASE, (self._wide.unit, 0)), 0)
-        self.store.fielddefs[_WSTRING] = [], [("units", units)]
-        self.store.types[_WSTRING] = self._wide.to_text
-        text = _scalar("string")
-        return _Type(
-            (Nodetype.NAME, _WSTRING),
-            text.field_type,
-            lambda value: SimpleNamespace(units=wide_strings.ros_units(text.prepare(value))),
+        text = self._string_of_units(WSTRING, *self._strings.wide)
+        return text._replace(
+            prepare=lambda value: SimpleNamespace(units=wide_strings.ros_units(text.prepare(value)))
         )
 
     def _field(self, description: Any) -> _Type:
@@ -150,6 +161,8 @@ class _Builder:
             item = self.message(argument)
         elif argument[0] == "wstring" and not self._ros1:
             item = self._wide_string()
+        elif argument[0] == "string" and self._strings.to_text:
+            item = self._string_of_units(STRING, "uint8", self._strings.to_text)
         else:
             item = _scalar("int8" if self._ros1 and argument[0] == "byte" else argument[0])
         kind, length = item.field_type.kind, 0
@@ -207,11 +220,12 @@ def _scalar(name: str) -> _Type:
     return _Type((Nodetype.BASE, (kind, 0)), FieldType(kind), prepare)
 
 
-def _constructor(fields: Mapping[str, _Type]) -> Callable[..., dict[str, Any]]:
+def _constructor(fields: Mapping[str, _Type], keeps_views: bool) -> Callable[..., dict[str, Any]]:
     names = tuple(fields)
     arrays: list[tuple[str, Any]] = [
         (name, np.ndarray.tolist if item else np.ndarray.tobytes)
         for name, (_, each, _) in fields.items()
+        if not keeps_views
         if ((item := each.item) and item.kind not in ("string", "struct")) or each.kind == "bytes"
     ]
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from orderwire.schemas.fields import SchemaError
+from orderwire.schemas.fields import Fit, SchemaError
 from orderwire.schemas.schema import Schema
 
 SIZES_MAX = 32
@@ -45,6 +45,15 @@ class Choice:
             self._failures += 1
             self.is_settled = self._failures >= FAILURES_MAX
             raise SchemaError(reasons[0])
-        self._candidates = fitting
+        # Another candidate's last field can look like spare bytes, and the reverse.
+        self._candidates = sorted(fitting, key=lambda each: _is_inexact(each, payload))
         self._sizes.add(len(payload))
         self.is_settled = len(fitting) == 1 or len(self._sizes) >= SIZES_MAX
+
+
+def _is_inexact(schema: Schema, payload: bytes) -> bool:
+    try:
+        schema.reader()(payload, Fit.EXACT)
+    except SchemaError:
+        return True
+    return False

@@ -1,6 +1,7 @@
 """The types of a message's fields, independent of its encoding."""
 
 from collections.abc import Callable
+from enum import Enum, auto
 from typing import Any, NamedTuple
 
 import msgspec
@@ -34,12 +35,25 @@ class FieldType(msgspec.Struct, frozen=True):
 JSON = FieldType("json")
 
 
+class Fit(Enum):
+    """Which bytes may follow the last field of a CDR payload, other than three of padding."""
+
+    EXACT = auto()
+    """None. All strings must also be valid."""
+    ESTIMATED = auto()
+    """Those by which ROS 2 overestimates the size of this message."""
+    VERIFIED = auto()
+    """Any, because the definition has the writer's type hash."""
+
+
 class Codec(NamedTuple):
     """A parsed schema. Its functions raise the errors of the library behind them."""
 
     decode: Callable[[bytes], Any]
     encode: Callable[[Any], bytes]
     field_type: Callable[[], FieldType]
+    read: Callable[[bytes, Fit], tuple[Any, bool]] | None = None
+    """For CDR: returns the value, and whether it holds all that the payload may mean."""
 
 
 def bounded(root: FieldType) -> FieldType:

@@ -12,7 +12,7 @@ import msgspec
 
 from orderwire.kernel.extras import optional_imports
 from orderwire.schemas import json_schema
-from orderwire.schemas.fields import Codec, FieldType, SchemaError, bounded
+from orderwire.schemas.fields import Codec, FieldType, Fit, SchemaError, bounded
 
 _MODULES = {
     ("protobuf", "protobuf"): "protobuf",
@@ -102,6 +102,11 @@ class Schema(msgspec.Struct, frozen=True):
         """Decode a payload to dictionaries, lists and scalars. Raises `SchemaError`."""
         return self._codec().decode(payload)
 
+    def reader(self) -> Callable[[bytes, Fit], tuple[Any, bool]]:
+        """Internal: like `decoder`, for `Codec.read`."""
+        codec = self._codec()
+        return codec.read or (lambda payload, _: (codec.decode(payload), True))
+
     def encode(self, value: Any) -> bytes:
         """Encode a value in the form that `decode` returns, or its JSON. Raises `SchemaError`."""
         return self._codec().encode(value)
@@ -157,10 +162,12 @@ def _parse(schema: Schema) -> Codec | str:
         )
     except SchemaError as error:
         return str(error)
+    invalid = f"the payload is not a valid {name}"
     return Codec(
-        _checked(codec.decode, f"the payload is not a valid {name}"),
+        _checked(codec.decode, invalid),
         _checked(codec.encode, f"the value is not a valid {name}"),
         lru_cache(_checked(lambda: bounded(codec.field_type()), unusable)),
+        _checked(codec.read, invalid) if codec.read else None,
     )
 
 

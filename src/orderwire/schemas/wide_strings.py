@@ -1,6 +1,7 @@
 """The layouts of a `wstring` in CDR. Each is a sequence of integers, without a terminator."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -13,10 +14,10 @@ class Layout(NamedTuple):
     to_text: Callable[[Any], str]
 
 
-def _from_32_bits(units: Any) -> str:
+def _from_32_bits(units: Any, errors: str = "strict") -> str:
     """ROS 2 widens each UTF-16 code unit, while Fast CDR 1 on its own writes code points."""
     unpaired: str = units.astype("<u4").tobytes().decode("utf-32-le", "surrogatepass")
-    return unpaired.encode("utf-16-le", "surrogatepass").decode("utf-16-le")
+    return unpaired.encode("utf-16-le", "surrogatepass").decode("utf-16-le", errors)
 
 
 def _from_16_bits(units: Any) -> str:
@@ -27,6 +28,8 @@ def _from_16_bits(units: Any) -> str:
 
 ROS = Layout("uint32", _from_32_bits)
 """rmw_fastrtps and rmw_cyclonedds."""
+REPAIRED_ROS = Layout("uint32", partial(_from_32_bits, errors="replace"))
+"""Also reads unpaired surrogates, which a C++ node can write."""
 _FAST_CDR_2 = Layout("uint16", _from_16_bits)
 _XTYPES_LITTLE_ENDIAN = Layout("uint8", lambda units: units.tobytes().decode("utf-16-le"))
 _XTYPES_BIG_ENDIAN = Layout("uint8", lambda units: units.tobytes().decode("utf-16-be"))

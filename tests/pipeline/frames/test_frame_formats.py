@@ -5,12 +5,13 @@ import struct as binary
 
 import pyarrow as pa
 import pytest
-from bag_harness import HUMBLE_RANGE, JAZZY_RANGE
+from bag_harness import HUMBLE_RANGE, JAZZY_RANGE, RANGE
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AdminClient
 from debezium_harness import feeds
 from lake_harness.frames import produce, struct
 from lake_harness.inline_spark import inline_spark
+from lake_harness.robots import Robots, version
 from registry_harness.producers import avro_bytes, framed_avro, logical, proto_class, record
 from registry_harness.server import RegistryServer
 from registry_harness.sparkplug import metric, payload
@@ -205,6 +206,19 @@ def test_ros_2(site, publish, load, ingested, tmp_path):
     # The time comes from the header, although the schema leaves that out.
     rows = load(f"/{site}/range", struct(range=pa.float32())).read()
     assert rows["_time"].to_pylist() == [row["_time"] for row in table[0][1:]]
+
+
+def test_ros_2_versions_and_type_hashes(servers, tmp_path, load):
+    robots, old = Robots(servers, tmp_path), version("float32 x")
+    robots.log("r1", old, old.encode({"x": 1.5}) + b"spare", "=")
+    robots.log("r1", version("string x"), {"x": "far"})
+    robots.log("r1", RANGE, JAZZY_RANGE, "RIHS01_" + "a" * 64)
+    robots.flush()
+    rows = load(robots.topics["r1"]).read()
+    assert rows["_raw"].to_pylist() == [None, None, JAZZY_RANGE]
+    assert "its writer's hash" in rows["_error"][2].as_py()
+    assert rows["x"].to_pylist() == [1.5, None, None]
+    assert rows["x__text"].to_pylist() == [None, "far", None]
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ import msgspec
 from pyspark.sql import SparkSession
 
 from orderwire.bags.files import NO_FILES, by_topic, reconcile
-from orderwire.bags.layout import Layout
+from orderwire.bags.layout import ROBOT, Layout
 from orderwire.bags.playback import cut_notice
 from orderwire.bags.rosbag2 import METADATA, Manifest, read_manifest
 from orderwire.kernel.extras import optional_imports
@@ -33,6 +33,8 @@ from orderwire.pipeline.shipping import prepare_executors
 from orderwire.pipeline.tables import TABLES
 from orderwire.pipeline.typed.dead_letters import SUFFIX
 from orderwire.pipeline.typed.encodings.readers import RAW, reader_of
+from orderwire.pipeline.typed.encodings.ros2_types import paths_of
+from orderwire.pipeline.typed.encodings.sources import SchemaSources
 from orderwire.pipeline.typed.kinds import FILE_COLUMNS, NAME_COLUMNS
 from orderwire.pipeline.typed.landing import append_stored
 from orderwire.schemas import Schema, SchemaError
@@ -68,6 +70,7 @@ def ingest_files(
     types: Iterable[str | PathLike[str]] | str | PathLike[str] = (),
     *,
     robot: str | None = None,
+    retry_dead_letters: bool = False,
 ) -> FilesIngested:
     """Append the messages of MCAP files and ROS bags to one table per topic, each exactly once.
 
@@ -84,6 +87,7 @@ def ingest_files(
         robot: The value of the column `_robot` in the new rows. Use the `--prefix` of the robot's
             bridge, so that its bags close its gaps. Messages that the bridge has recorded
             are then left out.
+        retry_dead_letters: Decode the dead letters of these files again.
 
     Raises:
         PipelineError: An argument is invalid, or the lake cannot be used.
@@ -91,12 +95,14 @@ def ingest_files(
     if not hasattr(spark, "_jsc"):
         raise OptionError("ingesting files needs a session with its own JVM")
     paths, folders = _find([files] if isinstance(files, str | PathLike) else files)
-    known, robot = find_types(types), robot_name(robot)
+    type_files = paths_of(types)
+    known, robot = find_types(type_files), robot_name(robot)
+    sources = SchemaSources({}, types=type_files)
     prepare_executors(spark, "lz4", "mcap", "zstandard")
     staging = lake.root / "_staging" / "bags" / uuid.uuid4().hex
     with lake.lock("bags", "ingest of files"):
         remove_folder(staging.parent)
-        run = _Run(spark, lake, Ledger(lake), folders, known, robot)
+        run = _Run(spark, lake, Ledger(lake), folders, known, robot, sources, retry_dead_letters)
         try:
             for shares in run.rounds(paths, staging):
                 remove_folder(staging)
@@ -198,6 +204,8 @@ class _Run:
     folders: dict[Location, _Folder]
     types: Ros2Types
     robot: str | None
+    sources: SchemaSources
+    retry: bool
     layouts: dict[Location, Layout] = field(default_factory=dict)
     read: dict[Location, Counter[int]] = field(default_factory=lambda: defaultdict(Counter))
     skipped: dict[Location, list[str]] = field(default_factory=lambda: defaultdict(list))
@@ -261,9 +269,9 @@ class _Run:
                     blocks[digest] = expected.plus(blocks[digest]) if digest in blocks else expected
         undone = {}
         for table, blocks in tables.items():
-            found = self.ledger.check_rows(table, blocks)
+            found = self.ledger.check_rows(table, blocks, retry=self.retry)
             undone[table] = found.undone
-            if found.undone and not (self._live and self._live.has_live_rows):
+            if found.undone and not self.retry and not (self._live and self._live.has_live_rows):
                 _LOG.warning("table %s has lost messages of these files; loading them again", table)
             # The messages that the bridge had recorded are missing on purpose.
             deleted = 0 if self._live and self._live.has_live_rows else found.deleted
@@ -278,6 +286,7 @@ class _Run:
 
     def land(self, shares: list[Share]) -> None:
         context, reports = self.spark.sparkContext, self.divide(shares)
+        self.check_robots()
         if any((undone := self.find_undone(reports)).values()):
             reports = self.divide(shares)
         tables = self.by_table(reports)
@@ -301,7 +310,16 @@ class _Run:
             try:
                 self.check_settled(table, digests)
                 rows, dead = append_stored(
-                    self.spark, self.lake, table, parts, schemas, application, extra, verify, reduce
+                    self.spark,
+                    self.lake,
+                    table,
+                    parts,
+                    schemas,
+                    application,
+                    extra,
+                    verify,
+                    reduce,
+                    self.sources,
                 )
             except PipelineError as error:  # the plan stays open, so the next run repeats it
                 self.refused[table] = f"table {table} did not take its messages: {error}"
@@ -311,7 +329,11 @@ class _Run:
                 self.raw[table] += raw
             if dead:
                 self.rows[table + SUFFIX] += dead
-                _LOG.warning("%d messages are undecodable; see table %s", dead, table + SUFFIX)
+                _LOG.warning(
+                    "%d messages are undecodable; see table %s. With their definitions in --types, "
+                    "--retry-dead-letters decodes them again",
+                    *(dead, table + SUFFIX),
+                )
 
     def check_settled(self, table: str, digests: set[str]) -> None:
         for path, blocks in self.contents.items():
@@ -327,6 +349,24 @@ class _Run:
         numbers = {*definitions.channels, *self.read[path]}
         return {number: definitions.channel(number).topic for number in numbers}
 
+    def robots_of(self, path: Location) -> set[str]:
+        """Return the robots whose prefix `record --robot` has removed from a file's topics."""
+        definitions = self.layouts[path].definitions
+        channels = map(definitions.channel, definitions.channels)
+        return {each.metadata[ROBOT] for each in channels if ROBOT in each.metadata}
+
+    def check_robots(self) -> None:
+        """Refuse to mix the equally named topics of different robots."""
+        robot = self.robot
+        for path in self.layouts:
+            for saved in self.robots_of(path):
+                robot = robot or saved
+                if saved != robot:
+                    raise OptionError(
+                        f"{path} has the topics of {saved!r}, which would be mixed with those of "
+                        f"{robot!r}; ingest it separately, with --robot {saved}"
+                    )
+
     def record_coverage(self) -> None:
         """A file with damage closes no gap, because nothing shows the times that it lacks."""
         for path, contents in self.contents.items():
@@ -339,7 +379,8 @@ class _Run:
             for (number, digest), each in contents.items():
                 own = blocks[tables[topics[number]]]
                 own[digest] = each.plus(own[digest]) if digest in own else each
-            self._live.record(layout.identity, tables, blocks, self.refused)
+            is_bridged = bool(self.robots_of(path))
+            self._live.record(layout.identity, tables, blocks, self.refused, is_bridged=is_bridged)
 
     def problems(self) -> list[str]:
         """Compare what was read with what each file and each `metadata.yaml` announces."""
@@ -366,7 +407,9 @@ class _Run:
                 staged = share.folder / f"{number}.arrow"
                 piece = Piece(staged, (), str(share.path), share.identity, channel.topic, b"")
                 schema = self.schema_for(piece._replace(blocks=tuple(blocks)), channel.schema)
-                piece = piece._replace(schema_header=reference(schema), robot=self.robot)
+                piece = piece._replace(
+                    schema_header=reference(schema), robot=self.robot, type_hash=channel.type_hash
+                )
                 for offset, (messages, size) in blocks.items():
                     if (
                         owners.setdefault(digest := report.digests[offset], share.path)

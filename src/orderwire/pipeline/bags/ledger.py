@@ -79,13 +79,15 @@ class Ledger:
             if self._lake.recorded(table, application) is not None:
                 raise FencedError(f"another ingest of files has committed to {table}; run again")
 
-    def check_rows(self, table: str, blocks: Mapping[str, Expected]) -> presence.Presence:
+    def check_rows(
+        self, table: str, blocks: Mapping[str, Expected], *, retry: bool = False
+    ) -> presence.Presence:
         """Compare planned blocks with a table's rows, and hold only those that it has not lost."""
         self._lake.declare(table)
         blocks = {key: each for key, each in blocks.items() if key not in self._checked[table]}
         if not blocks or self._lake.version(table) is None:
             return presence.Presence({}, set(), 0, 0)
-        found = presence.check(self._lake, table, blocks, self._committed[table])
+        found = presence.check(self._lake, table, blocks, self._committed[table], retry=retry)
         self._checked[table].update(blocks)
         self._undone[table].update(found.undone)
         self._held[table] |= found.unrecorded

@@ -5,8 +5,9 @@ shows this expires. The rows therefore decide. A restore undoes whole commits, s
 commit's messages of one file if it has none of them. If it has some, a `DELETE` removed the others.
 """
 
+import logging
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 import numpy as np
@@ -20,6 +21,9 @@ from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.storage.features import check_readable
 from orderwire.pipeline.storage.parts import file_batches
 from orderwire.pipeline.tables import DEAD_SUFFIX
+from orderwire.pipeline.typed import dead_letters
+
+_LOG = logging.getLogger(__name__)
 
 
 class Presence(NamedTuple):
@@ -36,15 +40,25 @@ class Presence(NamedTuple):
 
 
 def check(
-    lake: Lake, table: str, blocks: Mapping[str, Expected], plans: Mapping[str, Collection[str]]
+    lake: Lake,
+    table: str,
+    blocks: Mapping[str, Expected],
+    plans: Mapping[str, Collection[str]],
+    *,
+    retry: bool = False,
 ) -> Presence:
-    """Compare an existing table with planned blocks. `plans` are those that it has committed."""
+    """Compare an existing table with planned blocks. `plans` are those that it has committed.
+
+    With `retry`, first delete their dead letters, so that those messages count as lost.
+    """
     dead_table, removal = table + DEAD_SUFFIX, removals(lake, table)
     lake.declare(dead_table)
-    rows, letters = count_rows(lake, table, blocks), count_rows(lake, dead_table, blocks)
-    missing = {key: each.messages - rows[key] - letters[key] for key, each in blocks.items()}
     erased = {key for key, each in blocks.items() if each.block in removal.blocks}
     erased.update(key for plan in removal.plans for key in plans.get(plan, ()) if key in blocks)
+    if retry:
+        _delete_letters(lake, dead_table, blocks, plans, erased)
+    rows, letters = count_rows(lake, table, blocks), count_rows(lake, dead_table, blocks)
+    missing = {key: each.messages - rows[key] - letters[key] for key, each in blocks.items()}
     held, undone = set[str](), set[str]()
     for plan, digests in plans.items():
         by_file = defaultdict(list)
@@ -69,6 +83,43 @@ def check(
         sum(max(0, missing[key]) for key in held - undone - erased),
         sum(max(0, missing[key]) for key in erased),
     )
+
+
+def _delete_letters(
+    lake: Lake,
+    dead_table: str,
+    blocks: Mapping[str, Expected],
+    plans: Mapping[str, Collection[str]],
+    erased: Collection[str],
+) -> None:
+    """Delete in one commit the dead letters that `check` will load again, also after a crash."""
+    letters = count_rows(lake, dead_table, blocks)
+    with_letters = [plan for plan in plans if lake.recorded(dead_table, plan) is not None]
+    loadable = {key for plan in with_letters for key in plans[plan]}.difference(erased)
+    kept_files = {blocks[key].block[0] for key in letters.keys() - loadable}
+    retried = {key: blocks[key] for key in letters if blocks[key].block[0] not in kept_files}
+    if kept := sum(letters[key] for key in letters.keys() - retried.keys()):
+        _LOG.warning(
+            "%d rows of %s are not retried, because messages of their files were erased or have "
+            "expired; ingest these files into another lake",
+            *(kept, dead_table),
+        )
+    if retried:
+        dead_letters.delete(lake, dead_table, _predicate(retried.values()))
+
+
+def _predicate(blocks: Iterable[Expected]) -> str:
+    """Select the dead letters of these blocks, without a level of nesting for each."""
+    cases = []
+    for each in blocks:
+        partition, offset = each.block
+        cases.append(
+            f'when "partition" = {partition} '
+            f'and "offset" between {offset << INDEX_BITS} and {((offset + 1) << INDEX_BITS) - 1} '
+            f"and timestamp_ms between {each.first_ns // NS_PER_MS} "
+            f"and {each.last_ns // NS_PER_MS} then 1"
+        )
+    return f"case {' '.join(cases)} else 0 end > 0"
 
 
 def count_rows(lake: Lake, name: str, blocks: Mapping[str, Expected]) -> Counter[str]:

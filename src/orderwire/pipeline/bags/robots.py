@@ -76,6 +76,8 @@ class Robot:
         tables: Mapping[str, str],
         blocks: Mapping[str, Mapping[str, Expected]],
         refused: Collection[str],
+        *,
+        is_bridged: bool = False,
     ) -> None:
         """Store what an intact file covers, given each topic's table and each table's blocks."""
         if not (everything := [each for own in blocks.values() for each in own.values()]):
@@ -100,7 +102,8 @@ class Robot:
             names = self._name, full_name(self._name, topic), table
             topics.append(Backfill(*names, *span, rows, compared_ns))
         (partition, _), now_ms = everything[0].block, time_ns() // NS_PER_MS
-        BAGS.store(self._lake, name, BagEntry(self._name, tuple(topics), partition, now_ms))
+        entry = BagEntry(self._name, tuple(topics), partition, now_ms, is_bridged)
+        BAGS.store(self._lake, name, entry)
 
 
 def _may_have(span_us: tuple[int, int], statistics: dict[str, Any]) -> bool:

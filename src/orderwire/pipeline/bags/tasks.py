@@ -17,7 +17,7 @@ from orderwire.bags.blocks import Details, Record
 from orderwire.bags.files import BagFile
 from orderwire.bags.layout import BagError, Block, Definitions, Layout
 from orderwire.kernel.names import topic_name
-from orderwire.persistence.records import SCHEMA_HEADER
+from orderwire.persistence.records import DDS_TYPE_HEADER, SCHEMA_HEADER
 from orderwire.pipeline.bags.positions import INDEX_BITS, Expected
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.lake_files import NOT_SHARED
@@ -209,6 +209,7 @@ class Piece(NamedTuple):
     robot: str | None = None
     present: bytes = b""
     """The offsets of the messages to leave out, as 64-bit numbers."""
+    type_hash: str = ""
 
 
 @dataclass(frozen=True)
@@ -247,13 +248,15 @@ def _records(batch: pa.RecordBatch, piece: Piece) -> pa.RecordBatch:
     def repeated(name: str, value: object) -> pa.Array:
         return pa.repeat(pa.scalar(value, _ROWS.field(name).type), len(batch))
 
-    named = (SCHEMA_HEADER, piece.schema_header)
+    named = {SCHEMA_HEADER: piece.schema_header}
+    if piece.type_hash:
+        named[DDS_TYPE_HEADER] = piece.type_hash.encode()
     if batch["headers"].null_count == len(batch):
-        headers = repeated("headers", [named])
+        headers = repeated("headers", [*named.items()])
     else:
         own = batch["headers"].to_pylist()
         headers = pa.array(
-            [[named, *(pair for pair in each or () if pair[0] != SCHEMA_HEADER)] for each in own],
+            [[*named.items(), *(it for it in each or () if it[0] not in named)] for each in own],
             _ROWS.field("headers").type,
         )
     columns = {

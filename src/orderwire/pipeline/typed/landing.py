@@ -32,7 +32,6 @@ from orderwire.pipeline.tables import TABLES
 from orderwire.pipeline.typed import column_limit, evolution, kinds
 from orderwire.pipeline.typed.advice import Advice
 from orderwire.pipeline.typed.dead_letters import SUFFIX
-from orderwire.pipeline.typed.encodings.framing import Reference
 from orderwire.pipeline.typed.encodings.readers import LIBRARIES
 from orderwire.pipeline.typed.encodings.sources import SchemaSources
 from orderwire.pipeline.typed.kinds import Kind
@@ -65,16 +64,18 @@ def append_stored(
     extra: tuple[pa.Field, ...] = (),
     verify: Callable[[], None] = lambda: None,
     reduce: Callable[[pa.Schema, list[Location]], Sequence[Stored] | None] | None = None,
+    sources: SchemaSources | None = None,
 ) -> tuple[int, int]:
     """Decode stored records into a typed table, in one commit per application id.
 
     Returns the rows and the dead letters added; none if this has been committed before. `verify`
     raises if the table must not take them. No other commit can come between it and this one.
-    `reduce` gets the decoded files, and may return fewer records to decode instead.
+    `reduce` gets the decoded files, and may return fewer records to decode instead. `sources` has
+    the definitions for records with another type hash than their schema's.
     """
     check_table_name(lake, table)
-    landing = Landing(spark, lake, table, SchemaSources({}))
-    landing.sources.known |= {Reference("log", each.id): each for each in schemas}
+    landing = Landing(spark, lake, table, sources or SchemaSources({}))
+    landing.sources.add_logged(schemas)
     with landing.locked():
         landing.open_for_appends(kinds.EMPTY)
         if lake.recorded(table, application) is not None:

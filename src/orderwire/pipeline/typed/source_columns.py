@@ -159,7 +159,7 @@ def _field(fields: pa.Table, column: str, *path: str) -> "pa.ChunkedArray | None
     return values
 
 
-def _header_texts(records: pa.RecordBatch, name: str, pattern: str) -> pa.Array:
+def header_texts(records: pa.RecordBatch, name: str, pattern: str) -> pa.Array:
     """Return each record's header of this name; null unless it matches the pattern."""
     if records["headers"].null_count == len(records):
         return pa.nulls(len(records), pa.string())
@@ -173,12 +173,12 @@ def _header_texts(records: pa.RecordBatch, name: str, pattern: str) -> pa.Array:
 
 
 def _dds_times(records: pa.RecordBatch) -> np.ndarray:
-    texts = _header_texts(records, _DDS_TIMESTAMP_HEADER, r"^[0-8]?[0-9]{1,18}$")  # fits 63 bits
+    texts = header_texts(records, _DDS_TIMESTAMP_HEADER, r"^[0-8]?[0-9]{1,18}$")  # fits 63 bits
     return _integers(texts) // 1_000
 
 
 def _dds_numbers(records: pa.RecordBatch) -> tuple[pa.Array, pa.Array]:
-    texts = _header_texts(records, DDS_SAMPLE_HEADER, _DDS_SAMPLE)
+    texts = header_texts(records, DDS_SAMPLE_HEADER, _DDS_SAMPLE)
     if texts.null_count == len(texts):
         return texts, pa.nulls(len(texts), pa.int64())
     writers = pc.utf8_slice_codeunits(texts, 0, _GUID_DIGITS)

@@ -14,7 +14,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from orderwire.persistence.enrolled import FORBIDDEN_NAME
-from orderwire.persistence.records import SCHEMA_HEADER
+from orderwire.persistence.records import DDS_TYPE_HEADER, SCHEMA_HEADER, TYPE_VERIFIED
 from orderwire.pipeline.account.arrivals import Parcel
 from orderwire.pipeline.account.numbering import Collector
 from orderwire.pipeline.errors import LakeError
@@ -42,9 +42,10 @@ from orderwire.pipeline.typed.kinds import (
     row_schema,
 )
 from orderwire.pipeline.typed.name_columns import forbidden_names, header_arrays, name_columns
-from orderwire.pipeline.typed.source_columns import Sourced, row_days, source_columns
+from orderwire.pipeline.typed.source_columns import Sourced, header_texts, row_days, source_columns
 from orderwire.pipeline.typed.text_values import csv_payloads
 from orderwire.schemas import Schema
+from orderwire.schemas.verification import TYPE_HASH
 from orderwire.trace.locations import Location
 
 CLIENT_IDLE_MS = 60_000
@@ -52,6 +53,7 @@ EXPANDED_BYTES = 1 << 20
 """Records that are expanded at once. Each of their rows may come from a few bytes."""
 _VIA = "orderwire-via"
 """The header in which a bridge names the system that a record came from."""
+_DDS_TYPE = f"^({TYPE_VERIFIED.decode()}|{TYPE_HASH})$"
 _KEPT = ("topic", "partition", "offset", "timestamp_ms", "key", "headers")
 RECORD = pa.schema(map(TABLES["raw_messages"].schema.field, (*_KEPT, "value")))
 READ = RECORD.set(_KEPT.index("timestamp_ms"), pa.field("timestampMs", pa.int64()))
@@ -381,8 +383,9 @@ class RowMaker:
             for name in names.unique()
         }
         in_headers = dict(_header(records, "__value_schema_id")) if decoding.value_framing else {}
+        type_hashes = header_texts(records, DDS_TYPE_HEADER, _DDS_TYPE)
         values = grouper.groups(
-            records["value"], "value", decoding.value_framing, named, in_headers
+            records["value"], "value", decoding.value_framing, named, in_headers, type_hashes
         )
         if not decoding.key_framing:
             return values, []

@@ -19,6 +19,7 @@ from orderwire.pipeline.typed.encodings.payloads import TEXT, TYPES_ADVICE, Grou
 from orderwire.pipeline.typed.encodings.readers import reader_of
 from orderwire.pipeline.typed.kinds import EMPTY
 from orderwire.schemas import Schema, SchemaError
+from orderwire.schemas.fields import Fit
 
 SCHEMAS_MAX = 10_000
 """Most distinct ids of a registry in the records of one task."""
@@ -41,6 +42,8 @@ class Reference(NamedTuple):
     """A registry's id or GUID, a `Schema.id`, or None without framing."""
     topic: str = ""
     """The topic of a registry's id, which is unique only within one of its contexts."""
+    type_hash: str = ""
+    """The records' `DDS_TYPE_HEADER`, if they have a valid one."""
 
     @property
     def text(self) -> str:
@@ -71,12 +74,17 @@ class Grouper:
         framing: Framing,
         named: Mapping[bytes, np.ndarray],
         in_headers: Mapping[int, bytes],
+        type_hashes: "pa.Array | None" = None,
     ) -> list[Group]:
-        """Group records. Some have a `SCHEMA_HEADER`, and some their framing in a header."""
+        """Group records. Some have a `SCHEMA_HEADER`, and some their framing in a header.
+
+        `type_hashes` has each record's `DDS_TYPE_HEADER`, or null.
+        """
         left, groups = values.is_valid().to_numpy(zero_copy_only=False), []
         for header, listed in named.items():
             rows = listed[left[listed]]
-            groups.append(self._from_log(header, rows))
+            for type_hash, own in _by_hash(rows, type_hashes):
+                groups.append(self._from_log(header, own, type_hash))
             left[rows] = False
         if framing == "unframed":
             groups.append(self._group(Reference(place, None), np.flatnonzero(left)))
@@ -97,10 +105,13 @@ class Grouper:
         others = (np.flatnonzero(rest & valid), np.flatnonzero(~valid))
         return [*groups, *(Group(plain, rows) for rows in others if len(rows))]
 
-    def _from_log(self, header: bytes, rows: np.ndarray) -> Group:
+    def _from_log(self, header: bytes, rows: np.ndarray, type_hash: str) -> Group:
         if (name := reference_of(header)) is None:  # release 0.2.0 put a JSON Schema there
             return Group(reader_of(Schema("", "json", "jsonschema", header)), rows)
-        group = self._group(reference := Reference("log", name), rows)
+        reference = Reference("log", name, type_hash=type_hash)
+        if type_hash:
+            return self._group(reference, rows, fit=Fit.VERIFIED)
+        group = self._group(reference, rows)
         if isinstance(schema := self.schemas.get(reference), str):  # JSON needs no definition
             return Group(Reader(EMPTY, note=f"; {schema}", schema_id=name), rows)
         if not isinstance(schema, Schema) or schema.encoding != "cdr":
@@ -110,7 +121,8 @@ class Grouper:
         definitions = [schema]
         while isinstance(other := self.schemas.get(reference.fallback(len(definitions))), Schema):
             definitions.append(other)
-        return Group(group.reader._replace(definitions=tuple(definitions)), rows)
+        reader = reader_of(schema, fit=Fit.EXACT) if len(definitions) > 1 else group.reader
+        return Group(reader._replace(schema_id=name, definitions=tuple(definitions)), rows)
 
     def _framed(
         self,
@@ -153,18 +165,34 @@ class Grouper:
         return reference, *_message_indexes(value, end)
 
     def _group(
-        self, reference: Reference, rows: np.ndarray, skip: int = 0, indexes: tuple[int, ...] = (0,)
+        self,
+        reference: Reference,
+        rows: np.ndarray,
+        skip: int = 0,
+        indexes: tuple[int, ...] = (0,),
+        fit: Fit = Fit.ESTIMATED,
     ) -> Group:
         schema = self.schemas.get(reference, "")
         if schema == "" and len(rows):
             self.missing.add(reference)
         if isinstance(schema, str):
             return Group(schema, rows, skip)
+        framed = isinstance(reference.id, int | bytes)
         try:
-            reader = reader_of(schema, indexes, framed=isinstance(reference.id, int | bytes))
+            reader = reader_of(schema, indexes, framed=framed, fit=fit)
         except SchemaError as error:
             return Group(str(error), rows)
         return Group(reader._replace(schema_id=reference.text), rows, skip)
+
+
+def _by_hash(rows: np.ndarray, type_hashes: "pa.Array | None") -> Iterator[tuple[str, np.ndarray]]:
+    if type_hashes is None or type_hashes.null_count == len(type_hashes):
+        yield "", rows
+        return
+    encoded = type_hashes.take(rows).fill_null("").dictionary_encode()
+    indexes = encoded.indices.to_numpy()
+    for index, type_hash in enumerate(encoded.dictionary.to_pylist()):
+        yield type_hash, rows[indexes == index]
 
 
 def type_columns(values: pa.Array, groups: Sequence[Group]) -> list[pa.Array]:

@@ -1,6 +1,7 @@
 """Payloads with their writers' schemas to the columns of a table, whose types may differ."""
 
 from collections.abc import Iterator, Sequence
+from itertools import product
 from typing import NamedTuple
 
 import numpy as np
@@ -19,6 +20,7 @@ from orderwire.pipeline.typed.rewrites import ColumnPath, InexactError, converte
 from orderwire.pipeline.typed.text_values import normalized
 from orderwire.pipeline.typed.values import UndecodableError, to_json
 from orderwire.schemas import Schema, SchemaError
+from orderwire.schemas.fields import Fit
 
 _REASON_MAX = 200
 TYPES_ADVICE = "supply the publisher's .msg or .idl files with --types"
@@ -172,13 +174,13 @@ class PayloadDecoder(Decoder):
 def _by_definition(
     payloads: pa.Array, rows: np.ndarray, definitions: Sequence[Schema], reasons: dict[int, str]
 ) -> dict[Schema, list[int]]:
-    """Give each row to the first definition that decodes it, or add its reason."""
+    """Give each row to the first definition that fits it best, or add its reason."""
     chosen: dict[Schema, list[int]] = {}
     for row, payload in zip(rows.tolist(), payloads.to_pylist(), strict=True):
         errors = []
-        for schema in definitions:
+        for fit, schema in product((Fit.EXACT, Fit.ESTIMATED), definitions):
             try:
-                schema.decode(payload)
+                schema.reader()(payload, fit)
             except SchemaError as error:
                 errors.append(error)
             else:

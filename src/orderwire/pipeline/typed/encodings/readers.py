@@ -14,6 +14,7 @@ from orderwire.pipeline.typed.encodings import columns
 from orderwire.pipeline.typed.encodings.columns import Column, Nesting, Reader, Rows
 from orderwire.pipeline.typed.kinds import VALUE
 from orderwire.schemas import FieldType, Schema, SchemaError
+from orderwire.schemas.fields import Fit
 
 LIBRARIES = {
     "avro": ("fastavro",),
@@ -27,13 +28,16 @@ RAW = Schema("", "raw")
 
 
 @lru_cache(1_024)
-def reader_of(schema: Schema, indexes: Sequence[int] = (0,), *, framed: bool = False) -> Reader:
+def reader_of(
+    schema: Schema, indexes: Sequence[int] = (0,), *, framed: bool = False, fit: Fit = Fit.ESTIMATED
+) -> Reader:
     """Raises SchemaError.
 
     Args:
         schema: The writer's schema.
         indexes: They select the message of a Protobuf schema that has no name.
         framed: The payloads come from one of Confluent's serializers.
+        fit: Which spare bytes a CDR payload may have.
     """
     if schema == RAW:
         return Reader(kinds.EMPTY, _keep_raw)
@@ -53,12 +57,19 @@ def reader_of(schema: Schema, indexes: Sequence[int] = (0,), *, framed: bool = F
             ) from None
     if schema.encoding in ("json", "npy"):
         return Reader(kinds.of_json(schema), name=schema.name or _title(schema.definition))
-    decode, column = schema.decoder(), columns.deepest(partial(_column, schema.field_type(), ()))
+    read_one = schema.reader()
+    column = columns.deepest(partial(_column, schema.field_type(), ()))
     if not column.kind.fields:
         column = columns.struct({VALUE: column})
 
     def read(payloads: pa.Array, rows: Rows) -> pa.Array:
-        return column.build(list(map(decode, payloads.to_pylist())), rows)
+        messages = []
+        for at, payload in enumerate(payloads.to_pylist()):
+            message, is_complete = read_one(payload, fit)
+            messages.append(message)
+            if not is_complete:
+                rows.lose(at)
+        return column.build(messages, rows)
 
     return Reader(column.kind, read, name=schema.name, is_ros=True)
 

@@ -11,12 +11,14 @@ from typing import TYPE_CHECKING
 from orderwire.kernel.extras import optional_imports
 from orderwire.pipeline.errors import OptionError
 from orderwire.schemas import Schema, SchemaError
+from orderwire.schemas.verification import definition_hash
 
 if TYPE_CHECKING:
     from orderwire.schemas.ros2 import Ros2Types
 
 _LOG = logging.getLogger(__name__)
 SUFFIXES = (".msg", ".srv", ".action", ".idl")
+_SHOWN_MAX = 300
 
 TypeFiles = Iterable[str | PathLike[str]] | str | PathLike[str]
 """`.msg` and `.idl` files, or folders of them."""
@@ -33,6 +35,7 @@ class SuppliedTypes:
     def __init__(self, paths: Iterable[Path]) -> None:
         self._paths = list(paths)
         self._types = _indexed(self._paths) if self._paths else None
+        self._searched: set[str] = set()
 
     def candidates(self, logged: Schema) -> list[Schema]:
         """Return the usable definitions of a logged type, the preferred one first.
@@ -57,6 +60,27 @@ class SuppliedTypes:
             _LOG.warning("the supplied files do not define %r: %s", logged.name, problem)
         return list(dict.fromkeys(found))
 
+    def with_hash(self, logged: Schema, type_hash: str) -> Schema:
+        """Return the version of a logged type that its writer has. Raises SchemaError."""
+        if definition_hash(logged) == type_hash:
+            return logged
+        if logged.name not in self._searched:  # a missing hash is looked up in every batch
+            self._searched.add(logged.name)
+            self._add_loose_files(logged.name)
+        types = self._types or self._standard
+        if found := types.with_hash(logged.name, type_hash):
+            return found
+        problem = ""
+        try:
+            types.schema(logged.name)
+        except SchemaError as error:  # which names a missing part or an unusable file
+            problem = f" ({str(error)[:_SHOWN_MAX]})"
+        raise SchemaError(
+            f"no definition of {logged.name[:_SHOWN_MAX]!r} has its writer's hash {type_hash}"
+            f"{problem}; supply that version's .msg or .idl files, and those of the types that it "
+            "uses, with --types"
+        )
+
     @cached_property
     def _standard(self) -> "Ros2Types":
         return _indexed([])
@@ -78,21 +102,26 @@ class SuppliedTypes:
         """Return the type if the files define a part of it. Raises SchemaError."""
         if self._types is None:
             return []
-        package, _, short_name = name.rpartition("/")
-        for file in self._msg_files(short_name):
-            folder = file.absolute().parent
-            # A file outside a package is matched by its name. It may use the types beside it.
-            if folder.name != "msg" or f"{folder.parent.name}/msg" == package:
-                for each in folder.glob("*.msg"):
-                    is_named = any(each == path.absolute() for path in self._paths)
-                    if is_named or not self._is_standard(f"{package}/{each.stem}"):
-                        self._types.add(f"{package}/{each.stem}", each)
+        self._add_loose_files(name)
         if not self._types.is_supplied(name):
             return []
         versions = self._types.candidates(name)  # several if it uses a type that releases changed
         for version in versions:
             version.decoder()
         return versions
+
+    def _add_loose_files(self, name: str) -> None:
+        """A file outside a package is matched by its name. It may use the types beside it."""
+        if self._types is None:
+            return
+        package, _, short_name = name.rpartition("/")
+        for file in self._msg_files(short_name):
+            folder = file.absolute().parent
+            if folder.name != "msg" or f"{folder.parent.name}/msg" == package:
+                for each in folder.glob("*.msg"):
+                    is_named = any(each == path.absolute() for path in self._paths)
+                    if is_named or not self._is_standard(f"{package}/{each.stem}"):
+                        self._types.add(f"{package}/{each.stem}", each)
 
     def _is_standard(self, name: str) -> bool:
         try:

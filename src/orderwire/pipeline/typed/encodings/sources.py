@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from orderwire.kernel.text import decode_text
+from orderwire.persistence.records import TYPE_VERIFIED
 from orderwire.persistence.schemas import LogSchemas
 from orderwire.pipeline.errors import OptionError, SchemaLookupError
 from orderwire.pipeline.typed.encodings.framing import Framing, Reference
@@ -131,6 +132,12 @@ class SchemaSources:
             self._keyed.add(topic)
         return "confluent" if wanted else ""
 
+    def add_logged(self, schemas: Iterable[Schema]) -> None:
+        """Take the schemas of records that do not come from the log, such as those of a bag."""
+        for schema in schemas:
+            self._log.known[schema.id] = schema
+            self.known[Reference("log", schema.id)] = schema
+
     def forget_failures(self) -> None:
         """Look unknown ids up again; a registry may have them by now."""
         self.known = {key: each for key, each in self.known.items() if isinstance(each, Schema)}
@@ -155,13 +162,15 @@ class SchemaSources:
                     self.key_defaults = defaults_of(reader_of(schema)) | self.key_defaults
 
     def _find(self, reference: Reference) -> Schema:
-        place, key, topic = reference
+        place, key, topic, type_hash = reference
         if isinstance(key, str):
             found = self._log.known.get(key)
             if found is None:
                 raise SchemaError(f"the log has no definition of schema {key}")
-            if found.encoding != "cdr":
+            if found.encoding != "cdr" or type_hash.encode() == TYPE_VERIFIED:
                 return found
+            if type_hash:
+                return self._types.with_hash(found, type_hash)
             preferred, *fallbacks = self._types.candidates(found) or [found]
             for number, other in enumerate(fallbacks, 1):
                 self.known[reference.fallback(number)] = other
