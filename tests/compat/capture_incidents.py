@@ -26,6 +26,10 @@ def ring(folder):
 
     An alarm's window of the frames 1 to 3 waits in the spool, and a request for 6 and 7 in the log.
     The result has the times of the frames 4 and 5.
+
+    Capture it in a mount namespace with another `boot_id`. Within one boot, a step of the clock
+    moves the frames' times, but not those of the request. Its tests need a later date than that
+    of the capture, so set the capture's clock back.
     """
     folder.mkdir()
     with network(1) as [host], host.entered(), contextlib.ExitStack() as stack:
