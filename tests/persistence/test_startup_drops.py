@@ -1,14 +1,28 @@
 """Start-up drops are listed, but neither fail nor displace or blur a loss."""
 
+import json
 from collections import Counter
 
 import pytest
+from broker_harness.dated_log import DatedRun, ns, window
+from broker_harness.persistent_topics import consume, produce
+from click.testing import CliRunner
+from msgspec.structs import replace
 from web_harness.fleet import status_records
 
 from orderwire.cli.incidents.output import gap_table, gap_totals
+from orderwire.cli.main import main
 from orderwire.kernel import NS_PER_S
 from orderwire.participant.persistent.status.drops import DropLog
-from orderwire.persistence.status.records import STARTUP, Drop, encode_status
+from orderwire.persistence.status.records import (
+    STARTUP,
+    Drop,
+    RingStatus,
+    WindowStatus,
+    decode_status,
+    encode_status,
+    status_key,
+)
 from orderwire.persistence.status.topics import status_topic
 from orderwire.pipeline.account.arrivals import Arrivals
 from orderwire.pipeline.account.report import Gap
@@ -119,3 +133,24 @@ def test_the_account_forgets_past_dds_writers_unless_their_numbers_jump(tmp_path
     assert numbers.keys() >= {*full, only, writer("events", 9_999)}
     assert numbers[slow] == [Span(1, 3)]
     assert numbers[lossy] == [Span(1, 1), Span(5, 5)]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("reason", "state"), [(STARTUP, "startup"), ("earlier", "lost")])
+def test_record_and_fetch_list_them(orderwire_broker, name, tmp_path, monkeypatch, reason, state):
+    topic = f"{name}/camera"
+    run = DatedRun(orderwire_broker, name, topic, [3, 4], "ros2").upload()
+    run.report(0, 9, drops=[Drop(topic, reason, ns(2), ns(3), 5)])
+    request_id = 7
+    monkeypatch.setattr("secrets.randbits", lambda _: request_id)
+    finished = WindowStatus(request_id, ns(1), ns(8), False, False, True, 2, 0, 0)
+    page = decode_status(consume(orderwire_broker, status_topic(name))[0].value())
+    page = replace(page, serial=2, ring=RingStatus((topic,), 0, 1), windows=(finished,))
+    record = {"key": status_key(page), "value": encode_status(page)}
+    produce(orderwire_broker, status_topic(name), [record])
+    options = f"--address={orderwire_broker}", *window(1, 8), "--json"
+    for command in ["record", f"{tmp_path}/a.mcap", f"--read={topic}"], ["fleet", "fetch", name]:
+        result = CliRunner().invoke(main, [*command, *options])
+        assert result.exit_code == (state == "lost"), result.output
+        (gap,) = json.loads(result.stdout)["gaps"]
+        assert (gap["topic"], gap["state"], gap["count"]) == (topic, state, 5)

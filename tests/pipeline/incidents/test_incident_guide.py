@@ -30,8 +30,8 @@ def test_guide_prints_what_it_shows(tmp_path):
     assert 6e9 < frames[-1]["_stamp_ns"] - frames[0]["_stamp_ns"] <= 7e9
     with (tmp_path / "incident.mcap").open("rb") as file:
         messages = list(make_reader(file).iter_messages())
-    saved = [it.data[-50_000:] for _, channel, it in messages if channel.topic.endswith("image")]
-    readings = [it for _, channel, it in messages if channel.topic.endswith("heat")]
+    saved = [it.data[-50_000:] for _, channel, it in messages if channel.topic == "/camera/image"]
+    readings = [it for _, channel, it in messages if channel.topic == "/motor/heat"]
     assert len(readings) - 1 <= len(saved) <= len(readings) + 1
     images = [each["data"] for each in frames]
     assert saved == images[images.index(saved[0]) :][: len(saved)]

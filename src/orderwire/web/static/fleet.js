@@ -95,7 +95,7 @@ const windows = (source) => table({
   where: { source },
   sort: "-waiting",
   size: 10,
-  nothing: () => empty("No windows", code("--upload-on"), " and ", code("orderwire fleet fetch"), " request windows of kept topics."),
+  nothing: () => empty("No windows", code("--upload-when"), ", ", code("--upload-on"), " and ", code("orderwire fleet fetch"), " request windows of kept topics."),
   columns: [
     ["Source", "source", null, "name"],
     ["Cause", "cause"],

@@ -6,12 +6,14 @@ from unittest.mock import patch
 
 import pytest
 from bag_harness import write_mcap
+from broker_harness.bridged_robot import TEXT, bridged_robot, next_ms
+from lake_harness.gap_commands import run, window
 from lake_harness.plant import Plant
 from lake_harness.recorders import Recorder, at, listed, totals
 from msgspec.structs import replace
 
 from orderwire import Schema
-from orderwire.pipeline import Lake, find_gaps, ingest_files
+from orderwire.pipeline import Lake, PipelineError, find_gaps, ingest_files
 from orderwire.pipeline.bags.matching import Print, recorded_live
 from orderwire.pipeline.bags.tasks import survey
 
@@ -139,3 +141,36 @@ def test_a_bag_that_the_bridge_has_recorded_in_full_adds_nothing(spark, plant):
     robot.write(4)
     plant.ingest()
     assert (numbers(plant), found(plant)) == ([1, 2, 3, 4], [])
+
+
+def saved_window(plant, robot, *options, status=0):
+    file = plant.root.parent / "window.mcap"
+    run("record", file, f"--brokers={plant.servers}", f"--robot={robot}", *options, status=status)
+    return file
+
+
+def test_a_window_of_the_log_repeats_no_row_and_joins_no_other_robot(spark, plant):
+    robot, lake = f"{plant.site}/r1", Lake(plant.root)
+    with bridged_robot(plant.servers, robot) as publish:
+        publish("/map", "hall", key=b"a")
+        start_ms = next_ms()
+        publish("/mode", "old")
+        publish("/mode", "new", schema=replace(TEXT, definition=b"string label"))
+        end_ms = next_ms()
+    plant.ingest()
+    file = saved_window(plant, robot, f"--start={start_ms}", f"--end={end_ms}")
+    ingest_files(spark, lake, file, robot=robot)
+    assert (lake.rows("map"), lake.rows("mode"), found(plant)) == (1, 2, [])
+    with pytest.raises(PipelineError, match=f"with --robot {robot}"):
+        ingest_files(spark, lake, file, robot=f"{plant.site}/r2")
+
+
+def test_a_window_of_the_log_does_not_close_the_gap_that_it_has_itself(spark, plant):
+    first, second = Recorder(plant), Recorder(plant, began=20)
+    for each in first, second:
+        each.write(1, 2)
+        each.announce(2)
+    plant.ingest()
+    file = saved_window(plant, first.source, *window(1, 22), status=1)
+    ingest_files(spark, Lake(plant.root), file, robot=first.source)
+    assert found(plant) == [("unknown", None, "killed", 2, 20)]
