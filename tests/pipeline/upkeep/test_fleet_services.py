@@ -1,47 +1,22 @@
 """The fleet guide's services record an enrolled robot, under the restrictions of their unit."""
 
-import os
-import re
-import subprocess
-import sys
 import tarfile
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 from broker_harness.monitoring import Scrape
 from namespaces import network
 from polling import Poller
-from process_harness.systemd_unit import TEMPLATE, Unit, relocated
-from snippets import ROOT, section, snippets
+from process_harness.fleet_guide import WAIT_S, commands, run
+from process_harness.systemd_unit import TEMPLATE, Unit
+from snippets import ROOT
 
 from orderwire.pipeline import Lake
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 
-WAIT_S = 150
 METRICS = "127.0.0.1:9100"
 until = Poller(seconds=WAIT_S, interval_s=0.2).blocking
-
-
-def commands(heading, folder):
-    """Save the files under a heading in `folder`, and return its shell blocks."""
-    text = section("docs/guides/fleets.md", heading).replace("10.0.0.1", "127.0.0.1")
-    text = text.replace("/var/backups/orderwire", str(folder.parent))
-    text = text.replace("/etc/prometheus", str(folder))
-    blocks = snippets(relocated(text, folder).replace('"10s"', '"200ms"'))
-    for each in blocks:
-        if each.file:
-            assert Path(each.file).parent == folder
-            Path(each.file).write_text(each.code)
-    return [each.code for each in blocks if not each.file]
-
-
-def run(code):
-    """Run a block in the clone, except its lines that need systemd, the user or an earlier `cd`."""
-    code = re.sub("(?m)^(systemctl |chown |cd -).*", "", code)
-    env = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
-    subprocess.run(["bash", "-ec", code], cwd=ROOT, env=env, check=True, timeout=WAIT_S)
 
 
 @pytest.mark.parametrize("ingests", [False, pytest.param(True, marks=pytest.mark.release)])
@@ -53,6 +28,8 @@ def test_the_server_records_an_enrolled_robot(tmp_path, ingests):
     [copy_rules] = commands("Get alerts", folder)
     revoke, back_up = commands("Operate", folder)
     assert str(TEMPLATE.relative_to(ROOT)) in install
+    ingest = folder / "ingest.toml"
+    ingest.write_text(ingest.read_text().replace('"10s"', '"200ms"'))
     if not ingests:  # this saves the start of Spark
         settings = folder / "up.toml"
         settings.write_text(settings.read_text().replace('ingest = ["ingest.toml"]', ""))

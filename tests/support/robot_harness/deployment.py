@@ -1,0 +1,92 @@
+"""A server and one enrolled robot's bridge, set up as in the fleet guide."""
+
+import json
+import re
+import resource
+import subprocess
+import sys
+from datetime import UTC, datetime
+
+from broker_harness.monitoring import Scrape
+from polling import Poller
+from process_harness.fleet_guide import WAIT_S, commands, run
+from process_harness.systemd_unit import Unit
+
+ROBOT = "fleet/r1"
+BROKER = "127.0.0.1:9092"
+SERVER_METRICS = "127.0.0.1:9100"
+BRIDGE_METRICS = "127.0.0.1:9101"
+BRIDGE_BYTES_MAX = 2 << 30
+"""In place of the unit's MemoryMax, which needs systemd."""
+
+
+def orderwire(*arguments):
+    command = [sys.executable, "-m", "orderwire", *map(str, arguments)]
+    return subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=False)
+
+
+def lake_gaps(lake):
+    return orderwire("lake", "gaps", "--lake", lake, "--json")
+
+
+class Deployment:
+    """Use it in the robot's network namespace. The services end with `stack`."""
+
+    def __init__(self, stack, folder, *, limits_upload=True):
+        (folder / "keys").mkdir(parents=True)
+        _, credentials, await_ready = commands("Run the server permanently", folder)
+        enrol, _ = commands("Add a robot", folder)
+        if not limits_upload:
+            settings = folder / "bridge.toml"
+            settings.write_text(re.sub("(?m)^upload-kbit.*", "", settings.read_text()))
+        run(credentials)
+        self.server = Unit(stack, folder, "up")
+        run(await_ready)
+        run(enrol)
+        self.bridge = Unit(stack, folder, "bridge")
+        resource.prlimit(self.bridge.process.pid, resource.RLIMIT_DATA, (BRIDGE_BYTES_MAX,) * 2)
+        self.lake = self.server.state / "lake"
+        self._login = folder / "admin.properties"
+        self._until(lambda: Scrape(SERVER_METRICS)("fleet_source_up", source=ROBOT), "no status")
+
+    def wait_for_upload(self, seconds=WAIT_S):
+        def is_empty():
+            scrape = Scrape(BRIDGE_METRICS)
+            names = "bridge_pending_messages", "bridge_unstored_messages", "spool_samples"
+            return not any(map(scrape, names))
+
+        self._until(is_empty, "the bridge has a backlog", seconds)
+
+    def wait_for_ingest(self, seconds=WAIT_S):
+        """Wait until the lake accounts for the time until now. Return the run of `lake gaps`."""
+        now = datetime.now(UTC)
+
+        def settled():
+            done = lake_gaps(self.lake)
+            account = json.loads(done.stdout)
+            ends = [
+                datetime.fromisoformat(each["end"]) for each in account["coverage"] if each["end"]
+            ]
+            is_pending = any(gap["state"] == "pending" for gap in account["gaps"])
+            return ends and max(ends) > now and not is_pending and done
+
+        def has_records():
+            scrape = Scrape(SERVER_METRICS)
+            stored = scrape.values("ingest_rows_total") + scrape.values("ingest_dead_letters_total")
+            return stored and not scrape("fleet_ingest_lag_records")
+
+        self._until(has_records, "the ingest lags", seconds)
+        return self._until(settled, "samples are pending", seconds)
+
+    def record(self, file, start_ns, end_ns):
+        window = "--start", start_ns // 10**6, "--end", end_ns // 10**6
+        access = "--address", BROKER, "--client-config", self._login
+        return orderwire("record", file, "--robot", ROBOT, *window, *access)
+
+    def _until(self, condition, what, seconds=WAIT_S):
+        def checked():
+            for unit in self.server, self.bridge:
+                assert unit.process.poll() is None, f"a service has ended: see {unit.journal}"
+            return condition()
+
+        return Poller(seconds=seconds, interval_s=2).blocking(checked, what)

@@ -1,0 +1,65 @@
+"""An rclpy node whose publications all go to the journal, including those of ROS itself."""
+
+import time
+
+from rcl_interfaces.msg import ParameterEvent
+from rclpy import qos
+from rclpy.callback_groups import CallbackGroup
+from rclpy.node import Node
+from robot_harness.nodes.journal import message_class, to_dict
+
+QOS = {
+    "default": qos.QoSProfile(depth=10),
+    "sensor": qos.qos_profile_sensor_data,
+    "latched": qos.QoSProfile(depth=1, durability=qos.DurabilityPolicy.TRANSIENT_LOCAL),
+}
+WITNESS_DEPTH = 1000
+_FAST_DDS = b"\x01\x0f"
+"""The vendor id with which the GUIDs of the robot's own endpoints begin."""
+
+
+class _NeverRun(CallbackGroup):
+    def can_execute(self, entity):
+        return False
+
+
+class RobotNode(Node):
+    def __init__(self, name, journal):
+        self.journal = journal
+        super().__init__(name)
+
+    def create_publisher(self, kind, topic, *arguments, **options):
+        publisher = super().create_publisher(kind, topic, *arguments, **options)
+        if kind is ParameterEvent:  # rclpy publishes one before the constructor returns
+            log = self.journal.open(self, topic, kind)
+            publish = publisher.publish
+
+            def log_and_publish(message):
+                log.add(to_dict(message), time.time_ns())
+                publish(message)
+
+            publisher.publish = log_and_publish
+        return publisher
+
+    def read(self, output):
+        """Subscribe without a callback, which in rclpy would cost more CPU time than the bridge."""
+        kind = message_class(output.type)
+        self.create_subscription(
+            kind, output.topic, lambda _: None, QOS[output.qos], callback_group=_NeverRun()
+        )
+
+    def witness(self, topic, kind, is_own=lambda message: True):
+        """Log the messages that ROS builds for this node in C, by subscribing to them."""
+        log = self.journal.open(self, topic, kind)
+
+        def add(message, info):
+            if is_own(message):
+                log.add(to_dict(message), info["source_timestamp"])
+                assert log.count == info["publication_sequence_number"]
+
+        self.create_subscription(kind, topic, add, WITNESS_DEPTH)
+        return log
+
+    def sees_bridge(self, topic):
+        readers = self.get_subscriptions_info_by_topic(topic)
+        return any(not bytes(each.endpoint_gid).startswith(_FAST_DDS) for each in readers)

@@ -1,0 +1,86 @@
+"""The reference robot: 25 rclpy nodes in four processes, with 200 topics of 30 types.
+
+At the rate 1 it publishes 2,000 messages per second and a camera's frames. It needs a bridge that
+reads all topics. `layout` lists the nodes, and `nodes.journal` records their output.
+"""
+
+import time
+
+from robot_harness import jazzy
+
+WAIT_S = 150
+TOOL_INTERVAL_S = 60
+
+
+class Robot:
+    def __init__(self, host, journal, rate=1.0, domain=1):
+        """`host` is a network namespace, and `journal` a new folder."""
+        self.processes = {}
+        self._host = host
+        self._journal = journal
+        self._rate = rate
+        self._domain = domain
+
+    def start_base(self):
+        self._start("base")
+
+    def start_rest(self):
+        self._start("sensors", "navigation", "arm")
+        self._command("settle")
+
+    def drive(self, seconds):
+        """Update the arm after a third of the time, and press the e-stop after two thirds."""
+        self._cruise(seconds / 3)
+        self.update_arm()
+        self._cruise(seconds / 3)
+        self._command("press")
+        self._cruise(seconds / 3)
+        self._command("release")
+
+    def update_arm(self):
+        """Restart the arm's nodes with the second version of their message type."""
+        self._stop("arm")
+        self._start("arm", version=2)
+
+    def run_tool(self):
+        tool = self._launch("tool", self._journal)
+        tool.communicate(timeout=WAIT_S)
+        assert tool.returncode == 0
+
+    def stop(self):
+        self._stop(*self.processes)
+
+    def _cruise(self, seconds):
+        end_s = time.monotonic() + seconds
+        while time.monotonic() < end_s:
+            self.run_tool()
+            time.sleep(min(TOOL_INTERVAL_S, max(0, end_s - time.monotonic())))
+
+    def _launch(self, module, *arguments, version=1):
+        python = ["env", f"ROS_DOMAIN_ID={self._domain}", *jazzy.python(version)]
+        return self._host.start(*python, "-m", f"robot_harness.nodes.{module}", *arguments)
+
+    def _start(self, *names, version=1):
+        for name in names:
+            arguments = name, self._journal, self._rate
+            self.processes[name] = self._launch("process", *arguments, version=version)
+        for name in names:
+            self._expect(name, "ready")
+
+    def _command(self, command):
+        print(command, file=self.processes["base"].stdin, flush=True)
+        self._expect("base", command)
+
+    def _expect(self, name, reply):
+        for line in self.processes[name].stdout:
+            if line == f"{reply}\n":
+                return
+            print(line, end="")  # Fast DDS logs to standard output
+        raise AssertionError(f"the process {name} ended before {reply!r}")
+
+    def _stop(self, *names):
+        for name in names:
+            self.processes[name].stdin.close()
+        for name in names:
+            status = self.processes.pop(name).wait(WAIT_S)
+            assert status == 0, f"the process {name} exited with {status}"
