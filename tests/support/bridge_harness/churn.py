@@ -1,13 +1,15 @@
 """A DDS application whose topics come and go.
 
 For each line `PREFIX COUNT` of its input, it replaces its writers by that many on new topics. Each
-publishes its topic's name once it has matched. A tenth are latched.
+publishes its topic's name once it has matched. A tenth are latched. The line `readers` prints the
+number of readers in the domain.
 """
 
 import sys
 import time
 
 from bridge_harness.ros_types import String
+from cyclonedds.builtin import BuiltinDataReader, BuiltinTopicDcpsSubscription
 from cyclonedds.domain import DomainParticipant
 from cyclonedds.pub import DataWriter
 from cyclonedds.qos import Policy, Qos
@@ -17,10 +19,19 @@ RELIABLE = Qos(Policy.Reliability.Reliable(10**9), Policy.History.KeepLast(10))
 LATCHED = Qos(Policy.Durability.TransientLocal, base=RELIABLE)
 
 
+def count_readers(participant):
+    """Counts up to 20."""
+    found = BuiltinDataReader(participant, BuiltinTopicDcpsSubscription).take(20)
+    return sum(each.participant_key != participant.guid for each in found)
+
+
 def main():
     participant = DomainParticipant(0)
     writers = {}
     for line in sys.stdin:
+        if line == "readers\n":
+            print(count_readers(participant), flush=True)
+            continue
         prefix, count = line.split()
         for writer in writers.values():
             writer.__del__()

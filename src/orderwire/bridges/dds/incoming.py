@@ -189,9 +189,10 @@ class Incoming:
 
     def _change_channel(self, source: Source) -> None:
         """Give a writer's further samples the present schema of its `definition`."""
-        self._channels.release(source.channel)
+        before = source.channel
         schema = source.definition.schema
         source.channel = self._channels.acquire(source.name, source.endpoint, schema)
+        self._channels.release(before)
 
     @property
     def can_pause(self) -> bool:

@@ -1,0 +1,77 @@
+"""What a starting ROS 2 node publishes before discovery is listed, and is no failure."""
+
+import pytest
+from bridge_harness.dds import matched
+from bridge_harness.processes import suspended
+from broker_harness.status import drops, source_when
+from robot_harness import jazzy
+from view_cluster import until
+
+from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.bridges.dds.cyclone import Endpoint, Profile
+from orderwire.bridges.dds.node_starts import NodeStarts, is_discovery_delay
+
+EAGER_NODE = """
+import sys, time, rclpy
+from std_msgs.msg import String
+
+print("imported", flush=True)
+sys.stdin.readline()
+rclpy.init()
+node = rclpy.create_node("eager")
+publisher = node.create_publisher(String, "/state", 10)
+publisher.publish(String(data="missed"))
+print("started", flush=True)
+for each in publisher, node._parameter_event_publisher:
+    while not each.get_subscription_count():
+        time.sleep(0.01)
+node.declare_parameter("speed", 1)
+publisher.publish(String(data="recorded"))
+sys.stdin.readline()
+"""
+
+
+def writer(process, topic, created_s):
+    profile = Profile(topic=topic, type_name="A")
+    return Endpoint(0, process * 32, profile, 1, "", created_ns=created_s * 10**9)
+
+
+def test_only_writers_that_come_with_a_node_belong_to_its_start():
+    starts = NodeStarts()
+    starts.notice(writer("a", "rt/rosout", 1_000))
+    assert starts.includes(writer("a", "rt/odom", 1_005))
+    assert not starts.includes(writer("a", "rt/odom", 1_100))
+    assert not starts.includes(writer("b", "rt/odom", 1_005))
+    starts.notice(writer("a", "rt/parameter_events", 1_099))  # a container loads another node
+    assert starts.includes(writer("a", "rt/odom", 1_100))
+
+
+@pytest.mark.parametrize(
+    ("topic", "missed", "found_s", "received_s", "expected"),
+    [
+        ("rt/imu", 200, 1, 2, True),
+        ("rt/imu", 6_000, 1, 60, False),
+        ("rt/hourly", 1, 1, 3_600, True),
+        ("rt/hourly", 1, 60, 3_600, False),
+        ("rt/parameter_events", 40, 1, 3_600, True),
+    ],
+)
+def test_a_writer_that_was_out_of_reach_has_no_excuse(topic, missed, found_s, received_s, expected):
+    assert is_discovery_delay(topic, missed, found_s, received_s) == expected
+
+
+@pytest.mark.serial
+def test_a_real_node_publishes_before_discovery(stack, tmp_path, host, dds, bridge):
+    log = stack.enter_context(BrokerProcess.start(tmp_path / "log", tied=True)).address
+    node, other = host.start(*jazzy.python(), "-c", EAGER_NODE), dds.writer("rt/other")
+    running = bridge("ros2", "--in=/**", "--durability=persistent", "--prefix=r1", "--brokers", log)
+    matched(other)
+    until(lambda: running.metric("receiving"))
+    assert node.stdout.readline() == "imported\n"
+    with suspended(running.process.pid):
+        print(file=node.stdin, flush=True)
+        assert node.stdout.readline() == "started\n"
+    until(lambda: running.count("in") == 2)
+    assert running.stop() == 0
+    listed = {each.topic: (each.reason, each.count) for each in drops(source_when(log, "r1"))}
+    assert listed == {"r1/state": ("startup", 1), "r1/parameter_events": ("startup", 2)}
