@@ -44,6 +44,9 @@ BUFFER_BYTES_MAX = 128 << 20
 WINDOWS_MAX = 256
 TRANSFERS_MAX = 16_384
 """The size of the queue of unfinished work. Beyond it, requests wait."""
+PREPARING_MAX = 64
+"""Uploads that wait for their Kafka topic, each of which polls the appender. With more, only one
+starts per checkpoint."""
 LATCHED_WRITERS_MAX = 256
 """Per topic. With more, the next sample of the least recently active one starts a new stream."""
 SESSION = new_id()
@@ -348,11 +351,13 @@ class Ring(Storage):
 
     def _start_uploads(self) -> None:
         """Upload each topic's windows in turn, so that the first is whole as early as possible."""
+        preparing = sum(not self._backlogs[it].source.prepared.is_set() for it in self._started)
+        limit = len(self._started) + max(1, PREPARING_MAX - preparing)
         busy = set()
         for transfer_id, backlog in self._backlogs.items():
             queue = backlog.source.topic, backlog.source.schema, backlog.latched_writer
-            is_next = transfer_id in self._started or queue not in busy
-            if is_next and backlog.acknowledged < backlog.end:
+            is_next = queue not in busy and len(self._started) < limit
+            if (is_next or transfer_id in self._started) and backlog.acknowledged < backlog.end:
                 busy.add(queue)
                 self._started.add(transfer_id)
                 self._appender.upload_window(backlog)

@@ -252,8 +252,8 @@ class Windows:
         for history in self._ledger.streams.values():
             if stream := self._files.streams.get(history.id):
                 present += _unrequested(history, stream.present(), is_overwritten=False)
-            extents = list(self._files.overwritten(history))
-            overwritten += _unrequested(history, extents, is_overwritten=True)
+            if extents := list(self._files.overwritten(history)):
+                overwritten += _unrequested(history, extents, is_overwritten=True)
         if len(present) > KEPT_INTERVALS_MAX:
             present = _one_per_topic(present)
         return _one_per_topic(overwritten) + present
@@ -292,14 +292,16 @@ def _unrequested(
     history: History, extents: list[Extent], *, is_overwritten: bool
 ) -> Iterator[KeptInterval]:
     by_ns = offset_ns(history.timeline)
-    for start, end in difference([(each.start, each.end) for each in extents], history.requested):
+    stamps = [(each.start, each.end) for each in extents]
+    for start, end in difference(stamps, history.requested) if history.requested else stamps:
         yield KeptInterval(history.name, start + by_ns, end + by_ns, is_overwritten)
 
 
 def _one_per_topic(intervals: list[KeptInterval]) -> list[KeptInterval]:
     widest: dict[str, KeptInterval] = {}
     for each in intervals:
-        known = widest.get(each.topic, each)
+        if (known := widest.setdefault(each.topic, each)) is each:
+            continue
         times = min(known.start_ns, each.start_ns), max(known.end_ns, each.end_ns)
         widest[each.topic] = KeptInterval(each.topic, *times, each.is_overwritten)
     return list(widest.values())
