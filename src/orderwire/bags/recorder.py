@@ -82,9 +82,9 @@ class McapWriter:
         self._ros2, end = False, self._file.tell()
         self._file.seek(0)
         if end == len(MIXED_START):  # there is only the header
-            self._file.truncate()
             self._writer.start("", "orderwire")
             self._file.flush()
+            self._file.truncate()  # last, so that a reader never finds the file empty
         else:
             self._file.write(MIXED_START)
             self._file.seek(end)
