@@ -142,6 +142,14 @@ def test_the_chain_as_text_and_as_a_page(run_causes, tmp_path):
         assert {MARKUP, "(not recorded)"} <= set(page.locator(".lane").all_text_contents())
 
 
+def test_a_recorded_cause_can_be_excluded(run_causes):
+    result = json.loads(run_causes("text = 'page'", "--exclude=why/alarm", "--all", "--json"))
+    texts = [each["row"]["text"] for each in result["causes"]]
+    assert texts == ["old rota", "earlier page", "rota"]
+    assert result["left_out"] == [{"topic": "why/alarm", "reason": "excluded"}]
+    assert result["unseen"] == result["caveats"] == []
+
+
 def test_mqtt_and_a_bridge_without_a_graph_give_no_basis(run_causes):
     result = json.loads(run_causes("text in ('mqtt', 'old bridge')", "--json"))
     assert [each["basis"] for each in result["effects"]] == ["none", "none"]
@@ -157,6 +165,7 @@ def test_mqtt_and_a_bridge_without_a_graph_give_no_basis(run_causes):
         (["text ="], "invalid condition"),
         (["true", "--table=u"], "no table 'u'; the lake has images"),
         (["true", "--within=nan"], "the window is nan seconds"),
+        (["true", "--exclude="], "cannot exclude ''"),
     ],
 )
 def test_a_mistake_is_named(run_causes, arguments, error):

@@ -2,7 +2,7 @@
 
 import json
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -18,6 +18,7 @@ from orderwire.cli.output import emit, emit_json, escape_controls, progress
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.incidents.coverage import beyond_account
 from orderwire.kernel import OrderwireError
+from orderwire.pipeline.account.report import Gap
 from orderwire.pipeline.lake import Lake
 from orderwire.report.causes import causes_page
 
@@ -55,7 +56,14 @@ _Item: TypeAlias = dict[str, Any]
     type=click.FloatRange(0, min_open=True),
     default=10.0,
     show_default=True,
-    help="The length of the window before each selected row.",
+    help="The length of the window before each selected row. A latched input may be older.",
+)
+@click.option(
+    "--exclude",
+    "excluded",
+    multiple=True,
+    metavar="PATTERN",
+    help="Do not follow these topics, such as /tf or '/camera/**'. Repeatable.",
 )
 @click.option(
     "--html",
@@ -72,6 +80,7 @@ def command(
     where: str,
     is_exhaustive: bool,
     within_s: float,
+    excluded: tuple[str, ...],
     page: Path | None,
     overwrite: bool,
     as_json: bool,
@@ -81,7 +90,7 @@ def command(
 
     Orderwire's own writers record their causes. Those of ROS 2 and DDS messages are inferred from
     the node graph and the source times. MQTT messages give no basis. Upstream topics that are not
-    recorded or have a gap are named.
+    recorded or have a gap are named. Shared heartbeats are left out.
 
     Example: orderwire lake causes --lake lake --table alarms --where "data = 'too hot'"
     """
@@ -93,7 +102,13 @@ def command(
     with session("causes", master) as spark:
         disable_error_logs(spark)
         answer = find_causes(
-            spark, lake, table, where, is_exhaustive=is_exhaustive, within_s=within_s
+            spark,
+            lake,
+            table,
+            where,
+            is_exhaustive=is_exhaustive,
+            within_s=within_s,
+            exclude=excluded,
         )
         effects, causes = _items(answer.effects), _items(answer.causes)
     gaps = (*answer.gaps.gaps, *beyond_account(answer.gaps, answer.start_ns, answer.end_ns))
@@ -102,10 +117,14 @@ def command(
         "lake": str(lake.root),
         "start": time_text(answer.start_ns),
         "end": time_text(answer.end_ns, round_up=True),
-        "summary": _summary(effects, causes),
+        "summary": _summary(effects, causes, len(answer.latched)),
         "effects": effects,
         "causes": causes,
         "caveats": [each._asdict() for each in answer.caveats],
+        "latched": answer.latched,
+        "left_out": [each._asdict() for each in answer.left_out],
+        "unseen": answer.unseen,
+        "notes": answer.notes,
         "gaps": account["gaps"],
         "coverage": account["coverage"],
         "warnings": [*(each.text for each in answer.caveats), *answer.gaps.warnings],
@@ -119,10 +138,27 @@ def command(
         progress(f"warning: {warning}")
     emit("\n".join(_tables(effects, causes)))
     emit(result["summary"])
+    for note in answer.notes:
+        emit(_one_line(note))
     for caveat in answer.caveats:
         emit(_one_line(caveat.text))
     if gaps:
-        emit(f"\nGaps of the upstream topics:\n{gap_table(gaps)}")
+        emit(f"\nGaps of the upstream topics:\n{gap_table(list(_totals(gaps)))}")
+
+
+def _totals(gaps: Iterable[Gap]) -> Iterator[Gap]:
+    """Merge the gaps that differ only in their times and counts."""
+    groups = defaultdict(list)
+    for gap in gaps:
+        groups[replace(gap, start_ns=None, end_ns=None, count=None)].append(gap)
+    for common, group in groups.items():
+        counts = [each.count for each in group if each.count is not None]
+        yield replace(
+            common,
+            start_ns=min(group, key=lambda each: each.bounds[0]).start_ns,
+            end_ns=max(group, key=lambda each: each.bounds[1]).end_ns,
+            count=sum(counts) if len(counts) == len(group) else None,
+        )
 
 
 def _lake_with(location: str, table: str) -> Lake:
@@ -158,12 +194,14 @@ def _items(rows: Any) -> list[_Item]:
     return sorted(items, key=lambda each: (each["hops"], each["time"], each["id"], each["effect"]))
 
 
-def _summary(effects: list[_Item], causes: list[_Item]) -> str:
+def _summary(effects: list[_Item], causes: list[_Item], latched: int) -> str:
     if all(each["basis"] == "none" for each in effects):
         return "There is no basis for finding causes."
     bases = [each["basis"] for each in causes]
     used = [basis for basis in _MEANINGS if basis in bases]
     counts = ", ".join(f"{bases.count(basis):,} {basis}" for basis in used)
+    if latched:
+        counts += f" ({latched:,} latched before the window)"
     return " ".join([f"Causes: {counts or 'none found'}.", *(_MEANINGS[each] for each in used)])
 
 

@@ -1,5 +1,6 @@
 """What a search has found so far."""
 
+from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
@@ -9,9 +10,13 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from orderwire.pipeline.causality.messages import Message
+from orderwire.pipeline.source.exclusion import Exclusion
 
 Basis = Literal["recorded", "inferred", "none"]
 HOPS_MAX = 64
+UNSEEN = ("services", "action goals and results", "parameters", "files", "data passed in memory")
+"""The kinds of input that no node graph shows."""
+_LEFT_OUT = {"heartbeat": "as shared heartbeats", "excluded": "by request"}
 _TEXTS = {
     "mqtt": "there is no basis for causes, because MQTT does not show what a client has read",
     "plain": "there is no basis for causes, because the row is a plain Kafka record or from a bag",
@@ -21,13 +26,20 @@ _TEXTS = {
     "from topics with the same DeltaCausal or SelectiveTotal settings",
     "not_dds": "a message is not from a DDS bridge, so the inference stops there",
     "unrecorded": "upstream, but not recorded; add it to the bridge's --in",
+    "kept": "part of the window is still on the robot; request it with `orderwire fleet fetch`",
+    "gap": "the lake has a gap in the window, so a cause may be missing",
     "no_rows": "upstream, but the lake has no earlier message of it in the window; widen the "
     "window, or check that it is published and ingested",
+    "no_latched": "upstream and latched, but the lake has no message that the node could have "
+    "read; check that it was published and ingested, and has not expired",
+    "latched_limit": "its table is too large to search for all older latched messages; widen the "
+    "window, or upgrade the bridge, which then names the latched writers",
     "absent": "a recorded cause is before the window, or not in the lake",
-    "gap": "the lake has a gap in the window, so a cause may be missing",
-    "kept": "part of the window is still on the robot; request it with `orderwire fleet fetch`",
+    "listener": "read by a tf listener that may belong to another node of the same process",
+    "unused_exclusion": "excluded, but it matches no upstream topic",
     "too_deep": f"the search stops here, after {HOPS_MAX} hops",
 }
+"""A topic's reasons are listed in this order."""
 
 
 class Caveat(NamedTuple):
@@ -35,11 +47,31 @@ class Caveat(NamedTuple):
 
     topic: str
     reason: str
+    further_reasons: tuple[str, ...] = ()
 
     @property
     def text(self) -> str:
         """The caveat as a sentence."""
-        return f"{self.topic}: {_TEXTS[self.reason]}"
+        texts = [_TEXTS[each] for each in (self.reason, *self.further_reasons)]
+        return f"{self.topic}: {'. Also: '.join(texts)}"
+
+
+class LeftOut(NamedTuple):
+    """An upstream topic that the search has not followed on purpose."""
+
+    topic: str
+    reason: Literal["heartbeat", "excluded"]
+
+
+def scope_notes(left_out: list[LeftOut], unseen: tuple[str, ...]) -> list[str]:
+    """Return sentences on what the search has left out, and on what it cannot see."""
+    notes = []
+    for reason, why in _LEFT_OUT.items():
+        if topics := [each.topic for each in left_out if each.reason == reason]:
+            notes.append(f"Left out {why}: {', '.join(topics)}.")
+    if unseen:
+        notes.append(f"The search cannot see these inputs of a node: {', '.join(unseen)}.")
+    return notes
 
 
 @dataclass
@@ -57,9 +89,15 @@ class Link:
 class Findings:
     """The chains of the selected rows."""
 
-    def __init__(self) -> None:
+    def __init__(self, exclusion: Exclusion) -> None:
+        self._exclusions = {each: Exclusion(each) for each in exclusion.patterns}
+        self._unused = set(exclusion.patterns)
+        self._reasons: dict[str, set[str]] = defaultdict(set)
         self.links: dict[tuple[str, str], Link] = {}
-        self.caveats: set[Caveat] = set()
+        self.has_exclusions = bool(exclusion)
+        self.left_out: set[LeftOut] = set()
+        self.latched: set[str] = set()
+        """The ids of the latched messages from before a window."""
         self.topics: set[tuple[Message, str]] = set()
         """Each effect with its upstream topics, including those without rows."""
 
@@ -75,7 +113,24 @@ class Findings:
 
     def warn(self, topic: str, reason: str) -> None:
         """Add a caveat."""
-        self.caveats.add(Caveat(topic, reason))
+        self._reasons[topic].add(reason)
+
+    def caveats(self) -> list[Caveat]:
+        """Return one caveat per topic, and one per exclusion that has matched nothing."""
+        caveats = [Caveat(pattern, "unused_exclusion") for pattern in self._unused]
+        for topic, reasons in self._reasons.items():
+            first, *further = (each for each in _TEXTS if each in reasons)
+            caveats.append(Caveat(topic, first, tuple(further)))
+        return sorted(caveats)
+
+    def excludes(self, topic: str, prefix: str) -> bool:
+        """Return whether the user leaves out an upstream topic, and if so, record that."""
+        names = topic, topic.removeprefix(f"{prefix}/")
+        matching = {text for text, it in self._exclusions.items() if any(map(it.covers, names))}
+        if matching:
+            self._unused -= matching
+            self.left_out.add(LeftOut(topic, "excluded"))
+        return bool(matching)
 
 
 def small_frame(spark: SparkSession, rows: Iterable[tuple[Any, ...]], **types: Any) -> DataFrame:

@@ -2,6 +2,7 @@
 
 A message may depend on each earlier message of a writer that its node reads. The chain takes the
 latest of each writer, and visits each input of a node once, so it ends also in a control loop.
+It also ends at a latched message from before the window.
 """
 
 from bisect import bisect_right
@@ -12,8 +13,10 @@ from typing import NamedTuple
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
+from orderwire.persistence.heartbeats import is_heartbeat
 from orderwire.persistence.node_graph import Graph, Input, decode_graph, participant_of
-from orderwire.pipeline.causality.findings import HOPS_MAX, Findings, Link, small_frame
+from orderwire.pipeline.causality.findings import HOPS_MAX, Findings, LeftOut, Link, small_frame
+from orderwire.pipeline.causality.latched import Latched, Request, search_latched
 from orderwire.pipeline.causality.messages import Message, Windows
 
 
@@ -31,7 +34,11 @@ class _Visit(NamedTuple):
 
     @property
     def name(self) -> str:
-        return self.graph.nodes[self.position].name or f"participant {participant_of(self.writer)}"
+        return _node_label(self.graph.nodes[self.position].name, self.writer)
+
+
+def _node_label(name: str, writer: str) -> str:
+    return name or f"participant {participant_of(writer)}"
 
 
 class _Edge(NamedTuple):
@@ -41,6 +48,17 @@ class _Edge(NamedTuple):
     @property
     def end_ns(self) -> int:
         return min(self.visit.end_ns, self.input.until_ns or self.visit.end_ns)
+
+    def latched_requests(self, recent: list[Message]) -> list[Request]:
+        """Return what to look for before the window, given the messages within it."""
+        common = self.input.topic, self.visit.reader.message, self.end_ns
+        if not self.input.is_recorded:
+            return []
+        if not self.visit.graph.revision:
+            may_be_latched = not recent or any(each.is_latched for each in recent)
+            return [Request(*common, None)] if may_be_latched else []
+        found = {each.writer for each in recent}
+        return [Request(*common, each) for each in self.input.latched if each.guid not in found]
 
 
 class _Graphs:
@@ -79,6 +97,11 @@ class _Graphs:
         first = min(last, max(0, bisect_right(times, start_ns) - 1))
         return [graph for _, graph in changes[first : last + 1]]
 
+    def node_name(self, message: Message) -> str:
+        """Return the name of a message's ROS 2 node, or an empty one."""
+        graphs = self.since(message, message.time_ns)
+        return graphs[0].nodes[0].name if graphs else ""
+
     def is_replaced(self, message: Message, later: Message) -> bool:
         """Return whether a later message is from the same ROS 2 node after a restart."""
         old, new = self.since(message, message.time_ns), self.since(later, later.time_ns)
@@ -114,9 +137,16 @@ class InferredSearch:
         while edges := self._unvisited(visits):
             latest = self._latest_messages(edges)
             self._graphs.load(message for messages in latest for message in messages)
-            visits = []
+            recent = []
             for edge, messages in zip(edges, latest, strict=True):
-                visits += self._cross(edge, messages)
+                if not edge.visit.graph.revision and self._shows_heartbeats(edge, messages):
+                    self._findings.left_out.add(LeftOut(edge.input.topic, "heartbeat"))
+                else:
+                    recent.append((edge, messages, edge.latched_requests(messages)))
+            search_latched(self._windows, [each for *_, requests in recent for each in requests])
+            visits = []
+            for edge, messages, requests in recent:
+                visits += self._cross(edge, messages, self._older(edge, messages, requests))
 
     def all_rows(self) -> Iterator[DataFrame]:
         """Yield the messages of the upstream writers within each effect's window."""
@@ -129,7 +159,7 @@ class InferredSearch:
                 link.message.writer,
                 link.node,
                 hops,
-                self._windows.start_ns(link.effect),
+                min(self._windows.start_ns(link.effect), link.message.time_ns),
                 link.message.time_ns,
             )
             for link, hops in self._reached
@@ -164,9 +194,14 @@ class InferredSearch:
         for visit in sorted(visits, key=lambda each: -each.end_ns):
             effect = visit.reader.effect
             for each in visit.graph.nodes[visit.position].inputs:
+                if self._findings.excludes(each.topic, visit.reader.message.domain):
+                    continue
+                if each.is_heartbeat:
+                    self._findings.left_out.add(LeftOut(each.topic, "heartbeat"))
+                    continue
                 edge = _Edge(visit, each)
                 node = participant_of(visit.writer), visit.name
-                key = effect, node, each.topic, each.unmatched, *each.writers
+                key = effect, node, each.topic, each.unmatched, each.latched, *each.writers
                 if not self._is_exhaustive:
                     key = effect, node, each.topic
                 read_ns = self._visited.get(key)
@@ -212,13 +247,48 @@ class InferredSearch:
                 found[at].append(Message(*message))
         return found
 
-    def _cross(self, edge: _Edge, messages: list[Message]) -> Iterator[_Visit]:
+    def _shows_heartbeats(self, edge: _Edge, messages: list[Message]) -> bool:
+        """Decide what the bridge would have marked in a graph of a later revision."""
+        visit = edge.visit
+        nodes = {_node_label(self._graphs.node_name(each), each.writer) for each in messages}
+        also_writes = visit.name in nodes or visit.position in edge.input.writers.values()
+        type_name = max((each.type_name for each in messages), default="")
+        return is_heartbeat(edge.input.topic, type_name, also_writes=also_writes)
+
+    def _older(self, edge: _Edge, recent: list[Message], requests: list[Request]) -> list[Latched]:
+        """Return the latched messages from before the window that the node may still hold."""
+        found = [each for request in requests for each in request.result()]
+        if (found or recent) and any(request.is_cut_short for request in requests):
+            self._findings.warn(edge.input.topic, "latched_limit")
+        others = found + [Latched(each, self._graphs.node_name(each)) for each in recent]
+        skipped = {*edge.input.unmatched, *(each.writer for each in recent)}
+        reader = edge.visit.reader
+        return [
+            each
+            for each in found
+            if each.message.writer not in skipped and each.message.time_ns >= edge.input.since_ns
+            if each.message.id not in (reader.message.id, reader.effect.id)
+            if not any(map(each.is_replaced_by, others))
+        ]
+
+    def _cross(
+        self, edge: _Edge, messages: list[Message], older: list[Latched]
+    ) -> Iterator[_Visit]:
         """Add an edge's messages to the findings, and yield the visits to their nodes."""
         visit, topic, hops = edge.visit, edge.input.topic, edge.visit.hops + 1
         if messages or edge.input.is_recorded:
             self._findings.topics.add((visit.reader.effect, topic))
-        if not messages:
-            self._findings.warn(topic, "no_rows" if edge.input.is_recorded else "unrecorded")
+        if edge.input.is_from_listener and (messages or older):
+            self._findings.warn(topic, "listener")
+        for message, node in older:
+            self._windows.include(message)
+            self._findings.latched.add(message.id)
+            link = self._findings.add(visit.reader, message, hops, "inferred")
+            link.node = _node_label(node, message.writer)
+            self._reached.append((link, hops))
+        if not (messages or older):
+            missing = "no_latched" if edge.input.latched else "no_rows"
+            self._findings.warn(topic, missing if edge.input.is_recorded else "unrecorded")
             for writer, position in edge.input.writers.items():
                 yield _Visit(visit.reader, writer, visit.graph, position, hops, edge.end_ns)
         for message in messages:

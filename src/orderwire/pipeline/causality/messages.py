@@ -1,9 +1,11 @@
 """The rows of any typed tables as messages with common columns, read only around some times."""
 
 import operator
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
+from datetime import datetime
 from functools import cached_property, reduce
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, TypeAlias
 
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
@@ -24,6 +26,9 @@ VALUE_LENGTH_MAX = 65_536
 """A longer array or binary column, such as an image's pixels, is null in `row`."""
 REQUIRED = ("_topic", "_partition", "_offset", "_timestamp_ms", "_headers", *ORDER.names)
 _TIME_MAX_NS = 2**63 - 1
+_TOPIC_COLUMNS = ("_topic_name", "_stream_topic")
+
+Interval: TypeAlias = tuple[int, int]
 
 
 class Message(NamedTuple):
@@ -42,6 +47,9 @@ class Message(NamedTuple):
     """The GUID of a DDS writer, or else the participant's name."""
     domain: str
     """Identifies a DDS domain: the bridge's prefix, or else the bridge's name for the domain."""
+    type_name: str
+    is_latched: bool
+    """Whether it is from a transient-local DDS writer, whose GUID ends the record's key."""
 
 
 def _header(name: str) -> Column:
@@ -80,6 +88,8 @@ def as_messages(rows: DataFrame, table: str) -> DataFrame:
         "kind": kind,
         "writer": F.coalesce(guid, "_source", F.lit("")),
         "domain": F.coalesce(optional("_robot"), _header_text(PREFIX_HEADER), origin, F.lit("")),
+        "type_name": F.coalesce(optional("_type_name").cast("string"), F.lit("")),
+        "is_latched": F.coalesce(optional("_key").cast("string").endswith(guid), F.lit(False)),
         "graph": _header(GRAPH_HEADER),
         "row": _row_json(rows),
         # A bridge records the order in which it forwarded messages, not what their writers read.
@@ -111,20 +121,40 @@ class Windows:
         self._any_table = next(iter(effects)).table
         self._frames: dict[str, DataFrame] = {}
         ends_ns = {at for each in effects for at in (each.time_ns, each.record_ns)}
-        self._intervals: list[tuple[int, int]] = []
-        for end_ns in sorted(ends_ns):
-            start_ns = max(0, end_ns - within_ns - REPEAT_NS - DELAY_NS)
-            if self._intervals and start_ns <= self._intervals[-1][1]:
-                start_ns, _ = self._intervals.pop()
-            self._intervals.append((start_ns, min(end_ns + DELAY_NS, _TIME_MAX_NS)))
+        before_ns = within_ns + REPEAT_NS + DELAY_NS
+        self._intervals = [(end_ns - before_ns, end_ns + DELAY_NS) for end_ns in ends_ns]
+        self._included: dict[str, set[Interval]] = defaultdict(set)
+        self._topic_files: dict[str, list[tuple[str, Mapping[str, Any]]]] = {}
 
     def start_ns(self, effect: Message) -> int:
         """Return the time of the earliest message that counts as a cause."""
         return max(0, effect.time_ns - self.within_ns)
 
+    def include(self, message: Message) -> None:
+        """Also read this message from now on, although it is before the windows."""
+        self._included[message.table].add((message.record_ns, message.record_ns))
+        self._frames.pop(message.table, None)
+
+    def row_count(self, topic: str, start_ns: int, end_ns: int) -> int:
+        """Return the rows of the files that may have a topic's messages between two times."""
+        files = [file for _, file in self._files_of(topic) if _may_overlap(file, start_ns, end_ns)]
+        return sum(file.get("num_records") or 1 for file in files)
+
+    def during(self, wanted: Iterable[tuple[str, Interval]], writers: Collection[str]) -> DataFrame:
+        """Return `as_messages` of the tables of some topics, at other times than the windows.
+
+        With `writers`, the rows of other DDS writers need not be read.
+        """
+        intervals = defaultdict(list)
+        for topic, interval in set(wanted):
+            for table in {table for table, _ in self._files_of(topic)}:
+                intervals[table].append(interval)
+        frames = [self._read(table, intervals[table], writers) for table in sorted(intervals)]
+        return reduce(lambda one, other: one.union(other), frames)
+
     def of_topics(self, topics: Collection[str]) -> DataFrame:
         """Return `as_messages` of these topics."""
-        tables = self._tables_with(("_topic_name", "_stream_topic"), topics)
+        tables = self._tables_with(_TOPIC_COLUMNS, topics)
         return self.of_tables(tables).where(F.col("topic").isin(*topics))
 
     def of_streams(self, streams: Collection[int]) -> DataFrame:
@@ -140,16 +170,34 @@ class Windows:
 
     def _frame(self, table: str) -> DataFrame:
         if table not in self._frames:
-            version, _ = self._tables[table]
-            names = source_names(self._lake.schema(table, version))
-            time_columns = [name for name in names if name.endswith("_time")]
-            conditions = [F.col("_stamp_ns").between(*each) for each in self._intervals]
-            for interval in self._intervals:
-                start, end = (F.timestamp_micros(F.lit(at // NS_PER_US)) for at in interval)
-                conditions += [F.col(name).between(start, end) for name in time_columns]
-            rows = self._lake.read(self.spark, table, version=version)
-            self._frames[table] = as_messages(rows.where(reduce(operator.or_, conditions)), table)
+            self._frames[table] = self._read(table, [*self._intervals, *self._included[table]])
         return self._frames[table]
+
+    def _read(
+        self, table: str, intervals: Iterable[Interval], writers: Collection[str] = ()
+    ) -> DataFrame:
+        version, _ = self._tables[table]
+        names = source_names(self._lake.schema(table, version))
+        time_columns = [name for name in names if name.endswith("_time")]
+        conditions = []
+        for interval in _merged(intervals):
+            conditions.append(F.col("_stamp_ns").between(*interval))
+            start, end = (F.timestamp_micros(F.lit(at // NS_PER_US)) for at in interval)
+            conditions += [F.col(name).between(start, end) for name in time_columns]
+        rows = self._lake.read(self.spark, table, version=version)
+        if writers and "_publisher" in names:
+            rows = rows.where(F.col("_publisher").isin(*set(writers)) | F.isnull("_publisher"))
+        return as_messages(rows.where(reduce(operator.or_, conditions)), table)
+
+    def _files_of(self, topic: str) -> list[tuple[str, Mapping[str, Any]]]:
+        if topic not in self._topic_files:
+            self._topic_files[topic] = [
+                (table, file)
+                for table, (_, files) in self._tables.items()
+                for file in files
+                if _may_hold(file, _TOPIC_COLUMNS, [topic])
+            ]
+        return self._topic_files[topic]
 
     @cached_property
     def _tables(self) -> dict[str, tuple[int, list[Mapping[str, Any]]]]:
@@ -168,6 +216,26 @@ class Windows:
             for name, (_, files) in self._tables.items()
             if any(_may_hold(file, columns, values) for file in files)
         ]
+
+
+def _merged(intervals: Iterable[Interval]) -> list[Interval]:
+    merged: list[Interval] = []
+    for start_ns, end_ns in sorted(intervals):
+        if merged and start_ns <= merged[-1][1]:
+            merged[-1] = merged[-1][0], max(merged[-1][1], end_ns)
+        else:
+            merged.append((start_ns, end_ns))
+    return [(max(0, start_ns), min(end_ns, _TIME_MAX_NS)) for start_ns, end_ns in merged]
+
+
+def _may_overlap(file: Mapping[str, Any], start_ns: int, end_ns: int) -> bool:
+    low_ns, high_ns = file.get("min._stamp_ns"), file.get("max._stamp_ns")
+    if low_ns is None or high_ns is None or (low_ns <= end_ns and start_ns <= high_ns):
+        return True
+    low, high = file.get("min._time"), file.get("max._time")
+    if not (isinstance(low, datetime) and isinstance(high, datetime) and low.tzinfo):
+        return False
+    return low.timestamp() <= end_ns / NS_PER_S and start_ns / NS_PER_S <= high.timestamp()
 
 
 def _may_hold(file: Mapping[str, Any], columns: Iterable[str], values: Iterable[Any]) -> bool:

@@ -1,6 +1,7 @@
 """What led to the selected rows of a table."""
 
 import logging
+from collections.abc import Iterable
 from functools import reduce
 from typing import NamedTuple
 
@@ -14,12 +15,22 @@ from orderwire.kernel import NS_PER_S
 from orderwire.pipeline.account.filters import select
 from orderwire.pipeline.account.lakes import find_gaps
 from orderwire.pipeline.account.report import Gap, GapReport
-from orderwire.pipeline.causality.findings import Basis, Caveat, Findings, Link, small_frame
+from orderwire.pipeline.causality.findings import (
+    UNSEEN,
+    Basis,
+    Caveat,
+    Findings,
+    LeftOut,
+    Link,
+    scope_notes,
+    small_frame,
+)
 from orderwire.pipeline.causality.inferred import InferredSearch
 from orderwire.pipeline.causality.messages import REQUIRED, Message, Windows, as_messages
 from orderwire.pipeline.causality.recorded import RecordedSearch
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.lake import Lake
+from orderwire.pipeline.source.exclusion import Exclusion
 
 _LOG = logging.getLogger(__name__)
 
@@ -41,6 +52,16 @@ class Answer(NamedTuple):
     start_ns: int
     end_ns: int
     """The record times that enclose the windows."""
+    left_out: list[LeftOut]
+    unseen: tuple[str, ...]
+    """The kinds of input that the search cannot see. Empty unless it has inferred."""
+    latched: list[str]
+    """The ids of the causes that are latched messages from before a window."""
+
+    @property
+    def notes(self) -> list[str]:
+        """`left_out` and `unseen` as sentences."""
+        return scope_notes(self.left_out, self.unseen)
 
 
 def causes(
@@ -51,6 +72,7 @@ def causes(
     *,
     all: bool = False,
     within_s: float = 10.0,
+    exclude: Iterable[str] | str = (),
 ) -> DataFrame:
     """Return what led to some rows: each node's latest inputs, hop by hop, from all typed tables.
 
@@ -60,6 +82,8 @@ def causes(
 
     It searches when it is called. It logs a warning for rows that have no basis, such as MQTT's,
     and for each upstream topic that is not recorded, has no message in the window, or has a gap.
+    Another names the topics that it has left out, such as shared heartbeats, and the kinds of input
+    that it cannot see.
 
     Args:
         spark: The session.
@@ -67,14 +91,20 @@ def causes(
         table: A typed table with its metadata columns.
         where: A condition that selects 1 to 100 of its rows, as a Column or in SQL.
         all: Return every message of the upstream writers in the window, not only the latest.
-        within_s: The length of the window that ends at each selected row.
+        within_s: The length of the window that ends at each selected row. A latched input may be
+            older.
+        exclude: Topics or patterns not to follow, with or without the bridge's prefix.
 
     Raises:
         PipelineError: An argument is invalid, or the lake cannot be read.
     """
-    answer = find_causes(spark, lake, table, where, is_exhaustive=all, within_s=within_s)
+    answer = find_causes(
+        spark, lake, table, where, is_exhaustive=all, within_s=within_s, exclude=exclude
+    )
     for caveat in answer.caveats:
         _LOG.warning("%r", caveat.text)
+    if answer.notes:
+        _LOG.warning("%r", " ".join(answer.notes))
     return answer.causes
 
 
@@ -86,14 +116,16 @@ def find_causes(
     *,
     is_exhaustive: bool,
     within_s: float,
+    exclude: Iterable[str] | str = (),
 ) -> Answer:
     """Like `causes`, but also return the selected rows and what may be missing."""
     if not (isinstance(within_s, int | float) and 0 < within_s <= WITHIN_MAX_S):
         raise OptionError(
             f"the window is {within_s!r} seconds; give a number above 0 and up to {WITHIN_MAX_S}"
         )
+    findings = Findings(Exclusion(exclude))
     effects = _selected(spark, lake, table, where)
-    windows, findings = Windows(spark, lake, effects, round(within_s * NS_PER_S)), Findings()
+    windows = Windows(spark, lake, effects, round(within_s * NS_PER_S))
     for effect in effects:
         basis: Basis = "recorded" if effect.kind == "orderwire" else "none"
         findings.links[effect.id, effect.id] = Link(effect, effect, 0, basis, effect.writer)
@@ -105,7 +137,8 @@ def find_causes(
         if link.message.kind in ("mqtt", "plain"):
             findings.warn(link.message.topic, link.message.kind)
     inferred = InferredSearch(windows, findings, is_exhaustive=is_exhaustive)
-    inferred.follow([link for link in findings.links.values() if link.message.kind == "dds"])
+    bridged = [link for link in findings.links.values() if link.message.kind == "dds"]
+    inferred.follow(bridged)
 
     if is_exhaustive and (frames := [*recorded.all_rows(), *inferred.all_rows()]):
         rows = _each_once(frames)
@@ -115,10 +148,13 @@ def find_causes(
     return Answer(
         effects=_rows_of(windows, roots),
         causes=rows,
-        caveats=sorted(findings.caveats),
+        caveats=findings.caveats(),
         gaps=gaps,
         start_ns=max(0, min(each.record_ns for each in effects) - windows.within_ns),
         end_ns=max(each.record_ns for each in effects),
+        left_out=sorted(findings.left_out),
+        unseen=UNSEEN if bridged else (),
+        latched=sorted(findings.latched),
     )
 
 
@@ -189,7 +225,13 @@ def _upstream_gaps(lake: Lake, findings: Findings, within_ns: int) -> GapReport:
     for effect, topic in findings.topics:
         end_ns = effect.record_ns
         part = select(report, topics=topic, start_ns=end_ns - within_ns, end_ns=end_ns)
-        relevant.update(part.gaps)
-        for state in {gap.state for gap in part.gaps} - {"duplicate"}:
-            findings.warn(topic, "kept" if state == "kept" else "gap")
+        for gap in part.gaps:
+            if gap.state == "startup":
+                continue
+            relevant.add(gap)
+            if gap.state == "kept":
+                findings.warn(topic, "kept")
+            elif gap.state != "duplicate":
+                # The gap of a shared Kafka topic has a pattern that may match every input.
+                findings.warn(gap.topic if "*" in gap.topic else topic, "gap")
     return replace(report, gaps=tuple(gap for gap in report.gaps if gap in relevant))

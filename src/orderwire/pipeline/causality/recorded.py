@@ -40,6 +40,10 @@ class RecordedSearch:
             past = causal_past(rows, F.col("id") == effect.id)
             distances = small_frame(self._windows.spark, hops.items(), stream="int64", hops="int32")
             recent = past.where(F.col("record_ns") >= self._windows.start_ns(effect))
+            if self._findings.has_exclusions:
+                topics = recent.select("topic", "domain").distinct().collect()
+                excluded = [each.topic for each in topics if self._findings.excludes(*each)]
+                recent = recent.where(~F.col("topic").isin(excluded))
             yield recent.join(distances, "stream").withColumns(
                 {"effect": F.lit(effect.id), "basis": F.lit("recorded"), "node": F.col("writer")}
             )
@@ -87,11 +91,16 @@ class RecordedSearch:
         for reader, cause in causes:
             effect, hops = reader.effect, reader.hops + 1
             message = found.get((cause.stream, cause.sequence))
+            shared = parse_shared(cause.topic)
+            topic = shared[0] if shared else cause.topic
+            name, prefix = (message.topic, message.domain) if message else (topic, "")
+            if self._findings.excludes(name, prefix):
+                if shared:  # the stream has other topics too
+                    self._hops[effect].setdefault(cause.stream, hops)
+                continue
             if message is not None and message.record_ns >= self._windows.start_ns(effect):
                 yield self._findings.add(reader, message, hops, "recorded")
                 continue
-            shared = parse_shared(cause.topic)
-            topic = shared[0] if shared else cause.topic
             self._hops[effect].setdefault(cause.stream, hops)
             self._findings.topics.add((effect, topic))
             self._findings.warn(topic, "absent")
