@@ -11,6 +11,7 @@ from orderwire.bags.playback import open_bag
 from orderwire.cli.replay import write_bag
 from orderwire.cli.shell.mcap_files import McapRecorder
 from orderwire.participant.transient.history import META, TAG
+from orderwire.schemas.ros2 import Ros2Types
 
 LATCHED = "- depth: 1\n  durability: 1\n"
 
@@ -62,6 +63,18 @@ def test_a_late_reader_gets_the_last_value_of_every_publisher(tmp_path):
     write_db3(tmp_path / "a.db3", ones, LATCHED)
     assert [each.data for each in late_reader_gets(open_bag(tmp_path))] == [
         *(b"2", b"3", ros1_text(5), ros1_text(6), text(7), text(8), text(10))
+    ]
+
+
+def test_a_bags_type_hash_is_passed_on(tmp_path):
+    type_hash = Ros2Types().type_hash(TEXT.name)
+    other = Schema.from_ros2("std_msgs/msg/Bool")
+    messages = [("same", TEXT, 1, b""), ("other", other, 2, b""), ("end", TEXT, 3, b"")]
+    metadata = {"offered_qos_profiles": LATCHED, "topic_type_hash": type_hash}
+    samples = late_reader_gets(open_bag(write_mcap(tmp_path / "a.mcap", messages, metadata)))
+    assert [(each.schema, each.headers["dds-type"]) for each in samples] == [
+        (TEXT, b"="),
+        (Schema(other.name, "cdr"), type_hash.encode()),
     ]
 
 

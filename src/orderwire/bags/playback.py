@@ -4,18 +4,16 @@ import heapq
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing, suppress
-from functools import lru_cache
 from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
 from orderwire._moved import keep_released_names
-from orderwire.bags.blocks import NO_DETAILS, Details, Record
+from orderwire.bags.blocks import Details, Record
 from orderwire.bags.files import NO_FILES, BagFile, by_topic, reconcile
 from orderwire.bags.layout import QOS, BagError, Block, Channel, Layout
 from orderwire.bags.recorder import ORDER
 from orderwire.bags.rosbag2 import METADATA, Manifest, read_manifest
-from orderwire.persistence.records import DDS_TYPE_HEADER, TYPE_VERIFIED
 from orderwire.schemas import Schema, SchemaError
 from orderwire.schemas.verification import definition_hash
 
@@ -45,18 +43,6 @@ def _standard(name: str, type_hash: str) -> Schema | None:
     with suppress(SchemaError):
         return Ros2Types().with_hash(name, type_hash)
     return None
-
-
-@lru_cache(4_096)
-def _default_details(channel: Channel) -> Details:
-    """Pass a stored type hash on as a bridge does."""
-    if not (channel.schema and channel.type_hash):
-        return NO_DETAILS
-    value = channel.type_hash.encode()
-    with suppress(ModuleNotFoundError):
-        if definition_hash(channel.schema) == channel.type_hash:
-            value = TYPE_VERIFIED
-    return Details(headers={DDS_TYPE_HEADER: value})
 
 
 class _Part(NamedTuple):
@@ -178,8 +164,7 @@ class McapBag:
                     self.damage[problem] = None
                     continue
                 read[index][record.channel_id] += 1
-                own = _default_details(channel) if details == NO_DETAILS else details
-                message = Message(channel, record.log_time, record.data, own)
+                message = Message(channel, record.log_time, record.data, details)
                 heapq.heappush(heap, (record.log_time, index, block.offset, at, message))
         self._reconcile(read)
         while heap:

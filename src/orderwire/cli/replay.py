@@ -3,6 +3,7 @@
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -26,6 +27,8 @@ from orderwire.participant.qos import Order
 from orderwire.participant.recording import Recording
 from orderwire.participant.routing.order_keys import order_name
 from orderwire.participant.topics import Pattern
+from orderwire.persistence.records import DDS_TYPE_HEADER, TYPE_VERIFIED
+from orderwire.schemas.verification import definition_hash
 
 _HINT = "; select topics with --topic, or skip the wait with --wait-readers 0"
 _SKIPPED = "skipped {} messages of {!r}: {}"
@@ -167,6 +170,7 @@ def _bag_rows(
 ) -> Iterator[tuple[Writer, Row]]:
     """Each recorded source of a `TransientLocal` topic gets a writer, to keep its last values."""
     keys, by_source = LastValueKeys(), dict[Writer, dict[str | None, Writer]]()
+    type_headers = {channel: _type_header(channel) for channel in writers}
     added = 0
     for channel, log_ns, data, more in bag.messages():
         if (writer := writers.get(channel)) is None or (sources and more.source not in sources):
@@ -179,7 +183,18 @@ def _bag_rows(
                 known[more.source] = participant.writer(writer.topic)
                 added += 1
             writer = known.get(more.source, writer)
-        yield writer, Row(channel.topic, log_ns, data, more.lifetime_ns, key, more.headers)
+        headers = more.headers or type_headers[channel]
+        yield writer, Row(channel.topic, log_ns, data, more.lifetime_ns, key, headers)
+
+
+def _type_header(channel: Channel) -> dict[str, bytes] | None:
+    """Pass a ROS 2 bag's type hash on as a bridge does."""
+    if not (channel.schema and channel.type_hash):
+        return None
+    with suppress(ModuleNotFoundError):
+        if definition_hash(channel.schema) == channel.type_hash:
+            return {DDS_TYPE_HEADER: TYPE_VERIFIED}
+    return {DDS_TYPE_HEADER: channel.type_hash.encode()}
 
 
 async def _play(

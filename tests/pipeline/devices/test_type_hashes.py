@@ -150,10 +150,10 @@ def test_bags_are_decoded_by_their_hashes_and_retried(spark, tmp_path):
 
 @pytest.mark.parametrize("name", ["a.mcap", "a.db3"])
 @pytest.mark.parametrize("stored", [RANGE, Schema.from_ros2(RANGE.name)], ids=["bare", "defined"])
-def test_a_replay_passes_an_unknown_hash_on_without_a_definition(tmp_path, name, stored):
+def test_a_replay_has_no_definition_for_an_unknown_hash(tmp_path, name, stored):
     (message,) = open_bag(write_bag(tmp_path / name, stored, JAZZY_RANGE, UNKNOWN_HASH)).messages()
     assert message.channel.schema == RANGE
-    assert message.details.headers == {DDS_TYPE_HEADER: UNKNOWN_HASH.encode()}
+    assert message.channel.type_hash == UNKNOWN_HASH
 
 
 @pytest.mark.parametrize("type_hash", ["", "INVALID", "RIHS01_" + "0" * 64, None])
