@@ -21,8 +21,10 @@ rclpy.init()
 node = rclpy.create_node("eager")
 publisher = node.create_publisher(String, "/state", 10)
 publisher.publish(String(data="missed"))
+once = node.create_publisher(String, "/once", 10)
+once.publish(String(data="missed"))
 print("started", flush=True)
-for each in publisher, node._parameter_event_publisher:
+for each in publisher, once, node._parameter_event_publisher:
     while not each.get_subscription_count():
         time.sleep(0.01)
 node.declare_parameter("speed", 1)
@@ -74,4 +76,8 @@ def test_a_real_node_publishes_before_discovery(stack, tmp_path, host, dds, brid
     until(lambda: running.count("in") == 2)
     assert running.stop() == 0
     listed = {each.topic: (each.reason, each.count) for each in drops(source_when(log, "r1"))}
-    assert listed == {"r1/state": ("startup", 1), "r1/parameter_events": ("startup", 2)}
+    assert listed == {
+        "r1/state": ("startup", 1),
+        "r1/once": ("startup", None),
+        "r1/parameter_events": ("startup", 2),
+    }

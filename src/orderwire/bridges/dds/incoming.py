@@ -5,14 +5,11 @@ through the `Merge` to `Inbound`. Several readers can match one writer, so its s
 serve both to skip copies and to count the samples that never arrived.
 
 Under backpressure the bridge stops reading only if every writer would wait (`can_pause`). Otherwise
-it drops and counts what exceeds a topic's share of the backlog. DDS does not reveal whether a
-writer that left within `SHORT_LIVED_S` published anything, so one without samples is reported as a
-gap.
+it drops and counts what exceeds a topic's share of the backlog.
 """
 
 import math
 import time
-from collections import deque
 from collections.abc import Iterable
 from operator import attrgetter, length_hint
 
@@ -26,9 +23,10 @@ from orderwire.bridges.dds.cyclone import MATCH_S, Endpoint, Node, Profile, poli
 from orderwire.bridges.dds.definitions.lookups import Lookups
 from orderwire.bridges.dds.graph import NodeGraph, TopicRole
 from orderwire.bridges.dds.known_topics import KnownTopics
+from orderwire.bridges.dds.losses import Losses
 from orderwire.bridges.dds.merge import Merge
 from orderwire.bridges.dds.naming import Naming
-from orderwire.bridges.dds.node_starts import CREATED_BY_EVERY_NODE, NodeStarts, is_discovery_delay
+from orderwire.bridges.dds.node_starts import DISCOVERY_S, NodeStarts
 from orderwire.bridges.dds.origins import participant_origin
 from orderwire.bridges.dds.progress import Progress, Writers
 from orderwire.bridges.dds.readers import READER_LARGE_SAMPLES_MAX as READER_LARGE_SAMPLES_MAX
@@ -40,23 +38,15 @@ from orderwire.bridges.dds.source import Merged, Source
 from orderwire.bridges.dds.topic_limit import TopicLimit
 from orderwire.bridges.inbound import Inbound
 from orderwire.bridges.report import Report
-from orderwire.kernel import NS_PER_S
 from orderwire.persistence.node_graph import GRAPH_HEADER
 from orderwire.persistence.records import DDS_SAMPLE_HEADER, DDS_TYPE_HEADER
-from orderwire.persistence.status.records import STARTUP
 
 TIMESTAMP = "dds-timestamp"
 """Header with the source timestamp, in decimal nanoseconds since the Unix epoch."""
 FORGET_S = 5.0
 """How long after a writer has left its samples are still recognised."""
-SHORT_LIVED_S = 3.0
-"""A writer that leaves sooner may have published before it had discovered the bridge."""
 EARLY_SAMPLES_MAX = 64
 _NUMBER = attrgetter("number")
-_STARTUP_NOTE = (
-    "a starting node published, or may have published, before it had discovered the bridge; "
-    "`orderwire lake gaps` lists that as `startup`"
-)
 
 
 class Incoming:
@@ -76,7 +66,8 @@ class Incoming:
     ) -> None:
         """`origins` name the DDS domain in each sample's headers."""
         self.merge: Merge[Merged] = Merge(delay_s)
-        self._progress = progress or Progress(report)
+        progress = progress or Progress(report)
+        self._losses = Losses(node.receiver, progress, report, is_recording=inbound.persistent)
         self._origins, self._shares = origins, Shares()
         self._node, self._inbound, self._topics = node, inbound, topics
         self._naming, self._report = naming, report
@@ -90,8 +81,6 @@ class Incoming:
         self.lookups = Lookups(node, naming, report, is_recording=inbound.persistent)
         self.is_trimming = False
         """Whether `trim` has more readers to delete."""
-        self._checked_s = deque([time.monotonic()], maxlen=2)
-        """The last checks. It takes two to find that a sample has expired."""
         self.has_found = False
         """Whether a selected topic has had a DDS writer or reader."""
         self._graph = NodeGraph(self._role, self._has_rows, report)
@@ -182,7 +171,9 @@ class Incoming:
         source = Source(name, endpoint, reader, definition, channel, via)
         source.instances = profile.keyed and profile.durable and not self._inbound.persistent
         source.was_found_late = not self._report.recording.is_starting
-        source.is_of_starting_node = self._starts.includes(endpoint)
+        if self._starts.includes(endpoint):
+            source.is_of_starting_node = True
+            source.start_ends_at = source.found_at + DISCOVERY_S
         self._sources[endpoint.handle] = source
         if not definition.is_known:
             self.lookups.add(source)
@@ -269,73 +260,13 @@ class Incoming:
             if len(source.early) < EARLY_SAMPLES_MAX and not is_copy:
                 source.early.append(sample)
             return None
-        self._count_skipped(source, sample)
+        self._losses.count_skipped(source, sample)
         endpoint, definition = source.endpoint, source.definition
         if not definition.is_settled and definition.check(data):
             self._change_channel(source)
         needs_checks = endpoint.bridge or endpoint.has_lifespan or not definition.is_settled
         source.plain = source.started and not needs_checks
         return source
-
-    def _count_skipped(self, source: Source, sample: Taken) -> None:
-        """Account for the writer's samples between the last one that was forwarded and this one."""
-        _, _, timestamp, (source.writer, _, sequence, arrived, source.missing) = sample
-        endpoint, writer = source.endpoint, self._node.receiver.writer(source.writer)
-        if writer is None:
-            return
-        if lost := writer.newly_lost(source.missing, timestamp):
-            why = (
-                "the network lost them, or their writer overwrote them; raise the writer's history "
-                "depth, or net.core.rmem_max on this host"
-            )
-            self._count_lost(source, lost, why, timestamp)
-        not_taken = max(0, min(arrived - writer.accounted, sequence - source.sequence) - 1)
-        writer.accounted = max(writer.accounted, arrived)
-        if endpoint.has_lifespan:
-            source.reader.not_taken += not_taken
-        if not source.sequence:
-            self._count_earlier(source, sequence - not_taken, timestamp)
-
-    def _count_earlier(self, source: Source, first: int, timestamp: int) -> None:
-        """Account for the samples before the first one that the bridge has of a writer."""
-        endpoint, name, recording = source.endpoint, source.channel.name, self._report.recording
-        profile, created_s = endpoint.profile, source.created_s(timestamp)
-        is_new = recording.had_started(created_s)
-        is_in_run = self._inbound.persistent and (is_new or source.was_found_late)
-        if first > 1 and is_in_run and not self._progress.knows(endpoint.guid):
-            found_s, received_s = source.found_at - created_s, time.monotonic() - created_s
-            is_brief = is_discovery_delay(profile.topic, first - 1, found_s, received_s)
-            if source.is_of_starting_node and is_brief:
-                reason, text = STARTUP, _STARTUP_NOTE
-            else:
-                reason = "earlier"
-                text = (
-                    f"a writer of {profile.topic!r} published before it had matched the bridge; "
-                    "let it wait for its subscribers, or make it transient-local"
-                )
-            # Disposals take numbers too, and an older writer may have published before this run.
-            is_exact = is_new and not (profile.keyed or profile.exclusive)
-            since_s = max(created_s, recording.unread_since_s)
-            self._report.miss(name, reason, text, first - 1 if is_exact else None, since_s)
-            first = 1
-        self._progress.first_sample(
-            endpoint.guid,
-            first,
-            has_history=profile.durable,
-            is_exact=not profile.exclusive,
-            name=name,
-        )
-
-    def _count_lost(self, source: Source, count: int, why: str, timestamp: int = 0) -> None:
-        """`timestamp` is that of the sample after the lost ones, if there is one."""
-        self._report.events["in", "lost"] += count
-        text = f"samples of {source.reader.profile.topic!r} did not reach the bridge: {why}"
-        since_s = self._report.recording.unread_since_s
-        if source.sequence:  # either clock may be wrong, so the greater age counts
-            age_s = (max(timestamp, time.time_ns()) - source.timestamp) / NS_PER_S
-            since_s = max(source.found_at, min(time.monotonic() - age_s, self._checked_s[-1]))
-        name = source.channel.name
-        self._report.lose(name, "lost", text, count, since_s, is_lower_bound=not timestamp)
 
     def release(self, now_s: float) -> None:
         """Write the samples that are due. `now_s` is infinite if the bridge is stopping."""
@@ -420,6 +351,8 @@ class Incoming:
         for handle, source in list(self._sources.items()):
             if source.endpoint.has_lifespan and not self._is_own_bridge(source.endpoint):
                 self._count_expired(source, now_s)
+            if source.start_ends_at is not None and source.left_at is None:
+                self._losses.check_start(source, math.inf if linger_s == math.inf else now_s)
             if source.left_at is not None:
                 has_ended = now_s > source.left_at + MATCH_S or linger_s == math.inf
                 if has_ended and not source.is_accounted:
@@ -436,8 +369,8 @@ class Incoming:
                     )
         for reader in self._readers.by_id.values():
             name = self._inbound.full_name(self._naming.topic(reader.profile.topic) or "")
-            reader.count_losses(self._report, name, self._checked_s[0])
-        self._checked_s.append(now_s)
+            reader.count_losses(self._report, name, self._losses.checked_s[0])
+        self._losses.checked_s.append(now_s)
         for endpoint in self._limit.retry():
             self._follow(endpoint)
         self.trim()
@@ -470,27 +403,14 @@ class Incoming:
         self._accept(source.early, source.reader_id, now_s)
         writer = self._node.receiver.writer(source.writer)
         if writer is None:
-            if life_s >= SHORT_LIVED_S or profile.topic in CREATED_BY_EVERY_NODE:
-                return
-            if source.is_of_starting_node:
-                self._report.miss(
-                    source.channel.name, STARTUP, _STARTUP_NOTE, None, source.found_at
-                )
-            else:
-                self._report.gap(
-                    f"a writer of {profile.topic!r} left after {life_s:.1f} s, and no sample of it "
-                    "reached the bridge; if it published any, let it wait for all its subscribers",
-                    "short_lived_writer",
-                    source.channel.name,
-                    source.found_at,
-                )
+            self._losses.report_without_samples(source, life_s)
         elif (source.waits or never_matched) and not profile.exclusive:
             # Cyclone discards what a full reader has refused when its writer leaves.
             discarded = writer.with_data - source.sequence
             if discarded > 0:
                 when = "before it had matched" if never_matched else "while it was blocked"
                 why = f"their writer left {when}, so more may be missing than are counted"
-                self._count_lost(source, discarded, why)
+                self._losses.count_lost(source, discarded, why)
                 source.sequence, writer.accounted = writer.with_data, writer.arrived
 
     def _forget(self, handle: int, source: Source) -> None:

@@ -57,6 +57,8 @@ class Source:
         self.was_found_late = False
         """Whether the bridge had finished starting by then."""
         self.is_of_starting_node = False
+        self.start_ends_at: float | None = None
+        """When such a writer must have matched. `None` once that has been checked."""
         self.is_waiting = False
         """Whether its samples are held until the definition of its type arrives."""
         self.check_at = self.found_at + MATCH_S

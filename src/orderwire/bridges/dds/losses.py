@@ -1,0 +1,128 @@
+"""Accounts for the samples of a DDS writer that never reached the bridge.
+
+Only a later sample's number reveals them. DDS does not show whether a writer without any received
+sample has published, so such a writer is reported if it was short-lived or its node was starting.
+"""
+
+import math
+import time
+from collections import deque
+
+from orderwire.bridges.dds.node_starts import DISCOVERY_S, is_discovery_delay
+from orderwire.bridges.dds.progress import Progress
+from orderwire.bridges.dds.receiver import Receiver, Taken
+from orderwire.bridges.dds.source import Source
+from orderwire.bridges.report import Report
+from orderwire.kernel import NS_PER_S
+from orderwire.persistence.status.records import STARTUP
+
+SHORT_LIVED_S = 3.0
+"""A writer that leaves sooner may have published before it had discovered the bridge."""
+_STARTUP_NOTE = (
+    "a starting node published, or may have published, before it had discovered the bridge; "
+    "that counts as `startup`, and is no failure"
+)
+
+
+class Losses:
+    """Reports to the bridge's `Report`."""
+
+    def __init__(
+        self, receiver: Receiver, progress: Progress, report: Report, *, is_recording: bool
+    ) -> None:
+        self._receiver = receiver
+        self._progress = progress
+        self._report = report
+        self._is_recording = is_recording
+        self.checked_s = deque([time.monotonic()], maxlen=2)
+        """The last checks. It takes two to find that a sample has expired."""
+
+    def count_skipped(self, source: Source, sample: Taken) -> None:
+        """Account for the writer's samples between the last one that was forwarded and this one."""
+        _, _, timestamp, (source.writer, _, sequence, arrived, source.missing) = sample
+        endpoint, writer = source.endpoint, self._receiver.writer(source.writer)
+        if writer is None:
+            return
+        if lost := writer.newly_lost(source.missing, timestamp):
+            why = (
+                "the network lost them, or their writer overwrote them; raise the writer's history "
+                "depth, or net.core.rmem_max on this host"
+            )
+            self.count_lost(source, lost, why, timestamp)
+        not_taken = max(0, min(arrived - writer.accounted, sequence - source.sequence) - 1)
+        writer.accounted = max(writer.accounted, arrived)
+        if endpoint.has_lifespan:
+            source.reader.not_taken += not_taken
+        if not source.sequence:
+            self._count_earlier(source, sequence - not_taken, timestamp)
+
+    def _count_earlier(self, source: Source, first: int, timestamp: int) -> None:
+        """Account for the samples before the first one that the bridge has of a writer."""
+        endpoint, name, recording = source.endpoint, source.channel.name, self._report.recording
+        profile, created_s = endpoint.profile, source.created_s(timestamp)
+        is_new = recording.had_started(created_s)
+        is_in_run = self._is_recording and (is_new or source.was_found_late)
+        if first > 1 and is_in_run and not self._progress.knows(endpoint.guid):
+            found_s, received_s = source.found_at - created_s, time.monotonic() - created_s
+            is_brief = is_discovery_delay(profile.topic, first - 1, found_s, received_s)
+            if source.is_of_starting_node and is_brief:
+                reason, text = STARTUP, _STARTUP_NOTE
+            else:
+                reason = "earlier"
+                text = (
+                    f"a writer of {profile.topic!r} published before it had matched the bridge; "
+                    "let it wait for its subscribers, or make it transient-local"
+                )
+            # Disposals take numbers too, and an older writer may have published before this run.
+            is_exact = is_new and not (profile.keyed or profile.exclusive)
+            since_s = max(created_s, recording.unread_since_s)
+            self._report.miss(name, reason, text, first - 1 if is_exact else None, since_s)
+            first = 1
+        self._progress.first_sample(
+            endpoint.guid,
+            first,
+            has_history=profile.durable,
+            is_exact=not profile.exclusive,
+            name=name,
+        )
+
+    def count_lost(self, source: Source, count: int, why: str, timestamp: int = 0) -> None:
+        """`timestamp` is that of the sample after the lost ones, if there is one."""
+        self._report.events["in", "lost"] += count
+        text = f"samples of {source.reader.profile.topic!r} did not reach the bridge: {why}"
+        since_s = self._report.recording.unread_since_s
+        if source.sequence:  # either clock may be wrong, so the greater age counts
+            age_s = (max(timestamp, time.time_ns()) - source.timestamp) / NS_PER_S
+            since_s = max(source.found_at, min(time.monotonic() - age_s, self.checked_s[-1]))
+        name = source.channel.name
+        self._report.lose(name, "lost", text, count, since_s, is_lower_bound=not timestamp)
+
+    def check_start(self, source: Source, now_s: float) -> None:
+        """List a starting node's volatile writer if no sample shows what it has published."""
+        if source.start_ends_at is None or now_s < source.start_ends_at:
+            return
+        source.start_ends_at = None
+        if source.endpoint.profile.durable or self._receiver.writer(source.writer):
+            return
+        if self._report.recording.had_started(source.created_s(0)):
+            self._list_start(source)
+
+    def report_without_samples(self, source: Source, life_s: float) -> None:
+        """Account for a writer that has left, and of which no sample has arrived."""
+        if life_s >= SHORT_LIVED_S:
+            self.check_start(source, math.inf)
+        elif source.is_of_starting_node:
+            self._list_start(source)
+        else:
+            self._report.gap(
+                f"a writer of {source.endpoint.profile.topic!r} left after {life_s:.1f} s, and no "
+                "sample of it reached the bridge; if it published any, let it wait for all its "
+                "subscribers",
+                "short_lived_writer",
+                source.channel.name,
+                source.found_at,
+            )
+
+    def _list_start(self, source: Source) -> None:
+        since_s = max(source.created_s(0), source.found_at - DISCOVERY_S)
+        self._report.miss(source.channel.name, STARTUP, _STARTUP_NOTE, None, since_s)
