@@ -236,8 +236,7 @@ class DdsAdapter(Adapter):
         incoming.discover(time.monotonic() + slice_s)
         outgoing.discover(time.monotonic() + slice_s)
         has_peers, has_topics = bool(node.peers), incoming.has_found or outgoing.has_found
-        has_found_all = has_peers and has_topics and not node.is_discovering
-        if has_found_all or time.monotonic() >= self._discovered_at:
+        if (has_peers and has_topics) or time.monotonic() >= self._discovered_at:
             if report_peers(
                 self.report,
                 self._domain_id,
