@@ -10,6 +10,7 @@ from bridge_harness.dds import STRING, cdr, matched, string_topic, take
 from bridge_harness.processes import WAIT_S
 from broker_harness.persistent_topics import consume
 from broker_harness.status import drops, source_when
+from robot_harness import jazzy
 from view_cluster import until
 
 from orderwire import Fifo
@@ -21,6 +22,18 @@ MEMORY_BYTES = 2 << 30
 BEYOND_ONE_BUCKET = 40
 """Cyclone's hash tables hold 32 entries with one hash, and grow indefinitely for another."""
 SUPPORT = Path(__file__).parents[2] / "support"
+WAITING_NODE = """
+import time, rclpy
+from std_msgs.msg import String
+
+rclpy.init()
+publisher = rclpy.create_node("waiting").create_publisher(String, "/state", 10)
+for subscribers in 2, 1:
+    while publisher.get_subscription_count() != subscribers:
+        time.sleep(0.01)
+    publisher.publish(String())
+    print(publisher.wait_for_all_acked(), flush=True)
+"""
 SMALL_LIMITS = """
 from orderwire.bridges.dds import outgoing, topic_limit
 topic_limit.TOPICS_MAX = outgoing.DESERTED_MAX = 2
@@ -188,3 +201,13 @@ def test_writers_whose_readers_have_left_are_deleted(dds, limited, ana, tmp_path
         reader.__del__()
     assert len(set(seen)) == 5
     running.stop()
+
+
+def test_a_real_node_does_not_wait_for_a_deleted_reader(stack, host):
+    ros = host.start(*jazzy.python(), "-c", WAITING_NODE)
+    node = Node(0, "bridge")
+    stack.callback(node.close)
+    readers = [node.reader(Profile(topic="rt/state", type_name=STRING), 10) for _ in "ab"]
+    assert ros.stdout.readline() == "True\n"
+    node.delete(readers[0])
+    assert ros.communicate(timeout=WAIT_S)[0] == "True\n"

@@ -65,6 +65,7 @@ class DdsAdapter(Adapter):
 
         super().__init__(topics_in, topics_out)
         self._domain_id, self._merge_s = domain_id, merge_s
+        self._may_write_keys = bool(topics_out) and not ros
         self._naming = Naming(types, self.report, ros=ros)
         self._incoming: Incoming | None = None
         self._outgoing: Outgoing | None = None
@@ -135,7 +136,13 @@ class DdsAdapter(Adapter):
             identity = self._domain_id, sorted(self.topics_in.patterns)
             if directory := default_directory(identity):
                 self._known.open(directory)
-        self._node = node = Node(self._domain_id, member.name, origins, self._receiver)
+        self._node = node = Node(
+            self._domain_id,
+            member.name,
+            origins,
+            self._receiver,
+            key_hashes=not self._may_write_keys,
+        )
         self._incoming = Incoming(
             node,
             inbound,

@@ -48,7 +48,10 @@ class Node:
         name: str,
         origins: tuple[bytes, ...] = (),
         receiver: Receiver | None = None,
+        *,
+        key_hashes: bool = True,
     ) -> None:
+        """See `configuration` for `key_hashes`."""
         from cyclonedds import _clayer
         from cyclonedds.domain import DomainParticipant
         from cyclonedds.internal import load_cyclonedds
@@ -63,7 +66,8 @@ class Node:
         self.peers: set[int] = set()
         """The present participants that are not bridges. `participants` updates it."""
         self._take, self.write = _clayer.ddspy_take, _clayer.ddspy_write
-        self._domain = library.dds_create_domain(domain_id, configuration().encode())
+        settings = configuration(key_hashes=key_hashes)
+        self._domain = library.dds_create_domain(domain_id, settings.encode())
         if self._domain < 0:
             raise OSError(
                 f"cannot join DDS domain {domain_id}; check the network and CYCLONEDDS_URI"

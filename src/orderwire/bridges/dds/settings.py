@@ -22,8 +22,12 @@ _LOOPBACK = re.compile(
 )
 
 
-def configuration() -> str:
-    """Return Cyclone's settings: our own, ROS 2's discovery variables, then CYCLONEDDS_URI."""
+def configuration(*, key_hashes: bool = True) -> str:
+    """Return Cyclone's settings: our own, ROS 2's discovery variables, then CYCLONEDDS_URI.
+
+    Without `key_hashes`, Fast DDS ignores the deletion of a reader, and its writers keep waiting
+    for that reader's acknowledgements. With them, all keyed samples are sent with one key's hash.
+    """
     given = os.environ.get("CYCLONEDDS_URI", "")
     # Cyclone also accepts XML fragments that are not well-formed, so no XML parser is used.
     expanded = _COMMENT.sub("", ",".join(map(_file_content, given.split(","))))
@@ -38,6 +42,7 @@ def configuration() -> str:
         "<Internal><WriterLingerDuration>200ms</WriterLingerDuration></Internal>",
         # A keep-last writer requests acknowledgements only after a pause of this length.
         '<Internal><HeartbeatInterval minsched="50ms">250us</HeartbeatInterval></Internal>',
+        "<Internal><GenerateKeyhash>true</GenerateKeyhash></Internal>" if key_hashes else "",
         *_discovery(has_loopback=bool(_LOOPBACK.search(expanded))),
         given,
     ]
