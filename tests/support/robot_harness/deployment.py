@@ -5,12 +5,15 @@ import re
 import resource
 import subprocess
 import sys
+import time
 from datetime import UTC, datetime
 
 from broker_harness.monitoring import Scrape
 from polling import Poller
 from process_harness.fleet_guide import WAIT_S, commands, run
 from process_harness.systemd_unit import Unit
+
+from orderwire.bridges.recording import START_S
 
 ROBOT = "fleet/r1"
 BROKER = "127.0.0.1:9092"
@@ -48,6 +51,7 @@ class Deployment:
         self.lake = self.server.state / "lake"
         self._login = folder / "admin.properties"
         self._until(lambda: Scrape(SERVER_METRICS)("fleet_source_up", source=ROBOT), "no status")
+        time.sleep(START_S)  # until then, a missed sample postpones the start of the account
 
     def wait_for_upload(self, seconds=WAIT_S):
         def is_empty():

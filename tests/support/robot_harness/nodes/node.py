@@ -1,7 +1,9 @@
 """An rclpy node whose publications all go to the journal, including those of ROS itself."""
 
+import faulthandler
 import time
 
+import rclpy
 from rcl_interfaces.msg import ParameterEvent
 from rclpy import qos
 from rclpy.callback_groups import CallbackGroup
@@ -13,9 +15,18 @@ QOS = {
     "sensor": qos.qos_profile_sensor_data,
     "latched": qos.QoSProfile(depth=1, durability=qos.DurabilityPolicy.TRANSIENT_LOCAL),
 }
+SHUTDOWN_S = 20
 WITNESS_DEPTH = 1000
 _FAST_DDS = b"\x01\x0f"
 """The vendor id with which the GUIDs of the robot's own endpoints begin."""
+
+
+def shut_down(nodes):
+    """Leave ROS. If that hangs, print the stacks and exit, as a launch system would enforce."""
+    faulthandler.dump_traceback_later(SHUTDOWN_S, exit=True)
+    for node in nodes:
+        node.destroy_node()
+    rclpy.shutdown()
 
 
 class _NeverRun(CallbackGroup):

@@ -1,10 +1,11 @@
 """One process of the robot. Arguments: NAME JOURNAL RATE, where 1 is the full rate.
 
 It prints `ready` once every publisher has published, and ends with its input. It confirms each of
-these input lines by repeating it: `press` and `release` work the e-stop, and `settle` gives the
-steady topics the same rate as the others.
+these input lines by repeating it: `press` and `release` work the e-stop, `settle` gives the
+steady topics the same rate as the others, and `halt` ends publishing and completes the journal.
 """
 
+import faulthandler
 import heapq
 import os
 import select
@@ -24,10 +25,11 @@ from rclpy.serialization import serialize_message
 from robot_harness import layout
 from robot_harness.nodes import mission
 from robot_harness.nodes.journal import Journal, message_class
-from robot_harness.nodes.node import QOS, RobotNode
+from robot_harness.nodes.node import QOS, RobotNode, shut_down
 from robot_harness.nodes.values import Signal
 
 WAIT_S = 120
+ACKNOWLEDGE_S = 30
 TICK_S = 0.005
 CATCH_UP_S = 0.05
 """A publisher that is later than this skips messages, as a ROS timer does."""
@@ -90,7 +92,7 @@ class Process:
     def _spin(self):
         try:
             while self._is_spinning:
-                self._executor.spin_once()
+                self._executor.spin_once(timeout_sec=0.5)
         except Exception:
             traceback.print_exc()
             os._exit(1)
@@ -126,7 +128,7 @@ class Process:
             wait_s = max(TICK_S, queue[0][0] - time.monotonic())
             if select.select([sys.stdin], [], [], wait_s)[0]:
                 command = sys.stdin.readline().strip()
-                if not command:
+                if command in ("halt", ""):
                     return
                 self._obey(command)
                 print(command, flush=True)
@@ -139,16 +141,19 @@ class Process:
                 stream.signal.message.data = stream.signal.entry["data"] = command == "press"
                 stream.step()
 
-    def stop(self):
+    def halt(self):
         until(lambda: all(each.finish() for each in self._missions), "the goal is unfinished")
         until(lambda: all(log.count for log in self._rosout_logs), "a log line is missing")
+        deadline_s = time.monotonic() + ACKNOWLEDGE_S
         for stream in self._streams:
-            stream.publisher.wait_for_all_acked(Duration(seconds=WAIT_S))
+            timeout = Duration(seconds=max(0.01, deadline_s - time.monotonic()))
+            if not stream.publisher.wait_for_all_acked(timeout):
+                print(f"a reader has not acknowledged all of {stream.publisher.topic_name}")
+
+    def destroy(self):
         self._is_spinning = False
-        self._executor.create_task(lambda: None)  # ends the wait in spin_once
         self._spinner.join()
-        for node in self._nodes.values():
-            node.destroy_node()
+        shut_down(self._nodes.values())
 
 
 def main(name, folder, rate):
@@ -158,9 +163,13 @@ def main(name, folder, rate):
     process.activate()
     print("ready", flush=True)
     process.run()
-    process.stop()
+    faulthandler.dump_traceback_later(ACKNOWLEDGE_S)
+    process.halt()
+    faulthandler.cancel_dump_traceback_later()
     journal.close()
-    rclpy.shutdown()
+    print("halt", flush=True)
+    sys.stdin.read()
+    process.destroy()
 
 
 if __name__ == "__main__":

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import rclpy
 from robot_harness.nodes.journal import Journal
-from robot_harness.nodes.node import RobotNode
+from robot_harness.nodes.node import RobotNode, shut_down
 
 DISCOVERY_S = 1.0
 
@@ -18,6 +18,6 @@ if __name__ == "__main__":
     time.sleep(DISCOVERY_S)
     for topic, _ in node.get_topic_names_and_types():
         print(topic)
-    node.destroy_node()
-    rclpy.shutdown()
     journal.close()
+    print("listed", flush=True)
+    shut_down([node])
