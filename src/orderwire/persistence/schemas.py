@@ -113,7 +113,10 @@ class LogSchemas:
             "fetch.wait.max.ms": 10,
         }
         settings = self._settings
-        consumer = settings(fixed) if callable(settings) else kafka.Consumer(settings | fixed)
+        if callable(settings):
+            consumer = settings(fixed)
+        else:  # librdkafka would log a login that `close` interrupts as an authentication error
+            consumer = kafka.Consumer({"log_level": 0, **settings, **fixed})
         try:
             topics = set(filter(is_schemas_topic, consumer.list_topics(timeout=READ_S).topics))
             consumer.assign([kafka.TopicPartition(t, 0, kafka.OFFSET_BEGINNING) for t in topics])
