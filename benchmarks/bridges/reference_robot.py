@@ -125,6 +125,7 @@ def print_bridge_counts():
 
 
 def record(folder, seconds):
+    """Return the names of the robot's processes that did not end cleanly."""
     jazzy.install_folder()  # its first use needs the package registry
     with network(1) as [host], host.entered(), contextlib.ExitStack() as stack:
         deployment = Deployment(stack, folder / "site", limits_upload=False)
@@ -150,6 +151,7 @@ def record(folder, seconds):
         deployment.wait_for_ingest(DRAIN_S)
         print(f"ingested {time.monotonic() - end_s:.0f} s after the end")
         deployment.server.stop()  # first, so that the lake's account ends with a running bridge
+    return robot.failed
 
 
 def check(folder):
@@ -196,8 +198,9 @@ def main():
     folder = Path(options.folder or tempfile.mkdtemp(prefix="orderwire-robot-")).resolve()
     print(f"machine: {harness.machine()}")
     print(f"recording into {folder}, with the fleet guide's settings but without upload-kbit")
-    record(folder, 60 * options.minutes)
-    return check(folder)
+    failed = record(folder, 60 * options.minutes)
+    print(f"processes of the robot that failed at their end: {failed or 'none'}")
+    return check(folder) and not failed
 
 
 if __name__ == "__main__":

@@ -39,6 +39,7 @@ def run(tmp_path_factory):
         robot.start_rest()
         robot.drive(DRIVE_S)
         robot.stop()
+        assert robot.failed == []
         deployment.wait_for_upload()
         run.gaps = deployment.wait_for_ingest()
         run.lake = deployment.lake

@@ -16,6 +16,8 @@ class Robot:
     def __init__(self, host, journal, rate=1.0, domain=1):
         """`host` is a network namespace, and `journal` a new folder."""
         self.processes = {}
+        self.failed = []
+        """Processes that completed their journal, but lacked an acknowledgement or hung."""
         self._host = host
         self._journal = journal
         self._rate = rate
@@ -84,5 +86,5 @@ class Robot:
         self._command("halt", names)
         for name in names:
             self.processes[name].stdin.close()
-            if status := self.processes.pop(name).wait(WAIT_S):
-                print(f"the process {name} completed its journal, but exited with {status}")
+            if self.processes.pop(name).wait(WAIT_S):
+                self.failed.append(name)

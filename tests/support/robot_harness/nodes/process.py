@@ -5,7 +5,6 @@ these input lines by repeating it: `press` and `release` work the e-stop, `settl
 steady topics the same rate as the others, and `halt` ends publishing and completes the journal.
 """
 
-import faulthandler
 import heapq
 import os
 import select
@@ -142,13 +141,16 @@ class Process:
                 stream.step()
 
     def halt(self):
+        """Return the topics whose messages a reader fails to acknowledge."""
         until(lambda: all(each.finish() for each in self._missions), "the goal is unfinished")
         until(lambda: all(log.count for log in self._rosout_logs), "a log line is missing")
         deadline_s = time.monotonic() + ACKNOWLEDGE_S
+        unacknowledged = []
         for stream in self._streams:
             timeout = Duration(seconds=max(0.01, deadline_s - time.monotonic()))
             if not stream.publisher.wait_for_all_acked(timeout):
-                print(f"a reader has not acknowledged all of {stream.publisher.topic_name}")
+                unacknowledged.append(stream.publisher.topic_name)
+        return unacknowledged
 
     def destroy(self):
         self._is_spinning = False
@@ -163,13 +165,12 @@ def main(name, folder, rate):
     process.activate()
     print("ready", flush=True)
     process.run()
-    faulthandler.dump_traceback_later(ACKNOWLEDGE_S)
-    process.halt()
-    faulthandler.cancel_dump_traceback_later()
+    unacknowledged = process.halt()
     journal.close()
     print("halt", flush=True)
     sys.stdin.read()
     process.destroy()
+    assert not unacknowledged, f"a reader has not acknowledged all of {unacknowledged}"
 
 
 if __name__ == "__main__":
