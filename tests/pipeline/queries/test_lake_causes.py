@@ -2,10 +2,13 @@
 
 import json
 from contextlib import nullcontext
+from types import SimpleNamespace
 
+import pyarrow as pa
 import pytest
 from broker_harness.persistent_topics import produce
 from click.testing import CliRunner
+from lake_filters import append
 from lake_harness.bridged_rows import START_NS, delete_files_without, fill_pipeline
 from lake_harness.inline_spark import inline_spark
 from web_harness.console import chromium
@@ -14,6 +17,7 @@ from orderwire.cli.main import main
 from orderwire.persistence.node_graph import Graph, GraphNode, Input, encode_graph
 from orderwire.persistence.records import Cause, RecordHeader, encode_header
 from orderwire.pipeline import Lake, OptionError, TopicSource, causes, ingest_table, session
+from orderwire.pipeline.causality.messages import Windows
 from orderwire.pipeline.source.kafka_client import CLIENTS
 
 pytestmark = [pytest.mark.spark, pytest.mark.extended]
@@ -170,6 +174,19 @@ def test_mqtt_and_a_bridge_without_a_graph_give_no_basis(run_causes):
 )
 def test_a_mistake_is_named(run_causes, arguments, error):
     assert error in run_causes(*arguments, status=2)
+
+
+def test_statistics_also_rule_out_tables_with_nested_fields(tmp_path):
+    """Most ROS types have such fields."""
+    flat, lake = Lake(tmp_path / "flat"), Lake(tmp_path / "nested")
+    fill_pipeline(flat, files=1, file_rows=2)
+    for name in "scan", "cmd":
+        rows = flat.read_arrow(name).add_column(0, "linear", pa.array([{"x": 1.0}] * 2))
+        append(lake, name, rows, 0)
+    effect = SimpleNamespace(table="cmd", time_ns=ns(0), record_ns=ns(0))
+    windows = Windows(None, lake, [effect], 1)
+    assert windows.row_count("scan", ns(0), ns(100)) == 2
+    assert windows.row_count("scan", 0, ns(-100)) == 0
 
 
 def test_only_the_files_of_the_window_are_read(spark, tmp_path):

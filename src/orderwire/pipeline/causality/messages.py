@@ -1,5 +1,6 @@
 """The rows of any typed tables as messages with common columns, read only around some times."""
 
+import json
 import operator
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
@@ -18,6 +19,8 @@ from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.order.columns import ORDER
 from orderwire.pipeline.queries.results import json_object
 from orderwire.pipeline.queries.statements import table_names
+from orderwire.pipeline.storage.delta_log import logged_field
+from orderwire.pipeline.storage.snapshot import Snapshot
 from orderwire.pipeline.typed.kinds import source_names
 
 DELAY_NS = 10 * NS_PER_S
@@ -27,6 +30,8 @@ VALUE_LENGTH_MAX = 65_536
 REQUIRED = ("_topic", "_partition", "_offset", "_timestamp_ms", "_headers", *ORDER.names)
 _TIME_MAX_NS = 2**63 - 1
 _TOPIC_COLUMNS = ("_topic_name", "_stream_topic")
+_BOUNDED_COLUMNS = (*_TOPIC_COLUMNS, "_stream", "_stamp_ns", "_time")
+_STATISTICS = {"min": "minValues", "max": "maxValues", "null_count": "nullCount"}
 
 Interval: TypeAlias = tuple[int, int]
 
@@ -206,8 +211,7 @@ class Windows:
         for name in table_names(self._lake):
             snapshot = self._lake.existing(name)
             if set(REQUIRED).issubset(snapshot.columns.names):
-                files: list[Mapping[str, Any]] = list(snapshot.files.values())
-                tables[name] = snapshot.version(), files
+                tables[name] = snapshot.version(), _statistics(snapshot)
         return tables
 
     def _tables_with(self, columns: Collection[str], values: Collection[Any]) -> list[str]:
@@ -216,6 +220,20 @@ class Windows:
             for name, (_, files) in self._tables.items()
             if any(_may_hold(file, columns, values) for file in files)
         ]
+
+
+def _statistics(table: Snapshot) -> list[Mapping[str, Any]]:
+    """Read each file's from the log, because `Snapshot.files` lacks the columns after a struct."""
+    paths = (file["path"] for file in table.files.values())
+    files: list[Mapping[str, Any]] = []
+    for text in logged_field(table.root, table.version(), paths, "stats").values():
+        logged = json.loads(text or "{}")
+        file = {"num_records": logged.get("numRecords")}
+        for prefix, key in _STATISTICS.items():
+            values = logged.get(key) or {}
+            file |= {f"{prefix}.{column}": values.get(column) for column in _BOUNDED_COLUMNS}
+        files.append(file)
+    return files
 
 
 def _merged(intervals: Iterable[Interval]) -> list[Interval]:
@@ -232,10 +250,12 @@ def _may_overlap(file: Mapping[str, Any], start_ns: int, end_ns: int) -> bool:
     low_ns, high_ns = file.get("min._stamp_ns"), file.get("max._stamp_ns")
     if low_ns is None or high_ns is None or (low_ns <= end_ns and start_ns <= high_ns):
         return True
-    low, high = file.get("min._time"), file.get("max._time")
-    if not (isinstance(low, datetime) and isinstance(high, datetime) and low.tzinfo):
+    try:
+        low_s = datetime.fromisoformat(file["min._time"]).timestamp()
+        high_s = datetime.fromisoformat(file["max._time"]).timestamp()
+    except (TypeError, ValueError):  # the column is absent, or a field of the records
         return False
-    return low.timestamp() <= end_ns / NS_PER_S and start_ns / NS_PER_S <= high.timestamp()
+    return low_s <= end_ns / NS_PER_S and start_ns / NS_PER_S <= high_s
 
 
 def _may_hold(file: Mapping[str, Any], columns: Iterable[str], values: Iterable[Any]) -> bool:
