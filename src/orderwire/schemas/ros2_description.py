@@ -3,7 +3,7 @@
 from functools import cache
 from typing import Any, Self
 
-from orderwire.schemas.definitions import SEPARATOR, parse_idl, parse_msg, sections
+from orderwire.schemas.definitions import SEPARATOR, Fields, parse_idl, parse_msg, sections
 from orderwire.schemas.fields import SchemaError
 from orderwire.schemas.ros2 import Ros2Types
 from orderwire.schemas.ros2_hash import described_fields, hash_of
@@ -48,7 +48,7 @@ class Description:
         types = {name: Definition(each, msg_text(name, each)) for name, each in self._types.items()}
         schema = schema_of(types)
         is_idl = schema.schema_encoding == "ros2idl"
-        parsed = {}
+        parsed: dict[str, Fields] = {}
         for name, text in sections(self.name, schema.definition.decode()):
             parsed |= parse_idl(text) if is_idl else parse_msg(name, text)
         if not parsed or hash_of(parsed) != self.type_hash:

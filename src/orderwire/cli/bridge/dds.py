@@ -41,7 +41,7 @@ def _command(name: str, summary: str, example: str) -> click.Command:
         multiple=True,
         type=click.Path(exists=True, path_type=Path),
         help="A .msg, .srv, .action or .idl file, or a folder of them, for types that are not "
-        "among ROS 2's standard messages or differ from them. Repeatable.",
+        "ROS 2's standard messages and that no node describes. Repeatable.",
     )
     @click.option(
         "--merge-ms",
