@@ -184,7 +184,7 @@ def test_statistics_also_rule_out_tables_with_nested_fields(tmp_path):
         rows = flat.read_arrow(name).add_column(0, "linear", pa.array([{"x": 1.0}] * 2))
         append(lake, name, rows, 0)
     effect = SimpleNamespace(table="cmd", time_ns=ns(0), record_ns=ns(0))
-    windows = Windows(None, lake, [effect], 1)
+    windows = Windows(None, Lake(lake.root), [effect], 1)  # without the writer's cache
     assert windows.row_count("scan", ns(0), ns(100)) == 2
     assert windows.row_count("scan", 0, ns(-100)) == 0
 
