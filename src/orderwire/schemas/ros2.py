@@ -94,7 +94,9 @@ class Ros2Types:
 
     def add(self, name: str, file: Path) -> None:
         """Internal: take a type from a `.msg`, `.srv` or `.action` file in any folder."""
-        self._interfaces.setdefault(interface_of(name), []).insert(0, file)
+        interface = interface_of(name)
+        others = [each for each in self._interfaces.get(interface, ()) if each != file]
+        self._interfaces[interface] = [file, *others]
         self.reread()
 
     def reread(self) -> None:
