@@ -2,7 +2,6 @@
 
 import hashlib
 import json
-import keyword
 from collections.abc import Mapping
 from typing import Any
 
@@ -35,18 +34,10 @@ def hash_of(types: Mapping[str, Fields]) -> str:
 
 def _message(name: str, fields: Fields) -> dict[str, Any]:
     try:
-        described = [
-            {"name": _declared(field), "type": _field_type(each)} for field, each in fields or EMPTY
-        ]
+        described = [{"name": field, "type": _field_type(each)} for field, each in fields or EMPTY]
     except KeyError as error:
         raise SchemaError(f"cannot hash {name}: unsupported type {error}") from None
     return {"type_name": name, "fields": described}
-
-
-def _declared(field: str) -> str:
-    """rosbags appends an underscore to a Python keyword. No name in ROS 2 ends with one."""
-    bare = field.removesuffix("_")
-    return bare if keyword.iskeyword(bare) else field
 
 
 def _field_type(description: Any) -> dict[str, Any]:
