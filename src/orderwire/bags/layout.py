@@ -16,7 +16,7 @@ import msgspec
 from orderwire.kernel import OrderwireError
 from orderwire.kernel.extras import optional_imports
 from orderwire.schemas import Schema
-from orderwire.schemas.verification import is_type_hash
+from orderwire.schemas.type_hashes import is_type_hash
 
 MAGIC = b"\x89MCAP0\r\n"
 RECORD = struct.Struct("<BQ")

@@ -42,16 +42,16 @@ _NOT_MISSED = ("unclaimed", "unsent", "unconfirmed")
     help=f"Record these topics ({WILDCARDS_HELP}). Repeatable.",
 )
 @EXCLUDE
+@click.option("--count", type=click.IntRange(min=1), help="Stop after this many samples.")
+@click.option(
+    "--seconds", type=click.FloatRange(min=0, min_open=True), help="Stop after this many seconds."
+)
 @click.option(
     "--robot",
     multiple=True,
     metavar="PREFIX",
     callback=one_robot,
     help="Record only the robot with this bridge prefix, under its own topic names, such as /tf.",
-)
-@click.option("--count", type=click.IntRange(min=1), help="Stop after this many samples.")
-@click.option(
-    "--seconds", type=click.FloatRange(min=0, min_open=True), help="Stop after this many seconds."
 )
 @click.option(
     "--start",

@@ -1,19 +1,10 @@
 """Compares a stored definition with the type hash of the ROS 2 writer whose messages it is for."""
 
-import re
 from functools import lru_cache
 
 from orderwire.kernel.extras import optional_imports
 from orderwire.schemas.fields import SchemaError
 from orderwire.schemas.schema import Schema
-
-TYPE_HASH = "RIHS01_[0-9a-f]{64}"
-_UNSET = "RIHS01_" + "0" * 64
-
-
-def is_type_hash(text: str) -> bool:
-    """Return False for what a recorder stores in place of an unknown hash."""
-    return text != _UNSET and re.fullmatch(TYPE_HASH, text) is not None
 
 
 @lru_cache(1_024)

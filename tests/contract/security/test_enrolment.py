@@ -242,7 +242,10 @@ def test_a_robot_reads_only_its_own_requests_and_can_make_none(operator):
     producer, errors, read = Producer(login), [], []
     for topic in own, other:
         operator.append(ADMIN, topic, [(b"1", b"request", None)])
-        producer.produce(topic, b"x", None, 0, lambda error, _: errors.append(error.name()))
+        try:
+            producer.produce(topic, b"x", None, 0, lambda error, _: errors.append(error.name()))
+        except KafkaException as refused:  # the client already has the topic's metadata
+            errors.append(refused.args[0].name())
         with closing(Consumer(login | {"group.id": "g", "enable.auto.commit": False})) as consumer:
             listed = consumer.list_topics(topic, WAIT_S).topics[topic]
             if listed.error is not None:

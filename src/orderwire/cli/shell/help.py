@@ -75,7 +75,7 @@ BRIEFS: Mapping[str, Brief] = {
     "participant": Brief("--read --write --wait-readers --order --me --address --bootstrap --json"),
     "pub": Brief("--key --header --durability --type --order --address --json"),
     "record": Brief(
-        "--read --exclude --robot --count --seconds --start --end --address --json", paragraphs=3
+        "--read --exclude --count --seconds --robot --start --end --address --json", paragraphs=3
     ),
     "replay": Brief("--speed --source --topic --wait-readers --address --json"),
     "sub": Brief("--exclude --start --position --count --raw --order --address --json"),

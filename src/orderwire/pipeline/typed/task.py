@@ -45,7 +45,7 @@ from orderwire.pipeline.typed.name_columns import forbidden_names, header_arrays
 from orderwire.pipeline.typed.source_columns import Sourced, header_texts, row_days, source_columns
 from orderwire.pipeline.typed.text_values import csv_payloads
 from orderwire.schemas import Schema
-from orderwire.schemas.verification import TYPE_HASH
+from orderwire.schemas.type_hashes import TYPE_HASH
 from orderwire.trace.locations import Location
 
 CLIENT_IDLE_MS = 60_000
