@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 from click.testing import CliRunner
-from confluent_kafka import Consumer, Producer, TopicPartition
+from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from deltalake import DeltaTable
 from lake_harness.inline_spark import inline_spark
 from msgspec.structs import replace
