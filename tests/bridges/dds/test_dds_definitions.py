@@ -20,11 +20,14 @@ OLD, NEW = ("current", "celsius"), ("celsius", "current")
 VALUES = {"current": 2, "celsius": 60}
 MOTOR_NODE = """
 import sys, time, rclpy
+from rclpy.qos import DurabilityPolicy, QoSProfile
 from robot_msgs.msg import MotorState, Winding
 
 rclpy.init()
 node = rclpy.create_node("motor", namespace="base")
-publisher = node.create_publisher(MotorState, "/motor", 10)
+# A volatile reader of Cyclone DDS skips what Fast DDS has sent before its first heartbeat.
+latched = QoSProfile(depth=10, durability=DurabilityPolicy.TRANSIENT_LOCAL)
+publisher = node.create_publisher(MotorState, "/motor", latched)
 while not publisher.get_subscription_count():
     time.sleep(0.01)
 for number in range(5):

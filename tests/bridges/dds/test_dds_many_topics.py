@@ -8,8 +8,10 @@ from pathlib import Path
 import pytest
 from bridge_harness.dds import STRING, cdr, matched, string_topic, take
 from bridge_harness.processes import WAIT_S
+from broker_harness.monitoring import Scrape
 from broker_harness.persistent_topics import consume
 from broker_harness.status import drops, source_when
+from polling import Poller
 from robot_harness import jazzy
 from view_cluster import until
 
@@ -21,6 +23,7 @@ pytestmark = pytest.mark.extended
 MEMORY_BYTES = 2 << 30
 BEYOND_ONE_BUCKET = 40
 """Cyclone's hash tables hold 32 entries with one hash, and grow indefinitely for another."""
+patiently = Poller(seconds=240, interval_s=1).blocking
 SUPPORT = Path(__file__).parents[2] / "support"
 WAITING_NODE = """
 import time, rclpy
@@ -134,13 +137,13 @@ def test_thousands_of_topics_come_and_go_and_leave_nothing_behind(host, limited,
         print(prefix, count, file=robot.stdin, flush=True)
         assert robot.stdout.readline() == "published\n"
         expected.extend(f"{prefix}/t{number}" for number in range(count))
-        until(lambda: running.count("in") == len(expected))
+        patiently(lambda: running.count("in") == len(expected))
 
     def has_forgotten():
         file = tmp_path / "counts"
         file.write_text("")
         running.process.send_signal(signal.SIGUSR1)
-        names, guids = map(int, until(file.read_text).split())
+        names, guids = map(int, patiently(file.read_text).split())
         print(names, "names and", guids, "GUIDs")
         return names < 100 and topics <= guids < topics + 100
 
@@ -151,8 +154,8 @@ def test_thousands_of_topics_come_and_go_and_leave_nothing_behind(host, limited,
     replace_topics("first", topics)
     replace_topics("second", topics)
     replace_topics("none", 0)
-    until(lambda: bridge_readers() <= 10)
-    until(has_forgotten)
+    patiently(lambda: bridge_readers() <= 10 and not Scrape(running.http)("spool_samples"))
+    patiently(has_forgotten)
     assert running.stop() == 0
     logged = [(each.key().split()[0].decode(), each.value()[4:]) for each in consume(log, "fleet")]
     assert sorted(logged) == sorted((f"r1/{name}", cdr(name)[4:]) for name in expected)

@@ -29,6 +29,8 @@ from robot_harness.nodes.values import Signal
 
 WAIT_S = 120
 ACKNOWLEDGE_S = 30
+ACTIVATE_S = 1.0
+"""A node cannot see when the bridge has found its publishers, and earlier samples are `startup`."""
 TICK_S = 0.005
 CATCH_UP_S = 0.05
 """A publisher that is later than this skips messages, as a ROS timer does."""
@@ -103,6 +105,7 @@ class Process:
         any_node = next(iter(self._nodes.values()))
         for topic in topics:
             until(lambda topic=topic: any_node.sees_bridge(topic), f"no bridge reads {topic}")
+        time.sleep(ACTIVATE_S)
         for node in self._nodes.values():
             node.get_logger().info("Activating")
             if self._missions:  # Nav2's servers declare their parameters when they are configured
