@@ -151,6 +151,7 @@ def record(folder, seconds):
         deployment.wait_for_ingest(DRAIN_S)
         print(f"ingested {time.monotonic() - end_s:.0f} s after the end")
         deployment.server.stop()  # first, so that the lake's account ends with a running bridge
+        robot.shut_down()
     return robot.failed
 
 

@@ -39,9 +39,10 @@ def run(tmp_path_factory):
         robot.start_rest()
         robot.drive(DRIVE_S)
         robot.stop()
-        assert robot.failed == []
         deployment.wait_for_upload()
         run.gaps = deployment.wait_for_ingest()
+        robot.shut_down()
+        assert robot.failed == []
         run.lake = deployment.lake
         run.record = deployment.record(run.incident, *checker.window(run.lake))
         run.ingest_log = (deployment.server.state / "data/ingest.log").read_text()

@@ -41,7 +41,8 @@ class Robot:
 
     def update_arm(self):
         """Restart the arm's nodes with the second version of their message type."""
-        self._stop("arm")
+        self._command("halt", ["arm"])
+        self._end("arm")
         self._start("arm", version=2)
 
     def run_tool(self):
@@ -50,7 +51,12 @@ class Robot:
         assert "listed" in output.splitlines(), output
 
     def stop(self):
-        self._stop(*self.processes)
+        """End all publishing. The base stays idle, because an empty domain counts as a gap."""
+        self._command("halt", list(self.processes))
+        self._end(*(name for name in self.processes if name != "base"))
+
+    def shut_down(self):
+        self._end("base")
 
     def _cruise(self, seconds):
         end_s = time.monotonic() + seconds
@@ -82,8 +88,7 @@ class Robot:
             print(line, end="")  # Fast DDS logs to standard output
         raise AssertionError(f"the process {name} ended before {reply!r}")
 
-    def _stop(self, *names):
-        self._command("halt", names)
+    def _end(self, *names):
         for name in names:
             self.processes[name].stdin.close()
             if self.processes.pop(name).wait(WAIT_S):
