@@ -176,6 +176,36 @@ def test_a_window_has_its_kept_trigger_and_the_time_after_it(tmp_path, log, minu
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("alarm", ["alarm", "kept/alarm"])
+@pytest.mark.parametrize("first_window", ["open", "finished"])
+def test_a_window_has_the_frames_that_waited_before_its_trigger(
+    tmp_path, log, monkeypatch, alarm, first_window
+):
+    robot = f"{first_window}{len(alarm)}"
+
+    async def run():
+        async with recording(log, tmp_path, robot, alarms=[alarm]) as (inbound, report, write):
+            ring = inbound.participant.ring()
+            write("kept/camera", b"stored")
+            with monkeypatch.context() as slow_disk:
+                slow_disk.setattr(recorder, "BUFFER_BYTES_MAX", 0)
+                write("kept/camera", b"waiting")
+            write(alarm, b"1")
+            assert inbound.pending == 2
+            while first_window == "finished" and ring.unfinished:
+                await asyncio.sleep(0.05)
+            await inbound.flush()
+            write("kept/camera", b"after")
+            await ring.sync()
+            await inbound.participant.flush()
+            assert report.events["in", "trigger"] == 1
+
+    asyncio.run(run())
+    assert values(log, f"{robot}.kept.camera") == [b"stored", b"waiting"]
+    assert values(log, f"{robot}.{alarm.replace('/', '.')}") == [b"1"]
+
+
+@pytest.mark.extended
 @pytest.mark.parametrize("limit", ["storm", "ring", "queue"])
 def test_a_noisy_trigger_does_not_silence_another(tmp_path, log, monkeypatch, limit):
     if limit == "storm":

@@ -3,6 +3,9 @@
 A trigger message is held until its window is on disk, so that a crash does not leave a logged alarm
 without its window. `HOLD_S` bounds that delay. A trigger that fires too often is refused: its
 message is still logged, and the status reports a `trigger_storm` for the time that no window has.
+
+A message gets its stamp when it leaves the bridge's backlog. The window of a trigger that has
+waited there is therefore extended, so that it has the messages that waited with it.
 """
 
 import asyncio
@@ -13,7 +16,7 @@ from typing import NamedTuple
 
 from orderwire.bridges.report import Report
 from orderwire.bridges.triggers.limits import Shares, Storms
-from orderwire.bridges.triggers.rules import Check, ConditionRule, Firing, TopicRule
+from orderwire.bridges.triggers.rules import Check, ConditionRule, Firing, TopicRule, Trigger
 from orderwire.bridges.triggers.syntax import Condition
 from orderwire.kernel import NS_PER_S, BufferFullError, LocalProtocolError, MessageTooLargeError
 from orderwire.kernel.intervals import Interval, difference, union
@@ -22,6 +25,7 @@ from orderwire.participant.durability import Persistent
 from orderwire.participant.envelopes import Envelope
 from orderwire.participant.persistent.ring.ledger import Window, offset_ns
 from orderwire.participant.persistent.ring.recorder import WINDOWS_MAX, KeptTopic
+from orderwire.participant.persistent.ring.store import Moment
 from orderwire.participant.persistent.ring.windows import LINGER_NS, new_id
 from orderwire.participant.topics import Patterns
 from orderwire.persistence.latching import latched_writer
@@ -144,40 +148,61 @@ class BlackBox:
         rules = self._state.rules
         return tuple(each.check_for(name, schema) for each in rules if each.pattern.matches(name))
 
-    def watch(self, checks: Sequence[Check], data: bytes, headers: Mapping[str, bytes]) -> None:
-        """Open a window if this message fires a trigger."""
+    def watch(
+        self, checks: Sequence[Check], data: bytes, headers: Mapping[str, bytes]
+    ) -> list[Trigger]:
+        """Open a window if this message fires a trigger. Return the triggers that were accepted."""
         publisher = headers.get(DDS_SAMPLE_HEADER, b"").partition(b":")[0]
+        accepted = []
         for check in checks:
-            if (firing := check(publisher, data)) is not None:
-                self._trigger(firing)
+            if (firing := check(publisher, data)) is None:
+                continue
+            if refusal := self._refusal(firing):
+                self._refuse(firing.trigger, refusal)
+            else:
+                self._report.events["in", "trigger"] += 1
+                self.request_window(firing.trigger)
+                accepted.append(firing.trigger)
+        return accepted
 
-    def _trigger(self, firing: Firing) -> None:
-        """Request the window around the present time."""
-        timeline, stamp, _ = self.ring.now()
-        if timeline != self._refused_timeline:
-            self._report_refused(None)
-            self._refused_timeline = timeline
-        start, end = stamp - self._before_ns, stamp + self._after_ns
-        last = self._window if self._window and self._window.timeline == timeline else None
-        uncovered = start if last is None else max(start, last.end + 1)
-        if refusal := self._refusal(firing):
-            self._report.events["in", "trigger_refused"] += 1
-            self._report.warn(
-                f"ignoring triggers of {firing.trigger.rule} that fire too often, because "
-                f"{refusal}; `orderwire fleet fetch` can still get their windows from the ring"
-            )
-            self._refused = union([*self._refused, (uncovered, end)])
-            return
-        self._report.events["in", "trigger"] += 1
+    def request_window(self, trigger: Trigger, waited_ns: int = 0) -> None:
+        """Request the window around the time from an accepted trigger's arrival until now."""
+        timeline, stamp, _ = self._now()
+        start = stamp - waited_ns - self._before_ns
+        end = stamp + self._after_ns
+        added_ns = end - self._first_uncovered(start)
         self._refused = difference(self._refused, [(start, end)])
-        if last is not None and start <= last.end and stamp < last.end + LINGER_NS:
+        last = self._window
+        if last is not None and last.start <= start <= last.end and stamp < last.end + LINGER_NS:
             last.end = max(last.end, end)
             self.ring.add_window(last, is_urgent=False)
         else:
             last = self._window = Window(new_id(), start, end, is_trigger=True, timeline=timeline)
             self._opened_at = self._loop.time()
             self.ring.add_window(last, is_urgent=True)
-        self._state.shares.add(firing.trigger, last.id, end - uncovered)
+        self._state.shares.add(trigger, last.id, added_ns)
+
+    def _refuse(self, trigger: Trigger, refusal: str) -> None:
+        self._report.events["in", "trigger_refused"] += 1
+        self._report.warn(
+            f"ignoring triggers of {trigger.rule} that fire too often, because "
+            f"{refusal}; `orderwire fleet fetch` can still get their windows from the ring"
+        )
+        stamp = self._now().stamp
+        start = self._first_uncovered(stamp - self._before_ns)
+        self._refused = union([*self._refused, (start, stamp + self._after_ns)])
+
+    def _now(self) -> Moment:
+        """Read the ring's clocks. After a clock step, earlier stamps are no longer comparable."""
+        now = self.ring.now()
+        if now.timeline != self._refused_timeline:
+            self._report_refused(None)
+            self._refused_timeline = now.timeline
+            self._window = None
+        return now
+
+    def _first_uncovered(self, start: int) -> int:
+        return start if self._window is None else max(start, self._window.end + 1)
 
     def _refusal(self, firing: Firing) -> str:
         if storm := self._state.storms.refusal(firing, time.monotonic_ns()):

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from orderwire.bridges.black_box import BlackBox
 from orderwire.bridges.refusals import Refusal, Write
 from orderwire.bridges.report import WATCH_S, Report
-from orderwire.bridges.triggers.rules import Check
+from orderwire.bridges.triggers.rules import Check, Trigger
 from orderwire.kernel import (
     BufferFullError,
     ClosedError,
@@ -61,6 +61,8 @@ LATCHED_TOPICS_MAX = 128
 """The same for latched DDS topics. Further ones share a writer per type, apart from the others."""
 _SMALL_BYTES_MAX = SMALL_RECORD_BYTES_MAX * 3 // 4
 """Leaves space for a record's headers."""
+DRAIN_SLICE_S = 0.1
+"""After writing the backlog for this long, the event loop runs its other tasks."""
 _HOLD_PAUSE_S = 0.02
 _SHORTCUT_HEADER_BYTES_MAX = 1_024
 
@@ -106,6 +108,15 @@ class Shortcut(NamedTuple):
     """The one with the writer."""
     key: bytes | None
     headers: dict[str, bytes]
+
+
+class _WaitingTrigger(NamedTuple):
+    """A trigger that has arrived while messages were in the backlog."""
+
+    trigger: Trigger
+    arrived_ns: int
+    position: int
+    """The value of `Inbound._dequeued` once those messages are written."""
 
 
 class _Appends:
@@ -164,7 +175,7 @@ class Inbound:
         self.source_waits = True
         """If false, a topic without space in the spool is dropped, so that the others continue."""
         self.backlog: deque[tuple[Channel, bytes, Any, Any, bool]] = deque()
-        """Writes that wait for buffer space."""
+        """Writes that wait for buffer space or CPU time."""
         self.ordered_topics_max = 256
         """Persistent topics that record their causes, whose number grows with that of topics."""
         self.complete = False
@@ -177,6 +188,7 @@ class Inbound:
         self._closing: set[Channel] = set()
         """Closed channels whose waiting messages may open a writer again."""
         self._dequeued = 0
+        self._waiting_triggers: deque[_WaitingTrigger] = deque()
         self._flushed_at = 0.0
         self._log_accepts = False
         """Whether any message has been stored, so that a refusal is specific to its topic."""
@@ -276,11 +288,13 @@ class Inbound:
         key: bytes | None = None,
         headers: dict[str, bytes] | None = None,
         keep: bool = True,
+        *,
+        defer: bool = False,
     ) -> None:
         """Write a message, or queue it. Without `keep`, it replaces no `TransientLocal` value.
 
-        A message that Orderwire or the log refuses is counted as dropped. Raises
-        `MembershipLostError`.
+        With `defer`, it is always queued. A message that Orderwire or the log refuses is counted as
+        dropped. Raises `MembershipLostError`.
         """
         if self._prefix:
             headers = (headers or {}) | self._prefix_header
@@ -298,14 +312,18 @@ class Inbound:
                     channel = self._latched_channel(channel.name, shared, is_large=is_large)
                 else:
                     channel = self._large_channel(channel.name, shared) if is_large else shared
-        if self.backlog or not self._write(channel, data, key, headers, keep):
+        if defer or self.backlog or not self._write(channel, data, key, headers, keep):
             self.backlog.append((channel, data, key, headers, keep))
         if channel.checks and channel.kept is not None:  # only now, so that its window has it
             self._watch(channel, data, headers)
 
     def _watch(self, channel: Channel, data: bytes, headers: dict[str, bytes] | None) -> None:
         assert self._black_box is not None
-        self._black_box.watch(channel.checks, data, headers or {})
+        for trigger in self._black_box.watch(channel.checks, data, headers or {}):
+            if self.backlog:
+                position = self._dequeued + len(self.backlog)
+                waiting = _WaitingTrigger(trigger, time.monotonic_ns(), position)
+                self._waiting_triggers.append(waiting)
 
     def shortcut(self, channel: Channel, headers: dict[str, bytes]) -> Shortcut | None:
         """Prepare `write_directly` for a topic's messages with these headers, if it is possible."""
@@ -483,12 +501,15 @@ class Inbound:
     async def _drain_present(self) -> None:
         """Write the backlog's present messages. An adapter may keep adding others."""
         end = self._dequeued + len(self.backlog)
-        what = "incoming messages wait for a slow reader or the log"
+        yield_at = time.monotonic() + DRAIN_SLICE_S
+        what = "incoming messages wait for a slow reader, the log or the CPU"
         with self._report.waiting(what, receives=not self.source_waits):
             while self._dequeued < end:
                 if self._write(*self.backlog[0]):
-                    self.backlog.popleft()
-                    self._dequeued += 1
+                    self._dequeue()
+                    if time.monotonic() > yield_at:
+                        await asyncio.sleep(0)
+                        yield_at = time.monotonic() + DRAIN_SLICE_S
                     continue
                 channel, data, *_ = self.backlog[0]
                 await asyncio.sleep(RETRY_PAUSE_S)
@@ -502,6 +523,15 @@ class Inbound:
                 else:
                     with contextlib.suppress(ClosedError):  # after a failed append
                         await writer.drain()
+
+    def _dequeue(self) -> None:
+        """Remove the backlog's first message, and extend the windows that have waited for it."""
+        self.backlog.popleft()
+        self._dequeued += 1
+        while self._waiting_triggers and self._waiting_triggers[0].position <= self._dequeued:
+            assert self._black_box is not None
+            trigger, arrived_ns, _ = self._waiting_triggers.popleft()
+            self._black_box.request_window(trigger, time.monotonic_ns() - arrived_ns)
 
     async def flush(self) -> None:
         """Wait until all messages so far are written and, if persistent, stored or dropped."""

@@ -5,7 +5,8 @@ through the `Merge` to `Inbound`. Several readers can match one writer, so its s
 serve both to skip copies and to count the samples that never arrived.
 
 Under backpressure the bridge stops reading only if every writer would wait (`can_pause`). Otherwise
-it drops and counts what exceeds a topic's share of the backlog.
+it drops and counts what exceeds a topic's share of the backlog. A lack of CPU time is treated the
+same way, because samples that stayed in the readers would make each round longer than the last.
 """
 
 import math
@@ -46,6 +47,8 @@ TIMESTAMP = "dds-timestamp"
 FORGET_S = 5.0
 """How long after a writer has left its samples are still recognised."""
 EARLY_SAMPLES_MAX = 64
+ROUND_S = 1.0
+"""Once a round of taking and writing has lasted this long, its further samples join the backlog."""
 _NUMBER = attrgetter("number")
 
 
@@ -270,7 +273,7 @@ class Incoming:
 
     def release(self, now_s: float) -> None:
         """Write the samples that are due. `now_s` is infinite if the bridge is stopping."""
-        self._write(self.merge.release(now_s))
+        self._write(self.merge.release(now_s), now_s + ROUND_S)
         self._report.events["in", "late"] += self.merge.late
         self.merge.late = 0
         if now_s >= self.lookups.due_s:
@@ -280,7 +283,7 @@ class Incoming:
                 elif source.key and not self._inbound.persistent:
                     self.lookups.remove(source)  # another channel would lack its last values
                 self._report.events["in", "late"] += len(held)
-                self._write(held)
+                self._write(held, now_s + ROUND_S)
 
     def _apply_definition(self, source: Source, held: list[Merged]) -> None:
         """Use the definition that a lookup has found."""
@@ -291,7 +294,7 @@ class Incoming:
         self._change_channel(source)
         self._graph.invalidate()
 
-    def _write(self, samples: list[Merged]) -> None:
+    def _write(self, samples: list[Merged], until_s: float) -> None:
         write, backlog = self._inbound.write, self._inbound.backlog
         self._shares.keep_last(len(backlog))
         is_logged = self._inbound.persistent
@@ -312,7 +315,7 @@ class Incoming:
                         graph = self._graph.header(source.endpoint.guid)
                         if source.graph_schedule.is_due(graph, timestamp, len(data)):
                             headers[GRAPH_HEADER] = graph
-                    write(source.channel, data, key, headers)
+                    write(source.channel, data, key, headers, defer=time.monotonic() > until_s)
         except BaseException:
             text = "samples were still being merged"
             self._report.drop("in", "stopped", text, 1 + length_hint(due))
@@ -323,7 +326,7 @@ class Incoming:
         if self._shares.fits(topic, size) or self.can_pause:
             self._shares.add(topic, size)
             return True
-        text = f"dropping samples of {topic!r}: too many wait for the log or for slow readers"
+        text = f"dropping samples of {topic!r}: too many wait for the log, slow readers or the CPU"
         self._report.lose(topic, "overflow", text)
         return False
 
@@ -360,13 +363,7 @@ class Incoming:
                 if now_s > source.left_at + FORGET_S + linger_s and not source.is_waiting:
                     self._forget(handle, source)
             elif source.check_at < now_s:
-                source.check_at, entity = math.inf, source.reader.entity
-                if handle not in self._node.matched_writers(source.reader_id):
-                    policy = policy_name(entity.get_requested_incompatible_qos_status())
-                    self._report.mismatch(
-                        f"incompatible QoS: cannot read a writer of "
-                        f"{source.reader.profile.topic!r} because of its {policy}"
-                    )
+                self._check_match(source)
         for reader in self._readers.by_id.values():
             name = self._inbound.full_name(self._naming.topic(reader.profile.topic) or "")
             reader.count_losses(self._report, name, self._losses.checked_s[0])
@@ -374,6 +371,21 @@ class Incoming:
         for endpoint in self._limit.retry():
             self._follow(endpoint)
         self.trim()
+
+    def _check_match(self, source: Source) -> None:
+        """Report a writer that two checks find unmatched. At the first, it may just have left."""
+        if source.endpoint.handle in self._node.matched_writers(source.reader_id):
+            source.check_at = math.inf
+        elif source.was_unmatched and not self._node.is_discovering:
+            source.check_at = math.inf
+            policy = policy_name(source.reader.entity.get_requested_incompatible_qos_status())
+            self._report.mismatch(
+                f"incompatible QoS: cannot read a writer of "
+                f"{source.reader.profile.topic!r} because of its {policy}"
+            )
+        else:
+            source.was_unmatched = True
+            source.check_at = time.monotonic() + MATCH_S
 
     def trim(self) -> None:
         """Delete some of the readers that are no longer needed."""

@@ -74,7 +74,8 @@ class Outgoing:
         self._deserted: dict[_Target, None] = {}
         """Those whose readers have all left or are out of reach, longest first."""
         self._last: dict[str, dict[bytes | None, Sample]] = {}
-        self._unchecked: dict[int, tuple[_Target, float]] = {}
+        self._unchecked: dict[int, tuple[_Target, float, bool]] = {}
+        """By a new reader's handle: its target, when to check it, and whether it was unmatched."""
         self.bridges: set[str] = set()
         """The bridges that read this DDS domain. What they write is here already."""
 
@@ -137,7 +138,7 @@ class Outgoing:
             self._deserted.pop(target, None)
             self.has_found = True
         if target.writers:
-            self._unchecked[reader.handle] = target, time.monotonic() + MATCH_S
+            self._unchecked[reader.handle] = target, time.monotonic() + MATCH_S, False
 
     def _open(self, name: str, profile: Profile) -> _Target:
         """Create a topic's writers, or replace them."""
@@ -256,16 +257,20 @@ class Outgoing:
         return self._sender(target, key).write(padded)
 
     def check(self, now_s: float) -> None:
-        """Report the new readers that do not match."""
-        for handle in [each for each, (_, at) in self._unchecked.items() if at < now_s]:
-            target, _ = self._unchecked.pop(handle)
+        """Report a reader that two checks find unmatched. At the first, it may just have left."""
+        for handle in [each for each, (_, at, _) in self._unchecked.items() if at < now_s]:
+            target, _, was_unmatched = self._unchecked.pop(handle)
             writer = target.writers[None].entity if target.writers else None
-            if writer is not None and writer.get_matched_subscription_data(handle) is None:
+            if writer is None or writer.get_matched_subscription_data(handle) is not None:
+                continue
+            if was_unmatched:
                 policy = policy_name(writer.get_offered_incompatible_qos_status())
                 self._report.mismatch(
                     f"incompatible QoS: a reader of {target.profile.topic!r} requests a {policy} "
                     "that the bridge does not offer, and receives nothing"
                 )
+            else:
+                self._unchecked[handle] = target, time.monotonic() + MATCH_S, True
 
     def _senders(self, *names: str) -> Iterator[Sender]:
         for name in names:

@@ -62,6 +62,8 @@ class Source:
         self.is_waiting = False
         """Whether its samples are held until the definition of its type arrives."""
         self.check_at = self.found_at + MATCH_S
+        self.was_unmatched = False
+        """Whether a check has found that its reader does not match it."""
         self.is_accounted = False
         """Whether it has left, and its last samples have been forwarded or reported."""
         self.left_at: float | None = None
