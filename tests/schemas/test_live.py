@@ -60,7 +60,7 @@ def test_invalid_topics(options, message):
 async def test_each_sample_has_its_own_writers_schema_from_the_first_write(kind):
     async with group(kind, "carl") as (order, ana, ben, carl):
         readers = [ana.reader("t/*", order=order), ben.reader("t/*", order=order)]
-        carl.reader("joins/the/group", order=order)
+        markers = carl.reader("marker", order=order)
         await learn(ana, ben)
         schemas = [OLD, NEW, None, OLD, OLD]
         writers = [ana.writer(Topic("t/a", order, schema=each)) for each in schemas]
@@ -69,6 +69,11 @@ async def test_each_sample_has_its_own_writers_schema_from_the_first_write(kind)
         for reader in readers:
             received = {int(s.data): s.schema for s in await take(reader, 5)}
             assert received == dict(enumerate(schemas))
+        # A joining writer sends to its whole group, so those samples may be in flight to Carl.
+        marker = ana.writer(Topic("marker", order))
+        await marker.wait_matched(1, WAIT_S)
+        marker.write(b"")
+        await take(markers, 1)
         late = carl.reader(Topic("t/a", order))
         await writers[0].wait_matched(3, WAIT_S)
         writers[0].write_many([b"1", b"2"])
