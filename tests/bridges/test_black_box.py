@@ -206,6 +206,28 @@ def test_a_window_has_the_frames_that_waited_before_its_trigger(
 
 
 @pytest.mark.extended
+def test_a_window_has_the_frames_that_waited_beyond_its_end(tmp_path, log, monkeypatch):
+    async def run():
+        async with recording(log, tmp_path, "beyond", 3 * 10**9) as (inbound, _, write):
+            ring = inbound.participant.ring()
+            write("kept/camera", b"stored")
+            write("alarm", b"1")
+            with monkeypatch.context() as slow_disk:
+                slow_disk.setattr(recorder, "BUFFER_BYTES_MAX", 0)
+                write("kept/camera", b"first")
+                write("kept/camera", b"second")
+            while ring.unfinished:
+                await asyncio.sleep(0.05)
+            write("kept/camera", b"after")
+            await inbound.flush()
+            await ring.sync()
+            await inbound.participant.flush()
+
+    asyncio.run(run())
+    assert values(log, "beyond.kept.camera") == [b"stored", b"first", b"second"]
+
+
+@pytest.mark.extended
 @pytest.mark.parametrize("limit", ["storm", "ring", "queue"])
 def test_a_noisy_trigger_does_not_silence_another(tmp_path, log, monkeypatch, limit):
     if limit == "storm":

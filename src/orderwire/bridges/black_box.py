@@ -4,8 +4,8 @@ A trigger message is held until its window is on disk, so that a crash does not 
 without its window. `HOLD_S` bounds that delay. A trigger that fires too often is refused: its
 message is still logged, and the status reports a `trigger_storm` for the time that no window has.
 
-A message gets its stamp when it leaves the bridge's backlog. The window of a trigger that has
-waited there is therefore extended, so that it has the messages that waited with it.
+A message gets its stamp when it leaves the bridge's backlog. A window is therefore extended when
+its trigger has waited there, or a kept message that arrived in time.
 """
 
 import asyncio
@@ -53,6 +53,13 @@ class Triggers(NamedTuple):
     conditions: tuple[Condition, ...] = ()
 
 
+class Accepted(NamedTuple):
+    """A trigger that has got its window."""
+
+    trigger: Trigger
+    arrival: Moment
+
+
 class TriggerState:
     """What the triggers remember, also when the bridge joins again."""
 
@@ -86,6 +93,7 @@ class BlackBox:
         self._loop = asyncio.get_running_loop()
         self._window: Window | None = None
         """That of the last trigger that was accepted."""
+        self._last_accepted: Accepted | None = None
         self._opened_at = -math.inf
         self._refused: list[Interval] = []
         """The stamps that refused triggers asked for, while another window may still get them."""
@@ -150,7 +158,7 @@ class BlackBox:
 
     def watch(
         self, checks: Sequence[Check], data: bytes, headers: Mapping[str, bytes]
-    ) -> list[Trigger]:
+    ) -> list[Accepted]:
         """Open a window if this message fires a trigger. Return the triggers that were accepted."""
         publisher = headers.get(DDS_SAMPLE_HEADER, b"").partition(b":")[0]
         accepted = []
@@ -161,25 +169,42 @@ class BlackBox:
                 self._refuse(firing.trigger, refusal)
             else:
                 self._report.events["in", "trigger"] += 1
-                self.request_window(firing.trigger)
-                accepted.append(firing.trigger)
+                self._last_accepted = Accepted(firing.trigger, self._now())
+                self._request(self._last_accepted, self._last_accepted.arrival, is_trigger=True)
+                accepted.append(self._last_accepted)
         return accepted
 
-    def request_window(self, trigger: Trigger, waited_ns: int = 0) -> None:
-        """Request the window around the time from an accepted trigger's arrival until now."""
-        timeline, stamp, _ = self._now()
-        start = stamp - waited_ns - self._before_ns
-        end = stamp + self._after_ns
+    def open_trigger(self) -> Accepted | None:
+        """Return the trigger that requests a kept message which arrives now, if there is one."""
+        last = self._last_accepted
+        if last is not None and self._now().running_ns > last.arrival.running_ns + self._after_ns:
+            self._last_accepted = None
+        return self._last_accepted
+
+    def extend_window(self, accepted: Accepted, *, is_trigger: bool) -> None:
+        """Include a message that leaves the backlog now, and after a trigger also `--after`."""
+        self._request(accepted, self._now(), is_trigger=is_trigger)
+
+    def _request(self, accepted: Accepted, now: Moment, *, is_trigger: bool) -> None:
+        trigger, arrival = accepted
+        timeline, stamp, _ = now
+        start = arrival.stamp - self._before_ns
+        if arrival.timeline != timeline:
+            start = stamp - (now.running_ns - arrival.running_ns) - self._before_ns
+        end = stamp + self._after_ns if is_trigger else stamp
+        last = self._window
+        if last is not None and last.start <= start and end <= last.end:
+            return
         added_ns = end - self._first_uncovered(start)
         self._refused = difference(self._refused, [(start, end)])
-        last = self._window
         if last is not None and last.start <= start <= last.end and stamp < last.end + LINGER_NS:
             last.end = max(last.end, end)
             self.ring.add_window(last, is_urgent=False)
         else:
             last = self._window = Window(new_id(), start, end, is_trigger=True, timeline=timeline)
-            self._opened_at = self._loop.time()
-            self.ring.add_window(last, is_urgent=True)
+            if is_trigger:
+                self._opened_at = self._loop.time()
+            self.ring.add_window(last, is_urgent=is_trigger)
         self._state.shares.add(trigger, last.id, added_ns)
 
     def _refuse(self, trigger: Trigger, refusal: str) -> None:

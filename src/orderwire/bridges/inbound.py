@@ -15,10 +15,10 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from orderwire.bridges.black_box import BlackBox
+from orderwire.bridges.black_box import Accepted, BlackBox
 from orderwire.bridges.refusals import Refusal, Write
 from orderwire.bridges.report import WATCH_S, Report
-from orderwire.bridges.triggers.rules import Check, Trigger
+from orderwire.bridges.triggers.rules import Check
 from orderwire.kernel import (
     BufferFullError,
     ClosedError,
@@ -110,13 +110,13 @@ class Shortcut(NamedTuple):
     headers: dict[str, bytes]
 
 
-class _WaitingTrigger(NamedTuple):
-    """A trigger that has arrived while messages were in the backlog."""
+class _Extension(NamedTuple):
+    """A window that has to grow, because one of its messages waits in the backlog."""
 
-    trigger: Trigger
-    arrived_ns: int
+    accepted: Accepted
+    is_trigger: bool
     position: int
-    """The value of `Inbound._dequeued` once those messages are written."""
+    """The value of `Inbound._dequeued` at which that wait ends."""
 
 
 class _Appends:
@@ -188,7 +188,7 @@ class Inbound:
         self._closing: set[Channel] = set()
         """Closed channels whose waiting messages may open a writer again."""
         self._dequeued = 0
-        self._waiting_triggers: deque[_WaitingTrigger] = deque()
+        self._extensions: deque[_Extension] = deque()
         self._flushed_at = 0.0
         self._log_accepts = False
         """Whether any message has been stored, so that a refusal is specific to its topic."""
@@ -314,16 +314,20 @@ class Inbound:
                     channel = self._large_channel(channel.name, shared) if is_large else shared
         if defer or self.backlog or not self._write(channel, data, key, headers, keep):
             self.backlog.append((channel, data, key, headers, keep))
+            if channel.kept and self._black_box and (accepted := self._black_box.open_trigger()):
+                self._extend_later(accepted, is_trigger=False)
         if channel.checks and channel.kept is not None:  # only now, so that its window has it
             self._watch(channel, data, headers)
 
     def _watch(self, channel: Channel, data: bytes, headers: dict[str, bytes] | None) -> None:
         assert self._black_box is not None
-        for trigger in self._black_box.watch(channel.checks, data, headers or {}):
+        for accepted in self._black_box.watch(channel.checks, data, headers or {}):
             if self.backlog:
-                position = self._dequeued + len(self.backlog)
-                waiting = _WaitingTrigger(trigger, time.monotonic_ns(), position)
-                self._waiting_triggers.append(waiting)
+                self._extend_later(accepted, is_trigger=True)
+
+    def _extend_later(self, accepted: Accepted, *, is_trigger: bool) -> None:
+        position = self._dequeued + len(self.backlog)
+        self._extensions.append(_Extension(accepted, is_trigger, position))
 
     def shortcut(self, channel: Channel, headers: dict[str, bytes]) -> Shortcut | None:
         """Prepare `write_directly` for a topic's messages with these headers, if it is possible."""
@@ -528,10 +532,10 @@ class Inbound:
         """Remove the backlog's first message, and extend the windows that have waited for it."""
         self.backlog.popleft()
         self._dequeued += 1
-        while self._waiting_triggers and self._waiting_triggers[0].position <= self._dequeued:
+        while self._extensions and self._extensions[0].position <= self._dequeued:
             assert self._black_box is not None
-            trigger, arrived_ns, _ = self._waiting_triggers.popleft()
-            self._black_box.request_window(trigger, time.monotonic_ns() - arrived_ns)
+            accepted, is_trigger, _ = self._extensions.popleft()
+            self._black_box.extend_window(accepted, is_trigger=is_trigger)
 
     async def flush(self) -> None:
         """Wait until all messages so far are written and, if persistent, stored or dropped."""

@@ -43,8 +43,8 @@ WITH messages AS (
         if(topic = {parameters} AND sum(rows) = 0, sum(published), 0) AS unseen,
         count_if(rows > 1) AS repeated,
         count_if(differs) AS wrong,
-        count_if(published = 0 OR is_kept AND received_ns NOT BETWEEN {start} AND {end})
-            AS unexpected
+        count_if(published = 0 OR is_kept AND rows > 0
+            AND (received_ns < {start} OR published_ns > {end})) AS unexpected
     FROM messages GROUP BY topic, publisher, is_kept
 )
 SELECT *, absent - kept - startup - unseen AS missing FROM writers
@@ -155,7 +155,7 @@ def compare(spark, journal, lake, only_type=None):
         parameters=PARAMETER_EVENTS,
         start=earliest_ns - BEFORE_NS,
         end=latest_ns + AFTER_NS,
-        due_from=latest_ns - BEFORE_NS,
+        due_from=min(latest_ns, earliest_ns + DELAY_NS) - BEFORE_NS,
         due_to=earliest_ns + AFTER_NS - DELAY_NS,
     )
     counts = {name: Counter() for name in Comparison._fields}
