@@ -1,6 +1,7 @@
 """Many partitions at three brokers: what an idle one costs, and what a message costs.  Counted."""
 
 import asyncio
+import math
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,12 +10,15 @@ import pytest
 from broker_harness.cluster_fake import FakeDriver, RealJoining, crude_cluster
 from broker_harness.kafka_raw import RawClient, produce_errors
 from broker_harness.logs import batch
+from polling import Poller
 
 from orderwire.aio.cluster.link import Link
 from orderwire.aio.server.server import BrokerServer
 from orderwire.broker.error_codes import ErrorCode
+from orderwire.broker.partitions import Partition
 from orderwire.broker.replica_manager.replicas import Replicas
 from orderwire.broker.wire.apis import ApiKey
+from orderwire.broker.wire.generated import incremental_alter_configs as alter
 from orderwire.broker.wire.generated.create_topics import CreatableTopic, CreateTopicsRequest
 from orderwire.broker.wire.generated.produce import (
     PartitionProduceData,
@@ -27,6 +31,8 @@ pytestmark = [pytest.mark.network, pytest.mark.timeout(120), pytest.mark.extende
 PARTITIONS = 100
 FRAMES_MAX = {"active-standby": 6, "active-active": 10, "active-active-lanes": 10}
 """Of one message with acks=all, between three brokers; what one message in a partition needs."""
+TOPIC_RESOURCE = 2
+until = Poller(seconds=60, interval_s=0.05).until
 
 
 @pytest.fixture
@@ -43,6 +49,8 @@ def counts(monkeypatch: pytest.MonkeyPatch) -> Iterator[Counter[str]]:
 
         monkeypatch.setattr(kind, name, counting)
 
+    # The brokers share an event loop, and would report each pause of it as a congested link.
+    monkeypatch.setattr("orderwire.aio.cluster.link._PING_LATE_S", math.inf)
     count(Link, "send")
     count(Replicas, "have")
     count(FakeDriver, "carry_out")
@@ -74,13 +82,28 @@ async def quiet(counts: Counter[str]) -> None:
             return
 
 
+def is_settled(partition: Partition) -> bool:
+    return partition.armed is None and len(partition.replica.view.isr) == 3
+
+
+def postpone_repeats(server: BrokerServer) -> None:
+    """A slow round repeats its requests, so the frames would depend on the machine's load."""
+    timeout = alter.AlterableConfig("orderwire.round.timeout.ms", value="3600000")
+    resource = alter.AlterConfigsResource(TOPIC_RESOURCE, "t", [timeout])
+    with RawClient(address(server)) as raw:
+        request = alter.IncrementalAlterConfigsRequest([resource])
+        (response,) = raw.call_api(ApiKey.INCREMENTAL_ALTER_CONFIGS, 1, request).responses
+    assert response.error_code == ErrorCode.NONE
+
+
 @pytest.mark.ci_cases("active-active")
 @pytest.mark.parametrize("mode", FRAMES_MAX)
 def test_idle_partitions_do_nothing_and_a_message_costs_its_own_partition(
     tmp_path: Path, counts: Counter[str], mode: str
 ) -> None:
     async def work() -> None:
-        configs = {"orderwire.mode": mode, "min.insync.replicas": "2"}
+        # The records have old timestamps, and their deletion would be counted too.
+        configs = {"orderwire.mode": mode, "min.insync.replicas": "2", "retention.ms": "-1"}
         async with crude_cluster(tmp_path, joining=RealJoining, configs=configs) as servers:
             loop = asyncio.get_running_loop()
             while any(len(each.host.links.reached) < 2 for each in servers if each.host):
@@ -112,23 +135,31 @@ def test_idle_partitions_do_nothing_and_a_message_costs_its_own_partition(
                 assert {place.error_code for place in told} <= {ErrorCode.NONE}
                 return len(told)
 
-            for _ in range(2):  # the first finds files to be made
-                counts.clear()
+            partitions = [one for each in servers for one in each.broker.all_partitions()]
+
+            async def produce_to_all() -> None:
                 total = 0
                 for leader in range(3):
                     total += await loop.run_in_executor(None, produce, leader)
                 assert total == PARTITIONS
+                await until(lambda: all(one.replica.next_deadline() is None for one in partitions))
                 await quiet(counts)
-            frames = counts["Link.send"] / PARTITIONS
-            print(f"{mode}: {frames:.1f} frames, {counts['Replicas.have'] / PARTITIONS:.1f} calls")
-            assert frames <= FRAMES_MAX[mode]
-            assert counts["Replicas.have"] <= 2 * counts["Link.send"] + 3 * PARTITIONS
 
-            # What all have nobody talks of; and who was armed has woken once, in vain.
-            await asyncio.sleep(2.5)
+            await produce_to_all()  # also creates the files
+            await until(lambda: all(map(is_settled, partitions)), "a partition does not settle")
+            await quiet(counts)
             counts.clear()
             await asyncio.sleep(2.5)
             assert counts["Link.send"] == counts["FakeDriver.carry_out"] == 0
             assert counts["Replicas.have"] == 0
+
+            await loop.run_in_executor(None, postpone_repeats, servers[0])
+            await quiet(counts)
+            counts.clear()
+            await produce_to_all()
+            frames = counts["Link.send"] / PARTITIONS
+            print(f"{mode}: {frames:.1f} frames, {counts['Replicas.have'] / PARTITIONS:.1f} calls")
+            assert frames <= FRAMES_MAX[mode]
+            assert counts["Replicas.have"] <= 2 * counts["Link.send"] + 3 * PARTITIONS
 
     asyncio.run(work())
