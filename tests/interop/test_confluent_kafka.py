@@ -125,6 +125,7 @@ def test_seals_are_skipped(sealed: BrokerProcess) -> None:
 
 
 @pytest.mark.default_cases
+@pytest.mark.ci_cases("alone-*", "*-zstd")
 @pytest.mark.parametrize("codec", list(CODECS))
 def test_every_codec_is_kept_as_written_and_read_to_the_end(
     broker: BrokerProcess, codec: str

@@ -107,6 +107,7 @@ def test_seals_are_skipped(sealed: BrokerProcess) -> None:
 
 
 @pytest.mark.extended
+@pytest.mark.ci_cases("alone-*", "*-zstd")
 @pytest.mark.parametrize("codec", [None, "gzip", "snappy", "lz4", "zstd"])
 def test_every_codec_is_read_to_the_end(broker: BrokerProcess, codec: str | None) -> None:
     topic = f"python-{codec}"

@@ -38,6 +38,7 @@ def call(kcat: str, broker: BrokerProcess, *options: str, given: bytes = b"") ->
     return done.stdout
 
 
+@pytest.mark.ci_cases("alone-*", "*-zstd")
 @pytest.mark.parametrize("codec", ["none", "gzip", "snappy", "lz4", "zstd"])
 def test_every_codec_is_really_used_and_read_to_the_end(
     kcat: str, broker: BrokerProcess, codec: str

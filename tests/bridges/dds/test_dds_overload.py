@@ -45,6 +45,7 @@ IS_MATCHED = {
 }
 
 
+@pytest.mark.ci_cases("keep-last")
 @pytest.mark.parametrize("history", ["keep-last", "keep-all"])
 def test_samples_wait_in_the_backlog_while_writing_is_slow(dds, bridge, ana, tmp_path, history):
     (tmp_path / "sitecustomize.py").write_text(SLOW_WRITES)
