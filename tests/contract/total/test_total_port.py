@@ -72,9 +72,10 @@ async def test_a_member_that_is_no_destination_receives_only_the_header():
         assert sender.found == other.found == [b"header"] * 4 + [b"to all"]
 
 
+@pytest.mark.parametrize("loss", [0.0, 1e-9])
 @in_a_loop
-async def test_a_repetition_is_dropped_until_the_relay_has_returned_the_original():
-    async with ports(1) as (_, port):
+async def test_a_repetition_is_dropped_until_the_relay_has_returned_the_original(loss):
+    async with ports(1, RelaySettings(loss=loss)) as (_, port):
         for rounds in (1, 2):
             for _ in range(10):
                 port.send(b"again", key="k")
@@ -82,6 +83,21 @@ async def test_a_repetition_is_dropped_until_the_relay_has_returned_the_original
             port.flush()
             await until(lambda: port.found.count(b"end") == rounds)  # noqa: B023
             assert port.found == [b"again", b"end"] * rounds
+
+
+@in_a_loop
+async def test_a_simulated_loss_in_either_direction_allows_one_repetition():
+    settings = RelaySettings(loss=0.3, seed=1, repeats=False)
+    async with ports(1, settings, repeats=False) as (relay, port):
+        pdus = [b"%d" % number for number in range(20)]
+        for pdu in pdus:
+            while pdu not in port.found:
+                port.send(pdu, key=pdu)
+                port.flush()
+                await asyncio.sleep(0)
+        assert port.found == pdus
+        assert relay.counters["lost on purpose"] > 0
+        assert port.counters["lost on purpose"] > 0
 
 
 @in_a_loop

@@ -26,6 +26,7 @@ from orderwire.aio.total.admission import (
 from orderwire.aio.total.batch import Batch, Repeater
 from orderwire.aio.total.frames import (
     DOWN_HEAD_BYTES,
+    DROPPED,
     PDU_BYTES_MAX,
     RELAY_ID,
     UP_HEAD_BYTES,
@@ -115,8 +116,13 @@ class _Connection:
         self.chance = stream(welcome.seed, f"channel/down/{port.me}")
         self.lossless = not welcome.loss and not settings.outages
         self.in_flight: deque[Hashable] = deque()
-        """If `lossless`, the key of each own PDU that the relay has not returned yet."""
+        """The key of each own PDU that the relay has not returned yet."""
         self.keys: set[Hashable] = set()
+
+    def forget_in_flight(self) -> None:
+        """Allow every PDU to be repeated, because a simulated loss may keep it from returning."""
+        self.in_flight.clear()
+        self.keys.clear()
 
     def _send(self, datagram: bytes) -> None:
         self.endpoint.send(RELAY_ID, datagram, not self.up.overflowing, self.up.repeating)
@@ -261,14 +267,13 @@ class ChannelPort:
         if connection is None or not connection.started.is_set():
             self.counters["unsent"] += 1
             return
-        if connection.lossless:
-            if key is not None:
-                if key in connection.keys:
-                    return
-                connection.keys.add(key)
-            if not connection.in_flight:
-                self._last_response_s = self._loop.time()
-            connection.in_flight.append(key)
+        if key is not None:
+            if key in connection.keys:
+                return
+            connection.keys.add(key)
+        if not connection.in_flight:
+            self._last_response_s = self._loop.time()
+        connection.in_flight.append(key)
         connection.up.add(encode_pdu(self.me, with_route(pdu, destinations, header_bytes)))
 
     def flush(self) -> None:
@@ -375,9 +380,17 @@ class ChannelPort:
                 raise
             raise RefusedError(f"cannot receive the relay's multicast datagrams: {error}") from None
         connection = self._connection = _Connection(self, endpoint, welcome)
+
+        def on_control(_: ProcessId, data: memoryview) -> None:
+            if data == DROPPED:
+                connection.forget_in_flight()
+                self._drained()
+            else:
+                self._start(connection, relay, identity, data)
+
         try:
             endpoint.connections.name_of = lambda _: identity.qualify("relay")
-            endpoint.on_control(lambda _, data: self._start(connection, relay, identity, data))
+            endpoint.on_control(on_control)
             endpoint.on_disconnected(lambda _: self._end(connection))
             endpoint.pdus.attach(self._take, lambda *_: None, self._drained)
             endpoint.add_peer_at(RELAY_ID, relay)
@@ -443,6 +456,7 @@ class ChannelPort:
             connection.down.add(first, data, pdus, lost=lost)
             if lost:
                 self.counters["lost on purpose"] += 1
+                connection.forget_in_flight()
             elif first + len(pdus) <= (connection.down.next or 0):
                 return True
             else:
@@ -461,7 +475,8 @@ class ChannelPort:
                 continue
             if source == self.me and connection.in_flight:
                 connection.keys.discard(connection.in_flight.popleft())
-                if not connection.in_flight:  # the relay has everything, so copies are of no use
+                if connection.lossless and not connection.in_flight:
+                    # The relay has everything, so copies are of no use.
                     connection.up.forget()
                     connection.repeater.stop()
             self._received(ProcessId(source), pdu, csn, arrived)

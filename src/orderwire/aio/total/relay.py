@@ -30,6 +30,7 @@ from orderwire.aio.total.admission import PROBE
 from orderwire.aio.total.batch import Batch, Repeater
 from orderwire.aio.total.frames import (
     DOWN_HEAD_BYTES,
+    DROPPED,
     HELLO,
     OLDER_MEMBER,
     PDU_BYTES_MAX,
@@ -418,6 +419,7 @@ class ChannelRelay:
             return
         if lost:
             self.counters["lost on purpose"] += 1
+            self._endpoint.send_control(peer, DROPPED)
             return
         for _number, _source, pdu in member.pdus.ready():
             self._batch.add(pdu)
