@@ -38,6 +38,7 @@ class Partition:
     """One partition of one topic."""
 
     __slots__ = (
+        "_recovered_end",
         "armed",
         "claims",
         "given_up",
@@ -75,6 +76,7 @@ class Partition:
         self.high_watermark = log.end_offset if replica is None else replica.high_watermark
         """Consumers read only below this offset. A standalone broker starts at the end of its
         recovered log, which is already on disk."""
+        self._recovered_end = log.end_offset
         self.given_up = False
         """Whether it was taken offline, as after corruption. Its replica gets no more calls."""
         self.waiting: dict[int, Parked] = {}
@@ -99,6 +101,21 @@ class Partition:
             return LEADER_EPOCH
         view = self.replica.view
         return -1 if view is None else view.epoch
+
+    @property
+    def high_watermark_may_be_stale(self) -> bool:
+        """Whether an earlier leader or process may have committed records above the high watermark.
+
+        After an election or a restart, a replica knows which of its records are committed only
+        when the leader has confirmed them with the ISR. Until then it must not report an end.
+        """
+        if self.replica is None or self.high_watermark >= self.log.end_offset:
+            return False
+        view = self.replica.view
+        if view is None or view.leader is None:
+            return True
+        _, inherited_end = self.log.epoch_end(view.epoch - 1)
+        return self.high_watermark < max(inherited_end, self._recovered_end)
 
     def epoch_error(self, epoch: int) -> ErrorCode:
         """Check the leader epoch in a client's request. A negative one is not checked."""

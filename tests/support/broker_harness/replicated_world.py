@@ -218,6 +218,7 @@ class World:
         partitions: int = 1,
         aside: DoAside | None = None,
         is_read: bool = True,
+        records_on_disk: int = 0,
     ) -> None:
         view = PartitionView(3, BrokerId(original), ALL, 5, ALL)
         self.now = START
@@ -226,6 +227,7 @@ class World:
         self.removed: list[str] = []
         self.replicas = [Puppet(view) for _ in range(partitions)]
         self.replica = self.replicas[0]
+        self.replica.fill(records_on_disk)
         self.late: dict[int, Reply] = {}
         self._token = 0
         self.client = Client("10.0.0.1", "here", 9092, connection=4)

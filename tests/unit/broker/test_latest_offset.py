@@ -1,9 +1,9 @@
-"""The latest offset of a partition never decreases after an election."""
+"""The end of a partition, as clients see it, never decreases after an election or a restart."""
 
 from typing import Any
 
 import pytest
-from broker_harness.nodes import decode
+from broker_harness.nodes import decode, fetch_request
 from broker_harness.replicated_world import ALL, World
 
 from orderwire.broker.error_codes import ErrorCode
@@ -16,6 +16,9 @@ from orderwire.broker.wire.generated.list_offsets import (
     ListOffsetsRequest,
     ListOffsetsTopic,
 )
+from orderwire.kernel import ms
+
+MODES = ["active-standby", "active-active", "active-active-lanes"]
 
 
 def listed(world: World, timestamp: int) -> Any:
@@ -35,3 +38,68 @@ def test_new_leader_withholds_offsets_until_its_high_watermark_is_current(timest
     world.tell(Advance(3))
     assert listed(world, timestamp).error_code == ErrorCode.NONE
     assert listed(world, LATEST).offset == 3
+
+
+def fetched(reply):
+    return decode(ApiKey.FETCH, 10, reply).responses[0].partitions
+
+
+def start_fetch(world, *places):
+    return world.send(ApiKey.FETCH, 10, fetch_request("t", places, wait_ms=100))
+
+
+def after(event, mode, leader=0):
+    """Return a broker that has three records, and knows of only one that it is committed."""
+    world = World(mode, leader, partitions=2, records_on_disk=3 if event == "restart" else 0)
+    if event != "restart":
+        world.replica.fill(3)
+    if event == "election":
+        world.replica.view = PartitionView(4, ALL[leader], ALL, 6, ALL)
+    if event == "loss of the leader":
+        world.replica.view = PartitionView(3, None, ALL, 5, ALL)
+    world.tell(Advance(1))
+    return world
+
+
+@pytest.mark.parametrize("leader", [0, 1])
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("event", ["restart", "election", "loss of the leader"])
+def test_a_stale_high_watermark_is_not_reported_as_the_end(event, mode, leader):
+    world = after(event, mode, leader)
+    assert listed(world, LATEST).error_code != ErrorCode.NONE
+    assert fetched(start_fetch(world, (0, 0))[1])[0].records
+
+    token, _ = start_fetch(world, (0, 1))
+    world.wait(ms(100))
+    assert fetched(world.late[token])[0].error_code == ErrorCode.NOT_LEADER_OR_FOLLOWER
+    assert world.late[token].delay_ns > 0
+
+    token, _ = start_fetch(world, (0, 1))
+    world.tell(Advance(3))
+    assert fetched(world.late[token])[0].records
+
+    token, _ = start_fetch(world, (0, 3))
+    world.wait(ms(100))
+    (end,) = fetched(world.late[token])
+    assert (end.error_code, end.high_watermark) == (ErrorCode.NONE, 3)
+
+
+def test_a_stale_partition_neither_ends_nor_delays_the_records_of_another():
+    world = after("restart", "active-standby")
+    world.replicas[1].fill(1)
+    world.tell(Advance(1), index=1)
+    _, reply = start_fetch(world, (0, 1), (1, 0))
+    stale, other = fetched(reply)
+    assert stale.error_code == ErrorCode.NOT_LEADER_OR_FOLLOWER
+    assert other.records
+    assert reply.delay_ns == 0
+
+
+@pytest.mark.parametrize("leader", [0, 1])
+@pytest.mark.parametrize("mode", MODES)
+def test_records_that_are_being_replicated_cause_no_error(mode, leader):
+    world = after("write", mode, leader)
+    token, _ = start_fetch(world, (0, 1))
+    world.wait(ms(100))
+    (end,) = fetched(world.late[token])
+    assert (end.error_code, end.high_watermark) == (ErrorCode.NONE, 1)

@@ -198,6 +198,11 @@ class FetchPlan:
                 if answer.error_code:
                     failed = True
                     needs_delay = needs_delay or answer.error_code in RETRIED_AT_ONCE
+                elif partition is not None and _ends_too_early(ask, partition, answer):
+                    # The request still waits, because the high watermark usually catches up soon.
+                    error = ErrorCode.NOT_LEADER_OR_FOLLOWER
+                    answer = PartitionData(ask.partition, error, -1, records=b"")
+                    needs_delay = True
                 elif answer.records:
                     size = len(answer.records)
                     total += size
@@ -216,7 +221,7 @@ class FetchPlan:
             at_deadline or failed or self._read_replicas or new >= body.min_bytes or not responses
         ) and not (new and (batches >= CHECKED_BATCHES_MAX or self._has_later_segment())):
             return None
-        if failed and RESPONSE_ERRORS.enabled:
+        if (failed or needs_delay) and RESPONSE_ERRORS.enabled:
             RESPONSE_ERRORS.count(self.request.api.key, responses)
         for partition, offset, size in sizes:
             partition.sent_bytes += size
@@ -307,6 +312,15 @@ class FetchPlan:
             preferred_read_replica=read_replica,
             records=records,
         )
+
+
+def _ends_too_early(ask: FetchPartition, partition: Partition, answer: PartitionData) -> bool:
+    """Whether a client would take this response for the log's end, and miss committed records."""
+    return (
+        not answer.records
+        and ask.fetch_offset in (answer.high_watermark, answer.last_stable_offset)
+        and partition.high_watermark_may_be_stale
+    )
 
 
 def _aborted(log: PartitionLog, offset: int, size: int) -> list[AbortedTransaction]:

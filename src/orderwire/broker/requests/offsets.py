@@ -76,7 +76,7 @@ def _offset_at(
     if ask.timestamp == LATEST_TIERED:
         return _timed(partition, None, 0)
     replicas = broker.replicas
-    if _high_watermark_may_be_stale(partition) or (
+    if partition.high_watermark_may_be_stale or (
         replicas is not None and not replicas.is_confirmed(partition)
     ):
         return ListOffsetsPartitionResponse(index, ErrorCode.LEADER_NOT_AVAILABLE)
@@ -101,18 +101,6 @@ def _offset_at(
         return _timed(partition, at, end)
     except LogDamaged as damage:
         return ListOffsetsPartitionResponse(index, broker.damaged(partition, damage))
-
-
-def _high_watermark_may_be_stale(partition: Partition) -> bool:
-    """Whether an earlier leader may have reported a higher offset than this one would.
-
-    An active-standby leader learns that inherited records are committed only when its followers
-    acknowledge them. The other modes commit them before they accept requests.
-    """
-    if partition.mode is not Mode.ACTIVE_STANDBY:
-        return False
-    _, inherited_end = partition.log.epoch_end(partition.leader_epoch - 1)
-    return partition.high_watermark < inherited_end
 
 
 def _timed(partition: Partition, at: TimedOffset | None, end: int) -> ListOffsetsPartitionResponse:
