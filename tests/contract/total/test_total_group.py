@@ -6,7 +6,7 @@ import socket
 from typing import Any
 
 import pytest
-from discovered import in_a_loop
+from discovered import in_a_loop, until
 from loopback import free_members
 from total_groups import DeliveryLog, fixed_group, run_until_delivered
 
@@ -17,6 +17,7 @@ from orderwire.aio.total.port import Deaf
 from orderwire.aio.total.relay import ChannelRelay, RelaySettings
 from orderwire.kernel import Destinations
 from orderwire.ordering.total.settings import Delivery
+from orderwire.participant.total.settings import HEARTBEAT_MAX_NS
 
 pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
 
@@ -60,7 +61,22 @@ def test_losses_are_repaired_in_order(repeats: bool) -> None:
     run()
 
 
-@pytest.mark.extended
+@in_a_loop
+async def test_a_member_polls_again_only_after_the_relay_has_returned_its_poll(monkeypatch):
+    monkeypatch.setattr("orderwire.aio.total.port.STALLED_S", 600.0)
+    async with fixed_group(2) as (relay, (writer, reader)):
+        core, held = writer._member.core, []
+        with monkeypatch.context() as slow:
+            slow.setattr(relay._batch, "_send", held.append)
+            await writer.write(b"order", [reader.me])
+            await until(lambda: core._hb_ns == HEARTBEAT_MAX_NS)  # eight polls were due
+            assert core._tseq == 2  # the message and one poll
+        for datagram in held:
+            relay._send_all(datagram)
+        assert (await anext(aiter(reader))).payload == b"order"
+
+
+@pytest.mark.serial
 @in_a_loop
 async def test_more_than_sixteen_leave_headers_out_and_repair_what_is_lost() -> None:
     settings = TotalGroupSettings(repeats=False)

@@ -55,6 +55,7 @@ _EARLY_NS = 200 * NS_PER_US
 """Deadlines this near are handled right after reading: event loops cannot wait so briefly."""
 _REQUEST_GAP_MAX_NS = 250 * NS_PER_MS
 """Of a longer gap between this member's requests, only this much counts as others' silence."""
+_POLL_KEY = "poll"
 EVERYBODY = -1
 """Destinations: all members of the view in which a message goes to the channel."""
 
@@ -248,6 +249,8 @@ class TotalMemberBase:
         if deadline is not None:
             now = self.now()
             if deadline <= now + _EARLY_NS:
+                port = self._port
+                core.is_poll_in_flight = port is not None and port.is_in_flight(_POLL_KEY)
                 self._apply(core.wake(max(deadline, now)))
         if self._turn:
             self._turn = False
@@ -318,7 +321,7 @@ class TotalMemberBase:
         if not isinstance(pdu, (Data, Rtx)):
             port.send(data, key=(type(pdu), pdu.epoch))
         elif not pdu.payload:
-            port.send(data)
+            port.send(data, key=_POLL_KEY if is_request(pdu) else None)
         else:
             # The header includes the number of the pack's first message, which traces record.
             header_bytes = len(data) - len(pdu.payload) + read_varint(pdu.payload, 0)[1]

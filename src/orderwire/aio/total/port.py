@@ -252,6 +252,10 @@ class ChannelPort:
             return True
         return bool(connection.in_flight) and self._loop.time() - self._last_response_s > STALLED_S
 
+    def is_in_flight(self, key: Hashable) -> bool:
+        """Whether the relay has yet to return a PDU that was sent with this key."""
+        return self._connection is not None and key in self._connection.keys
+
     def send(
         self, pdu: bytes, destinations: int = 0, header_bytes: int = 0, key: Hashable = None
     ) -> None:

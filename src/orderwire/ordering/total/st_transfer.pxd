@@ -13,7 +13,7 @@ cdef class DataTransferBase:
     cdef public list _pseq, _to, _buffers
     cdef public dict _sent, _awaited, _repeated_at
     cdef public bint _two_phases, _acknowledges_all, _confirmed, _stopped, _joining
-    cdef public bint _turn_wanted, _poll_due, _is_awaited
+    cdef public bint _turn_wanted, _poll_due, _is_awaited, is_poll_in_flight
 
     cpdef _receive_data(self, effects, source, pdu, now)
     cpdef _ack_due(self, now)

@@ -97,6 +97,9 @@ class DataTransferBase:
         self._ack_at = self._hb_at = self._nak_at = NEVER
         self._hb_ns = settings.heartbeat_ns
         self._turn_wanted = self._poll_due = False
+        self.is_poll_in_flight = False
+        """Set by a runtime whose channel has yet to return the last poll. Another poll would only
+        lengthen the queue that delays the responses."""
         self._repeated_at: dict[int, Instant] = {}
         self._response_timeouts = Asked(me, settings.fail_ns)
         self._last_null: Data | None = None
@@ -161,12 +164,12 @@ class DataTransferBase:
         if self._hb_at <= now:
             self._hb_ns = min(self._hb_ns * 3 // 2, self._settings.heartbeat_max_ns)
             self._hb_at = Instant(now + self._hb_ns)
-            if self._is_unsettled():
+            if not self._is_unsettled():
+                self._inquire(effects, now)
+            elif not self.is_poll_in_flight:
                 self._poll_due = True
                 self._want_turn(effects)
                 self._response_timeouts.ask(self._streams.ids, now)
-            else:
-                self._inquire(effects, now)
         if self._ack_at <= now:
             self._ack_at = NEVER
             self._want_turn(effects)
