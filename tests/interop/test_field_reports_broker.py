@@ -48,6 +48,7 @@ import time
 from pathlib import Path
 
 import pytest
+from broker_harness.chaos_process import run_chaos
 from broker_harness.cluster_client import make_topic
 from broker_harness.kafka_raw import RawClient
 from confluent_kafka.admin import AdminClient
@@ -63,7 +64,7 @@ from orderwire.broker.wire.generated.produce import (
 )
 from orderwire.broker.wire.records import Record, build_batch
 from orderwire.chaos.faults import FAULTS
-from orderwire.chaos.run import TOPIC, ChaosResult, ChaosRun, ChaosSettings
+from orderwire.chaos.run import TOPIC, ChaosResult, ChaosSettings
 from orderwire.verify.replicated.audit import HistoryReport, audit_table
 from orderwire.verify.replicated.history import table_of
 from orderwire.verify.verdict import Verdict
@@ -73,7 +74,7 @@ EVERY_MODE = pytest.mark.parametrize("mode", list(Mode), ids=lambda mode: mode.v
 
 
 def audited(folder: Path, settings: ChaosSettings) -> tuple[ChaosResult, HistoryReport]:
-    result = ChaosRun(settings, folder).run()
+    result = run_chaos(settings, folder)
     told = {("chaos", TOPIC, each): events for each, events in result.histories.items()}
     return result, audit_table(table_of(told))
 

@@ -1,6 +1,8 @@
 """`orderwire chaos` exercises and audits compaction, transactions, reassignment and bad disks."""
 
 import json
+import subprocess
+import sys
 
 import pytest
 from click.testing import CliRunner
@@ -14,8 +16,10 @@ from orderwire.cli.main import main
 def test_every_invariant_is_examined_and_valid(tmp_path):
     faults = [f"--fault={each}" for each in ("move-kill", "move-cancel", "kill-coordinator")]
     options = ["--mode=active-standby", "--rounds=4", "--seed=1", "--engine=local", "--json"]
-    done = CliRunner().invoke(main, ["chaos", *options, *faults, f"--data={tmp_path}"])
-    assert done.exit_code == 0, done.output
+    # Transactions need a separate process; see `broker_harness.chaos_process`.
+    command = [sys.executable, "-m", "orderwire", "chaos", *options, *faults, f"--data={tmp_path}"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
     report = json.loads(done.stdout)
     valid = {check["id"] for check in report["checks"] if check["verdict"] == "VALID"}
     assert valid == {f"I{number}" for number in range(1, 15)}
