@@ -76,6 +76,7 @@ async def test_a_member_that_is_no_destination_receives_only_the_header():
 @in_a_loop
 async def test_a_repetition_is_dropped_until_the_relay_has_returned_the_original(loss):
     async with ports(1, RelaySettings(loss=loss)) as (_, port):
+        await until(lambda: port._connection.sees_drops)
         for rounds in (1, 2):
             for _ in range(10):
                 port.send(b"again", key="k")
@@ -89,6 +90,7 @@ async def test_a_repetition_is_dropped_until_the_relay_has_returned_the_original
 async def test_a_simulated_loss_in_either_direction_allows_one_repetition():
     settings = RelaySettings(loss=0.3, seed=1, repeats=False)
     async with ports(1, settings, repeats=False) as (relay, port):
+        await until(lambda: port._connection.sees_drops)
         pdus = [b"%d" % number for number in range(20)]
         for pdu in pdus:
             while pdu not in port.found:
@@ -98,6 +100,18 @@ async def test_a_simulated_loss_in_either_direction_allows_one_repetition():
         assert port.found == pdus
         assert relay.counters["lost on purpose"] > 0
         assert port.counters["lost on purpose"] > 0
+
+
+@in_a_loop
+async def test_every_repetition_goes_to_an_older_relay_that_does_not_report_drops(monkeypatch):
+    monkeypatch.setattr("orderwire.aio.total.relay.DROPPED", b"ignored")
+    async with ports(1, RelaySettings(loss=1e-9)) as (_, port):
+        port.send(b"again", key="k")
+        port.send(b"again", key="k")
+        port.send(b"end")
+        port.flush()
+        await until(lambda: b"end" in port.found)
+        assert port.found == [b"again", b"again", b"end"]
 
 
 @in_a_loop

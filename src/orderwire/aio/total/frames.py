@@ -39,7 +39,8 @@ VERSION = 2
 OLDER_MEMBER = "it runs Orderwire 0.2.0 or older; upgrade it"
 """Short: a response to a bare HELLO must be under three times its size, as in QUIC."""
 DROPPED = b"dropped"
-"""A relay's control message to a member whose datagram it has dropped to simulate loss."""
+"""A relay's control message to a member whose datagram it has dropped to simulate loss. Such a
+relay also sends one after the roster, because those of release 0.6.0 and older send none."""
 
 _HEAD_BYTES = 3
 _CALL = struct.Struct("<QHQ")

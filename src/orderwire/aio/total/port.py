@@ -115,8 +115,10 @@ class _Connection:
         self.repeater = Repeater(loop, settings.repeat_ns, self.up.repeat)
         self.chance = stream(welcome.seed, f"channel/down/{port.me}")
         self.lossless = not welcome.loss and not settings.outages
+        self.sees_drops = not welcome.loss
+        """Whether the relay returns every PDU or reports that it has dropped one."""
         self.in_flight: deque[Hashable] = deque()
-        """The key of each own PDU that the relay has not returned yet."""
+        """If `sees_drops`, the key of each own PDU that the relay has not returned yet."""
         self.keys: set[Hashable] = set()
 
     def forget_in_flight(self) -> None:
@@ -271,13 +273,14 @@ class ChannelPort:
         if connection is None or not connection.started.is_set():
             self.counters["unsent"] += 1
             return
-        if key is not None:
-            if key in connection.keys:
-                return
-            connection.keys.add(key)
-        if not connection.in_flight:
-            self._last_response_s = self._loop.time()
-        connection.in_flight.append(key)
+        if connection.sees_drops:
+            if key is not None:
+                if key in connection.keys:
+                    return
+                connection.keys.add(key)
+            if not connection.in_flight:
+                self._last_response_s = self._loop.time()
+            connection.in_flight.append(key)
         connection.up.add(encode_pdu(self.me, with_route(pdu, destinations, header_bytes)))
 
     def flush(self) -> None:
@@ -387,6 +390,7 @@ class ChannelPort:
 
         def on_control(_: ProcessId, data: memoryview) -> None:
             if data == DROPPED:
+                connection.sees_drops = True
                 connection.forget_in_flight()
                 self._drained()
             else:

@@ -365,6 +365,8 @@ class ChannelRelay:
         self._flush()
         self._members[peer] = member
         endpoint.send_control(peer, self._roster(list(self._holders.values())))
+        if self.settings.loss:
+            endpoint.send_control(peer, DROPPED)
         self._announce([member.holder])
 
     def _disconnected(self, peer: ProcessId) -> None:
