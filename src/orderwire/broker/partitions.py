@@ -39,6 +39,7 @@ class Partition:
 
     __slots__ = (
         "_recovered_end",
+        "_recovered_epoch",
         "armed",
         "claims",
         "given_up",
@@ -77,6 +78,7 @@ class Partition:
         """Consumers read only below this offset. A standalone broker starts at the end of its
         recovered log, which is already on disk."""
         self._recovered_end = log.end_offset
+        self._recovered_epoch = log.epochs.latest
         self.given_up = False
         """Whether it was taken offline, as after corruption. Its replica gets no more calls."""
         self.waiting: dict[int, Parked] = {}
@@ -114,8 +116,10 @@ class Partition:
         view = self.replica.view
         if view is None or view.leader is None:
             return True
+        if view.epoch == self._recovered_epoch and self.high_watermark < self._recovered_end:
+            return True
         _, inherited_end = self.log.epoch_end(view.epoch - 1)
-        return self.high_watermark < max(inherited_end, self._recovered_end)
+        return self.high_watermark < inherited_end
 
     def epoch_error(self, epoch: int) -> ErrorCode:
         """Check the leader epoch in a client's request. A negative one is not checked."""

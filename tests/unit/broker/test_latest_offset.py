@@ -3,6 +3,7 @@
 from typing import Any
 
 import pytest
+from broker_harness.logs import batch
 from broker_harness.nodes import decode, fetch_request
 from broker_harness.replicated_world import ALL, World
 
@@ -103,3 +104,11 @@ def test_records_that_are_being_replicated_cause_no_error(mode, leader):
     world.wait(ms(100))
     (end,) = fetched(world.late[token])
     assert (end.error_code, end.high_watermark) == (ErrorCode.NONE, 1)
+
+
+def test_truncated_records_do_not_withhold_the_end():
+    world = after("restart", "active-standby")
+    world.replica.view = PartitionView(4, ALL[0], ALL, 6, ALL)
+    world.replica.log.truncate(1, 0)
+    world.replica.log.append(batch(b"new"), 4, 0)
+    assert listed(world, LATEST).offset == 1
