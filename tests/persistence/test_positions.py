@@ -161,6 +161,7 @@ async def test_an_idle_reader_renews_its_position(brokers, name, monkeypatch):
 
 @asynchronous
 async def test_a_start_at_old_records_without_a_commit_is_reported(orderwire_broker, name, caplog):
+    administer(orderwire_broker, "create_topics", NewTopic(name, 1, config={"retention.ms": "-1"}))
     produce(orderwire_broker, name, [{"value": each, "timestamp": 1_000} for each in numbers(2)])
     assert await run_reader(orderwire_broker, name, 1) == [b"0"]
     await until(lambda: "it was deleted or has expired" in caplog.text)

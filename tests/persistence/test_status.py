@@ -53,6 +53,7 @@ from orderwire import Fifo, Persistent, Topic, sync
 ana = sync.Participant(sys.argv[2], brokers=sys.argv[1])
 ana.writer(Topic(sys.argv[2], Fifo(), durability=Persistent())).write(b"last")
 """
+KEEP_FOREVER = {"retention.ms": "-1"}
 
 
 @pytest.fixture(autouse=True)
@@ -245,7 +246,7 @@ def test_a_follower_resumes_and_notices_a_recreated_topic(orderwire_broker, robo
         produce(orderwire_broker, topic, records)
 
     def create():
-        administer(orderwire_broker, "create_topics", NewTopic(topic, 1))
+        administer(orderwire_broker, "create_topics", NewTopic(topic, 1, config=KEEP_FOREVER))
 
     create()
     log(1, 2)
@@ -270,7 +271,7 @@ def test_a_follower_does_not_read_past_runs_again_after_compaction(orderwire_bro
         return [each for each in consumer.consume(*arguments) if each.offset() != 2]
 
     topic, config = status_topic(robot), {"bootstrap.servers": orderwire_broker}
-    administer(orderwire_broker, "create_topics", NewTopic(topic, 1))
+    administer(orderwire_broker, "create_topics", NewTopic(topic, 1, config=KEEP_FOREVER))
     heartbeats = [Heartbeat(run, 1, "running", 1, 2, 0) for run in (1, 2, 3, 4)]
     records = [{"value": encode_status(each), "timestamp": 10 * each.run} for each in heartbeats]
     produce(orderwire_broker, topic, records)

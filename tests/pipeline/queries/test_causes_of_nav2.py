@@ -9,8 +9,9 @@ from pathlib import Path
 import msgspec
 import pytest
 from bridge_harness.discovered import LATCHED, Domain
-from broker_harness.persistent_topics import produce
+from broker_harness.persistent_topics import administer, produce
 from click.testing import CliRunner
+from confluent_kafka.admin import NewTopic
 from lake_harness.bridged_rows import START_NS
 from lake_harness.inline_spark import inline_spark
 from web_harness.console import chromium
@@ -110,6 +111,7 @@ def this_year(robot, stream):
 def lake(servers, tmp_path_factory):
     """The robot `old` has the headers of release 0.6.0. A query fails if it reads last year."""
     lake = Lake(tmp_path_factory.mktemp("lake"))
+    administer(servers, "create_topics", NewTopic("nav", 1, config={"retention.ms": "-1"}))
     for robot in "new", "old":
         produce(servers, ALIASES_TOPIC, [{"key": f"nav/{robot}/** in nav", "value": "nav"}])
     for records in last_year, this_year:
