@@ -37,7 +37,7 @@ class Stream:
         self.guid, self.kafka_topic = f"{self.id:02}" * 16, f"why.{topic}"
         self.records, self.sequence = [], 0
 
-    def write(self, text, ms, *causes, arrival_ms=None):
+    def write(self, text, ms, *causes, arrival_ms=None, graph=None):
         self.sequence += 1
         stamp = ns(arrival_ms or ms)
         own = self.id, self.sequence, self.topic, self.kafka_topic, f"w{self.id}", stamp, causes
@@ -47,7 +47,9 @@ class Stream:
         if self.node:
             headers |= {"dds-timestamp": str(ns(ms)), "dds-sample": f"{self.guid}:{self.sequence}"}
         if isinstance(self.node, GraphNode) and self.sequence == 1:
-            headers["dds-graph"] = encode_graph(Graph((self.node,)))
+            graph = graph or Graph((self.node,))
+        if graph:
+            headers["dds-graph"] = encode_graph(graph)
         self.records.append({"value": json.dumps({"text": text}), "headers": headers})
         return Cause(self.id, self.sequence, self.topic, stamp)
 
@@ -86,10 +88,24 @@ def write_incident(log):
     Stream(log, "old", "a node without a graph").write("old bridge", 600, alarm)
 
 
+def write_start(log):
+    """The bridge logs two stops before ROS 2 has named all the nodes that led to them."""
+    Stream(log, "touch", GraphNode("/bumper")).write("touch", 10)
+    Stream(log, "voltage", GraphNode("/battery")).write("voltage", 10)
+    touch, voltage = Input("why/touch"), Input("why/voltage")
+    force = Input("why/force", is_recorded=False, writers={"ff" * 16: 1})
+    brake, process = GraphNode("/brake", (force,)), GraphNode("", (touch, voltage))
+    stops = Stream(log, "stop", brake)
+    stops.write("stop 1", 20, graph=Graph((GraphNode("", (force, voltage)), process)))
+    stops.write("stop 2", 30, graph=Graph((brake, process)))
+    stops.write("stop 3", 40, graph=Graph((brake, GraphNode("/scale", (touch,)))))
+
+
 @pytest.fixture(scope="module")
 def lake(servers, tmp_path_factory):
     lake, log = Lake(tmp_path_factory.mktemp("lake")), []
     write_incident(log)
+    write_start(log)
     for stream in log:
         produce(servers, stream.kafka_topic, stream.records)
     source = TopicSource(bootstrap=servers)
@@ -152,6 +168,11 @@ def test_a_recorded_cause_can_be_excluded(run_causes):
     assert texts == ["old rota", "earlier page", "rota"]
     assert result["left_out"] == [{"topic": "why/alarm", "reason": "excluded"}]
     assert result["unseen"] == result["caveats"] == []
+
+
+def test_a_node_that_is_named_late_does_not_get_the_inputs_of_its_process(spark, lake):
+    found = causes(spark, lake, "t", "text like 'stop %'", all=True).collect()
+    assert [(each.topic, each.hops) for each in found] == [("why/touch", 2)] * 3
 
 
 def test_mqtt_and_a_bridge_without_a_graph_give_no_basis(run_causes):

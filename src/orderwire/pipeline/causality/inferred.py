@@ -61,6 +61,35 @@ class _Edge(NamedTuple):
         return [Request(*common, each) for each in self.input.latched if each.guid not in found]
 
 
+def _node_names(writer: str, graph: Graph) -> dict[str, str]:
+    """Return the node names of a graph's own writer and of its upstream writers, by GUID."""
+    positions = {writer: 0}
+    for node in graph.nodes:
+        for each in node.inputs:
+            positions.update(each.writers)
+    return {guid: graph.nodes[position].name for guid, position in positions.items()}
+
+
+def _with_late_names(writer: str, changes: list[tuple[int, Graph]]) -> list[tuple[int, Graph]]:
+    """Replace each graph that lacks a node's name by the next one, if a later one has that name.
+
+    Samples can reach the bridge before ROS 2 has named their node or a node upstream of it. Until
+    then, the graph gives that node the inputs of its whole process.
+    """
+    named_later: set[str] = set()
+    newest_first: list[tuple[int, Graph]] = []
+    for time_ns, graph in reversed(changes):
+        names = _node_names(writer, graph)
+        unnamed = {guid for guid, name in names.items() if not name}
+        if unnamed & named_later:
+            _, following = newest_first[-1]
+            newest_first.append((time_ns, following))
+        else:
+            newest_first.append((time_ns, graph))
+        named_later |= names.keys() - unnamed
+    return newest_first[::-1]
+
+
 class _Graphs:
     """The graphs that each writer's samples carry."""
 
@@ -83,15 +112,16 @@ class _Graphs:
             .where("graph is distinct from previous")
             .drop("previous")
         )
+        logged = defaultdict(list)
         for time_ns, topic, writer, value in sorted(changes.collect()):
             if graph := decode_graph(bytes(value)):
-                self._changes[topic, writer].append((time_ns, graph))
+                logged[topic, writer].append((time_ns, graph))
+        for (topic, writer), graphs in logged.items():
+            self._changes[topic, writer] = _with_late_names(writer, graphs)
 
     def since(self, message: Message, start_ns: int) -> list[Graph]:
         """Return the writer's graphs from a time up to this message, or else the next one."""
         changes = self._changes[message.topic, message.writer]
-        # A writer's first samples can reach the bridge before ROS 2 has named its node.
-        changes = [each for each in changes if each[1].nodes[0].name] or changes
         times = [time_ns for time_ns, _ in changes]
         last = max(0, bisect_right(times, message.time_ns) - 1)
         first = min(last, max(0, bisect_right(times, start_ns) - 1))
