@@ -172,7 +172,9 @@ class _Spark:
         return self._context.parallelize(tasks, max(1, min(len(tasks), self._tasks)))
 
     def map(self, rows: Any, function: Callable[[Any], Iterable[Any]]) -> Any:
-        return rows.mapPartitions(function)
+        from orderwire.pipeline.ingestion.workers import run_partition
+
+        return rows.mapPartitions(partial(run_partition, function))
 
     def sort(self, rows: Any) -> Any:
         return rows.repartitionAndSortWithinPartitions(

@@ -11,6 +11,7 @@ import pyarrow as pa
 from pyspark import RDD, AccumulatorParam, StorageLevel
 from pyspark.sql import SparkSession
 
+from orderwire.pipeline.ingestion.workers import run_partition
 from orderwire.verify.split.tasks import Parcel, SummaryT, Tables, UnsplittableError
 
 BLOCK_ROWS = 250_000
@@ -73,7 +74,7 @@ class SparkSpread:
         self, work: Callable[[int, Tables], tuple[Tables, SummaryT]]
     ) -> tuple["SparkSpread", list[SummaryT]]:
         """Run a Spark job, and keep its tables."""
-        done = self._rdd.mapPartitionsWithIndex(partial(_run, self._load, work))
+        done = self._rdd.mapPartitionsWithIndex(partial(run_partition, _run, self._load, work))
         self._engine.callback(done.persist(StorageLevel.DISK_ONLY).unpersist)
         summaries = done.filter(lambda block: block[0] is None).map(itemgetter(2)).collect()
         for summary in summaries:
@@ -85,7 +86,7 @@ class SparkSpread:
         self, route: Callable[[int, Tables], Iterable[Parcel]], tasks: int
     ) -> "SparkSpread":
         """Shuffle, once a job needs the result."""
-        sent = self._rdd.mapPartitionsWithIndex(partial(_send, self._load, route))
+        sent = self._rdd.mapPartitionsWithIndex(partial(run_partition, _send, self._load, route))
         return SparkSpread(self._engine, sent.partitionBy(tasks, int).values())
 
     def union(self, other: "SparkSpread") -> "SparkSpread":

@@ -7,7 +7,7 @@ records.
 
 import gc
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from typing import Any, TypeVar
 from zipimport import zipimporter
@@ -21,11 +21,21 @@ T = TypeVar("T")
 def run_task(task: Callable[[Any], T], item: Any) -> T:
     """Return the task's result, and prepare the worker for its next task."""
     result = task(item)
+    _prepare_for_next_task()
+    return result
+
+
+def run_partition(task: Callable[..., Iterable[T]], *arguments: Any) -> Iterator[T]:
+    """Like `run_task`, for a task that yields the items of a partition."""
+    yield from task(*arguments)
+    _prepare_for_next_task()
+
+
+def _prepare_for_next_task() -> None:
     if TaskContext.get() is not None:
         _freeze_libraries()
         _forget_archives()
         pa.default_memory_pool().release_unused()
-    return result
 
 
 @cache

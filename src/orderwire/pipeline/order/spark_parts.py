@@ -2,6 +2,7 @@
 
 import pickle
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import Any, Self, TypeAlias
 from uuid import uuid4
 
@@ -10,6 +11,7 @@ from pyspark import StorageLevel
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
+from orderwire.pipeline.ingestion.workers import run_partition
 from orderwire.pipeline.order.parts import DRIVER, Keyed, Step, apply_step
 
 _CHUNK_BYTES = 1 << 20
@@ -59,7 +61,7 @@ class SparkParts:
                 yield from _encoded(read(part, table.drop_columns("part")))
 
         numbered = rows.withColumn("part", F.spark_partition_id())
-        return cls(numbered.mapInArrow(task, _CHUNKS_DDL))
+        return cls(numbered.mapInArrow(partial(run_partition, task), _CHUNKS_DDL))
 
     def map(self, step: Step) -> Self:
         """See `Parts`."""
@@ -67,7 +69,7 @@ class SparkParts:
         def task(batches: Batches) -> Iterator[pa.RecordBatch]:
             return _encoded(apply_step(step, _decoded(batches)))
 
-        return type(self)(self._chunks.mapInArrow(task, _CHUNKS_DDL))
+        return type(self)(self._chunks.mapInArrow(partial(run_partition, task), _CHUNKS_DDL))
 
     def shuffle(self, count: int, *others: Self) -> Self:
         """See `Parts`."""
@@ -91,4 +93,5 @@ class SparkParts:
             for key, value in _decoded(batches):
                 yield from convert(key, value)
 
-        return self._chunks.where(F.col("key").isin(keys)).mapInArrow(task, ddl)
+        chosen = self._chunks.where(F.col("key").isin(keys))
+        return chosen.mapInArrow(partial(run_partition, task), ddl)
