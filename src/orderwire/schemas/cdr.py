@@ -54,7 +54,7 @@ class _Type(NamedTuple):
 
 def codec(name: str, schema_encoding: str, definition: bytes) -> Codec:
     """Parse concatenated `.msg` or `.idl` files."""
-    build = cache(partial(_Builder, _parsed(name, schema_encoding, definition)))
+    build = cache(partial(_compiled, _parsed(name, schema_encoding, definition)))
     builder = build(Strings())
     root, store = builder.root, builder.store
     if schema_encoding == "ros1msg":
@@ -75,7 +75,7 @@ def codec(name: str, schema_encoding: str, definition: bytes) -> Codec:
 def view_decoder(name: str, schema_encoding: str, definition: bytes) -> Callable[[bytes], Any]:
     """Return a CDR decoder that ignores spare bytes, and leaves numbers in NumPy arrays."""
     parsed = _parsed(name, schema_encoding, definition)
-    read = Payloads(lambda strings: _Builder(parsed, strings, keeps_views=True).store).read
+    read = Payloads(lambda strings: _compiled(parsed, strings, keeps_views=True).store).read
     return lambda payload: read(payload, Fit.VERIFIED)[0]
 
 
@@ -105,7 +105,6 @@ class _Builder:
         self._unrolled = 0
         self.root = self.message(parsed.root)
         bounded(self.root.field_type)
-        self.store.get_msgdef(ROOT)
 
     def used_types(self) -> dict[str, Fields]:
         return {name: self._types[name] for name in self._built}
@@ -199,6 +198,13 @@ class _Builder:
             FieldType("bytes") if kind == "uint8" else FieldType("list", item=item.field_type),
             prepare,
         )
+
+
+def _compiled(parsed: _Parsed, strings: Strings, *, keeps_views: bool = False) -> _Builder:
+    """Return a builder whose store has generated its code, which takes most of the time."""
+    builder = _Builder(parsed, strings, keeps_views=keeps_views)
+    builder.store.get_msgdef(ROOT)
+    return builder
 
 
 def _scalar(name: str) -> _Type:
