@@ -1,8 +1,11 @@
 """The command `orderwire`: a table of commands, each loaded when it is called."""
 
+import gc
 import importlib
 from collections.abc import Mapping
 from itertools import takewhile
+from types import ModuleType
+from typing import Any
 
 import click
 
@@ -73,10 +76,32 @@ def module_of(command: str) -> str:
     return f"{package}.{command.replace('-', '_')}"
 
 
+def _import_and_freeze(name: str) -> ModuleType:
+    """Import a module, and exclude everything that exists by then from garbage collection.
+
+    Collecting it during the import and at exit would take about a third of a short command's time.
+    """
+    gc.disable()
+    try:
+        return importlib.import_module(name)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
 class _LazyGroup(click.Group):
     """Import a command's module only when it is called: `--help` stays quick."""
 
     loading = ""
+    _owns_process = False
+    """False if another program passes the arguments. Its garbage collection stays as it is."""
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        self._owns_process = not args and "args" not in kwargs
+        try:
+            return super().__call__(*args, **kwargs)
+        finally:
+            self._owns_process = False
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return sorted(COMMANDS)
@@ -86,7 +111,8 @@ class _LazyGroup(click.Group):
             return None
         require_posix(click.ClickException)
         self.loading = cmd_name
-        module = importlib.import_module(module_of(cmd_name))
+        load = _import_and_freeze if self._owns_process else importlib.import_module
+        module = load(module_of(cmd_name))
         command = module.command
         assert isinstance(command, click.Command)
         require_local_paths(command)
