@@ -67,6 +67,10 @@ def _group(nodeid: str) -> int:
     return next(matches, len(GROUPS))
 
 
+def _shares_brokers(group: int) -> bool:
+    return len(SHARING_SPARK) <= group < len(GROUPS)
+
+
 def next_unit(waiting: Collection[str], worker: object, owners: dict[int, object]) -> str:
     """Choose a worker's next unit of work. `owners` records the worker of each Spark group."""
     on_spark = [unit for unit in waiting if _group(unit) < len(SHARING_SPARK)]
@@ -84,8 +88,7 @@ class _Scheduler(LoadFileScheduling):
 
     def _split_scope(self, nodeid: str) -> str:
         group = _group(nodeid)
-        shares_brokers = len(SHARING_SPARK) <= group < len(GROUPS)
-        return GROUPS[group][0] if shares_brokers else super()._split_scope(nodeid)
+        return GROUPS[group][0] if _shares_brokers(group) else super()._split_scope(nodeid)
 
     def _assign_work_unit(self, node: WorkerController) -> None:
         self.workqueue.move_to_end(next_unit(self.workqueue, node, self._owners), last=False)
@@ -100,6 +103,14 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> _Schedu
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     """Start workers only for the whole suite."""
     return WORKERS if _paths(config) & {TESTS.resolve(), TESTS.resolve().parent} else 0
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
+    """End the session's fixtures after a group with brokers, which use CPU time even when idle."""
+    group = _group(item.nodeid)
+    if _shares_brokers(group) and nextitem and _group(nextitem.nodeid) != group:
+        item.session._setupstate.teardown_exact(None)
 
 
 def tier_of(item: pytest.Item) -> str:
