@@ -1,22 +1,17 @@
-"""Both distributions install from wheels and from a git URL, and work outside the checkout."""
+"""Both distributions install from wheels and from a git URL, and work outside the checkout.
 
-import os
+pipeline/test_demo.py runs the demo from the full distribution.
+"""
+
 import re
 import subprocess
-import sys
-import tomllib
-from pathlib import Path
+from functools import partial
 from zipfile import ZipFile
 
 import pytest
-from isolation import host_network
+from release_harness.distributions import CORE, FULL, GIT, ROOT, Environment, built_wheel
 
 from orderwire.kernel.extras import EXTRAS
-
-ROOT = Path(__file__).parents[1]
-FULL, CORE = (tomllib.loads((ROOT / d / "pyproject.toml").read_text()) for d in (".", "core"))
-UV = os.environ.get("UV", "uv")
-GIT = f"git+{ROOT.as_uri()}"
 
 
 def requirements(*extras):
@@ -49,49 +44,9 @@ def test_errors_and_the_manual_name_existing_extras():
     assert set(re.findall(r"`(\w+)`", cells)) == extras
 
 
-class Environment:
-    """A new virtual environment, with the versions that CI pins."""
-
-    def __init__(self, folder, requirement, *, compiler=True):
-        self.folder, self.bin = folder, folder / "venv/bin"
-        (folder / "pins.txt").write_text("\n".join(FULL["tool"]["uv"]["constraint-dependencies"]))
-        self.run(UV, "venv", "--python", sys.executable, "venv")
-        self.install(requirement, compiler=compiler)
-
-    def run(self, *command, status=0, **more):
-        hidden = ("PYTHONPATH", "VIRTUAL_ENV", "UV_COMPILE_BYTECODE", "ORDERWIRE_INTERPRETED")
-        env = {name: value for name, value in os.environ.items() if name not in hidden} | more
-        done = subprocess.run(
-            command, cwd=self.folder, env=env, input="", capture_output=True, text=True
-        )
-        assert done.returncode == status, done.stderr
-        return done.stderr if status else done.stdout
-
-    def install(self, requirement, *, compiler=True):
-        more = {} if compiler else {"CC": "false"}
-        with host_network():
-            self.run(UV, "pip", "install", "-c", "pins.txt", "-p", "venv", requirement, **more)
-        self.run(UV, "pip", "check", "-p", "venv")
-
-    def orderwire(self, *arguments, status=0):
-        return self.run(self.bin / "orderwire", *arguments, status=status)
-
-    def python(self, *arguments, status=0):
-        return self.run(self.bin / "python", *arguments, status=status)
-
-
-@pytest.fixture(scope="module")
+@pytest.fixture
 def wheels(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("wheels")
-    environment = os.environ | {"UV_PYTHON": sys.executable}
-    with host_network():
-        subprocess.run([ROOT / ".ci/wheels", folder], check=True, env=environment)
-
-    def find(name, tag):
-        (found,) = folder.glob(f"{name}-*{tag}*.whl")
-        return found
-
-    return find
+    return partial(built_wheel, tmp_path_factory)
 
 
 @pytest.mark.ci_cases
@@ -161,17 +116,3 @@ def test_a_missing_extra_is_named_and_suffices(tmp_path, wheels):
         assert f"orderwire-core[{extra}]" in venv.python(*use, status=1)
         venv.install(f"{wheel}[{extra}]")
         venv.python(*use)
-
-
-@pytest.mark.ci_cases
-@pytest.mark.serial
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize("source", ["manylinux", "git"])
-def test_the_full_distribution_runs_the_demo(tmp_path, wheels, source):
-    requirement = f"orderwire @ {GIT}" if source == "git" else wheels("orderwire", source)
-    venv = Environment(tmp_path, requirement, compiler=source != "git")
-    venv.orderwire("demo", "--members=3", "--folder=demo")  # exits with 1 unless every audit passes
-    assert "VALID" in (tmp_path / "demo/report.html").read_text()
-    experiments = sorted(path.stem for path in (ROOT / "experiments").glob("*.toml"))
-    listed = venv.orderwire("lab", "list").splitlines()
-    assert sorted(line.split()[0] for line in listed) == experiments

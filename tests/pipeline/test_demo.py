@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import os
 import re
 import shutil
 import signal
@@ -11,18 +10,20 @@ import sys
 import time
 import uuid
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 import psutil
 import pytest
+from release_harness.distributions import GIT, ROOT, Environment, built_wheel, user_variables
 from web_harness.report_tables import assert_replicas_match_json, tables_of
 
 from orderwire.demo.script import default_text
 
-pytestmark = [pytest.mark.spark, pytest.mark.network, pytest.mark.timeout(420), pytest.mark.serial]
+pytestmark = [pytest.mark.spark, pytest.mark.network, pytest.mark.timeout(600), pytest.mark.serial]
 
 MARK = "ORDERWIRE_TEST_RUN"
-DEMO = [sys.executable, "-m", "orderwire", "demo"]
+FROM_CHECKOUT = [sys.executable, "-m", "orderwire"]
 TEXT = "".join(
     f"CHAPTER {chapter}\r\n" + "".join(f"Line {k} of Zoë’s tale.\r\n" for k in range(40))
     for chapter in ("I", "II", "III")
@@ -30,13 +31,30 @@ TEXT = "".join(
 END_SECONDS_MAX = 60
 
 
+@cache
+def installed(tmp_path_factory, source):
+    folder = tmp_path_factory.mktemp("installed")
+    if source == "git":
+        return Environment(folder, f"orderwire @ {GIT}", compiler=False)
+    return Environment(folder, built_wheel(tmp_path_factory, "orderwire", "manylinux"))
+
+
+@pytest.fixture
+def program(request, tmp_path_factory):
+    """The command `orderwire`, from the checkout or installed from a wheel or a git URL."""
+    if request.param == "checkout":
+        return FROM_CHECKOUT
+    return [installed(tmp_path_factory, request.param).bin / "orderwire"]
+
+
 @contextlib.contextmanager
-def demo(folder: Path, *options: str) -> Iterator[tuple[subprocess.Popen[bytes], str]]:
+def demo(program, folder: Path, *options: str) -> Iterator[tuple[subprocess.Popen[bytes], str]]:
     """Start a demo whose processes, and theirs, carry a mark in their environment; end it."""
     mark = uuid.uuid4().hex
     with subprocess.Popen(
-        [*DEMO, "--folder", str(folder / "my run"), "--json", *options],
-        env={**os.environ, MARK: mark, "PYTHONDONTWRITEBYTECODE": "1"},
+        [*program, "demo", "--folder", "my run", "--json", *options],
+        cwd=folder,
+        env=user_variables() | {MARK: mark},
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         start_new_session=True,
@@ -79,14 +97,18 @@ def assert_the_incident_opens_the_report(cell, page):
 
 
 @pytest.mark.ci_cases
-@pytest.mark.parametrize("content", ["plant", "text"])
-def test_demo_keeps_every_guarantee_and_leaves_nothing_running(tmp_path: Path, content) -> None:
+@pytest.mark.parametrize(
+    ("program", "content"),
+    [("wheel", "plant"), ("git", "plant"), ("checkout", "text")],
+    indirect=["program"],
+)
+def test_demo_keeps_every_guarantee_and_leaves_nothing_running(tmp_path, program, content):
     options, source = ["--members", "4"], default_text().decode()
     if content == "text":
         source = TEXT
         (tmp_path / "tale.txt").write_bytes(TEXT.encode())
         options += ["--text", str(tmp_path / "tale.txt")]
-    with demo(tmp_path, *options) as (process, mark):
+    with demo(program, tmp_path, *options) as (process, mark):
         out, err = process.communicate(timeout=400)
     assert process.returncode == 0, (err + out).decode()[-6_000:]
     assert_nothing_left(mark)
@@ -153,7 +175,7 @@ def test_demo_keeps_every_guarantee_and_leaves_nothing_running(tmp_path: Path, c
     assert [each["updates"] for each in book["traders"]] == [2_400, 2_400, 1_200, 1_200]
     assert all(each["longest_pause_ms"] > 0 for each in book["traders"])
     assert 0 < found["control_bytes"]["ours"] < found["control_bytes"]["rst_matrix"]
-    page = Path(found["report"]).read_text()
+    page = (tmp_path / found["report"]).read_text()
     assert_replicas_match_json(page, kept)
     assert page.count("<svg") == (10 if content == "plant" else 9)
     violation = re.search(r"(\w+) read (\w+)'s answer \S+ before (\w+)'s question", page)
@@ -182,11 +204,20 @@ def test_demo_keeps_every_guarantee_and_leaves_nothing_running(tmp_path: Path, c
 
 
 @pytest.mark.ci_cases
+@pytest.mark.parametrize("program", ["wheel", "git"], indirect=True)
+def test_the_full_distribution_has_the_experiments(tmp_path, program):
+    command = [*program, "lab", "list"]
+    listed = subprocess.check_output(command, cwd=tmp_path, env=user_variables(), text=True)
+    experiments = sorted(path.stem for path in (ROOT / "experiments").glob("*.toml"))
+    assert sorted(line.split()[0] for line in listed.splitlines()) == experiments
+
+
+@pytest.mark.ci_cases
 @pytest.mark.extended
 @pytest.mark.parametrize("moment", [b"starting ZooKeeper", b"... starting Spark"])
 def test_interrupted_demo_ends_at_once_and_leaves_nothing(tmp_path: Path, moment: bytes) -> None:
     """At the second moment brokers, members, relays and the Spark process are all running."""
-    with demo(tmp_path, "--members", "3") as (process, mark):
+    with demo(FROM_CHECKOUT, tmp_path, "--members", "3") as (process, mark):
         assert process.stderr is not None
         for line in process.stderr:
             if moment in line:
