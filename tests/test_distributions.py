@@ -46,7 +46,7 @@ def test_errors_and_the_manual_name_existing_extras():
 
 @pytest.fixture
 def wheels(tmp_path_factory):
-    return partial(built_wheel, tmp_path_factory)
+    return partial(built_wheel, tmp_path_factory.getbasetemp())
 
 
 @pytest.mark.ci_cases

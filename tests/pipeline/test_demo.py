@@ -32,11 +32,12 @@ END_SECONDS_MAX = 60
 
 
 @cache
-def installed(tmp_path_factory, source):
-    folder = tmp_path_factory.mktemp("installed")
+def installed(scratch, source):
+    folder = scratch / f"installed-{source}"
+    folder.mkdir(exist_ok=True)
     if source == "git":
         return Environment(folder, f"orderwire @ {GIT}", compiler=False)
-    return Environment(folder, built_wheel(tmp_path_factory, "orderwire", "manylinux"))
+    return Environment(folder, built_wheel(scratch, "orderwire", "manylinux"))
 
 
 @pytest.fixture
@@ -44,7 +45,7 @@ def program(request, tmp_path_factory):
     """The command `orderwire`, from the checkout or installed from a wheel or a git URL."""
     if request.param == "checkout":
         return FROM_CHECKOUT
-    return [installed(tmp_path_factory, request.param).bin / "orderwire"]
+    return [installed(tmp_path_factory.getbasetemp(), request.param).bin / "orderwire"]
 
 
 @contextlib.contextmanager

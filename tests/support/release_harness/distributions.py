@@ -52,15 +52,15 @@ class Environment:
 
 
 @cache
-def _wheel_folder(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("wheels")
+def _wheel_folder(scratch):
+    folder = scratch / "wheels"
     environment = os.environ | {"UV_PYTHON": sys.executable}
     with host_network():
         subprocess.run([ROOT / ".ci/wheels", folder], check=True, env=environment)
     return folder
 
 
-def built_wheel(tmp_path_factory, name, tag):
-    """Return the path of a wheel. The first call builds them all."""
-    (found,) = _wheel_folder(tmp_path_factory).glob(f"{name}-*{tag}*.whl")
+def built_wheel(scratch, name, tag):
+    """Return the path of a wheel. The first call builds them all, in the folder `scratch`."""
+    (found,) = _wheel_folder(scratch).glob(f"{name}-*{tag}*.whl")
     return found
