@@ -89,7 +89,7 @@ def write_incident(log):
 
 
 def write_start(log):
-    """The bridge logs two stops before ROS 2 has named all the nodes that led to them."""
+    """The bridge logs some stops before ROS 2 has named all the nodes that led to them."""
     Stream(log, "touch", GraphNode("/bumper")).write("touch", 10)
     Stream(log, "voltage", GraphNode("/battery")).write("voltage", 10)
     touch, voltage = Input("why/touch"), Input("why/voltage")
@@ -99,6 +99,7 @@ def write_start(log):
     stops.write("stop 1", 20, graph=Graph((GraphNode("", (force, voltage)), process)))
     stops.write("stop 2", 30, graph=Graph((brake, process)))
     stops.write("stop 3", 40, graph=Graph((brake, GraphNode("/scale", (touch,)))))
+    stops.write("stop after the bridge's restart", 50, graph=Graph((brake, process)))
 
 
 @pytest.fixture(scope="module")
@@ -172,7 +173,7 @@ def test_a_recorded_cause_can_be_excluded(run_causes):
 
 def test_a_node_that_is_named_late_does_not_get_the_inputs_of_its_process(spark, lake):
     found = causes(spark, lake, "t", "text like 'stop %'", all=True).collect()
-    assert [(each.topic, each.hops) for each in found] == [("why/touch", 2)] * 3
+    assert [(each.topic, each.hops) for each in found] == [("why/touch", 2)] * 4
 
 
 def test_mqtt_and_a_bridge_without_a_graph_give_no_basis(run_causes):

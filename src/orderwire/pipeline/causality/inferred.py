@@ -71,23 +71,23 @@ def _node_names(writer: str, graph: Graph) -> dict[str, str]:
 
 
 def _with_late_names(writer: str, changes: list[tuple[int, Graph]]) -> list[tuple[int, Graph]]:
-    """Replace each graph that lacks a node's name by the next one, if a later one has that name.
+    """Replace each graph that lacks a known node name by the next complete one, or drop it.
 
-    Samples can reach the bridge before ROS 2 has named their node or a node upstream of it. Until
-    then, the graph gives that node the inputs of its whole process.
+    When a node or the bridge starts, samples can arrive before ROS 2 has named their node or a node
+    upstream of it. Until then, the graph gives that node the inputs of its whole process.
     """
-    named_later: set[str] = set()
-    newest_first: list[tuple[int, Graph]] = []
+    named = {
+        guid for _, graph in changes for guid, name in _node_names(writer, graph).items() if name
+    }
+    newest_first = []
+    complete = None
     for time_ns, graph in reversed(changes):
-        names = _node_names(writer, graph)
-        unnamed = {guid for guid, name in names.items() if not name}
-        if unnamed & named_later:
-            _, following = newest_first[-1]
-            newest_first.append((time_ns, following))
-        else:
-            newest_first.append((time_ns, graph))
-        named_later |= names.keys() - unnamed
-    return newest_first[::-1]
+        unnamed = {guid for guid, name in _node_names(writer, graph).items() if not name}
+        if unnamed.isdisjoint(named):
+            complete = graph
+        if complete is not None:
+            newest_first.append((time_ns, complete))
+    return newest_first[::-1] or changes
 
 
 class _Graphs:
