@@ -99,12 +99,12 @@ def assert_the_incident_opens_the_report(cell, page):
 
 @pytest.mark.ci_cases
 @pytest.mark.parametrize(
-    ("program", "content"),
-    [("wheel", "plant"), ("git", "plant"), ("checkout", "text")],
+    ("program", "content", "members"),
+    [("wheel", "plant", 4), ("git", "plant", 3), ("checkout", "text", 4)],
     indirect=["program"],
 )
-def test_demo_keeps_every_guarantee_and_leaves_nothing_running(tmp_path, program, content):
-    options, source = ["--members", "4"], default_text().decode()
+def test_demo_keeps_every_guarantee_and_leaves_nothing_running(tmp_path, program, content, members):
+    options, source = ["--members", str(members)], default_text().decode()
     if content == "text":
         source = TEXT
         (tmp_path / "tale.txt").write_bytes(TEXT.encode())
@@ -140,12 +140,12 @@ def test_demo_keeps_every_guarantee_and_leaves_nothing_running(tmp_path, program
     assert 0 < log["read_live"] <= log["written"] == log["audit"]["records"] == lines
     assert (log["audit"]["verdict"], log["early_replies"]) == ("VALID", 0)
     seen = found["discovery"]
-    assert seen["participants"] == 5
+    assert seen["participants"] == members + 1
     assert 0 < seen["known_s"] < 30
     assert 0 < seen["restart_known_s"] < 30
     assert set(seen["checks"].values()) == {"VALID"}
     assert set(seen["checks"]) == {"W1", "D1", "D3", "D4"}
-    assert seen["lives"] == 6, "the guest had two"
+    assert seen["lives"] == members + 2, "the guest had two"
     assert (
         seen["violations"] == seen["violations_seen_live"] == seen["pairs_missing_at_the_end"] == 0
     )
