@@ -335,9 +335,9 @@ def command(
             security=security,
             tls=tls,
             listeners=listeners,
+            users=users,
         )
         server.deployment_ports = deployment_ports.encode()
-        await server.set_users(users)
         stop = asyncio.Event()
         if tied:
             end_with_input(server.loop, stop)

@@ -272,12 +272,14 @@ class BrokerServer:
         security: SecuritySettings | None = None,
         tls: SSLContext | None = None,
         listeners: Sequence[Listener] = (),
+        users: Mapping[str, str] | None = None,
     ) -> "BrokerServer":
         """Recover the data directory and listen; with `cluster`, as a member of one.
 
         Port 0 picks a free one, which `address` then holds. `advertise` is the address that clients
         are referred to; by default the one they connected to. `tls` and the mechanisms of
-        `security` apply to this main listener; further `listeners` have their own. Raises
+        `security` apply to this main listener; further `listeners` have their own. `users` is
+        passed to `set_users` before the first client is accepted. Raises BrokerFailed,
         DataDirectoryInUse, and OSError when an address cannot be bound.
         """
         if security is None and any(listener.mechanisms for listener in listeners):
@@ -328,6 +330,13 @@ class BrokerServer:
                 await member.close()
             files.close()
             raise
+        try:
+            if users is not None:
+                await server.set_users(users)
+            await server._accept_clients()
+        except BaseException:
+            await server.close()
+            raise
         return server
 
     @staticmethod
@@ -370,6 +379,11 @@ class BrokerServer:
             for topic in self.broker.topics:
                 self._files.report_missing(topic)
         await self._recover()
+        self.disk.start()
+        self._tick()
+        self._timer.rearm()
+
+    async def _accept_clients(self) -> None:
         for server in self._servers:
             if isinstance(server, TlsListener):
                 server.start()
@@ -377,9 +391,6 @@ class BrokerServer:
             else:
                 await server.start_serving()
                 self._listening += [each.fileno() for each in server.sockets]
-        self.disk.start()
-        self._tick()
-        self._timer.rearm()
 
     async def _recover(self) -> None:
         opening, until = self.broker.opening, self.loop.time() + _RECOVERY_S
