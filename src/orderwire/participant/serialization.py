@@ -12,6 +12,7 @@ import msgspec
 
 from orderwire.kernel import LocalProtocolError, PayloadTypeError
 from orderwire.kernel.parsing import UNREADABLE
+from orderwire.persistence.records import ARRAY_SCHEMA
 from orderwire.persistence.schemas import ARRAY
 from orderwire.schemas.schema import Schema, is_protobuf
 
@@ -54,6 +55,17 @@ def schema_for(kind: Any) -> Schema:
         return Schema.from_type(kind)
     except (TypeError, ValueError):  # such as a default value that JSON cannot hold
         return Schema(kind.__name__, "json")
+
+
+def inline_schema(kind: Any, schema: Schema | None) -> bytes | None:
+    """Return the schema that a persistent topic of this type stores in its records' headers."""
+    if kind is None or schema is None or schema.encoding == "protobuf":
+        return None
+    if schema.encoding == "npy":
+        return ARRAY_SCHEMA
+    if not schema.definition:
+        return None
+    return msgspec.json.encode(msgspec.json.schema(kind, schema_hook=lambda _: {"title": "custom"}))
 
 
 @lru_cache(4_096)

@@ -7,8 +7,6 @@ from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
-import msgspec
-
 from orderwire.kernel import NS_PER_MS, NS_PER_US, LocalProtocolError
 from orderwire.kernel.names import overlap
 from orderwire.participant.durability import Durability, Persistent, Position, SpoolSettings, Start
@@ -25,6 +23,7 @@ from orderwire.participant.persistent.timeline import Timeline
 from orderwire.participant.persistent.writer import PersistentWriter
 from orderwire.participant.reader import Overflow
 from orderwire.participant.routing.outlet import Outlet
+from orderwire.participant.serialization import inline_schema
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.topics import Pattern, Topic
 from orderwire.participant.total.domain import TotalDomain
@@ -34,7 +33,7 @@ from orderwire.participant.transient.transfers import Transfers
 from orderwire.participant.wall_time import WallTime
 from orderwire.persistence.merge import Merge, MergeLimits
 from orderwire.persistence.names import kafka_name, parse_shared, shared_name
-from orderwire.persistence.records import ARRAY_SCHEMA, Cause
+from orderwire.persistence.records import Cause
 from orderwire.schemas import Schema
 
 if TYPE_CHECKING:
@@ -173,7 +172,7 @@ class PersistentEndpoints:
         stream = self._streams.get(key)
         if stream is None or stream.failure:
             buffer = self._appender.buffer if self.spool is None else self.spool.incoming
-            inline = _inline_schema(topic)
+            inline = inline_schema(topic.type, topic.schema)
             stream = Stream(name, topic.durability, self._name, topic.schema, buffer, inline)
             if self._run is not None:
                 stream.header.run = f"{self._run}/{topic.order.label}"
@@ -283,15 +282,3 @@ class PersistentEndpoints:
         if self._reading:
             for task in (await asyncio.wait(self._reading, timeout=CLOSE_MIN_S))[1]:
                 task.cancel()
-
-
-def _inline_schema(topic: Topic) -> bytes | None:
-    if topic.type is None or topic.schema is None or topic.schema.encoding == "protobuf":
-        return None
-    if topic.schema.encoding == "npy":
-        return ARRAY_SCHEMA
-    if not topic.schema.definition:
-        return None
-    return msgspec.json.encode(
-        msgspec.json.schema(topic.type, schema_hook=lambda _: {"title": "custom"})
-    )
