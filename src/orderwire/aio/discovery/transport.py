@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import ipaddress
 import logging
-import os
 import secrets
 import socket
 import ssl
@@ -35,6 +34,7 @@ from orderwire.aio.net.addresses import (
     source_for,
     split_address,
 )
+from orderwire.aio.net.connecting import attach_connected, connect_socket
 from orderwire.aio.net.fork import close_on_fork
 from orderwire.aio.net.tls import Credentials
 from orderwire.aio.security.tls_layer import SAME_CA, Refusals, explain
@@ -443,20 +443,9 @@ class DiscoveryTransport:
             host, port = _numeric(address)
         except LocalProtocolError as error:  # The address came from a peer, not from the caller.
             raise OSError(str(error)) from None
-        called = socket.socket(family_of(host), socket.SOCK_STREAM)
-        try:
-            close_on_fork(called)
-            called.setblocking(False)
-            source = source_for(self.source, host)
-            if self.settings.same_host and source and (is_loopback(source[0]) or not any_source):
-                called.bind(source)
-            await self._loop.sock_connect(called, (host, port))
-        except BaseException as error:
-            called.close()
-            if isinstance(error, OSError) and error.errno:  # asyncio's text omits the cause
-                raise OSError(error.errno, os.strerror(error.errno)) from None
-            raise
-        return called
+        source = source_for(self.source, host)
+        binds = self.settings.same_host and source and (is_loopback(source[0]) or not any_source)
+        return await connect_socket(family_of(host), (host, port), source if binds else None)
 
     async def start_stream(
         self, address: Address, called: socket.socket, make: Callable[[], DiscoveryStream]
@@ -464,9 +453,9 @@ class DiscoveryTransport:
         """Run the TLS handshake, if any, and attach the stream. Raises OSError."""
         tls = self._credentials is not None
         try:
-            await self._loop.create_connection(
+            await attach_connected(
                 make,
-                sock=called,
+                called,
                 ssl=self._credentials.client if self._credentials is not None else None,
                 server_hostname=split_address(address)[0] if tls else None,
                 ssl_handshake_timeout=seconds(self.settings.hello_ns) if tls else None,

@@ -8,6 +8,7 @@ import ssl
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from orderwire.aio.net.connecting import attach_accepted
 from orderwire.aio.net.fork import close_on_fork
 
 _LOG = logging.getLogger(__name__)
@@ -66,7 +67,7 @@ class Acceptor:
         async def handshake() -> None:
             if screen is not None and await screen(accepted):
                 return
-            await self._loop.connect_accepted_socket(
+            await attach_accepted(
                 make, accepted, ssl=self._context, ssl_handshake_timeout=self._handshake_s
             )
 

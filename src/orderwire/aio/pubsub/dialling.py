@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 
 from orderwire.aio.net.addresses import is_loopback, join_address, source_for
+from orderwire.aio.net.connecting import attach_connected, connect
 from orderwire.aio.net.datagram import Address
 from orderwire.kernel import ProcessId
 from orderwire.kernel.backoff import Backoff
@@ -103,8 +104,16 @@ class Dialler:
     def _dial(self, peer: ProcessId, attempt: int = 0) -> None:
         if (timer := self._redials.pop(peer, None)) is not None:
             timer.cancel()
-        if self._wanted(peer) and peer not in self._dialling:
+        if not self._wanted(peer):
+            return
+        if (running := self._dialling.get(peer)) is None:
             self._dialling[peer] = self._loop.create_task(self._connect(peer, attempt))
+        else:  # its connection may have ended already, although the attempt will report success
+            running.add_done_callback(partial(self._dial_after, peer))
+
+    def _dial_after(self, peer: ProcessId, ended: "asyncio.Task[None]") -> None:
+        if not ended.cancelled() and self._wanted(peer):
+            self._dial_later(peer, 0)
 
     def _dial_later(self, peer: ProcessId, pause_s: float, attempt: int = 0) -> None:
         if peer not in self._redials:
@@ -114,7 +123,7 @@ class Dialler:
         host, port = self._addresses[peer]
         try:
             async with asyncio.timeout(_CONNECT_WAIT_S):
-                await self._loop.create_connection(
+                await connect(
                     partial(self._protocol, peer, False),
                     host,
                     port,
@@ -139,9 +148,7 @@ class Dialler:
             if elsewhere or peer in self._dialling or peer in self.failures:
                 with contextlib.suppress(OSError):
                     tunnel = await open_tunnel(peer)
-                    await self._loop.create_connection(
-                        partial(self._protocol, peer, True), sock=tunnel
-                    )
+                    await attach_connected(partial(self._protocol, peer, True), tunnel)
 
 
 def _pause_s(attempts: int) -> float:

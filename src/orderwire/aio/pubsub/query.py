@@ -4,6 +4,7 @@ import asyncio
 from contextlib import closing
 
 from orderwire.aio.net.addresses import source_for
+from orderwire.aio.net.connecting import connect
 from orderwire.aio.net.datagram import Address
 from orderwire.aio.net.identity import Identity
 from orderwire.aio.net.tls import Credentials
@@ -49,10 +50,8 @@ async def query(
     stream = Stream(owner)
     protocol = stream if credentials is None else TlsLayer(stream, credentials, server=False)
     source = None if local_host is None else source_for(local_host, address[0])
-    transport, _ = await asyncio.get_running_loop().create_connection(
-        lambda: protocol, *address, local_addr=source
-    )
-    with closing(transport):
+    with closing(stream):
+        await connect(lambda: protocol, *address, local_addr=source)
         response = await owner.response
     if isinstance(response, Exception):
         raise response
