@@ -199,6 +199,7 @@ class _Loop(VirtualLoop):
         near.other, far.other = far, near
         for end in (far, near):
             end.protocol.connection_made(end)
+        return near, near.protocol
 
 
 def simulate(scenario, links, **options):
