@@ -1,6 +1,7 @@
 """Settings for all tests. Hypothesis profiles: `ci` is deterministic, `explore` is random."""
 
 import os
+import runpy
 import signal
 import sys
 import uuid
@@ -26,6 +27,19 @@ settings.register_profile(
 )
 settings.register_profile("explore", deadline=None, max_examples=2_000)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "ci"))
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--uvloop", action="store_true", help="run the tests and their programs on uvloop"
+    )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if config.getoption("uvloop"):
+        site = Path(__file__).parent / "support/uvloop_site"
+        runpy.run_path(str(site / "sitecustomize.py"))
+        pytest.MonkeyPatch().setenv("PYTHONPATH", str(site), prepend=os.pathsep)
 
 
 @pytest.hookimpl(wrapper=True)
