@@ -21,6 +21,7 @@ from orderwire.participant.qos import Order, SelectiveTotal
 from orderwire.participant.quiet import Quiet
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.total.domain import TotalDomain, TotalPlace
+from orderwire.participant.total.voting import VotingGroups
 from orderwire.participant.tracing import Trace
 from orderwire.trace.errors import TraceError
 
@@ -48,6 +49,7 @@ class Surroundings(msgspec.Struct, frozen=True, kw_only=True):
     out: Callable[[str], None]
     """Called with the reason when this participant loses its membership of a total-order group."""
     clocks: Clocks | None = None
+    voting: VotingGroups | None = None
 
 
 class Domains:
@@ -145,7 +147,7 @@ class Domains:
             if isinstance(other, TotalDomain) and other.order.group == order.group:
                 raise LocalProtocolError(
                     f"this participant already joined group {order.group!r} with another delivery "
-                    "mode; use the same mode or another group='…'"
+                    "mode or other voters; use the same ones or another group='…'"
                 )
         if around.inputs is not None:
             raise LocalProtocolError(
@@ -160,6 +162,7 @@ class Domains:
             insecure=around.insecure,
             credentials=around.endpoint.connections.credentials,
             listed=isinstance(around.members, Members),
+            voting=around.voting,
         )
         return TotalDomain(
             order,

@@ -419,6 +419,7 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
             stack.callback(endpoint.acknowledge)
         self._control.open(endpoint, self._members, matching, clocks)
         stack.callback(self._control.quiet.close)
+        stack.push_async_callback(self._control.voting.close)
         if self._credentials is not None:
             self._control.enforce_permissions(self.id, self._identity)
         self._reporter = Reporter(
@@ -459,6 +460,7 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
                 insecure=self._insecure,
                 out=self._notify_membership_lost,
                 clocks=self._clocks,
+                voting=self._control.voting,
             )
         )
         if isinstance(discovering := self._members, Discovering):

@@ -5,11 +5,13 @@ response on one topic never overtakes its request on another. Set `domain` to se
 domains that are otherwise equal.
 """
 
+from collections.abc import Collection
 from typing import Any, ClassVar, Self
+from urllib.parse import quote
 
 import msgspec
 
-from orderwire.aio.net.addresses import split_address
+from orderwire.aio.net.addresses import PORT_MAX, split_address
 from orderwire.aio.zookeeper.access import SESSION_MS_MIN
 from orderwire.kernel import NS_PER_MS, LocalProtocolError, ProcessId, exact_ns
 from orderwire.ordering.catalog import algorithm
@@ -24,6 +26,12 @@ DOMAIN_NAME_MAX = 64
 
 DEFAULT_GROUP = "group"
 """The default name of a total-order group, both here and at its relay."""
+
+VOTERS_MAX = 9
+KEY_BYTES_MAX = 512
+"""The longest `Order.key` that other participants accept."""
+ZOOKEEPER_SESSION_MS = 4_000
+VOTERS_SESSION_MS = 1_200
 
 SELECTIVE_TOTAL = "tachikawa-st"
 """Name in the catalog of total orders."""
@@ -345,9 +353,9 @@ class SelectiveTotal(Order, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     delivered only to participants that read its topic, once all of them have received it. Messages
     never expire: an unresponsive member blocks writers until a view change removes it.
 
-    A participant joins the group with its first writer or reader. A dynamic group needs ZooKeeper
-    and a relay (`orderwire channel --zookeeper HOST:PORT --group NAME`). With `relay`, the group is
-    fixed and consists of all participants of a static member list.
+    A participant joins the group with its first writer or reader. With `voters`, the group needs no
+    server. Otherwise it needs ZooKeeper and a relay, both of which `orderwire up` runs. With
+    `relay`, the group is fixed and consists of all participants of a static member list.
 
     Raises:
         LocalProtocolError: The values are invalid or conflict.
@@ -358,15 +366,21 @@ class SelectiveTotal(Order, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     delivery: Delivery = Delivery.PREACK
     """The acknowledgement level at which messages are delivered."""
     relay: str | None = None
-    """`host:port` of the relay of a fixed group; `None` to use ZooKeeper."""
+    """`host:port` of the relay of a fixed group; `None` for a group whose members may change."""
     zookeeper: str | None = None
     """ZooKeeper connection string for group membership; `None` to use the participant's."""
     least: int = 1
     """Minimum number of members needed to form the first membership view."""
-    session_ms: float = 4_000
-    """ZooKeeper session timeout in milliseconds. A member unresponsive this long is excluded."""
+    session_ms: float | None = None
+    """A member that is unresponsive for this many milliseconds is excluded. The default is 1,200
+    with `voters`, and otherwise 4,000, which is also ZooKeeper's session timeout."""
     enter_ms: float = 60_000
     """Timeout for joining the group, in milliseconds."""
+    voters: tuple[str, ...] = ()
+    """The names of up to nine participants that decide the membership by majority, and of which one
+    runs the relay. All of them are needed to found the group. Other members do not vote."""
+    relay_port: int = 0
+    """The TCP and UDP port of this voter's relay; 0 picks a free one."""
 
     _algorithm: ClassVar[str] = SELECTIVE_TOTAL
 
@@ -383,7 +397,15 @@ class SelectiveTotal(Order, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     @property
     def key(self) -> str:
         """Identity of the group. Writers and readers match only if keys are equal."""
-        return f"{SEATED}(delivery={self.delivery.value})/{self.group}"
+        names = "+".join([quote(name, safe="") for name in self.voters])
+        voters = f",voters={names}" if names else ""
+        return f"{SEATED}(delivery={self.delivery.value}{voters})/{self.group}"
+
+    @property
+    def session_ns(self) -> int:
+        """Internal: `session_ms` in nanoseconds."""
+        assert self.session_ms is not None
+        return round(self.session_ms * NS_PER_MS)
 
     def __post_init__(self) -> None:
         Order.__post_init__(self)
@@ -412,6 +434,11 @@ class SelectiveTotal(Order, frozen=True, kw_only=True, forbid_unknown_fields=Tru
                 )
         if isinstance(self.least, bool) or not isinstance(self.least, int) or self.least < 1:
             raise LocalProtocolError(f"least={self.least!r} must be at least 1")
+        self._check_voters()
+        if self.session_ms is None:
+            default_ms = VOTERS_SESSION_MS if self.voters else ZOOKEEPER_SESSION_MS
+            msgspec.structs.force_setattr(self, "session_ms", default_ms)
+        assert self.session_ms is not None
         for name, value_ms in (("session_ms", self.session_ms), ("enter_ms", self.enter_ms)):
             whole_ticks(name, value_ms)
         if self.session_ms < SESSION_MS_MIN:
@@ -419,6 +446,30 @@ class SelectiveTotal(Order, frozen=True, kw_only=True, forbid_unknown_fields=Tru
                 f"session_ms={self.session_ms!r} must be at least {SESSION_MS_MIN}: shorter "
                 "sessions expire under load"
             )
+
+    def _check_voters(self) -> None:
+        """Validate the voters, and sort them so that their order does not matter."""
+        given: object = self.voters
+        if isinstance(given, str | bytes) or not isinstance(given, Collection):
+            raise LocalProtocolError(f"voters={given!r} must be names, as in ('a', 'b', 'c')")
+        names = [str(each) if type(each) is int else each for each in given]
+        if not all(isinstance(each, str) and each and each.isprintable() for each in names):
+            raise LocalProtocolError(f"voters={given!r} must be the names of participants")
+        if len(set(names)) < len(names) or len(names) > VOTERS_MAX:
+            raise LocalProtocolError(
+                f"voters={given!r} must be at most {VOTERS_MAX} different names; use 3 or 5"
+            )
+        msgspec.structs.force_setattr(self, "voters", tuple(sorted(names)))
+        if len(self.key.encode()) > KEY_BYTES_MAX:
+            raise LocalProtocolError(f"voters={given!r} are too long together; use shorter names")
+        if names and (self.relay or self.zookeeper):
+            raise LocalProtocolError(
+                "voters= replaces relay= and zookeeper=; pass only one of them"
+            )
+        if type(self.relay_port) is not int or not 0 <= self.relay_port <= PORT_MAX:
+            raise LocalProtocolError(f"relay_port={self.relay_port!r} must be 0 to {PORT_MAX}")
+        if self.relay_port and not names:
+            raise LocalProtocolError(f"relay_port={self.relay_port} has no effect without voters=")
 
 
 def _refuse_clock_error(clock_error_ms: float, lifetime_ms: float | None) -> None:

@@ -68,6 +68,22 @@ async def join(
     return decode_welcome(response), identity
 
 
+async def probe(relay: Address, host: str, credentials: Credentials | None) -> None:
+    """Raise what `join` would, without being admitted: no relay has the incarnation 1."""
+    await join(relay, (host, 0), Call(1, PROBE.member, PROBE.incarnation), credentials)
+
+
+def why_no_member(identity: Identity) -> str:
+    """Return why the holder of a certificate may not join a group, or an empty string."""
+    if identity.total_order or not identity.restricted:
+        return ""
+    return (
+        f"the certificate of {identity.name!r} restricts its topics, but a member of a "
+        "total-order group is trusted with the group's order; to allow that, create it "
+        "with `orderwire certs --total-order`"
+    )
+
+
 async def runs_older_release(relay: Address, host: str) -> bool:
     """Whether a relay responds to the UDP handshake of releases up to 0.2.0 as one of them."""
     if ":" in relay[0]:  # they have no IPv6

@@ -127,6 +127,12 @@ class TotalMemberBase:
         """Whether writers must wait for buffer space."""
         return not self._space_available.is_set()
 
+    def full_destinations(self) -> list[int]:
+        """Return the members for whose buffers the next queued message waits."""
+        if not self._queue or self.core.is_recovering:
+            return []
+        return self.core.full_among(self._queue[0][0])
+
     def can_spare(self, size: int) -> bool:
         """Whether a message of this size would leave buffer space for another."""
         limits = self.limits
@@ -263,7 +269,7 @@ class TotalMemberBase:
         """Submit queued messages as packs while the window is open."""
         core, limits = self.core, self.limits
         queue = self._queue  # No view is installed while the core takes a message.
-        while queue and core.may_send():
+        while queue and core.may_send(queue[0][0]):
             asked, payload, first = queue.popleft()
             size = len(payload)
             pack = [payload]

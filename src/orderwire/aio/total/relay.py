@@ -26,7 +26,7 @@ from orderwire.aio.pubsub.binding import listen_on
 from orderwire.aio.pubsub.endpoint import EndpointSettings
 from orderwire.aio.pubsub.stream import FrameKind, Stream
 from orderwire.aio.total.acknowledgements import Acknowledgements
-from orderwire.aio.total.admission import PROBE
+from orderwire.aio.total.admission import PROBE, why_no_member
 from orderwire.aio.total.batch import Batch, Repeater
 from orderwire.aio.total.frames import (
     DOWN_HEAD_BYTES,
@@ -212,6 +212,7 @@ class ChannelRelay:
         self.incarnation = incarnation
         self._members.clear()
         self._admitted.clear()
+        self._holders.clear()
         self._batch = self._new_batch()
         for peer in self._endpoint.peers:
             self._endpoint.remove_peer(peer)
@@ -334,12 +335,8 @@ class ChannelRelay:
         others = (self._members.keys() | self._admitted.keys()) - {call.member}
         if version != VERSION:
             return f"it uses relay protocol {version}, the relay {VERSION}; run the same release"
-        if identity.restricted and not identity.total_order:
-            return (
-                f"the certificate of {identity.name!r} restricts its topics, but a member of a "
-                "total-order group is trusted with the group's order; to allow that, create it "
-                "with `orderwire certs --total-order`"
-            )
+        if why := why_no_member(identity):
+            return why
         if len(msgspec.msgpack.encode(identity)) > PDU_BYTES_MAX:
             return f"the permissions in its certificate exceed {PDU_BYTES_MAX} bytes"
         if call.incarnation < newest:

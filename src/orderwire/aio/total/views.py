@@ -6,6 +6,7 @@ Below `/orderwire/groups/GROUP`:
     relays/r-…      ephemeral, one for every relay; the oldest is used, the others stand by
     state/view      the newest view, changed by compare-and-set
     state/left-…    one for every member that has left cleanly or was expelled, while in `view`
+    state/unanimous-…   one for every such member (see `view_rules`), for as long
 
 When the live members differ from the view, any process may propose the next view according to
 `view_rules`. The first successful write decides it for all.
@@ -19,7 +20,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from orderwire.aio.net.addresses import split_address
+from orderwire.aio.net.addresses import looked_up, split_address
 from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.aio.zookeeper.client import ClientSettings, Session, ZookeeperClient
 from orderwire.aio.zookeeper.errors import (
@@ -64,6 +65,8 @@ NEEDED_SESSIONS = 15
 _PROBES_PER_SESSION = 5
 _EXPELLED: Epoch = (1 << 62, 0)
 """Recorded as an expelled member's last epoch, so that it counts as failed for a majority."""
+_JOINS_UNANIMOUS = -2
+"""A joining member's `installed`, if it is unanimous. Older releases refuse further fields."""
 _FAILED = (ZookeeperUnavailable, ZookeeperRefused, ZnodeFailure)
 
 
@@ -88,6 +91,10 @@ def group_path(group: str) -> str:
     if not 0 < len(group) <= 200:
         raise LocalProtocolError(f"invalid group name {group!r}: expected 1 to 200 characters")
     return f"{ROOT}/{quote(group, safe='').replace('.', '%2E')}"
+
+
+def _unanimous_name(member: Member) -> str:
+    return f"unanimous-{member.incarnation}"
 
 
 class _Registered:
@@ -147,7 +154,7 @@ class _Registered:
 
 
 class GroupViews(_Registered):
-    """One process's part in the views of its group.
+    """One process's part in the views of its group. See `ViewService`.
 
     `told(view)` is called in the loop with every new view, `lost()` when the session has ended:
     then this process is no member any more.
@@ -158,13 +165,17 @@ class GroupViews(_Registered):
         ensemble: str,
         group: str,
         *,
-        told: Callable[[StoredView], None],
-        lost: Callable[[], None],
+        told: Callable[[StoredView], None] = lambda view: None,
+        lost: Callable[[], None] | None = None,
         least: int = 1,
         client: ClientSettings | None = None,
         access: ZookeeperAccess | None = None,
+        unanimous: bool = False,
     ) -> None:
-        """`least` is the number of members required for the first view."""
+        """`least` is the number of members required for the first view.
+
+        `unanimous` is the member's `TotalSettings.unanimous`.
+        """
         super().__init__(ensemble, group, client, access)
         self.view = StoredView()
         self.me: Member | None = None
@@ -173,10 +184,13 @@ class GroupViews(_Registered):
         """Returns the last epoch that this member has completed."""
         self.on_blocked: Callable[[str], None] = _LOG.error
         """Called with the reason when this member is expelled or the group has no majority."""
-        self._grace_s = (SESSION_NS if client is None else client.session_ns) / NS_PER_S
+        self.server_host = "127.0.0.1"
+        self.id_kept_ns = SESSION_NS if client is None else client.session_ns
+        self._grace_s = self.id_kept_ns / NS_PER_S
+        self._is_unanimous = unanimous
         self._checking: asyncio.Task[None] | None = None
-        self._on_view = told
-        self._lost = lost
+        self.on_view = told
+        self._lost = lost or (lambda: self.on_blocked("its ZooKeeper session has ended"))
         self._least = least
         self._installed = -1
         self._members = ZnodeFolder(self.scope, f"{self.path}/members", self._changed)
@@ -192,9 +206,12 @@ class GroupViews(_Registered):
         Raises ZookeeperUnavailable, ZookeeperRefused, LocalProtocolError.
         """
         await self._open()
+        with contextlib.suppress(OSError):  # another server of the ensemble has responded
+            first = self.client.ensemble.partition("/")[0].partition(",")[0]
+            _, (self.server_host, _) = await looked_up(first)
         with contextlib.suppress(ZnodeExists):
             await self.client.create(f"{self.path}/state/view", msgspec.json.encode(StoredView()))
-        data = msgspec.json.encode(_MemberData())
+        data = msgspec.json.encode(_MemberData(_JOINS_UNANIMOUS if self._is_unanimous else -1))
         taken = set(await self.client.children(f"{self.path}/members"))
         for process in range(GROUP_SIZE_MAX):
             if str(process) in taken:
@@ -206,6 +223,8 @@ class GroupViews(_Registered):
                 continue
             znode = await self.client.get(path)
             self.me = Member(ProcessId(process), znode.created_zxid)
+            if self._is_unanimous:
+                await self._record_unanimous(self.me)
             self._watch()
             return self.me
         raise LocalProtocolError(f"all {GROUP_SIZE_MAX} ids of the group are taken")
@@ -258,6 +277,14 @@ class GroupViews(_Registered):
         with contextlib.suppress(ZnodeExists):
             await self.client.create(path, msgspec.json.encode(_Leaver(member, epoch)))
 
+    async def _record_unanimous(self, member: Member) -> None:
+        with contextlib.suppress(ZnodeExists):
+            await self.client.create(f"{self.path}/state/{_unanimous_name(member)}", b"")
+
+    def _unanimous(self) -> set[Member]:
+        members = {member for each in self.view.since() for member in each.members}
+        return {each for each in members if _unanimous_name(each) in self._state.znodes}
+
     def silent(self, process: int, silent_ns: int) -> None:
         """Expel a member that has not responded for a session timeout.
 
@@ -270,7 +297,7 @@ class GroupViews(_Registered):
         if entrant is None or entrant.member not in self.view.members:
             return
         patience_s = NEEDED_SESSIONS * self._grace_s
-        needed = without_majority(self.view, others, self._left()) is not None
+        needed = without_majority(self.view, others, self._left(), self._unanimous()) is not None
         if not needed or silent_ns >= patience_s * NS_PER_S:
             self._expelling.add(entrant.member)
             self.scope.spawn(self._expel(entrant.member, silent_ns))
@@ -321,7 +348,7 @@ class GroupViews(_Registered):
         if self._installed < 0 and not self.is_deserted:  # an established member will propose
             left = {each.member for each in self._leavers().values()}
         alive = self.alive()
-        view = without_majority(self.view, alive, left)
+        view = without_majority(self.view, alive, left, self._unanimous())
         if view is None:
             return ""
         voters = set(view.members) - left
@@ -391,7 +418,7 @@ class GroupViews(_Registered):
                 self.view = view
                 self._expelling.intersection_update(view.members)
                 self._awaited.clear()
-                self._on_view(view)
+                self.on_view(view)
         if not self.scope.live:
             return
         if not self._live_relays() or self._blocked():
@@ -421,8 +448,14 @@ class GroupViews(_Registered):
                 continue
             if 0 <= process < GROUP_SIZE_MAX and znode.owner:
                 member = Member(ProcessId(process), znode.created_zxid)
-                if member not in left:
-                    found[member.process] = Entrant(member, data.installed)
+                # If it failed in a view before it had its record, a majority would be needed.
+                is_ready = (
+                    data.installed != _JOINS_UNANIMOUS
+                    or _unanimous_name(member) in self._state.znodes
+                    or member in self.view.members
+                )
+                if is_ready and member not in left:
+                    found[member.process] = Entrant(member, max(data.installed, -1))
         return found
 
     def _live_relays(self) -> list[RelayAt]:
@@ -445,7 +478,13 @@ class GroupViews(_Registered):
         alive = self.alive()
         left = self._left() if any(each.member == self.me for each in alive.values()) else set()
         return next_view(
-            self.view, alive, self._live_relays(), self.me.process, least=self._least, left=left
+            self.view,
+            alive,
+            self._live_relays(),
+            self.me.process,
+            least=self._least,
+            left=left,
+            unanimous=self._unanimous(),
         )
 
     async def _forget_leavers(self, view: StoredView) -> None:
@@ -453,6 +492,14 @@ class GroupViews(_Registered):
         sessions = {znode.created_zxid for znode in self._members.znodes.values()}
         for name, leaver in self._leavers().items():
             if leaver.member not in named and leaver.member.incarnation not in sessions:
+                with contextlib.suppress(NoZnode):
+                    await self._state.remove(name)
+        # The lists here may lag, but only by members that are newer than the view's.
+        in_use = sessions | {each.incarnation for each in named}
+        newest = max((each.incarnation for each in named), default=0)
+        for name in list(self._state.znodes):
+            number = name.removeprefix("unanimous-")
+            if number.isdecimal() and int(number) < newest and int(number) not in in_use:
                 with contextlib.suppress(NoZnode):
                     await self._state.remove(name)
 

@@ -30,7 +30,7 @@ class Member(msgspec.Struct, frozen=True, gc=False, order=True):
     incarnation: int = 0
 
 
-class ChangeView(msgspec.Struct, frozen=True, gc=False, tag=True):
+class ChangeView(msgspec.Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     """Command: the view service has agreed that these are the members now.  [S003:dec.1]
 
     View numbers increase. A member is notified of every view that it belongs to.
@@ -38,6 +38,10 @@ class ChangeView(msgspec.Struct, frozen=True, gc=False, tag=True):
 
     number: int
     members: tuple[Member, ...]
+    voters: tuple[ProcessId, ...] = ()
+    """Internal: the members that vote on views, if any."""
+    quorum: int = 0
+    """Internal: how many voters must acknowledge a message, so that a minority delivers none."""
 
 
 class Installed(msgspec.Struct, frozen=True, gc=False):

@@ -61,6 +61,9 @@ class TotalSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """T_guard: the least interval between retransmissions of a PDU."""
     fail_ns: int | None = None
     """T_fail: a member that ignores requests for this long is suspected; None: never."""
+    unanimous: bool = False
+    """Whether deliveries after a recovery wait until all members have completed it, and not only
+    a majority. Any one survivor can then continue the group. Members may differ in this."""
 
     def __post_init__(self) -> None:
         if not 1 <= self.members <= GROUP_SIZE_MAX:

@@ -82,7 +82,7 @@ class DataTransferBase:
         """Sources of PDUs that others have acknowledged but this member lacks: condition (2)."""
         self.epoch: Epoch = (0, 0)
         self._confirmed = not joining
-        """Whether a majority has completed the epoch, so that its order cannot be lost."""
+        """Whether enough members have completed the epoch, so that its order cannot be lost."""
         self._completed_by = 0
         """Bit mask of the members that are known to have completed it."""
         self._stopped = False
@@ -263,7 +263,7 @@ class DataTransferBase:
         self._send_pending(effects, now)
 
     def _send_pending(self, effects: Effects, now: Instant) -> None:
-        while self._pending and self.may_send():
+        while self._pending and self.may_send(self._pending[0][0].destinations):
             command, number, stamp = self._pending.popleft()
             mask, payload = self._on_the_wire(command)
             if mask:  # Else all its destinations have departed.
@@ -273,14 +273,18 @@ class DataTransferBase:
         """Return the destinations and the payload that a message has on the channel."""
         return command.destinations & self._streams.members, command.payload
 
-    def may_send(self) -> bool:
-        """Whether the window is open."""
-        if self._is_recovering():
+    def may_send(self, destinations: int = -1) -> bool:
+        """Whether the window is open for a message to these members, by default to all."""
+        if self._is_recovering() or len(self._sent) >= self._settings.window:
             return False
-        settings = self._settings
-        ids = self._streams.ids
-        fewest = min([self._buffers[k] for k in ids]) if ids else 0
-        return len(self._sent) < min(settings.window, fewest // (settings.headroom * len(ids)))
+        return not self.full_among(destinations)
+
+    def full_among(self, destinations: int) -> list[int]:
+        """Internal: return the destinations that have no buffer left for this member."""
+        streams = self._streams
+        shares = self._settings.headroom * len(streams.ids)
+        group = streams.group(destinations)
+        return [k for k in group if len(self._to[k]) >= self._buffers[k] // shares]
 
     def _build(
         self,
@@ -380,6 +384,7 @@ class DataTransferBase:
                 )
             )
             or (self._acknowledges_all and pdu.destinations)
+            or (streams.voters and me in streams.required(pdu.destinations))
         ):
             self._ack_due(now)
         self._progress(effects, raised, now)
@@ -533,9 +538,11 @@ class DataTransferBase:
         return True
 
     def _confirm(self, effects: Effects, source: ProcessId, now: Instant) -> None:
-        """Record that `source` has completed the epoch. Resume delivery once a majority has."""
+        """Record that `source` has completed the epoch. Resume delivery once enough have."""
         self._completed_by |= 1 << source | 1 << self.me
-        if 2 * (self._completed_by & self._streams.members).bit_count() > len(self._streams.ids):
+        size = len(self._streams.ids)
+        needed = size if self._settings.unanimous else size // 2 + 1
+        if (self._completed_by & self._streams.members).bit_count() >= needed:
             self._confirmed = True
             self._pre_acknowledge(effects, now)
 

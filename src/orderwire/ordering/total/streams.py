@@ -28,6 +28,9 @@ class StreamsBase:
         self._to_all = stability is Stability.ALL
         self._witnesses = witnesses
         self._groups: dict[int, tuple[int, ...]] = {}
+        self.voters: tuple[int, ...] = ()
+        self._quorum = 0
+        self._required: dict[int, tuple[int, ...]] = {}
         self.grow(size)
 
     def grow(self, size: int) -> None:
@@ -45,11 +48,13 @@ class StreamsBase:
         self.stable += [0] * more
         self.size = size
 
-    def set_members(self, members: int) -> None:
+    def set_members(self, members: int, voters: tuple[int, ...] = (), quorum: int = 0) -> None:
         """Set the members. Only they count as destinations and as sources of acknowledgements."""
         self.members = members
         self.ids = tuple(members_of(members))
+        self.voters, self._quorum = voters, quorum
         self._groups.clear()
+        self._required.clear()
 
     def forget(self, process: int) -> None:
         """Drop everything of and from a process that has departed."""
@@ -72,6 +77,23 @@ class StreamsBase:
             if len(self._groups) > 4096:
                 self._groups.clear()
             ids = self._groups[mask] = tuple(members_of(mask & self.members))
+        return ids
+
+    def required(self, mask: int) -> tuple[int, ...]:
+        """Return who must acknowledge a PDU: its destinations, and the voters that a quorum lacks.
+
+        Those voters receive only its header.
+        """
+        ids = self._required.get(mask)
+        if ids is None:
+            if len(self._required) > 4096:
+                self._required.clear()
+            ids = self.group(mask)
+            others = [k for k in self.voters if k not in ids]
+            lacking = self._quorum - (len(self.voters) - len(others))
+            if ids and lacking > 0:
+                ids += tuple(others[:lacking])
+            self._required[mask] = ids
         return ids
 
     def raise_levels(self, informant: int, ack: Numbers, told_at: int) -> int:
@@ -103,7 +125,7 @@ class StreamsBase:
         if not self._to_all:
             # Below `low` all have it; above, only a PDU whose destinations are known can be stable.
             while (mask := headers.get(at)) is not None:
-                for k in self.group(mask):
+                for k in self.required(mask):
                     if row[k] <= at:
                         break
                 else:

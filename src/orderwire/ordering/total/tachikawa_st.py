@@ -11,10 +11,9 @@ source j. Messages before the line are delivered in channel order. Those after i
 [S003:sec.4.3]
 
 A view change is such a recovery among the members of the new view. It starts from the record of the
-latest epoch that any member has completed [S003:dec.1]. Two rules ensure that one of them has that
-record. No member delivers the sorted messages until a majority of the view is known to be in the
-new epoch. And a view needs a majority of every view since the last that a majority of its members
-has installed.
+latest epoch that any member has completed [S003:dec.1]. One of them must have that record, so no
+member delivers the sorted messages until all members are known to be in the new epoch. Without
+`TotalSettings.unanimous` a majority suffices for that, and `view_rules` requires one to survive.
 
 Guarantees: all members' delivery sequences are consistent with one total order, which is FIFO per
 source. No member delivers a message before all its destinations have it.
@@ -303,7 +302,7 @@ class TachikawaST(DataTransfer):
         self._view = view
         for process in members_of(old & ~new):
             self._forget(process)
-        self._streams.set_members(new)
+        self._streams.set_members(new, view.voters, view.quorum)
         joined = tuple(members_of(new & ~old))
         for process in joined:
             self._buffers[process] = self._settings.buffers
@@ -314,9 +313,9 @@ class TachikawaST(DataTransfer):
         self._unindicated_views.append(Installed(view.number, view.members, joined, departed))
         self._indicate_views(effects)
 
-    def may_send(self) -> bool:
+    def may_send(self, destinations: int = -1) -> bool:
         """Whether the window is open. It stays closed until the current view is indicated."""
-        return not self._unindicated_views and super().may_send()
+        return not self._unindicated_views and super().may_send(destinations)
 
     def await_window(self, is_awaited: bool, now: Instant) -> None:
         """Set whether the runtime has messages that wait for `may_send`, which starts polling."""

@@ -1,9 +1,13 @@
 """The view service's rules for choosing the next membership view. [S003:dec.1]
 
-A view contains a majority of every view since the last that a majority of its members has
-installed, so one of its members knows what was delivered. An id is reused by another incarnation
-only after all remaining members have installed a view without the old one. Only the view service
-knows which members are alive and what each has installed, and only it may change a view.
+A view must have a member that knows the order of everything that was delivered. A *unanimous*
+member delivers only in epochs that all members have completed, so any number of those may fail.
+Members of release 0.6.0 and older wait only for a majority. If one of them fails, the next view
+needs a majority of every view since the last that a majority of its members has installed.
+
+An id is reused by another incarnation only after all remaining members have installed a view
+without the old one. Only the view service knows which members are alive and what each has
+installed, and only it may change a view.
 
 A member that leaves cleanly reports the last epoch it completed. A proposer that has completed that
 epoch knows every order that the leaver confirmed, so the leaver no longer counts in any view.
@@ -46,9 +50,13 @@ class StoredView(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     retired: dict[ProcessId, int] = {}
     """Free id → the first view without it."""
 
+    def newest(self) -> ChangeView:
+        """Internal: return this view as a command for ST."""
+        return ChangeView(self.number, self.members)
+
     def since(self) -> tuple[ChangeView, ...]:
-        """Return the views of which the next one needs a majority, including this one."""
-        return (*self.former, ChangeView(self.number, self.members)) if self.members else ()
+        """Return the views that a member may not have installed yet, including this one."""
+        return (*self.former, self.newest()) if self.members else ()
 
 
 def next_view(
@@ -59,12 +67,14 @@ def next_view(
     *,
     least: int = 1,
     left: Collection[Member] = (),
+    unanimous: Collection[Member] = (),
 ) -> StoredView | None:
     """Return the next view, or None if no change is needed or allowed.
 
     `relays`: the live relays, oldest first. A relay stays in use until it is gone.
     `least`: the number of members required for the first view.
     `left`: the result of `discounted` for the proposer, which must be in `view`.
+    `unanimous`: the members, alive or not, that are known to have `TotalSettings.unanimous`.
     """
     relay = view.relay if view.relay in relays else relays[0] if relays else None
     if relay is None:
@@ -89,7 +99,7 @@ def next_view(
     chosen = tuple(members)
     if chosen == view.members and relay == view.relay:
         return None
-    if not all(is_majority(chosen, each, left) for each in old):
+    if not all(may_follow(chosen, each, left, unanimous) for each in old):
         return None
     for process in current:
         if current[process] not in chosen:
@@ -110,14 +120,29 @@ def is_majority(members: Collection[Member], view: ChangeView, left: Collection[
     return not voters or 2 * len(voters.intersection(members)) > len(voters)
 
 
+def may_follow(
+    members: Collection[Member],
+    view: ChangeView,
+    left: Collection[Member],
+    unanimous: Collection[Member],
+) -> bool:
+    """Return whether these members know every order that the view's other members delivered in."""
+    failed = set(view.members).difference(members, left)
+    return failed.issubset(unanimous) or is_majority(members, view, left)
+
+
 def without_majority(
-    view: StoredView, alive: Mapping[ProcessId, Entrant], left: Collection[Member]
+    view: StoredView,
+    alive: Mapping[ProcessId, Entrant],
+    left: Collection[Member],
+    unanimous: Collection[Member] = (),
 ) -> ChangeView | None:
     """Return a view that has lost its majority and so prevents every later one, if any."""
     old = _needed(view.since(), alive, left)
     survivors = [member for each in old for member in each.members if _is_alive(member, alive)]
     return next(
-        (each for each in old if survivors and not is_majority(survivors, each, left)), None
+        (each for each in old if survivors and not may_follow(survivors, each, left, unanimous)),
+        None,
     )
 
 

@@ -15,6 +15,7 @@ from orderwire.participant.matching import Matching
 from orderwire.participant.members import Members
 from orderwire.participant.permissions import Permissions
 from orderwire.participant.quiet import VACANCY_PREFIX, Quiet
+from orderwire.participant.total.voting import VOTING_PREFIX, VotingGroups
 
 _LOG = logging.getLogger("orderwire.participant.participant")
 
@@ -35,11 +36,12 @@ class ControlPlane:
     def open(
         self, endpoint: Endpoint, members: Members | Discovering, matching: Matching, clocks: Clocks
     ) -> None:
-        """Receive the endpoint's events. The caller closes `quiet`."""
+        """Receive the endpoint's events. The caller closes `quiet` and `voting`."""
         self._endpoint, self._members = endpoint, members
         self._matching, self._clocks = matching, clocks
         matching.incarnations[endpoint.me] = endpoint.session
         self.quiet = Quiet(endpoint, matching, self._restarted, clocks.skew_ns)
+        self.voting = VotingGroups(endpoint, members)
         matching.connection_failures = self._connection_failures
         clocks.on_refused = matching.revoke
         endpoint.connections.name_of = members.names.__getitem__
@@ -105,11 +107,13 @@ class ControlPlane:
         if self._first_writes is not None:
             self._first_writes.connected(peer)
         self.quiet.met()
+        self.voting.connected(peer)
         self._notify_member_change(peer, True)
 
     def _disconnected(self, peer: ProcessId) -> None:
         self._clocks.disconnected(peer)
         self._matching.disconnected(peer)
+        self.voting.disconnected(peer)
         self._notify_member_change(peer, False)
 
     def _notify_member_change(self, peer: ProcessId, reachable: bool) -> None:
@@ -130,6 +134,8 @@ class ControlPlane:
                 self._clocks.receive(peer, data)
             elif data[:1] == VACANCY_PREFIX:
                 self.quiet.receive_vacancy(peer, data)
+            elif data[:1] == VOTING_PREFIX:
+                self.voting.receive(peer, data)
             elif peer not in self._clocks.refused:
                 self._matching.control(peer, data)
         except RemoteProtocolError as error:

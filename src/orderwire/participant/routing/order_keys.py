@@ -3,6 +3,7 @@
 import re
 from contextlib import suppress
 from functools import lru_cache
+from urllib.parse import unquote
 
 import msgspec
 
@@ -29,6 +30,7 @@ _DEFAULTS = {
     "max_cb": None,
     "domain": "",
     "group": None,
+    "voters": (),
     "delivery": Delivery.PREACK.value,
 }
 """The settings in a key, each with the value that `order_name` omits."""
@@ -45,9 +47,11 @@ def order_from_key(key: str) -> Order:
 
 
 def _build(algorithm: str, arguments: str, name: str) -> Order:
-    given = dict(each.split("=") for each in arguments.split(",") if not each.endswith("=None"))
+    given = dict(each.split("=") for each in arguments.split(","))
     if algorithm == SEATED:
-        return SelectiveTotal(group=name, delivery=Delivery(given["delivery"]))
+        voters = tuple(map(unquote, given["voters"].split("+"))) if "voters" in given else ()
+        return SelectiveTotal(group=name, voters=voters, delivery=Delivery(given["delivery"]))
+    given = {key: value for key, value in given.items() if value != "None"}
     fields: dict[str, object] = {"domain": name}
     if "lifetime_ns" in given:
         fields["lifetime_ms"] = int(given.pop("lifetime_ns")) / NS_PER_MS

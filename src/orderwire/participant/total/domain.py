@@ -16,11 +16,8 @@ import msgspec
 
 from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.net.identity import Identity
-from orderwire.aio.net.tls import Credentials
 from orderwire.aio.total.member import EVERYBODY, TotalMessage
-from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.kernel import (
-    NS_PER_MS,
     BufferFullError,
     ClosedError,
     Destinations,
@@ -54,7 +51,15 @@ from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.total.bursts import OpenBurst
 from orderwire.participant.total.fragments import Defragmenter, fragment_count, fragments
 from orderwire.participant.total.group import TotalGroup
+from orderwire.participant.total.holding import (
+    FULL_READERS,
+    OBEYS_FULL_READERS,
+    FullReaders,
+    HeldTopics,
+)
 from orderwire.participant.total.interests import Interests
+from orderwire.participant.total.joining import TotalPlace as TotalPlace
+from orderwire.participant.total.joining import check_place, join_group
 from orderwire.participant.total.payload import (
     BURST,
     REPORTS_STARTS,
@@ -72,7 +77,6 @@ from orderwire.participant.total.payload import (
 )
 from orderwire.participant.total.schemas import ANNOUNCED, GroupSchemas
 from orderwire.participant.total.seats import Seat, Seats
-from orderwire.participant.total.settings import TotalGroupSettings
 from orderwire.participant.total.starts import GroupStarts
 from orderwire.participant.tracing import Trace
 from orderwire.participant.transient.history import TAG, origin_of
@@ -96,22 +100,6 @@ BACKLOG_BYTES_MAX = 2 << 20
 """Limits of the writes made while joining. They must fit the group's send buffer at once."""
 
 
-class TotalPlace(msgspec.Struct, frozen=True, kw_only=True):
-    """The identity and connection settings with which a participant joins its group."""
-
-    name: str
-    participants: str
-    """Identifies the set of participants: their static list, or their discovery domain."""
-    host: str
-    """The local address of this participant's sockets."""
-    zookeeper: str | None
-    access: ZookeeperAccess | None
-    insecure: bool
-    listed: bool
-    """Whether the participants come from a static member list."""
-    credentials: Credentials | None = None
-
-
 class TotalDomain(TopicDomain):
     """The topics of one total-order group."""
 
@@ -132,17 +120,7 @@ class TotalDomain(TopicDomain):
 
         Raises LocalProtocolError if the settings provide no way to join.
         """
-        if order.relay is not None and not place.listed:
-            raise LocalProtocolError(
-                f"relay={order.relay!r} requires a static member list, but this participant uses "
-                "discovery; use zookeeper=… instead"
-            )
-        if order.relay is None and order.zookeeper is None and place.zookeeper is None:
-            raise LocalProtocolError(
-                f"{place.name!r} has no membership service for group {order.group!r}; use the "
-                "address of `orderwire up` (which needs Java for this), or pass "
-                "SelectiveTotal(zookeeper='host:port'), or relay='host:port' for a fixed group"
-            )
+        check_place(order, place)
         super().__init__(order, me, members, clock, matching)
         self._place = place
         self._out = out
@@ -175,8 +153,8 @@ class TotalDomain(TopicDomain):
         self._defragmenter = Defragmenter()
         self._burst = OpenBurst()
         self._schemas = GroupSchemas()
-        self._full: set[Reader] = set()
-        """The readers that applied backpressure when they were last given samples."""
+        self._full = FullReaders(self._send_to_greeted)
+        self._held = HeldTopics(order.group)
         self._last_number = -1
         """That of the last message with samples."""
         self._starts = matching.starts.groups[self.key] = GroupStarts(
@@ -218,39 +196,9 @@ class TotalDomain(TopicDomain):
                 _LOG.error("%s", error)
 
     async def _enter(self) -> TotalGroup:
-        order, place = self.order, self._place
-        if self._trace is not None:
-            self._trace.load()
-        settings = TotalGroupSettings(
-            delivery=order.delivery,
-            insecure=place.insecure,
-            credentials=place.credentials,
-            multicast_interface="0.0.0.0" if ":" in place.host else place.host,
-        )
-        wait_s = order.enter_ms / 1_000
-        if order.relay is not None:
-            return await TotalGroup.join(
-                order.relay,
-                me=self._me,
-                members=len(self.members),
-                bind=place.host,
-                settings=settings,
-                trace=self._trace,
-                wait_s=wait_s,
-            )
-        zookeeper = order.zookeeper or place.zookeeper
-        assert zookeeper is not None
-        return await TotalGroup.enter(
-            zookeeper,
-            order.group,
-            least=order.least,
-            bind=place.host,
-            settings=settings,
-            access=place.access,
-            session_ns=round(order.session_ms * NS_PER_MS),
-            trace=self._trace,
-            wait_s=wait_s,
-        )
+        group = await join_group(self.order, self._place, self._me, len(self.members), self._trace)
+        group.name_of = lambda each: repr(seat.name if (seat := self._seats.at(each)) else each)
+        return group
 
     async def _read(self, group: TotalGroup) -> None:
         if self.order.relay is not None:  # A fixed group has one view, and no event for it.
@@ -268,9 +216,8 @@ class TotalDomain(TopicDomain):
                 for each in self._view
             ):
                 self.agreed.finish_joining(group.me)
-            while self._full:
+            while self._full.must_pause:
                 await asyncio.sleep(HOLD_PAUSE_S)
-                self._full = {each for each in self._full if each.holds}
             if self._loop.time() > turn_ends:
                 await asyncio.sleep(0)
                 turn_ends = self._loop.time() + TURN_S
@@ -291,6 +238,7 @@ class TotalDomain(TopicDomain):
         self.lost = why
         self._drop_backlog()
         self._seats.install(())
+        self._held.keep(())
         self.matching.seat(self.key, frozenset())
         for writer in list(self.writers):
             writer.lose(why)
@@ -304,6 +252,8 @@ class TotalDomain(TopicDomain):
         stayed = [each.process for each in members if each in self._view]
         self._interests.keep(stayed)
         self._schemas.keep(stayed)
+        self._full.keep(stayed)
+        self._held.keep(stayed)
         self._view = members
         left = self._seats.install(members)
         self._starts.install(members)
@@ -335,7 +285,13 @@ class TotalDomain(TopicDomain):
         self._may_be_skipped()
         readers = tuple(self._announced.values())
         return encode_greeting(
-            Greeting(self._me, self._place.name, self._digest, readers, (REPORTS_STARTS,))
+            Greeting(
+                self._me,
+                self._place.name,
+                self._digest,
+                readers,
+                (REPORTS_STARTS, OBEYS_FULL_READERS),
+            )
         )
 
     def _may_be_skipped(self) -> None:
@@ -354,6 +310,18 @@ class TotalDomain(TopicDomain):
         with contextlib.suppress(MembershipLostError, ClosedError):
             if members := self._seats.handshake_sent_among(group.view.members):
                 group.write_parts(fragments(encode_greeting(greeting)), members)
+
+    def _send_to_greeted(self, payload: bytes, processes: set[ProcessId]) -> list[ProcessId]:
+        """Send to those of these members that have had the first greeting, and return them."""
+        group = self._group
+        if group is None:
+            return []
+        greeted = self._seats.handshake_sent_among(group.view.members)
+        if members := [each for each in greeted if each in processes]:
+            self._burst.seal()
+            with contextlib.suppress(MembershipLostError, ClosedError):
+                group.write_parts(fragments(payload), members)
+        return members
 
     def _send_backlog(self, group: TotalGroup, members: list[Member]) -> None:
         """Send to the whole first view: which member is which reader is not known yet.
@@ -428,6 +396,8 @@ class TotalDomain(TopicDomain):
         self, outlet: Outlet, envelopes: Sequence[Envelope], lifetime_ns: int | None = None
     ) -> list[tuple[Written, int]]:
         """Send samples in as few messages as hold them; return each with its sample count."""
+        if self._held.holders:
+            self._held.require_free(outlet.name)
         to: tuple[TotalGroup | None, int] | None
         if origin_of(envelopes[0].meta) is None:
             to = self._destinations(outlet, len(envelopes))
@@ -561,6 +531,8 @@ class TotalDomain(TopicDomain):
         if self._group is not None:
             try:
                 await self._group.wait_room()
+                while self._held.holders and outlet and await self._held.wait_free(outlet.name):
+                    await self._group.wait_room()
             except MembershipLostError:
                 raise MembershipLostError(self._exclusion(self._group)) from None
 
@@ -606,7 +578,6 @@ class TotalDomain(TopicDomain):
     def forget_reader(self, reader: Reader) -> None:
         """Remove a closed reader."""
         self._routes.clear()
-        self._full.discard(reader)
         super().forget_reader(reader)
         if (subscribe := self._announced.pop(reader, None)) is not None:
             self._unannounced[subscribe.token] = None
@@ -646,6 +617,10 @@ class TotalDomain(TopicDomain):
             return self._take_burst(message, source == group.me, *decode_burst(payload))
         if payload.startswith(STARTS):
             self._starts.receive(source, decode_starts(payload))
+        elif payload.startswith(FULL_READERS):
+            if (seat := self._seats.at(source)) is not None:
+                may_read = partial(allows, self._identities[source].subscribe)
+                self._held.receive(source, seat.name, payload, may_read, own=source == group.me)
         else:
             self._take_single(group, message, decode(payload))
         return 1
@@ -724,7 +699,7 @@ class TotalDomain(TopicDomain):
         if reader.durability <= offered or reader in self.matching.table.accepts_volatile:
             reader.put(samples)
             if reader.holds:
-                self._full.add(reader)
+                self._full.filled(reader, samples)
 
     def _count_durable(self, envelopes: Sequence[Envelope]) -> bool:
         """Give durable samples their position in the local histories; return whether they are."""
@@ -771,6 +746,7 @@ class TotalDomain(TopicDomain):
         seat = self._seats.greet(source, greeting)
         if seat is not None:
             self._starts.seated(seat, greeting, own=source == group.me)
+            self._full.add_member(source, obeys=OBEYS_FULL_READERS in greeting.closed)
             self._update_view_members()
             self._report_change(MemberChange(seat.name, True))
 

@@ -6,13 +6,14 @@ async with await TotalGroup.join("127.0.0.1:7500", me=0, members=3) as group:
     async for message in group:
         ...
 
-Membership is fixed (`join`), or is kept in ZooKeeper so that members may join and fail (`enter`).
+Membership is fixed (`join`), or is kept by a view service so that members may join and fail.
 """
 
 import asyncio
 import contextlib
+import logging
 from collections import defaultdict, deque
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from threading import get_ident
 from types import TracebackType
 from typing import TYPE_CHECKING, Self, cast
@@ -37,6 +38,7 @@ from orderwire.aio.total.member import (
 )
 from orderwire.aio.total.port import ChannelPort, PortSettings
 from orderwire.aio.total.relay import new_incarnation
+from orderwire.aio.total.view_service import ViewService
 from orderwire.aio.zookeeper.access import SESSION_MS_MIN, ZookeeperAccess
 from orderwire.kernel import (
     GROUP_SIZE_MAX,
@@ -65,8 +67,11 @@ from orderwire.participant.tracing import Trace
 from orderwire.trace.errors import TraceError
 
 if TYPE_CHECKING:
-    from orderwire.aio.total.views import GroupViews
     from orderwire.participant.total.tracing import GroupTracing
+
+_LOG = logging.getLogger(__name__)
+
+FULL_CHECK_S = 2.0
 
 
 class TotalGroup:
@@ -102,8 +107,7 @@ class TotalGroup:
         self._closed = False
         self._excluded: str | None = None
         """Why this member was excluded."""
-        self._views: GroupViews | None = None
-        self._zookeeper_host = ""
+        self._views: ViewService | None = None
         self._seen = 0
         """Bit mask of all present and former members."""
         self._view_number = 0
@@ -113,6 +117,11 @@ class TotalGroup:
         self._last_received_ns = 0
         self._tracing: GroupTracing | None = None
         self.malformed_packs = 0
+        self.name_of: Callable[[ProcessId], str] = str
+        """Internal: returns a member's name for warnings."""
+        self._full: set[int] = set()
+        self._full_reported: set[int] = set()
+        self._watch_buffers()
 
     @classmethod
     async def join(
@@ -192,8 +201,7 @@ class TotalGroup:
         """Join a dynamic group and wait until a membership view includes this member.
 
         The group needs a relay registered in ZooKeeper. A member that fails or does not respond
-        for `session_ns` is excluded, and the group continues if a majority remains; otherwise all
-        its members are excluded. A member that calls `close` is not needed for a majority.
+        for `session_ns` is excluded, and the others continue, however few they are.
 
         Args:
             zookeeper: ZooKeeper connection string, `host:port,...`.
@@ -233,42 +241,42 @@ class TotalGroup:
             )
         if trace is not None:
             trace.load()  # slow, so do it before other members depend on this one
-        group: Self | None = None
-
-        def on_view(view: StoredView) -> None:
-            if group is not None:
-                group._follow(view)
-
-        def lost() -> None:
-            if group is not None:
-                group._exclude("its ZooKeeper session has ended")
-
         views = GroupViews(
             zookeeper,
             name,
-            told=on_view,
-            lost=lost,
             least=least,
             client=ClientSettings(session_ns=session_ns),
             access=access,
+            unanimous=True,
         )
+        return await cls.enter_through(views, bind, settings, trace, wait_s)
+
+    @classmethod
+    async def enter_through(
+        cls,
+        views: ViewService,
+        bind: str | None,
+        settings: TotalGroupSettings,
+        trace: Trace | None,
+        wait_s: float,
+    ) -> Self:
+        """Internal: `enter` with any view service."""
+        group: Self | None = None
         try:
             async with asyncio.timeout(wait_s):
                 own = await views.enter()
-                server = "127.0.0.1"
-                with contextlib.suppress(OSError):  # another server of the ensemble has responded
-                    _, (server, _) = await looked_up(zookeeper.partition("/")[0].partition(",")[0])
-                host = bind or loopback_of(server)
+                host = bind or loopback_of(views.server_host)
                 group = cls._open(
                     own.process, own.incarnation, 1, host, (host, 0), settings, joining=True
                 )
                 group._views, group._own = views, own
-                group._zookeeper_host = server
                 views.epoch = group._epoch
+                views.on_view = group._follow
                 views.on_blocked = group._exclude
                 group._member.on_silent = views.silent
                 if trace is not None:
-                    group._record(trace, None, hung_ns=session_ns)
+                    group._record(trace, None, hung_ns=views.id_kept_ns)
+                group._follow(views.view)
                 while not group.members:
                     if group._excluded is not None:
                         raise MembershipLostError(
@@ -323,6 +331,7 @@ class TotalGroup:
                 nak_ns=4 * NS_PER_MS,
                 guard_ns=2 * NS_PER_MS,
                 fail_ns=settings.fail_ns,
+                unanimous=joining,
             ),
             joining=joining,
         )
@@ -493,6 +502,21 @@ class TotalGroup:
             await self._member.room()
             self._check()
 
+    def _watch_buffers(self) -> None:
+        """Name the members whose buffers have held back this one's messages at two checks."""
+        full = set(self._member.full_destinations())
+        stuck = full & self._full
+        for process in sorted(stuck - self._full_reported):
+            _LOG.warning(
+                "member %s of a total-order group does not read its messages; messages to it "
+                "wait, and so do their senders' later ones",
+                self.name_of(ProcessId(process)),
+            )
+        self._full, self._full_reported = full, stuck
+        self._watch_timer: asyncio.TimerHandle = self._owner.loop.call_later(
+            FULL_CHECK_S, self._watch_buffers
+        )
+
     def _check(self) -> None:
         if get_ident() != self._owner.ident:
             self._owner.check()
@@ -625,7 +649,8 @@ class TotalGroup:
                 if relay is not None:
                     address = split_address(relay.address)
                     if is_wildcard(address[0]):  # it shares ZooKeeper's host, as in `orderwire up`
-                        address = self._zookeeper_host, address[1]
+                        assert self._views is not None
+                        address = self._views.server_host, address[1]
                     protected = self._settings.insecure or self._settings.credentials is not None
                     if not protected and not is_loopback(address[0]):
                         self._exclude(
@@ -733,6 +758,7 @@ class TotalGroup:
     def _end(self, *, rested: bool = False) -> None:
         """Stop the protocol. `rested`: no message from or to this member is in flight."""
         self._closed = True
+        self._watch_timer.cancel()
         self._member.close()
         self._port.close()
         self._arrived.set()

@@ -1,0 +1,163 @@
+"""The value on which voters agree, and the messages of their view service."""
+
+from typing import Annotated, TypeAlias
+
+import msgspec
+
+from orderwire.kernel import GROUP_SIZE_MAX, ProcessId, RemoteProtocolError, parsed
+from orderwire.ordering.total.pdu import ChangeView, Member
+from orderwire.ordering.total.view_rules import StoredView
+
+INCARNATION_BITS = 48
+_Number = Annotated[int, msgspec.Meta(ge=0, le=1 << INCARNATION_BITS)]
+
+Slot: TypeAlias = tuple[_Number, _Number]
+"""The lineage and version of a `Decision`."""
+Ballot: TypeAlias = tuple[_Number, str]
+"""A round, and the name of its proposer."""
+NO_SLOT: Slot = (0, 0)
+NO_BALLOT: Ballot = (0, "")
+
+
+class Node(msgspec.Struct, frozen=True, array_like=True):
+    """One run of a voter or a client."""
+
+    name: str
+    incarnation: _Number
+    """Random and never 0, so that it does not depend on a clock."""
+
+
+class Admission(msgspec.Struct, frozen=True, array_like=True):
+    """The node and the request to which a member of a view belongs."""
+
+    member: Member
+    node: Node
+    request: _Number
+
+
+class VotedView(StoredView, frozen=True, kw_only=True):
+    """A view of a group with voters."""
+
+    admissions: tuple[Admission, ...] = ()
+    host: Node | None = None
+    """The voter that runs the relay."""
+    voters: tuple[ProcessId, ...] = ()
+    quorum: int = 0
+    """See `ChangeView`."""
+
+    def newest(self) -> ChangeView:
+        """Return this view as a command for ST."""
+        return ChangeView(self.number, self.members, self.voters, self.quorum)
+
+
+class Decision(msgspec.Struct, frozen=True, array_like=True):
+    """One version of the replicated register."""
+
+    lineage: _Number
+    """The incarnation of the group's founder."""
+    version: _Number
+    acceptors: tuple[Node, ...]
+    """One incarnation of each voter, oldest first. They decide the next version."""
+    view: VotedView
+
+    @property
+    def slot(self) -> Slot:
+        """Identifies this decision, and the Paxos instance that decides its successor."""
+        return self.lineage, self.version
+
+    @property
+    def quorum(self) -> int:
+        """The size of a majority of the voters."""
+        return len(self.acceptors) // 2 + 1
+
+
+class _Message(msgspec.Struct, frozen=True, array_like=True):
+    sender: Node
+
+
+class Prepare(_Message, frozen=True, tag=1):
+    """Phase 1a: asks the acceptors to refuse lower ballots."""
+
+    slot: Slot
+    ballot: Ballot
+
+
+class Promise(_Message, frozen=True, tag=2):
+    """Phase 1b. With a higher ballot than was requested, it is a refusal in either phase."""
+
+    slot: Slot
+    ballot: Ballot
+    accepted_in: Ballot
+    accepted: Decision | None
+
+
+class Accept(_Message, frozen=True, tag=3):
+    """Phase 2a: proposes the next version."""
+
+    slot: Slot
+    ballot: Ballot
+    proposal: Decision
+
+
+class Accepted(_Message, frozen=True, tag=4):
+    """Phase 2b."""
+
+    slot: Slot
+    ballot: Ballot
+
+
+class Decided(_Message, frozen=True, tag=5):
+    """A version that a majority has accepted, or the first one."""
+
+    decision: Decision
+
+
+class Heartbeat(_Message, frozen=True, tag=6):
+    """A node's state. Voters send it to all nodes, and clients to the voters."""
+
+    slot: Slot
+    view_number: _Number
+    is_bound: bool
+    """See `Register.is_bound`."""
+    hears: tuple[_Number, ...]
+    """The incarnations of the voters that the sender, if it is a voter, does not suspect."""
+    is_candidate: bool
+    """Whether the sender could coordinate the group."""
+    supports: Node | None
+    """The sender's choice of a coordinator."""
+    request: _Number
+    """Identifies the sender's request for membership; 0 if it has none."""
+    member: Member | None
+    """The member id that the sender uses."""
+    installed: int
+    """The last view that this member has installed."""
+    unresponsive: tuple[Member, ...]
+    """The members that ignore this member's requests on the relay's channel."""
+
+
+PaxosMessage: TypeAlias = Prepare | Promise | Accept | Accepted | Decided
+Message: TypeAlias = PaxosMessage | Heartbeat
+
+_encoder = msgspec.msgpack.Encoder()
+_decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
+
+
+def encode(message: Message) -> bytes:
+    """Return a message's bytes."""
+    return _encoder.encode(message)
+
+
+def decode(data: bytes | memoryview) -> Message:
+    """Parse what `encode` wrote. Raises RemoteProtocolError."""
+    message: Message = parsed(_decoder.decode, data, "message about a group's views")
+    match message:
+        case (
+            Decided(decision=Decision(view=view))
+            | Accept(proposal=Decision(view=view))
+            | Promise(accepted=Decision(view=view))
+        ):
+            if view.members != tuple(each.member for each in view.admissions) or not all(
+                0 <= each.process < GROUP_SIZE_MAX for each in view.members
+            ):
+                raise RemoteProtocolError(f"view {view.number} has invalid members")
+    return message
