@@ -151,7 +151,8 @@ class SpoolSettings(msgspec.Struct, frozen=True):
     sync_ms: int
 
 
-Start: TypeAlias = Literal["earliest", "latest"] | datetime | Position
+Start: TypeAlias = Literal["earliest", "latest"] | datetime | Position | str
+"""Any other string is a `Sample.token`."""
 
 
 def spool_settings(

@@ -73,10 +73,12 @@ class Sample(msgspec.Struct, frozen=True, gc=False):
     """The schema of the writer's topic, if it has one. `schema.decode` decodes a raw payload."""
     incarnation: int = 0
     """Internal: identifies the writer's member in this ordering domain; 0 if it is unknown."""
+    cursor: Any = None
+    """Internal: the token, or the journal page, run index and sequence number that yield it."""
 
     def _compared(self) -> tuple[Any, ...]:
-        """Return the fields without `incarnation`, which an application cannot know."""
-        return msgspec.structs.astuple(self)[:-1]
+        """Return the fields without `incarnation` and `cursor`, which applications cannot know."""
+        return msgspec.structs.astuple(self)[:-2]
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Sample):
@@ -88,6 +90,21 @@ class Sample(msgspec.Struct, frozen=True, gc=False):
 
     def __hash__(self) -> int:
         return hash(self._compared())
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (*self._compared(), self.incarnation, self.token)
+
+    @property
+    def token(self) -> str | None:
+        """The position after this sample, or `None` unless a persistent reader delivered it.
+
+        Store it with a snapshot of your state. A reader of the same topic or pattern with
+        `start=token` continues with the next sample, in any process. It is computed on each use.
+        """
+        if isinstance(self.cursor, tuple):
+            page, index, sequence = self.cursor
+            return str(page.token(index, sequence, self.stamp))
+        return self.cursor if isinstance(self.cursor, str) else None
 
     @property
     def tombstone(self) -> bool:

@@ -75,6 +75,8 @@ class Partition:
         """Every record below this offset has been examined at least once."""
         self.history = self.end = end
         """The end offset when reading began, and the latest known one."""
+        self.first_end = end
+        """The end offset when this reader, or the first in its chain of tokens, began."""
         self.overdue = 0
         """Records below this offset no longer wait for causes that are not in the log."""
         self.rewound = False

@@ -22,9 +22,10 @@ from orderwire.persistence.entries import Checkpoint as Checkpoint
 from orderwire.persistence.entries import Entry as Entry
 from orderwire.persistence.entries import Held
 from orderwire.persistence.entries import Partition as Partition
-from orderwire.persistence.marks import LOST_CAUSE
+from orderwire.persistence.marks import LOST_CAUSE, LOST_CAUSES_MAX
 from orderwire.persistence.records import Cause, in_record_time
 from orderwire.persistence.spread import SpreadStream
+from orderwire.persistence.tokens import Token
 
 ENTRY_BYTES = 512
 """Approximate memory of an entry without its payload."""
@@ -99,7 +100,7 @@ class Merge:
         self.replays = replays
         self._offsets: dict[int, int] = {}
         """Stream → offset of its last released entry."""
-        self._logged: dict[int, int] = {}
+        self.logged: dict[int, int] = {}
         """Stream → highest sequence number seen in the log."""
         self._appended: dict[int | str, tuple[Partition, int]] = {}
         """Stream → its last new record while others waited; the same by topic for a backlog."""
@@ -176,6 +177,22 @@ class Merge:
                 state.seen.update({each: found.get(each, last) for each in marks})
                 state.skip(low + 1, last, abandons=True)
 
+    def restore_token(self, token: Token) -> None:
+        """Continue after a sample. Live samples wait until the log has been replayed."""
+        self.replaying = True
+        self._waived.update(token.lost_causes)
+        for stream, mark in token.marks.items():
+            self.delivered[stream], self._offsets[stream] = mark.sequence, 0
+
+    def lost_causes(self) -> dict[int, int]:
+        """Return the newest causes that effects no longer wait for, by stream."""
+        return dict(islice(reversed(self._waived.items()), LOST_CAUSES_MAX))
+
+    def has_examined(self, stream: int, sequence: int) -> bool:
+        """Return whether the scan has passed all records of a stream up to this one."""
+        state = self._spread.get(stream)
+        return state.is_complete(sequence) if state else sequence <= self.logged.get(stream, 0)
+
     def resume(self, stream: int, sequence: int, topic: str) -> None:
         """Skip the samples of a stream up to this one."""
         self.delivered[stream] = max(sequence, self.delivered.get(stream, 0))
@@ -217,10 +234,10 @@ class Merge:
     def _forget_scan(self, partition: Partition) -> None:
         for stream in partition.streams:
             held = self._held.get(stream)
-            self._logged[stream] = held.entries[-1].sequence if held else 0
+            self.logged[stream] = held.entries[-1].sequence if held else 0
         for stream, state in self._spread.items():
-            if state.partitions is partition.siblings and stream in self._logged:
-                self._logged[stream] = state.forget(partition)
+            if state.partitions is partition.siblings and stream in self.logged:
+                self.logged[stream] = state.forget(partition)
         partition.scanned = partition.position
         self._watch = self._verdict = self._settling = None
         self._appended.clear()
@@ -242,15 +259,16 @@ class Merge:
             if effect <= marks.get(effect_stream, 0) and sequence > marks.get(stream, 0):
                 lost[stream] = max(sequence, lost.pop(stream, 0))
         topics = dict(self.topics)
-        return Checkpoint(marks, topics, copies, self._low_waters(), epochs, uneven, lost)
+        return Checkpoint(marks, topics, copies, self.low_waters(), epochs, uneven, lost)
 
     def bounds(self) -> dict[int, int] | None:
         """Return `low_water` by `Partition.plain`, if any topic has several partitions."""
         if all(len(each.siblings) == 1 for each in self.partitions):
             return None
-        return {partition.plain: offset for partition, offset in self._low_waters().items()}
+        return {partition.plain: offset for partition, offset in self.low_waters().items()}
 
-    def _low_waters(self) -> dict[Partition, int]:
+    def low_waters(self) -> dict[Partition, int]:
+        """Return `low_water` of every partition."""
         offsets = {partition: partition.position for partition in self.partitions}
         for held in self._held.values():
             offsets[held.partition] = min(offsets[held.partition], held.entries[0].offset)
@@ -364,10 +382,10 @@ class Merge:
             streams = {held.entries[0].stream for held in self._held.values()}
             deleted = {
                 stream: last
-                for stream, logged in self._logged.items()
+                for stream, logged in self.logged.items()
                 if stream not in streams and logged > (last := self.delivered.get(stream, 0))
             }
-            self._logged |= deleted  # before they were fetched again
+            self.logged |= deleted  # before they were fetched again
             if self._skewed >= streams and not deleted:
                 self.out_of_order += 1
                 first = min(self._held.values(), key=lambda held: held.entries[0].stamp)
@@ -380,7 +398,7 @@ class Merge:
         if not self._held:
             self._watch = self._verdict = None
         if self.replaying and self.attached:
-            left = sum(max(0, p.history - offset) for p, offset in self._low_waters().items())
+            left = sum(max(0, p.history - offset) for p, offset in self.low_waters().items())
             self.replaying, self.behind = left > 0, left > BEHIND_RECORDS
         if not self.replaying:
             self._release_live()
@@ -458,7 +476,7 @@ class Merge:
             size -= entry.size
         run = list(starmap(queue.popleft, repeat((), sequence - first.sequence)))
         partition.size -= self._size - size
-        self._logged[stream] = max(sequence, self._logged[stream])
+        self.logged[stream] = max(sequence, self.logged[stream])
         if stream in self._live or stream in self._waived:
             for entry in run:
                 self._release(entry)
@@ -483,7 +501,7 @@ class Merge:
             and joined.size <= self._size
         ):
             self.delivered[stream], self._offsets[stream] = joined.sequence, joined.offset
-            self._logged[stream] = max(joined.sequence, self._logged[stream])
+            self.logged[stream] = max(joined.sequence, self.logged[stream])
             self._out.append(joined)
             self._count -= more
             self._size -= joined.size
@@ -500,14 +518,14 @@ class Merge:
         if last is None:
             if entry.stamp < self._since and (
                 self.replays
-                or entry.offset < partition.history
+                or entry.offset < min(partition.history, partition.first_end)
                 or (stream > 0 and entry.stamp > self._since - APPEND_DELAY_NS)
             ):
                 return False
             last = 0
             if entry.spread and entry.stamp - entry.spread.pause_ns < self._since <= entry.stamp:
                 self.resume(stream, last := sequence - 1, entry.topic)
-        if stream not in self._logged and stream > 0:
+        if stream not in self.logged and stream > 0:
             partition.streams.append(stream)
             self._begin(partition, entry)
         if self._successors and stream in self._successors:
@@ -515,8 +533,8 @@ class Merge:
         state = self._spread.get(stream)
         if state is None and (entry.spread or entry.topic in self._waiting):
             state = self._add_spread(partition, entry)
-        if sequence > self._logged.get(stream, 0):
-            self._logged[stream] = sequence
+        if sequence > self.logged.get(stream, 0):
+            self.logged[stream] = sequence
             if self._held:
                 self._appended[stream] = partition, entry.offset
         if state is not None:
@@ -548,7 +566,7 @@ class Merge:
         """Begin to merge a stream, whose records so far were all in one partition."""
         stream = entry.stream
         state = self._spread[stream] = SpreadStream(partition.siblings)
-        state.see(partition.siblings[0] if stream > 0 else partition, self._logged.get(stream, 0))
+        state.see(partition.siblings[0] if stream > 0 else partition, self.logged.get(stream, 0))
         if (held := self._held.pop(stream, None)) is not None:
             self._add_held(state, held)
         return state
@@ -593,8 +611,8 @@ class Merge:
         self.topics[stream] = entry.topic
         former = self._incarnations.get((entry.source, entry.topic), 0)
         self._incarnations[entry.source, entry.topic] = stream
-        if former in self._logged:
-            cause = Cause(former, self._logged[former], entry.topic, entry.stamp)
+        if former in self.logged:
+            cause = Cause(former, self.logged[former], entry.topic, entry.stamp)
             self._predecessors[stream] = cause
             self._replaced[former] = entry.stamp
             if (entry.spread or former in self._spread) and stream not in self.delivered:
@@ -683,7 +701,7 @@ class Merge:
             if last >= cause.sequence or not self._reads(cause):
                 continue
             stream, sequence, topic, stamp = cause
-            logged = self._logged.get(stream, 0)
+            logged = self.logged.get(stream, 0)
             if logged > last:
                 return False
             waived = self._waived.get(stream, 0)
@@ -919,7 +937,7 @@ class Merge:
         last = self.delivered.get(stream, 0)
         # A live sample may fill the gap that a slow partition leaves.
         fills = stream in self._spread and stream not in self._predecessors
-        logged = 0 if fills else self._logged.get(stream, 0)
+        logged = 0 if fills else self.logged.get(stream, 0)
         if entry.sequence != last + 1 or max(logged, self._waived.get(stream, 0)) > last:
             return False
         # Only the log shows where the previous incarnation of a restarted writer ended.

@@ -101,6 +101,10 @@ class SpreadStream:
         """Whether every partition has shown a record."""
         return len(self.seen) >= max(self.used, len(self.partitions))
 
+    def is_complete(self, sequence: int) -> bool:
+        """Whether no partition can have an unexamined record up to this one."""
+        return sequence <= max(self._complete, self.settled)
+
     def lacks_predecessors(self, entry: Entry) -> bool:
         """Whether it is proven that no partition has, or will get, a record before this first."""
         if entry.spread is None or entry.sequence <= self._complete:

@@ -31,9 +31,11 @@ from orderwire.participant.transient.history import History
 from orderwire.participant.transient.keeper import Keeper
 from orderwire.participant.transient.transfers import Transfers
 from orderwire.participant.wall_time import WallTime
+from orderwire.persistence.journal import Journal
 from orderwire.persistence.merge import Merge, MergeLimits
 from orderwire.persistence.names import kafka_name, parse_shared, shared_name
 from orderwire.persistence.records import Cause
+from orderwire.persistence.tokens import decode_token, is_token
 from orderwire.schemas import Schema
 
 if TYPE_CHECKING:
@@ -64,9 +66,11 @@ def reads_log(
             )
     elif durability.kafka_topic and not isinstance(subject, Topic):
         raise LocalProtocolError("kafka_topic= has no effect on a pattern; read a Topic instead")
-    if not isinstance(start, datetime | Position) and start not in (None, "earliest", "latest"):
+    is_named = start in (None, "earliest", "latest")
+    if not (is_named or isinstance(start, datetime | Position) or is_token(start)):
         raise LocalProtocolError(
-            f"start={start!r} must be 'earliest', 'latest', a datetime or Position('name')"
+            f"start={start!r} must be 'earliest', 'latest', a datetime or Position('name'), or "
+            "the string from sample.token"
         )
     if overflow is not None:
         raise LocalProtocolError(
@@ -229,6 +233,9 @@ class PersistentEndpoints:
         if isinstance(start, datetime):
             age = start.astimezone(UTC) - datetime.fromtimestamp(0, UTC)
             since = age // timedelta(microseconds=1) * NS_PER_US
+        token = decode_token(str(start), pattern.text) if is_token(start) else None
+        if token is not None:
+            since, replays = token.since, token.replays
         matching = domain.matching
         ignored: set[int] = set() if options["own"] else self._own
 
@@ -247,7 +254,10 @@ class PersistentEndpoints:
         )
         merge.agreed = domain.tells_changes
         group = start.name if isinstance(start, Position) else None
-        tail = Tail(self.brokers, merge, matches, only, since, group)
+        if token is not None:
+            merge.restore_token(token)
+        journal = Journal(merge, pattern.text, since)
+        tail = Tail(self.brokers, merge, matches, only, since, group, journal, token)
         tail.finds_shared = not durability.kafka_topic
         options["overflow"] = Overflow.HOLD  # the merge enforces the queue's limits
         reader = PersistentReader(domain, pattern, merge, tail, ignored, **options)

@@ -5,7 +5,7 @@ import logging
 from collections.abc import Callable, Sequence, Set
 from typing import Any
 
-from msgspec.structs import replace
+from msgspec.structs import force_setattr, replace
 
 from orderwire.kernel import ClosedError, PersistenceError
 from orderwire.participant.control import PERSISTENT
@@ -25,6 +25,8 @@ POLL_MAX_S = 0.02
 """Interval at which a reader that is up to date examines the log."""
 WAITING_S = 1.0
 """Interval of the check for live samples that wait for the log."""
+PAGE_S = 10.0
+"""A token's offsets are at most about this much older than its sample's release."""
 BUSY_S = 0.0005
 """An event-loop iteration that takes longer has probably left more work."""
 LIVE_TURN_S = 0.1
@@ -66,6 +68,7 @@ class PersistentReader(Reader):
         super().__init__(domain, pattern, **options)
         self._merge = merge
         self._tail = tail
+        self._journal = tail.journal
         self._ignored = ignored
         self._past = domain.past if domain.causal else None
         self._issued = Unread() if tail.group else None
@@ -116,9 +119,11 @@ class PersistentReader(Reader):
 
     def put(self, samples: Sequence[Sample]) -> None:
         """Internal: queue live samples that are next in order, and keep the others waiting."""
-        merge, issued = self._merge, self._issued
+        merge, issued, journal = self._merge, self._issued, self._journal
         if merge.behind:
             return
+        if journal.space <= 0:
+            journal.turn_page()
         queue = self._queue
         if (
             len(samples) > 1
@@ -129,12 +134,15 @@ class PersistentReader(Reader):
             and (run := decode_run(samples))
             and merge.advance(run[0], run[1], run[3], 0, len(samples), samples[0].stamp)
         ):
-            Reader.put(self, samples)
+            copies = list(map(Sample.__copy__, samples))  # other local readers share the samples
+            self._set_cursors(copies, run[0], run[1])
+            Reader.put(self, copies)
             return
-        for sample in samples:
-            if (meta := decode_meta(sample.meta)) is None or not meta[0]:
+        for shared in samples:
+            if (meta := decode_meta(shared.meta)) is None or not meta[0]:
                 continue
             stream, sequence, previous, causes = meta
+            sample = shared.__copy__()
             offset = 0
             if issued is not None:
                 self._tail.sightings.live.add(stream)
@@ -147,6 +155,8 @@ class PersistentReader(Reader):
             if released := is_plain and merge.advance(
                 stream, sequence, causes, offset, 1, sample.stamp
             ):
+                index = journal.add(stream, sequence, sequence)
+                force_setattr(sample, "cursor", (journal.page, index, sequence))
                 self.counters.delivered += 1
                 self._bytes_in += len(sample.data)
                 queue.append(sample)
@@ -174,6 +184,22 @@ class PersistentReader(Reader):
             elif issued is not None:
                 issued.append(entry)
 
+    def _set_cursors(self, samples: Sequence[Sample], stream: int, first: int) -> None:
+        """Add consecutive samples to the journal."""
+        page, index = self._journal.page, self._journal.add(stream, first, first + len(samples) - 1)
+        for sequence, sample in enumerate(samples, first):
+            force_setattr(sample, "cursor", (page, index, sequence))
+
+    def _add_to_journal(self, entries: list[Entry]) -> None:
+        page, add = self._journal.page, self._journal.add
+        for entry in entries:
+            sequence = entry.sequence
+            if entry.preceding:
+                self._set_cursors(entry.preceding, entry.stream, sequence - len(entry.preceding))
+            index = add(entry.stream, sequence, sequence)
+            if entry.sample is not None:
+                force_setattr(entry.sample, "cursor", (page, index, sequence))
+
     def _release(self) -> bool:
         """Move samples from the merge to the queue; return whether there were any."""
         if self._tail.schemas.pending:
@@ -181,6 +207,8 @@ class PersistentReader(Reader):
         merge, counters = self._merge, self.counters
         if self._issued is not None:
             self._bounds = merge.bounds()
+        if self._journal.space <= 0 or merge.lost != counters.lost:
+            self._journal.turn_page()
         entries = merge.take(
             min(self._limit - len(self._queue), FETCH_RECORDS),
             self._bytes_max - self._bytes_in + self._bytes_out,
@@ -193,6 +221,7 @@ class PersistentReader(Reader):
         counters.lost = merge.lost
         if not entries:
             return False
+        self._add_to_journal(entries)
         if self._past is not None:
             self._past.extend(entries)
         if merge.lost > self._lost_reported:
@@ -226,6 +255,7 @@ class PersistentReader(Reader):
         maintaining = self._loop.create_task(self._tail.maintain())
         renewing = self._loop.create_task(self._tail.renew_position())
         pause_s, now, check_at = POLL_MIN_S, self._loop.time, 0.0
+        page_ends = now() + PAGE_S
         try:
             while not self.closed:
                 if maintaining.done():
@@ -235,6 +265,9 @@ class PersistentReader(Reader):
                 if (began := now()) >= check_at:
                     check_at = began + WAITING_S
                     self._warn_of_waiting()
+                if began >= page_ends:
+                    page_ends = began + PAGE_S
+                    self._journal.end_page()
                 if self._tail.fetch(self._clock.now()) | self._release():
                     pause_s, share_s = 0, (now() - began) * LIVE_SHARE
                     await yield_while_busy(now, share_s if self._tail.lags else LIVE_TURN_S)

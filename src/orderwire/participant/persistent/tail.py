@@ -29,12 +29,15 @@ from orderwire.participant.persistent.fetching import FETCH_RECORDS as FETCH_REC
 from orderwire.participant.persistent.fetching import Fetcher, are_consecutive, by_key
 from orderwire.participant.persistent.fetching import Key as _Key
 from orderwire.participant.persistent.positions import Commit, PositionStore
+from orderwire.participant.persistent.resuming import Resumption
 from orderwire.participant.persistent.runs import decode_runs
 from orderwire.participant.persistent.schemas import SchemaResolver
 from orderwire.participant.persistent.worker import Worker
 from orderwire.persistence.epochs import Verdict
+from orderwire.persistence.journal import Journal
 from orderwire.persistence.lost_offsets import RepairPendingError
 from orderwire.persistence.marks import (
+    LOST_CAUSE,
     decode_log,
     decode_marks,
     decode_needed,
@@ -45,6 +48,7 @@ from orderwire.persistence.merge import Checkpoint, Entry, Merge, Partition
 from orderwire.persistence.names import ALIASES_TOPIC, parse_shared, topic_name
 from orderwire.persistence.records import PARTITION
 from orderwire.persistence.sightings import Sightings
+from orderwire.persistence.tokens import Mark, Token
 
 _LOG = logging.getLogger(__name__)
 
@@ -80,6 +84,8 @@ class Tail:
         only: tuple[str, str] | None,
         since: int | None,
         group: str | None,
+        journal: Journal,
+        token: Token | None,
     ) -> None:
         """Read all topics that match, or `only` one topic from its Kafka topic."""
         self.brokers = brokers
@@ -90,6 +96,9 @@ class Tail:
         """Whether a reader of `only` one topic also looks for it in shared Kafka topics."""
         self._since = since
         self.group = group
+        self.journal = journal
+        self._resumption = None if token is None else Resumption(token, brokers, merge.agreed)
+        """Present until the token's partitions have been assigned."""
         self._aliases = {} if only is None else dict([only])
         """Topic → Kafka topic, where the one cannot be derived from the other."""
         self._aliases_offset: int | None = None
@@ -104,8 +113,7 @@ class Tail:
         """The members of `_partitions` that the brokers no longer list."""
         self._in_sync: dict[str, int] = {}
         """Kafka topic → the fewest live in-sync replicas of a partition that lacks some."""
-        self._topic_ids: dict[str, str] = {}
-        """Kafka topic → the id under which it was first read."""
+        self._topic_ids = journal.topic_ids
         self._admin: Any = None
         self._searches = 0
         self._awaited: dict[str, int] = {}
@@ -260,6 +268,7 @@ class Tail:
             partition.absent += unread
             partition.history = min(partition.history, offset)
         self._merge.diverge(partition, offset)
+        self.journal.end_page()
         self.on_diverged(partition.plain, offset)
 
     def _records(self, key: _Key, messages: list[Any]) -> tuple[list[Any], int]:
@@ -481,7 +490,10 @@ class Tail:
                 alive = len(cluster.brokers.keys() & each.isrs)
                 if alive < self._in_sync.get(log, len(each.replicas)):
                     self._in_sync[log] = alive
-        if keys := [key for key in keys if key not in self._partitions]:
+        if self._resumption is not None:
+            if not await self._resume(self._resumption, keys):
+                return
+        elif keys := [key for key in keys if key not in self._partitions]:
             await self._assign(keys)
         regular = {topic: log for log in names if (topic := topic_name(log))}
         for topic, log in (regular | self._aliases).items():
@@ -504,7 +516,9 @@ class Tail:
             partition.end = partition.fetched
             self.unreadable.pop(key, None)
             partition.rewound = True  # discards prefetched records, which now count as lost
+            self.journal.end_page()
         self._deleted = deleted
+        self.journal.deleted = {self._partitions[key] for key in deleted}
 
     async def _check_topic_ids(self, keys: Iterable[_Key]) -> None:
         """Detect a recreated topic, in which the consumer would continue at its old offset."""
@@ -524,17 +538,52 @@ class Tail:
                         "skipped records. Create a reader with start='earliest' or a new Position"
                     )
 
+    async def _resume(self, resumption: Resumption, keys: Sequence[_Key]) -> bool:
+        """Assign the partitions at a token; return `False` if that must be retried."""
+        if missing := resumption.starts.keys() - keys:
+            self._searches += 1
+            if self._searches < CREATION_SEARCHES:  # this broker's metadata may be out of date
+                return False
+            log, number = min(missing)
+            raise resumption.gone(f"{log}[{number}] was deleted, or this reader cannot read it")
+        await self._check_topic_ids(keys)
+        resumption.check_topic_ids(self._topic_ids)
+        if keys:
+            lows = await self._offsets(keys, kafka().OFFSET_BEGINNING)
+            ends = await self._offsets(keys, kafka().OFFSET_END)
+            offsets = await resumption.offsets(await self._starts(self._since, ends), lows, ends)
+            for key in keys:
+                partition = self._add_partition(key, offsets[key], ends[key])
+                partition.partial = resumption.token.is_partial
+                partition.epochs.low = lows[key]
+                if (start := resumption.starts.get(key)) is not None:
+                    partition.first_end = start.first_end
+                    partition.epochs.restore(start.epochs, offsets[key])
+                    if start.plain:
+                        self._merge.delivered[partition.plain] = start.plain
+                self.journal.add_partition(*key, partition)
+        self.journal.inherit(resumption.marks)
+        self._resumption = None
+        return True
+
+    async def _starts(self, since: int | None, ends: dict[_Key, int]) -> dict[_Key, int]:
+        time_ms = kafka().OFFSET_BEGINNING if since is None else max(0, since // NS_PER_MS)
+        starts = await self._offsets(list(ends), time_ms)
+        return {key: start if start >= 0 else ends[key] for key, start in starts.items()}
+
+    def _add_partition(self, key: _Key, start: int, end: int) -> Partition:
+        home = self._partitions.get((key[0], PARTITION))
+        partition = self._partitions[key] = self._merge.add_partition(start, end, home)
+        self._paused.add(key)
+        return partition
+
     async def _assign(self, keys: Sequence[_Key]) -> None:
-        if self.group:
-            await self._check_topic_ids(keys)
+        await self._check_topic_ids(keys)
         ends = await self._offsets(keys, kafka().OFFSET_END)
         # All records of a partition that appears later are new, whatever their timestamps.
         new = self._merge.attached and not self._merge.replays and self._listed.isdisjoint(keys)
         since = None if new else self._since
-        starts = await self._offsets(
-            keys, kafka().OFFSET_BEGINNING if since is None else max(0, since // NS_PER_MS)
-        )
-        starts = {key: start if start >= 0 else ends[key] for key, start in starts.items()}
+        starts = await self._starts(since, ends)
         if since is not None and self._merge.replays:
             await self._include_losses(starts)
         committed = await self._positions.load(keys) if self.group else {}
@@ -562,13 +611,11 @@ class Tail:
                     partial = start > 0 and not has_all_marks(position.metadata)
                     if not epochs and position.leader_epoch >= 0:
                         epochs = {position.leader_epoch: start}
-            partition = self._partitions[key] = self._merge.add_partition(
-                start, start if new else ends[key], self._partitions.get((key[0], PARTITION))
-            )
+            partition = self._add_partition(key, start, start if new else ends[key])
             partition.partial = partial and since is None
             partition.epochs.low = low
             partition.epochs.restore(epochs, start)
-            self._paused.add(key)
+            self.journal.add_partition(*key, partition)
             plain, marks = decode_marks(metadata)
             self.sightings.restore(partition, decode_needed(metadata))
             if plain and not is_recreated:
@@ -576,7 +623,14 @@ class Tail:
             resumed.setdefault(key[0], {})[partition] = marks
         for log, found in resumed.items():
             self._merge.restore(found, self._names[log])
+            self._inherit(each for each in chain(*found.values()) if each < LOST_CAUSE)
         self._steer()
+
+    def _inherit(self, streams: Iterable[int]) -> None:
+        """Make tokens include the marks of the position from which reading began."""
+        consumed, unlogged = self._merge.delivered, self.sightings.live
+        if marks := {each: Mark(consumed[each], 0, each not in unlogged) for each in streams}:
+            self.journal.inherit(marks)
 
     async def _warn_if_expired(
         self, committed: dict[_Key, Commit], starts: dict[_Key, int], ends: dict[_Key, int]

@@ -116,7 +116,8 @@ class Subscribing(Finding):
                 and `Overflow.DROP_OLDEST` otherwise. `Overflow.HOLD` makes the writers wait, and
                 requires an order without a lifetime.
             start: Where to begin in the log of `Persistent` topics: `"latest"` (the default),
-                `"earliest"`, a `datetime` or a `Position`. A pattern without it reads live only.
+                `"earliest"`, a `datetime`, a `Position`, or a `Sample.token` to continue after that
+                sample. A pattern without it reads live only.
             deadline_ms: The longest expected interval between the samples of each topic.
             on_deadline: Called with a `DeadlineEvent` when a topic misses `deadline_ms`, and when
                 it resumes. By default each topic's first miss is logged.
