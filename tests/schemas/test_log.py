@@ -4,6 +4,7 @@ import dataclasses
 import json
 import pickle
 
+import pydantic
 import pytest
 from bag_harness import TEXT
 from broker_harness.persistent_topics import (
@@ -85,6 +86,22 @@ async def test_only_some_records_of_a_dataclass_repeat_its_json_schema(log, name
     schemas = LogSchemas({"bootstrap.servers": log})
     assert [schemas.of_header(each) for each in headers] == [topic.schema] * 2
     assert schemas.of_header(b'{"type":"integer"}').field_type().kind == "int64"  # as in 0.2.0
+
+
+@asynchronous
+async def test_unions_and_pydantic_models_are_replayed_with_their_schemas(log, name):
+    reset = dataclasses.make_dataclass("Reset", [])
+    model = pydantic.create_model("Level", metres=(float, ...))
+    cases = {Reading | reset: [Reading(1.0), reset()], model: [model(metres=2)]}
+    for number, (kind, values) in enumerate(cases.items()):
+        topic = Topic(f"{name}/{number}", FIFO, type=kind, durability=Persistent())
+        async with Participant("ana", brokers=log) as ana:
+            ana.writer(topic).write_many(values)
+            await ana.flush()
+        async with Participant("ben", brokers=log) as ben:
+            samples = await take(ben.reader(topic, start="earliest"), len(values))
+        assert [sample.data for sample in samples] == values
+        assert {sample.schema for sample in samples} == {topic.schema}
 
 
 @asynchronous

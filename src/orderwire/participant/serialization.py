@@ -1,19 +1,28 @@
 """The encoders and decoders behind `Topic(type=...)`."""
 
-import dataclasses
 import io
 import math
 import sys
 from collections.abc import Callable
 from functools import lru_cache
-from typing import Any, get_origin, get_type_hints
+from typing import Any
 
 import msgspec
 
 from orderwire.kernel import LocalProtocolError, PayloadTypeError
 from orderwire.kernel.parsing import UNREADABLE
+from orderwire.participant.value_checks.comparison import require_whole
+from orderwire.participant.value_checks.exactness import exactness_check
 from orderwire.persistence.records import ARRAY_SCHEMA
 from orderwire.persistence.schemas import ARRAY
+from orderwire.schemas.python_types.classes import (
+    class_of,
+    is_message_class,
+    is_model,
+    is_typed_dict,
+    members_of,
+)
+from orderwire.schemas.python_types.formats import format_of, name_of
 from orderwire.schemas.schema import Schema, is_protobuf
 
 DTYPE_CHARACTERS_MAX = 256 << 10
@@ -31,30 +40,28 @@ def codec_for(kind: Any) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]
         return _encode_array, _decode_array
     if is_protobuf(kind):
         return _ProtobufEncoder(kind), _ProtobufDecoder(kind)
-    base = get_origin(kind) or kind
-    if not isinstance(base, type) or not (
-        issubclass(base, msgspec.Struct) or dataclasses.is_dataclass(base)
-    ):
+    if not all(is_message_class(class_of(each)) for each in members_of(kind)):
         raise LocalProtocolError(
-            f"type={kind!r} must be a dataclass, a msgspec.Struct, a Protobuf message class or "
-            "numpy.ndarray; for other types, pass encode= and decode="
+            f"type={kind!r} must be a dataclass, a msgspec.Struct, a pydantic model, a union of "
+            "these, a TypedDict, a Protobuf message class or numpy.ndarray; for other types, pass "
+            "encode= and decode="
         )
     try:
-        _decoder_of(kind)
+        format_of(kind)
     except (TypeError, NameError) as error:
         raise LocalProtocolError(f"type={kind!r} cannot be decoded from JSON: {error}") from None
-    return _JsonEncoder(kind, base), _JsonDecoder(kind)
+    return _JsonEncoder(kind), _JsonDecoder(kind)
 
 
 @lru_cache(4_096)
 def schema_for(kind: Any) -> Schema:
     """Return the schema of a type that `codec_for` accepts."""
-    if kind.__module__ == "numpy":
+    if getattr(kind, "__module__", None) == "numpy":
         return ARRAY
     try:
         return Schema.from_type(kind)
     except (TypeError, ValueError):  # such as a default value that JSON cannot hold
-        return Schema(kind.__name__, "json")
+        return Schema(name_of(kind), "json")
 
 
 def inline_schema(kind: Any, schema: Schema | None) -> bytes | None:
@@ -65,13 +72,10 @@ def inline_schema(kind: Any, schema: Schema | None) -> bytes | None:
         return ARRAY_SCHEMA
     if not schema.definition:
         return None
+    members = members_of(kind)
+    if len(members) > 1 or is_model(members[0]):
+        return schema.definition
     return msgspec.json.encode(msgspec.json.schema(kind, schema_hook=lambda _: {"title": "custom"}))
-
-
-@lru_cache(4_096)
-def _decoder_of(kind: Any) -> Callable[[bytes], Any]:
-    """Outside the codecs, which must stay picklable."""
-    return msgspec.json.Decoder(kind).decode
 
 
 def direct(decode: Callable[[bytes], Any] | None) -> Callable[[bytes], Any] | None:
@@ -79,14 +83,14 @@ def direct(decode: Callable[[bytes], Any] | None) -> Callable[[bytes], Any] | No
     if isinstance(decode, _ProtobufDecoder):
         parse: Callable[[bytes], Any] = decode.kind.FromString
         return parse
-    return _decoder_of(decode.kind) if isinstance(decode, _JsonDecoder) else decode
+    return format_of(decode.kind).decode if isinstance(decode, _JsonDecoder) else decode
 
 
 def direct_encoder(encode: Callable[[Any], bytes] | None) -> Callable[[Any], bytes] | None:
     """Return an equivalent of a topic's encoder that is faster, but cannot be pickled."""
     if not isinstance(encode, _JsonEncoder):
         return encode
-    return _json_encoder(encode.kind, encode.base)
+    return _json_encoder(encode.kind)
 
 
 def decoder_of_views(decode: Callable[[Any], Any] | None) -> Callable[[Any], Any] | None:
@@ -100,57 +104,53 @@ def decoder_of_views(decode: Callable[[Any], Any] | None) -> Callable[[Any], Any
 
 class _JsonEncoder(msgspec.Struct, frozen=True):
     kind: Any
-    base: type
 
     def __call__(self, value: Any) -> bytes:
-        return _json_encoder(self.kind, self.base)(value)
+        return _json_encoder(self.kind)(value)
 
 
 @lru_cache(4_096)
-def _json_encoder(kind: Any, base: type) -> Callable[[Any], bytes]:
-    decode = _decoder_of(kind)
-    check = _field_checker(kind) or decode
+def _json_encoder(kind: Any) -> Callable[[Any], bytes]:
+    members = members_of(kind)
+    name = " | ".join(each.__name__ for each in members)
+    to_json, from_json = format_of(kind).encode, format_of(kind).decode
+    checks = {
+        dict if is_typed_dict(class_of(each)) else class_of(each): exactness_check(each)
+        for each in members
+    }
 
     def encode(value: Any) -> bytes:
-        if not isinstance(value, base):
-            raise PayloadTypeError(f"the topic takes {base.__name__}, got {type(value).__name__}")
+        is_exact = checks.get(type(value))
+        if is_exact is None and not (dict in checks and isinstance(value, dict)):
+            raise _wrong_class(name, type(value), tuple(checks))
         try:
-            data = _encode_json(value)
+            data = to_json(value)
             # Constructors do not check field types. Fail here rather than at every reader.
-            try:
-                check(data)
-            except msgspec.ValidationError:
-                decode(data)  # it has the last word, and knows the defaults
+            if is_exact is None or not is_exact(value):
+                require_whole(value, from_json(data))
         except (TypeError, ValueError, *UNREADABLE) as error:
             hint = " (JSON writes NaN and infinity as null)" if "got `null`" in str(error) else ""
-            raise PayloadTypeError(f"invalid {base.__name__}: {error}{hint}") from None
+            raise PayloadTypeError(f"invalid {name}: {error}{hint}") from None
         return data
 
     return encode
 
 
-def _field_checker(kind: Any) -> Callable[[bytes], Any] | None:
-    """Return a decoder that only checks a dataclass's fields, if the class checks nothing else.
-
-    It creates a struct, which takes half as long as a dataclass.
-    """
-    if not isinstance(kind, type) or not dataclasses.is_dataclass(kind):
-        return None
-    if hasattr(kind, "__post_init__") or hasattr(kind, "__orig_bases__"):
-        return None
-    try:
-        hints = get_type_hints(kind, include_extras=True)
-        fields = [(each.name, hints[each.name]) for each in dataclasses.fields(kind)]
-        return msgspec.json.Decoder(msgspec.defstruct(kind.__name__, fields)).decode
-    except (TypeError, NameError, ValueError):  # a struct cannot have these fields
-        return None
+def _wrong_class(name: str, given: type, declared: tuple[type, ...]) -> PayloadTypeError:
+    message = f"the topic takes {name}, got {given.__name__}"
+    if issubclass(given, declared):
+        message += (
+            ", a subclass that readers would not receive as such; declare "
+            f"type={name} | {given.__name__}"
+        )
+    return PayloadTypeError(message)
 
 
 class _JsonDecoder(msgspec.Struct, frozen=True):
     kind: Any
 
     def __call__(self, data: bytes) -> Any:
-        return _decoder_of(self.kind)(data)
+        return format_of(self.kind).decode(data)
 
 
 class _ProtobufEncoder(msgspec.Struct, frozen=True):
@@ -186,16 +186,6 @@ class _ProtobufDecoder(msgspec.Struct, frozen=True):
 
     def __call__(self, data: bytes) -> Any:
         return self.kind.FromString(data)
-
-
-def _from_numpy(value: Any) -> Any:
-    numpy = sys.modules.get("numpy")
-    if numpy is not None and isinstance(value, numpy.generic):
-        return float(value) if isinstance(value, numpy.floating) else value.item()
-    raise TypeError(f"JSON cannot hold a field of type {type(value).__name__}")
-
-
-_encode_json = msgspec.json.Encoder(enc_hook=_from_numpy).encode
 
 
 def _encode_array(value: Any) -> bytes:

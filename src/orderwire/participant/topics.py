@@ -40,9 +40,10 @@ class Topic(msgspec.Struct, frozen=True):
     decode: Decode | None = None
     """Converts received bytes to `Sample.data`. Without it, readers return bytes."""
     type: Any = None
-    """Sets `encode`, `decode` and `schema`: JSON for a dataclass or `msgspec.Struct`, Protobuf for
-    a generated message class, and the `.npy` format for `numpy.ndarray`. Writing a value that does
-    not fit the type raises `PayloadTypeError`.
+    """Sets `encode`, `decode` and `schema`. A dataclass, `msgspec.Struct`, pydantic model,
+    `TypedDict` or union such as `Deposit | Withdraw` travels as JSON, a generated message class as
+    Protobuf, and `numpy.ndarray` as `.npy`. Writing a value that does not fit the type, or that
+    readers would not receive whole, raises `PayloadTypeError`.
     """
     durability: Durability = Volatile()
     """Which samples late readers receive: `Volatile`, `TransientLocal` or `Persistent`."""

@@ -1,5 +1,6 @@
 """JSON payloads, described by JSON Schema."""
 
+from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -8,6 +9,9 @@ from msgspec import inspect
 
 from orderwire.schemas.fields import JSON, Codec, FieldType
 from orderwire.schemas.values import json_text
+
+UNION_KEYWORD = "x-orderwire-union"
+"""Marks the schema of a topic whose type is a union. Its values have the fields of all members."""
 
 _FORMATS = {
     "date-time": "timestamp",
@@ -83,7 +87,29 @@ class _Translator:
         self._references = {"#": JSON}
 
     def root(self) -> FieldType:
+        if isinstance(self._document, dict) and self._document.get(UNION_KEYWORD):
+            return self._merged_members()
         return self._value(self._document)
+
+    def _merged_members(self) -> FieldType:
+        fields: dict[str, list[Any]] = {}
+        pending, followed = deque([self._document]), set()
+        while pending:
+            match pending.popleft():
+                case {"$ref": str(reference)}:
+                    if reference not in followed:
+                        followed.add(reference)
+                        pending.appendleft(self._target(reference))
+                case {"anyOf": [*options]} | {"oneOf": [*options]}:
+                    pending.extend(options)
+                case {"properties": dict(properties)}:
+                    for name, node in properties.items():
+                        if node != fields.setdefault(name, [node])[0]:
+                            fields[name].append(node)
+                case _:  # a member that is not an object
+                    return JSON
+        merged = tuple((name, self._one_of(nodes)) for name, nodes in fields.items())
+        return FieldType("struct", merged) if merged else JSON
 
     def _value(self, node: Any) -> FieldType:
         return self._one_of([node])
@@ -131,12 +157,15 @@ class _Translator:
     def _follow(self, reference: str) -> FieldType:
         if reference not in self._references:
             self._references[reference] = JSON
-            node = self._document if reference.startswith("#/") else None
-            for step in reference.split("/")[1:]:
-                step = step.replace("~1", "/").replace("~0", "~")
-                node = node.get(step) if isinstance(node, dict) else None
-            self._references[reference] = self._translate(node)
+            self._references[reference] = self._translate(self._target(reference))
         return self._references[reference]
+
+    def _target(self, reference: str) -> Any:
+        node = self._document if reference.startswith("#/") else None
+        for step in reference.split("/")[1:]:
+            step = step.replace("~1", "/").replace("~0", "~")
+            node = node.get(step) if isinstance(node, dict) else None
+        return node
 
 
 def _is_same_scalar(one: FieldType, other: FieldType) -> bool:

@@ -11,8 +11,8 @@ from typing import Any
 import msgspec
 
 from orderwire.kernel.extras import optional_imports
-from orderwire.schemas import json_schema
 from orderwire.schemas.fields import Codec, FieldType, Fit, SchemaError, bounded
+from orderwire.schemas.python_types.formats import name_of, schema_definition
 
 _MODULES = {
     ("protobuf", "protobuf"): "protobuf",
@@ -56,10 +56,10 @@ class Schema(msgspec.Struct, frozen=True):
 
     @classmethod
     def from_type(cls, kind: Any) -> "Schema":
-        """Describe a dataclass, a `msgspec.Struct` or a Protobuf message class."""
+        """Describe a class or a union that `Topic.type` sends as JSON or Protobuf."""
         if is_protobuf(kind):
             return cls.from_protobuf(kind)
-        return cls(kind.__name__, "json", "jsonschema", json_schema.definition_of(kind))
+        return cls(name_of(kind), "json", "jsonschema", schema_definition(kind))
 
     @classmethod
     def from_protobuf(cls, message_class: Any) -> "Schema":

@@ -1,0 +1,1 @@
+"""A typed writer checks here that readers will receive a value whole."""
