@@ -8,8 +8,9 @@ import subprocess
 import sys
 import sysconfig
 import tempfile
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from itertools import chain
+from itertools import chain, repeat
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,14 @@ DIRECTIVES = {
     "auto_pickle": False,
     "nonecheck": True,
 }
+# Each is used if the toolchain accepts it. Together they save a fifth of the extensions' size.
+SIZE_FLAGS = (
+    "-s",  # no symbol table
+    "-fno-asynchronous-unwind-tables",  # only native debuggers and profilers read them
+    "-fcrossjumping",  # merges Cython's repeated error handling, as GCC's -O2 does
+    "-fpeephole2",  # shorter instructions, also from -O2
+    "-Wl,-z,noseparate-code",  # no padding between segments
+)
 # One process translates all modules, because starting Cython costs more than most of them.
 TRANSLATE = f"""
 import sys
@@ -42,7 +51,7 @@ def run(*command: object) -> None:
         raise OSError(f"{command[0]} failed: {done.stderr.decode(errors='replace')[-2_000:]}")
 
 
-def compile_c(source: Path) -> Path:
+def compile_c(source: Path, size_flags: Sequence[str] = ()) -> Path:
     """Compile and link one extension, honouring CC, CFLAGS and LDFLAGS."""
     usual = shlex.split(sysconfig.get_config_var("CC") or "cc")
     compiler = shlex.split(os.environ.get("CC", "")) or (
@@ -54,8 +63,17 @@ def compile_c(source: Path) -> Path:
     flags += f" {os.environ.get('CFLAGS', '')} {os.environ.get('LDFLAGS', '')}"
     includes = [f"-I{sysconfig.get_path(name)}" for name in ("include", "platinclude")]
     library = source.with_suffix(".so")
-    run(*compiler, *shlex.split(flags), *includes, source, "-o", library)
+    run(*compiler, *size_flags, *shlex.split(flags), *includes, source, "-o", library)
     return library
+
+
+def accepts(flag: str, probe: Path) -> bool:
+    """Return whether the compiler and the linker accept a flag."""
+    try:
+        compile_c(probe, [flag])
+    except OSError:
+        return False
+    return True
 
 
 def build() -> list[Path]:
@@ -73,10 +91,12 @@ def build() -> list[Path]:
             probe = Path(scratch, "probe.c")
             probe.write_text("#include <Python.h>\n")
             compile_c(probe)  # fails fast without a compiler or headers
+            flags = [flag for flag in SIZE_FLAGS if accepts(flag, probe)]
             generated = [Path(scratch, f"{module}.c") for module in missing]
             sources = [COMPILED["source_of"](module).relative_to(SOURCES) for module in missing]
             run(sys.executable, "-c", TRANSLATE, *chain(*zip(sources, generated, strict=True)))
-            for module, library in zip(missing, pool.map(compile_c, generated), strict=True):
+            libraries = pool.map(compile_c, generated, repeat(flags))
+            for module, library in zip(missing, libraries, strict=True):
                 library.replace(extensions[module])
     for path in folder.glob(f"*{sysconfig.get_config_var('EXT_SUFFIX')}"):
         if path not in extensions.values():
