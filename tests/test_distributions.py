@@ -74,6 +74,7 @@ def test_core_publishes_and_subscribes(tmp_path, wheels, source):
     files = [path for path in (tmp_path / "venv/lib").rglob("*") if path.is_file()]
     assert sum(path.stat().st_size for path in files if path.suffix != ".pyc") < 20e6
 
+    venv.orderwire("channel", "--listen=127.0.0.1:0", "--end-with-input")
     build = "compiled" if source == "manylinux" else "interpreted"
     assert f"{CORE['project']['version']} ({build}" in venv.orderwire("--version")
     assert "Hello, Ben!" in venv.python(ROOT / "examples/hello.py")

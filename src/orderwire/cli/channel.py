@@ -12,9 +12,7 @@ from orderwire.aio.monitoring.families import Family, Source, by, counter, gauge
 from orderwire.aio.net.addresses import is_wildcard, join_address, looked_up, split_address
 from orderwire.aio.net.datagram import Address
 from orderwire.aio.total.relay import ChannelRelay, RelaySettings
-from orderwire.aio.total.views import SESSION_NS, RelayPlace
-from orderwire.aio.zookeeper.access import SESSION_MS_MIN
-from orderwire.aio.zookeeper.client import ClientSettings, Session
+from orderwire.aio.zookeeper.access import GROUP_SESSION_MS, SESSION_MS_MIN
 from orderwire.cli.options.protection import check_listen, credentials, protected
 from orderwire.cli.options.server import monitor, server_command
 from orderwire.cli.options.zookeeper import ZookeeperOptions, zookeeper_options
@@ -87,7 +85,7 @@ DEFAULT_ADDRESS = "127.0.0.1:7500"
 @click.option("--group", default="group", show_default=True, help="Group name in ZooKeeper.")
 @click.option(
     "--session-ms",
-    default=SESSION_NS // NS_PER_MS,
+    default=GROUP_SESSION_MS,
     show_default=True,
     type=click.IntRange(SESSION_MS_MIN),
     help="ZooKeeper session timeout. A standby takes over when the active relay's session expires.",
@@ -169,6 +167,10 @@ def command(
             where = join_address(*relay.address)
             place = None
             if zookeeper is not None:
+                # Only these need the `zookeeper` extra.
+                from orderwire.aio.total.views import RelayPlace
+                from orderwire.aio.zookeeper.client import ClientSettings, Session
+
                 relay.reuses_ids = True
                 client = ClientSettings(session_ns=session_ms * NS_PER_MS)
                 place = RelayPlace(

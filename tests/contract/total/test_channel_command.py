@@ -18,6 +18,7 @@ from orderwire.aio.total.views import group_path
 from orderwire.aio.zookeeper.client import ZookeeperClient
 from orderwire.aio.zookeeper.server import managed_zookeeper
 from orderwire.cli.channel import command
+from orderwire.kernel.extras import EXTRAS
 
 pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
 
@@ -174,3 +175,28 @@ def test_a_public_address_requires_insecure() -> None:
     )
     assert done.returncode == 2
     assert "--insecure" in done.stderr
+
+
+def _with_only(extras: set[str], program: str) -> "subprocess.CompletedProcess[str]":
+    missing = [module for module, extra in EXTRAS.items() if extra not in extras]
+    hide = f"import sys; sys.modules.update(dict.fromkeys({missing}))\n"
+    command = [sys.executable, "-c", hide + program]
+    return subprocess.run(command, input="", capture_output=True, text=True)
+
+
+RELAY = """
+from orderwire.cli.main import main
+main(["channel", "--listen=127.0.0.1:0", "--end-with-input", {}])
+"""
+
+
+def test_the_relay_of_a_fixed_group_needs_no_extra() -> None:
+    done = _with_only(set(), RELAY.format(""))
+    assert done.returncode == 0, done.stderr
+    assert "listening on" in done.stdout
+
+
+def test_a_relay_with_zookeeper_needs_only_that_extra() -> None:
+    program = RELAY.format("'--zookeeper=no-port:'")
+    assert "[zookeeper]" in _with_only(set(), program).stderr
+    assert "no-port" in _with_only({"zookeeper"}, program).stderr  # the client rejects it

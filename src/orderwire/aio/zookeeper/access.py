@@ -9,6 +9,8 @@ from orderwire.kernel import LocalProtocolError
 
 SESSION_MS_MIN = 1_000
 """A shorter session ends when a process or the ensemble is busy."""
+GROUP_SESSION_MS = 4_000
+"""The default session timeout in a total-order group."""
 
 
 class ZookeeperAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

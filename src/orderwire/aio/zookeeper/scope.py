@@ -18,7 +18,7 @@ from orderwire.aio.zookeeper.errors import (
     ZookeeperRefused,
     ZookeeperUnavailable,
 )
-from orderwire.broker.coordination.layout import Malformed
+from orderwire.broker.coordination.commands import Malformed
 from orderwire.kernel import NS_PER_MS, NS_PER_S
 from orderwire.kernel.backoff import Backoff
 

@@ -5,8 +5,14 @@ from typing import TypeAlias
 
 import msgspec
 
+from orderwire.kernel import RemoteProtocolError
+
 ANY_VERSION = -1
 """Matches every version of a znode."""
+
+
+class Malformed(RemoteProtocolError):
+    """A znode has content that no correct broker writes. The message names it and the fault."""
 
 
 class Create(msgspec.Struct, frozen=True):

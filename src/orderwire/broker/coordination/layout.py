@@ -12,9 +12,10 @@ from typing import TypeVar
 
 import msgspec
 
+from orderwire.broker.coordination.commands import Malformed as Malformed
 from orderwire.broker.metadata.topics import Topic
 from orderwire.broker.replication.view import BrokerId, Loss, Move
-from orderwire.kernel import RemoteProtocolError, parsed
+from orderwire.kernel import parsed
 
 ROOT = "/orderwire"
 BROKERS = f"{ROOT}/brokers"
@@ -44,10 +45,6 @@ _NUMBER = re.compile(rb"-1|0|[1-9][0-9]{0,18}")
 _TOPIC_ID_BYTES = 16
 
 _Data = TypeVar("_Data")
-
-
-class Malformed(RemoteProtocolError):
-    """A znode has content that no correct broker writes. The message names it and the fault."""
 
 
 class BrokerData(msgspec.Struct, frozen=True):
