@@ -71,6 +71,12 @@ class DiskUsage:
         self._sizes: dict[str, int] = {}
         """By topic, as far as they were needed since that measurement."""
 
+    @property
+    def refuses_records(self) -> bool:
+        """Whether the disk is full for any topic."""
+        space = self._broker.space
+        return self.level >= Level.RATIONED or (space is not None and space.full is not None)
+
     def report_to(self, listener: Callable[[str], None]) -> None:
         """Also pass each warning, from the current one on, to a function."""
         self._listener = listener

@@ -19,6 +19,8 @@ PAUSE_MS = 36 * _HOUR_MS
 HOLD_MS = _HOUR_MS
 PAUSES_MAX = 1_000
 """Older pauses are forgotten, and then count."""
+SINCE_RESTORE_KEY = "orderwire.since.restore.ms"
+"""The read-only broker setting that shows `Uptime.since_restore_ms` to clients."""
 
 
 class Uptime(msgspec.Struct, frozen=True, kw_only=True):

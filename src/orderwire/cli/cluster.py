@@ -14,6 +14,7 @@ from typing import Any
 import click
 
 from orderwire.aio.cluster.health import bad_disks, summary, unhealthy
+from orderwire.aio.cluster.standalone import query_bad_disks
 from orderwire.aio.cluster.status import STATUS_WAIT_S, find_brokers, query_current_status
 from orderwire.aio.cluster.zookeeper_assignments import Assignments
 from orderwire.aio.launch.broker import BrokerDidNotStart
@@ -309,13 +310,7 @@ def status(
         if address and not (broker or zookeeper):
             ensemble = await metadata_of(address)
             if ensemble is None:
-                progress(f"{address} has one broker and no replicas; see `orderwire topic list`")
-                if check:  # `up` itself responds even while its broker is down
-                    connecting = asyncio.open_connection(*split_address(address))
-                    (await asyncio.wait_for(connecting, STATUS_WAIT_S))[1].close()
-                if as_json:
-                    emit_json({"brokers": [], "bad_disks": {}} | unhealthy([], topic))
-                return EXIT_GOOD
+                return await _standalone_status(address, check=check, as_json=as_json)
             if not is_bindable(split_address(address)[0]):
                 raise click.UsageError(f"run this command on the host of {address}")
         assigned = {}
@@ -344,8 +339,7 @@ def status(
         elif told:
             for line in (*(() if check else lines(told)), summary(found)):
                 emit(line)
-            for number, state in disks.items():
-                emit(f"broker {number}: the disk is {state}")
+            _print_disks(disks)
             for report in told:
                 if warning := report.get("disk_warning"):
                     progress(f"warning: broker {report['broker']}: {warning}")
@@ -353,6 +347,32 @@ def status(
         return EXIT_FAILED if failed else EXIT_GOOD
 
     run_until_stopped(work)
+
+
+async def _standalone_status(address: str, *, check: bool, as_json: bool) -> int:
+    progress(f"{address} has one broker and no replicas; see `orderwire topic list`")
+    try:
+        disks = await asyncio.wait_for(query_bad_disks(address), STATUS_WAIT_S)
+    except OSError as error:  # `up` itself responds even while its broker is down
+        progress(f"the broker at {address} does not respond: {str(error) or 'timed out'}")
+        disks, is_healthy = {}, False
+    else:
+        is_healthy = not disks
+    if disks is None:
+        progress(
+            "warning: the disk was not checked, because the broker is of an older release or "
+            "requires a client certificate; use its /readyz"
+        )
+    if as_json:
+        emit_json({"brokers": [], "bad_disks": disks or {}} | unhealthy([], ()))
+    elif disks:
+        _print_disks(disks)
+    return EXIT_FAILED if check and not is_healthy else EXIT_GOOD
+
+
+def _print_disks(disks: Mapping[str, str]) -> None:
+    for number, state in disks.items():
+        emit(f"broker {number}: the disk is {state}")
 
 
 def _keep(told: list[dict[str, Any]], names: tuple[str, ...]) -> tuple[str, ...]:

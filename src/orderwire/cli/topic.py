@@ -22,6 +22,7 @@ from orderwire.cli.options.times import TIME_HELP, time_ns
 from orderwire.cli.output import EXIT_FAILED, emit, emit_json, escape_controls, progress
 from orderwire.cli.shell.decoding import Decoder
 from orderwire.cli.shell.help import OWN, SectionedCommand
+from orderwire.cli.shell.retention import AGE_KEYS, warn_of_restore
 from orderwire.kernel import NS_PER_MS, OrderwireError
 from orderwire.kernel.sizes import size_text
 from orderwire.persistence.names import ALIASES_TOPIC, any_name, kafka_name
@@ -131,6 +132,12 @@ def _settings(configs: tuple[str, ...]) -> dict[str, str]:
     return settings
 
 
+def _configs(admin: Any, topic: str) -> dict[str, str]:
+    resource = _api().ConfigResource(_api().ResourceType.TOPIC, topic)
+    configs = _result(admin.describe_configs([resource])[resource], topic)
+    return {name: configs[name].value for name in sorted(configs)}
+
+
 def _sizes(admin: Any, servers: Servers) -> dict[tuple[str, int], int]:
     """Return the bytes of each partition's largest replica, as far as the brokers report them."""
     from confluent_kafka import KafkaException
@@ -204,6 +211,7 @@ def create(
     admin = _admin(servers)
     futures = admin.create_topics([new], operation_timeout=REQUEST_SECONDS)
     _result(futures[topic], topic)
+    warn_of_restore(admin, topic, settings, is_new=True)
     if as_json:
         emit_json({"topic": topic, "partitions": partitions})
     else:
@@ -263,9 +271,8 @@ def describe(topic: str, servers: Servers, as_json: bool) -> None:
         where = {"leader": told.leader, "replicas": told.replicas, "in_sync": told.isrs}
         held = {"start": begin, "end": end, "bytes": sizes.get((topic, place.partition))}
         rows.append({"partition": place.partition, **where, **held})
-    resource = api.ConfigResource(api.ResourceType.TOPIC, topic)
-    configs = _result(admin.describe_configs([resource])[resource], topic)
-    values = {name: configs[name].value for name in sorted(configs)}
+    values = _configs(admin, topic)
+    warn_of_restore(admin, topic, values)
     if as_json:
         emit_json({"topic": topic, "partitions": rows, "configs": values})
         return
@@ -299,7 +306,8 @@ def alter(
     """Change some of a topic's settings.
 
     A lower retention.bytes (per partition) or retention.ms deletes the oldest records within
-    seconds, even if nothing has read them.
+    seconds, even if nothing has read them. After a restore or a move of the data directory,
+    retention.ms counts from then, and deletes nothing in the first hour; use delete-records.
     """
     settings = _settings(configs)
     if not (settings or reset):
@@ -317,6 +325,11 @@ def alter(
     ]
     resource = api.ConfigResource(api.ResourceType.TOPIC, topic, incremental_configs=entries)
     _result(admin.incremental_alter_configs([resource])[resource], topic)
+    if AGE_KEYS.intersection([*settings, *reset]):
+        current = {}
+        with suppress(click.ClickException):  # the change has succeeded
+            current = _configs(admin, topic)
+        warn_of_restore(admin, topic, current | settings)  # this broker may not have them yet
     if as_json:
         emit_json({"topic": topic, "configs": settings, "reset": reset})
         return

@@ -12,6 +12,7 @@ import pytest
 from broker_harness.cluster_fake import FakeJoining, FakeZookeeper
 from broker_harness.corruption import create, partition, until
 from broker_harness.logs import batch
+from click.testing import CliRunner
 
 from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.server import server as server_module
@@ -19,6 +20,7 @@ from orderwire.aio.server.server import BrokerServer
 from orderwire.aio.storage.restores import read_uptime
 from orderwire.broker.metadata.topics import TopicSettings
 from orderwire.broker.settings import BrokerSettings
+from orderwire.cli.main import main
 
 pytestmark = pytest.mark.network
 HOUR = 3_600_000
@@ -174,3 +176,37 @@ def test_version_1_of_the_file_is_read_and_written(tmp_path):
     record = read_uptime(tmp_path)
     assert record.uptime.pauses == ((1_800_000_000_000, 1_801_814_400_000),)
     assert msgspec.json.encode(record) == fixture.read_bytes().strip()
+
+
+def test_topic_commands_warn_while_a_restore_delays_retention(site):
+    async def warning(server, *arguments):
+        command = ["topic", *arguments, f"--bootstrap=127.0.0.1:{server.address[1]}"]
+        done = await asyncio.to_thread(CliRunner().invoke, main, command)
+        assert done.exit_code == 0, done.output
+        return done.stderr
+
+    async def work():
+        short, long = "--config=retention.ms=1000", f"--config=retention.ms={DAY}"
+        async with site.running() as server:
+            name = partition(server).topic
+            assert not await warning(server, "alter", name, long)
+        site.restore()
+        async with site.running() as server:
+            for command in (["alter", name, short], ["describe", name], ["create", "new", short]):
+                text = await warning(server, *command)
+                assert "restore" in text
+                assert f"orderwire topic delete-records {command[1]} " in text
+            assert not await warning(server, "create", "other", long)
+            assert not await warning(server, "alter", name, "--config=retention.bytes=1000000")
+            assert not await warning(server, "alter", name, "--config=retention.ms=-1")
+            assert partition(server).log.start_offset == 0
+            await warning(server, "delete-records", name, "--all")
+            assert partition(server).log.start_offset > 0
+
+            site.ahead_ms += 2 * HOUR
+            await until(lambda: not server.broker.retention_clock.is_held)
+            assert not await warning(server, "alter", name, short)
+            assert "another 22 h" in await warning(server, "alter", name, long)
+
+    site.write()
+    asyncio.run(work())

@@ -107,6 +107,11 @@ class Deployment:
                 return json.loads(done.stdout)
         pytest.fail(done.output + self.output.read_text())
 
+    def check(self):
+        command = ["cluster", "status", "--check", f"--address={HOSTS[0]}"]
+        with self.machine.entered():
+            return CliRunner().invoke(main, command)
+
     def write(self, topic, count):
         data = bytes(count * MESSAGE_BYTES)
         self.topic("write", topic, f"--message-bytes={MESSAGE_BYTES}", data=data)
@@ -168,9 +173,12 @@ def test_up_starts_on_a_full_disk_without_its_reserve(tmp_path, kind, left):
         up.fill("bytes")
         up.start()
         assert up.topic("read", "camera", "--messages=50")["messages"] == 50
+        until(lambda: "broker 0: the disk is full" in up.check().stdout, seconds=WAIT_S)
+        assert up.check().exit_code == 1
         up.topic("delete-records", "camera", "--all")
         up.write("camera", 1)
         assert up.topic("read", "camera")["messages"] == 1
+        until(lambda: up.check().exit_code == 0, seconds=WAIT_S)
 
 
 def test_a_first_start_on_a_full_disk_explains_itself(tmp_path):

@@ -603,6 +603,7 @@ class ClusterHost:
                     **partition.replica.status(),
                 }
             )
+        own_disk = {self._me: str(DiskState.FULL)} if broker.disk_usage.refuses_records else {}
         return {
             "broker": self._me,
             "cluster_id": self.cluster_id,
@@ -617,7 +618,7 @@ class ClusterHost:
             "scrub": broker.scrub.status(),
             "partitions": partitions,
             "offline": list(offline_partitions(broker)),
-            "bad_disks": self._broker.replicas.disks.bad(),
+            "bad_disks": own_disk | self._broker.replicas.disks.bad(),
             "disk_warning": broker.disk_usage.warning,
         }
 

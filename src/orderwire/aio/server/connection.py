@@ -95,6 +95,9 @@ class ConnectionOwner(Protocol):
     def login(self, listener: Listener | None) -> Login | None:
         """Start authentication; None if it is not required."""
 
+    def describe_deployment(self) -> bytes:
+        """Return the response to `TCP_REQUEST`."""
+
     def advertised_to(self, host: str, port: int) -> tuple[str, int]:
         """Return the address advertised to clients of this socket address."""
 
@@ -293,7 +296,8 @@ class Connection(BufferedProtocol):
             start = self._head + _LENGTH_BYTES
             size = int.from_bytes(buffer[self._head : start], "big", signed=True)
             if not 0 < size <= limit:
-                if (ports := server.deployment_ports) and buffer[self._head : start] == TCP_REQUEST:
+                if server.deployment_ports and buffer[self._head : start] == TCP_REQUEST:
+                    ports = server.describe_deployment()
                     self._queue_reply(Reply([ports], len(ports), is_last=True), server.next_token())
                     self._head, self._starved = self._tail, True
                     return

@@ -134,9 +134,9 @@ class BrokerMetrics:
             usage = shutil.disk_usage(self._data)
             yield gauge("disk_size_bytes", "Size of the data file system.", usage.total)
             yield gauge("disk_free_bytes", "Space available on it.", usage.free)
-        space, scrub = self._broker.space, self._broker.scrub
+        scrub = self._broker.scrub
         level = self._broker.disk_usage.level
-        full = level >= Level.RATIONED or (space is not None and space.full is not None)
+        full = self._broker.disk_usage.refuses_records
         yield gauge("disk_low", "Whether the disk will soon be full.", full or level >= Level.LOW)
         yield gauge("disk_full", "Whether new records of any topic are refused.", full)
         corrupt = sum(not one.log.is_readable for one in self._broker.all_partitions())

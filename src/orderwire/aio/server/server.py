@@ -18,6 +18,7 @@ from ssl import SSLContext
 from typing import Any, Protocol, TypeAlias
 
 from orderwire.aio.cluster.advertising import without_wildcard
+from orderwire.aio.cluster.standalone import with_bad_disks
 from orderwire.aio.net.accepting import accept_no_more, turns
 from orderwire.aio.net.allocator import retain_freed_memory
 from orderwire.aio.net.clock import GroupClock
@@ -110,7 +111,7 @@ class BrokerServer:
         self.limits = limits
         self.clock = GroupClock()
         self.deployment_ports = b""
-        """Under `orderwire up`: the response to `deployment.TCP_REQUEST`."""
+        """Under `orderwire up`: the JSON of `deployment.Ports`."""
         self.refusals: Counter[str] = Counter()
         """Closed or refused connections by peer address."""
         self.latency = RequestLatency()
@@ -208,6 +209,17 @@ class BrokerServer:
         if (logins := self._restored_logins) is not None and logins.is_unsaved:
             logins.is_unsaved = False
             self._worker.submit(logins.save)
+
+    def describe_deployment(self) -> bytes:
+        """Return the response to `deployment.TCP_REQUEST`."""
+        if self.host is not None:
+            return self.deployment_ports
+        me, bad_disks = str(self.broker.settings.node_id), dict[str, str]()
+        if self.disk.state == DiskState.HUNG:
+            bad_disks[me] = DiskState.HUNG
+        elif self.broker.disk_usage.refuses_records:
+            bad_disks[me] = DiskState.FULL
+        return with_bad_disks(self.deployment_ports, bad_disks)
 
     def _disk_changed(self) -> None:
         state = self.disk.state

@@ -7,6 +7,7 @@ import msgspec
 from orderwire.broker.metadata.dynamic_config import ALL_BROKERS, BROKER_KEYS
 from orderwire.broker.metadata.topic_config import TOPIC_KEYS, ConfigKey, ConfigSource, ConfigType
 from orderwire.broker.metadata.topics import Topic
+from orderwire.broker.retention_clock import SINCE_RESTORE_KEY
 from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.state import BrokerState
 from orderwire.kernel import NS_PER_MS
@@ -47,6 +48,11 @@ def default_entries(broker: BrokerState) -> Iterator[Entry]:
 def broker_entries(broker: BrokerState) -> Iterator[Entry]:
     """List this broker's settings."""
     yield from static_entries(broker.settings, standalone=broker.replicas is None)
+    uptime = broker.retention_clock.uptime
+    if uptime is not None and uptime.since_restore_ms is not None:
+        value = SINCE_RESTORE_KEY, str(uptime.since_restore_ms), ConfigSource.STATIC_BROKER
+        documentation = "Time since the data was restored. Retention treats no record as older."
+        yield Entry(SINCE_RESTORE_KEY, [value], ConfigType.LONG, documentation, read_only=True)
     for name, key in BROKER_KEYS.items():
         if name in _TOPIC_KEY_OF:
             yield _entry(key, broker.topics.config_values(None, _TOPIC_KEY_OF[name]))
