@@ -63,7 +63,8 @@ class TotalSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """T_fail: a member that ignores requests for this long is suspected; None: never."""
     unanimous: bool = False
     """Whether deliveries after a recovery wait until all members have completed it, and not only
-    a majority. Any one survivor can then continue the group. Members may differ in this."""
+    a majority. Any one survivor can then continue the group, and a member that fails has
+    skipped no message. Members may differ in this."""
 
     def __post_init__(self) -> None:
         if not 1 <= self.members <= GROUP_SIZE_MAX:

@@ -362,6 +362,7 @@ class DataTransferBase:
         raised = streams.raise_levels(source, pdu.ack, pdu.tseq) | 1 << source
         if not self._confirmed:
             self._confirm(effects, source, now)
+        was_suspected = self._suspected
         self._buffers[source] = pdu.buffers
         streams.header[source][pdu.tseq] = pdu.destinations
         mine = pdu.destinations >> me & 1
@@ -387,6 +388,8 @@ class DataTransferBase:
             or (streams.voters and me in streams.required(pdu.destinations))
         ):
             self._ack_due(now)
+        if was_suspected and not self._suspected and self._settings.unanimous:
+            self._pre_acknowledge(effects, now)
         self._progress(effects, raised, now)
 
     def _ack_due(self, now: Instant) -> None:
@@ -549,6 +552,8 @@ class DataTransferBase:
     def _pre_acknowledge(self, effects: Effects, now: Instant) -> None:
         if not self._confirmed:
             return
+        if self._settings.unanimous and (self._suspected or self._collection is not None):
+            return  # An earlier message for this member may be missing.
         receipt = self._receipt
         accepted = receipt.accepted
         stable = self._streams.stable

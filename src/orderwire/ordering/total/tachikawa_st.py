@@ -15,6 +15,10 @@ latest epoch that any member has completed [S003:dec.1]. One of them must have t
 member delivers the sorted messages until all members are known to be in the new epoch. Without
 `TotalSettings.unanimous` a majority suffices for that, and `view_rules` requires one to survive.
 
+A unanimous member also delivers nothing while it may lack an earlier message. Otherwise it could
+deliver a later one and be excluded, after which the others would deliver both in channel order. The
+state that it had built from its messages would then be useless for rejoining.
+
 Guarantees: all members' delivery sequences are consistent with one total order, which is FIFO per
 source. No member delivers a message before all its destinations have it.
 """
@@ -278,7 +282,11 @@ class TachikawaST(DataTransfer):
 
     def _install(self, effects: Effects, record: Record, now: Instant) -> None:
         """Deliver what is before the line, sort the rest, enter the epoch and its view."""
-        for place in self._receipt.cut(record):
+        ready = self._receipt.cut(record)
+        if self._settings.unanimous:  # if no survivor has this record, the line may move
+            self._receipt.accepted.extendleft(reversed(ready))
+            ready = []
+        for place in ready:
             assert place.message is not None
             self._indicate_views(effects, place.view)
             self._deliver(effects, place.message, place.source, now)
@@ -304,6 +312,9 @@ class TachikawaST(DataTransfer):
             self._forget(process)
         self._streams.set_members(new, view.voters, view.quorum)
         joined = tuple(members_of(new & ~old))
+        for process in joined:
+            # The RST_ACKs that removed an earlier member with this id acknowledged its PDUs.
+            self._streams.forget(process)
         for process in joined:
             self._buffers[process] = self._settings.buffers
             for source, sent, _ in record.sent:

@@ -10,9 +10,12 @@ The labels of its violations are unrelated to the check ids of an audit:
   for them that a crashed member has delivered.
 - O6: Buffer use stays within its bound.
 - O7: A message is delivered in the view in which it was sent.
+- O8: With `TotalSettings.unanimous`, not even a member that fails has skipped a message.
 """
 
-from itertools import combinations
+from collections.abc import Sequence
+from itertools import combinations, permutations
+from typing import TypeVar
 
 from orderwire.kernel import Instant, ProcessId, members_of
 from orderwire.ordering.pdu import Delivered
@@ -21,6 +24,15 @@ from orderwire.verify.oracles.selective_total import Logs
 
 Message = tuple[int, int]
 """(source, number)."""
+
+_T = TypeVar("_T")
+
+
+def skipped(log: Sequence[_T], other: Sequence[_T]) -> list[_T]:
+    """Return the messages that only the other log has before the last one that both have."""
+    here = set(log)
+    last = max((at for at, each in enumerate(other) if each in here), default=0)
+    return [each for each in other[:last] if each not in here]
 
 
 class SelectiveTotalJudge:
@@ -121,6 +133,13 @@ class SelectiveTotalJudge:
             anywhere = any(message in self._have.get(k, ()) for k in count)
             if anywhere and not everywhere:
                 self.violations.append(f"O5: {message} is missing at {sorted(live - have)}")
+
+    def check_gaps(self) -> None:
+        """At the end of a run, check O8."""
+        for one, other in permutations(self.delivered, 2):
+            for message in skipped(self.delivered[one], self.delivered[other]):
+                if self.destinations[message] >> one & 1:
+                    self.violations.append(f"O8: {one} has skipped {message}")
 
     def _check_order(self, survivors: set[int]) -> None:
         """Check O2 and O2'. Crashed members count only if the guarantee is uniform."""

@@ -193,6 +193,8 @@ class _Run:
             if k in survivors
         )
         self._checker.check_rest(survivors, at_rest=at_rest)
+        if plan.settings.unanimous:
+            self._checker.check_gaps()
         if self._trace is not None:
             self._trace.close(survivors if at_rest else set(), channel.now)
         return Outcome(
@@ -248,6 +250,8 @@ class _Run:
 
     def _may_stop(self, change: Change) -> bool:
         """Whether a majority of every open view remains, so that the view service can continue."""
+        if self._plan.settings.unanimous:
+            return True
         stay = [Member(k) for k in self._members.difference(change.crash, change.leave)]
         leavers = self._leavers | {Member(k): self._epoch(k) for k in change.leave}
         left = set()
@@ -498,6 +502,13 @@ def lossy_start_crash(seed: int) -> Plan:
 def leaving(seed: int) -> Plan:
     """Loss, crashes and joins, while up to all members but one leave cleanly. ST only."""
     return _with_changes((mixed, deaf, lossy_start)[seed % 3](seed), seed, leaves=True)
+
+
+def decimated(seed: int) -> Plan:
+    """Loss and joins, while up to all members but one crash. ST only."""
+    plan, replace = leaving(seed), msgspec.structs.replace
+    changes = [replace(each, crash=each.crash + each.leave, leave=()) for each in plan.changes]
+    return replace(plan, settings=replace(plan.settings, unanimous=True), changes=tuple(changes))
 
 
 def large(seed: int) -> Plan:

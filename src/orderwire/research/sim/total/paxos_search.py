@@ -1,0 +1,163 @@
+"""Exhaustive search over the interleavings of three voters' `Register`s.
+
+A message stays in the network once it is sent, and may arrive at any time, any number of times or
+never. That covers loss, duplication, reordering and partitions. The search runs the real class:
+each of its states is a number here, and each transition is computed once.
+"""
+
+from collections.abc import Hashable, Iterator
+from functools import cache
+from typing import Any, NamedTuple, cast
+
+from orderwire.kernel import members_of
+from orderwire.ordering.total.voting.messages import (
+    Accepted,
+    Decided,
+    Decision,
+    Node,
+    PaxosMessage,
+    Promise,
+    VotedView,
+)
+from orderwire.ordering.total.voting.paxos import Register
+from orderwire.research.sim.engine.explore import Explored, explore
+
+VOTERS = "abc"
+DISAGREEMENT = "two decisions for one version"
+
+
+class State(NamedTuple):
+    """The voters, the network, and what remains of the search's bounds."""
+
+    registers: tuple[int, ...]
+    network: int
+    """A bit for each message."""
+    ballots: int
+    restarts: int
+
+
+class _Numbered:
+    """Gives equal values the same small number."""
+
+    def __init__(self) -> None:
+        self.values: list[Any] = []
+        self._numbers: dict[Hashable, int] = {}
+
+    def number(self, value: Hashable) -> int:
+        if value not in self._numbers:
+            self._numbers[value] = len(self.values)
+            self.values.append(value)
+        return self._numbers[value]
+
+
+class _Model:
+    def __init__(self, kind: type[Register]) -> None:
+        self._kind = kind
+        self._registers, self._messages = _Numbered(), _Numbered()
+        self._decisions = 0
+        """A bit for each `Decided`."""
+        self._responses = dict.fromkeys(VOTERS, 0)
+        self._ignored = cache(self._spent)
+        self._delivery = cache(self._deliver)
+        self._proposal = cache(self._propose)
+        self._inspect = cache(self._load)
+        self._conflicts = cache(self._has_conflict)
+
+    def _load(self, number: int) -> Register:
+        register = self._kind.__new__(self._kind)
+        vars(register).update(self._registers.values[number])
+        return register
+
+    def _save(self, register: Register) -> int:
+        return self._registers.number(tuple(vars(register).items()))
+
+    def _send(self, message: PaxosMessage | None, requester: str = "") -> int:
+        if message is None:
+            return 0
+        to = requester if isinstance(message, Promise | Accepted) else VOTERS
+        bit = 1 << self._messages.number((to, message))
+        if isinstance(message, Decided):
+            self._decisions |= bit
+        elif to != VOTERS:
+            self._responses[to] |= bit
+        return bit
+
+    def start(self, ballots: int, restarts: int) -> State:
+        registers = [self._kind(Node(name, 1)) for name in VOTERS]
+        founding = registers[0].found(tuple(each.me for each in registers), cast(VotedView, ""))
+        for each in registers:
+            each.receive(founding)
+        return State(tuple(map(self._save, registers)), self._send(founding), ballots, restarts)
+
+    def _deliver(self, number: int, index: int) -> tuple[str, int, int]:
+        register = self._load(number)
+        to, message = self._messages.values[index]
+        sent = 0
+        if register.me.name in to and register.me.name != message.sender.name:
+            sent = self._send(register.receive(message), message.sender.name)
+        return f"{register.me.name} receives {message}", self._save(register), sent
+
+    def _propose(self, number: int, running: tuple[Node, ...]) -> tuple[int, int]:
+        """Propose the running incarnations as acceptors, and a view that is this voter's name."""
+        register = self._load(number)
+        lineage, version = register.slot
+        proposal = Decision(lineage, version + 1, running, cast(VotedView, register.me.name))
+        sent = self._send(register.compare_and_set(proposal))
+        return self._save(register), sent
+
+    def _spent(self, number: int, responses: int) -> int:
+        """Return the responses that a proposer ignores. Ballots only grow, so it always will."""
+        return sum(
+            1 << index
+            for index in members_of(responses)
+            if self._delivery(number, index)[1] == number
+        )
+
+    def successors(self, state: State) -> Iterator[tuple[str, State]]:
+        for label, (registers, network, ballots, restarts) in self._steps(state):
+            spent = 0
+            for name, number in zip(VOTERS, registers, strict=True):
+                spent |= self._ignored(number, network & self._responses[name])
+            yield label, State(registers, network & ~spent, ballots, restarts)
+
+    def _steps(self, state: State) -> Iterator[tuple[str, State]]:
+        registers, network, ballots, restarts = state
+        in_flight = list(members_of(network))
+        running = tuple([self._inspect(each).me for each in registers])
+        for at, number in enumerate(registers):
+            before, after, name = registers[:at], registers[at + 1 :], VOTERS[at]
+            for index in in_flight:
+                label, new, sent = self._delivery(number, index)
+                if new != number or sent & ~network:
+                    yield label, State((*before, new, *after), network | sent, ballots, restarts)
+            register = self._inspect(number)
+            left = ballots if register.is_proposing else ballots - 1
+            if register.is_acceptor and left >= 0:
+                new, sent = self._proposal(number, running)
+                following = State((*before, new, *after), network | sent, left, restarts)
+                yield f"{name} proposes", following
+            if restarts:
+                new = self._save(self._kind(Node(name, running[at].incarnation + 1)))
+                following = State((*before, new, *after), network, ballots, restarts - 1)
+                yield f"{name} restarts", following
+
+    def _has_conflict(self, decided: int) -> bool:
+        decisions = {self._messages.values[each][1].decision for each in members_of(decided)}
+        return len({each.slot for each in decisions}) < len(decisions)
+
+    def check(self, state: State) -> list[str]:
+        return [DISAGREEMENT] if self._conflicts(state.network & self._decisions) else []
+
+
+def search(
+    *, ballots: int, restarts: int, kind: type[Register] = Register, states_max: int = 10_000_000
+) -> Explored[State]:
+    """Visit every state that this many ballots and restarts, of any voters, can lead to."""
+    model = _Model(kind)
+    return explore(
+        model.start(ballots, restarts),
+        model.successors,
+        model.check,
+        states_max=states_max,
+        until=frozenset({DISAGREEMENT}),
+    )

@@ -1,0 +1,343 @@
+"""Simulates a group with voters: its view service, its relays and ST, under faults.
+
+Each process runs the real cores. It asks to rejoin after an exclusion, and writes at a steady rate.
+The violations are:
+
+- V1: two decisions for one version.
+- V2: two members disagree on the order, or one has skipped a message that was addressed to it.
+- V3: a message was both written and delivered without a majority of the voters.
+- V4: after the faults have ended, a process is outside the view or delivers nothing.
+"""
+
+from collections.abc import Callable, Iterable
+from functools import partial
+from itertools import pairwise, permutations, product
+from typing import Any
+
+from orderwire.kernel import Effects, Indicate, ProcessId, Send, destinations, ms, stream, us
+from orderwire.ordering.pdu import Delivered, Multicast
+from orderwire.ordering.total.pdu import Installed, Member, Pdu, Turn
+from orderwire.ordering.total.settings import Delivery, TotalSettings
+from orderwire.ordering.total.tachikawa_st import TachikawaST
+from orderwire.ordering.total.view_rules import RelayAt
+from orderwire.ordering.total.voting.messages import Decision, Slot, VotedView, decode, encode
+from orderwire.ordering.total.voting.service import (
+    Command,
+    Disconnected,
+    HasInstalled,
+    Join,
+    Leave,
+    Removed,
+    VotingService,
+    VotingSettings,
+)
+from orderwire.research.sim.engine.world import ARRIVAL, World
+from orderwire.research.sim.total.judge import skipped
+from orderwire.verify.oracles.selective_total import Logs
+
+SESSION_NS = ms(1_200)
+WRITE_NS = ms(300)
+REJOIN_NS = ms(50)
+HOP_NS = us(500)
+"""The delay to or from a relay. It is constant, so that the channel keeps its order."""
+_ST = TotalSettings(
+    members=1,
+    delivery=Delivery.PREACK,
+    heartbeat_ns=ms(40),
+    control_ns=ms(50),
+    nak_ns=ms(20),
+    unanimous=True,
+)
+
+
+class Process:
+    """One run of a voter or a client."""
+
+    def __init__(self, group: "VoterGroup", name: str) -> None:
+        self._group, self._world, self.name = group, group.world, name
+        settings = VotingSettings(name=name, voters=group.voters, session_ns=SESSION_NS, relay=name)
+        self.service = group.make_service(settings, group.chance, self._world.now_ns)
+        self.core: TachikawaST | None = None
+        self.relay: RelayAt | None = None
+        self.exclusions = 0
+        self.delivered_ns: list[int] = []
+        self.backlog: list[Callable[[], None]] | None = None
+        """What has happened to it since it was frozen."""
+        self._armed: set[int] = set()
+        self.after(0, partial(self.submit, Join()))
+        self.after(group.chance.randrange(WRITE_NS), self._write)
+
+    def after(self, delay_ns: int, act: Callable[[], None]) -> None:
+        """Schedule an input."""
+        self._world.at(self._world.now_ns + delay_ns, ARRIVAL, self._run, act)
+
+    def _run(self, act: Callable[[], None], _: None) -> None:
+        if self._group.running.get(self.name) is not self:
+            return
+        if self.backlog is not None:
+            self.backlog.append(act)
+            return
+        act()
+        due: int = self.service.next_deadline()
+        if self.core is not None:
+            due = min(due, self.core.next_deadline() or due)
+        if all(due < each for each in self._armed):
+            self._armed.add(due)
+            self.after(max(0, due - self._world.now_ns), partial(self._wake, due))
+
+    def _wake(self, due: int) -> None:
+        self._armed.remove(due)
+        self._apply_voting(self.service.wake(self._world.now_ns))
+        if self.core is not None:
+            self._apply_st(self.core.wake(self._world.now_ns))
+
+    # ------------------------------------------------------------------ the view service
+
+    def submit(self, command: Command) -> None:
+        """Pass a command to the view service."""
+        self._apply_voting(self.service.submit(command, self._world.now_ns))
+
+    def _receive_vote(self, source: ProcessId, data: bytes) -> None:
+        self._apply_voting(self.service.receive(source, decode(data), self._world.now_ns))
+
+    def _apply_voting(self, effects: Effects) -> None:
+        group = self._group
+        group.check_decision(self.service.register.decision)
+        for effect in effects:
+            if not isinstance(effect, Indicate):
+                names = [group.names[effect.to]] if isinstance(effect, Send) else group.voters
+                source, data = group.address(self.name), encode(effect.pdu)
+                for peer in group.reached(self.name, [n for n in names if n != self.name]):
+                    delay_ns = group.chance.randrange(group.delay_max_ns)
+                    peer.after(delay_ns, partial(peer._receive_vote, source, data))
+            elif isinstance(effect.indication, Removed):
+                self.core = self.relay = None
+                self.exclusions += 1
+                self.after(0, partial(self.submit, Leave()))
+                self.after(REJOIN_NS, partial(self.submit, Join()))
+            else:
+                self._follow(effect.indication)
+
+    def _follow(self, view: VotedView) -> None:
+        own = self.service.member
+        if own is None or own not in view.members:
+            return
+        if own not in self._group.logs:
+            self._group.logs[own] = []
+            self.core = self._group.make_core(own.process, _ST, joining=True)
+        if self.core is not None:
+            self.relay = view.relay
+            for each in view.since():
+                if own in each.members:
+                    self._apply_st(self.core.submit(each, self._world.now_ns))
+
+    # ------------------------------------------------------------------ ST
+
+    def _write(self) -> None:
+        self.after(WRITE_NS, self._write)
+        core, chance = self.core, self._group.chance
+        if core is not None and (members := core.view.members) and not core.pending:
+            count = len(members) if chance.random() < 0.6 else chance.randint(1, len(members))
+            chosen = chance.sample(members, count)
+            payload = self._group.note_written(self.name, chosen)
+            message = Multicast(payload, destinations(each.process for each in chosen))
+            self._apply_st(core.submit(message, self._world.now_ns))
+
+    def _apply_st(self, effects: Effects) -> None:
+        core, relay, own = self.core, self.relay, self.service.member
+        assert core is not None
+        assert relay is not None
+        assert own is not None
+        wants_turn = False
+        for effect in effects:
+            if not isinstance(effect, Indicate):
+                for host in self._group.reached(self.name, [relay.address]):
+                    host.after(HOP_NS, partial(host._forward, relay, own, effect.pdu))
+            elif isinstance(told := effect.indication, Delivered):
+                self.delivered_ns.append(self._world.now_ns)
+                self._group.note_delivered(own, told.payload)
+            elif isinstance(told, Installed):
+                self.after(0, partial(self.submit, HasInstalled(told.number)))
+            else:
+                wants_turn |= isinstance(told, Turn)
+        if wants_turn:
+            self._apply_st(core.turn(self._world.now_ns))
+
+    def _forward(self, relay: RelayAt, source: Member, pdu: Pdu) -> None:
+        view = self.service.view
+        is_replaced = any(m.process == source.process and m > source for m in view.members)
+        if view.relay == relay and view.host == self.service.register.me and not is_replaced:
+            for peer in self._group.reached(self.name, self._group.names):
+                peer.after(HOP_NS, partial(peer._receive_pdu, relay, source.process, pdu))
+
+    def _receive_pdu(self, relay: RelayAt, source: ProcessId, pdu: Pdu) -> None:
+        if self.core is not None and relay == self.relay:
+            self._apply_st(self.core.receive(source, pdu, self._world.now_ns))
+
+
+class VoterGroup:
+    """The processes, their network and the checks. Call `run` between the faults."""
+
+    def __init__(
+        self,
+        seed: int,
+        voters: str = "abc",
+        clients: str = "xy",
+        make_service: type[VotingService] = VotingService,
+        make_core: type[TachikawaST] = TachikawaST,
+    ) -> None:
+        """Each letter is the name of a process."""
+        self.world = World()
+        self.chance = stream(seed, "voters")
+        self.voters, self.names = tuple(voters), tuple(voters + clients)
+        self.make_service, self.make_core = make_service, make_core
+        self.loss = 0.0
+        self.delay_max_ns = ms(2)
+        """That of the view service's messages, which may overtake each other."""
+        self.running: dict[str, Process] = {}
+        self.decisions: dict[Slot, Decision] = {}
+        self.logs: dict[Member, list[bytes]] = {}
+        self.violations: list[str] = []
+        self._cuts: set[tuple[str, str]] = set()
+        self._destinations: dict[bytes, set[Member]] = {}
+        self._in_minority: set[bytes] = set()
+
+    def run(self, duration_ns: int) -> None:
+        """Let time pass."""
+        self.world.run(self.world.now_ns + duration_ns)
+
+    def address(self, name: str) -> ProcessId:
+        """Return a process's id at the transport."""
+        return ProcessId(self.names.index(name))
+
+    def reached(self, source: str, names: Iterable[str]) -> list[Process]:
+        """Return the processes that one message to each of these names arrives at."""
+        return [
+            self.running[name]
+            for name in names
+            if name in self.running
+            and (source, name) not in self._cuts
+            and not (self.loss and self.chance.random() < self.loss)
+        ]
+
+    # ------------------------------------------------------------------ faults
+
+    def start(self, names: Iterable[str]) -> None:
+        """Start those of these processes that are not running."""
+        self._in_minority.clear()
+        for name in names:
+            if name not in self.running:
+                self.running[name] = Process(self, name)
+
+    def kill(self, name: str) -> None:
+        """End a process. Its host closes its connections."""
+        if self.running.pop(name, None) is not None:
+            for peer in self.reached(name, self.names):
+                peer.after(
+                    self.delay_max_ns, partial(peer.submit, Disconnected(self.address(name)))
+                )
+
+    def freeze(self, name: str) -> None:
+        """Stop a process until `heal`."""
+        if (process := self.running.get(name)) is not None and process.backlog is None:
+            process.backlog = []
+
+    def cut(self, sources: Iterable[str], targets: Iterable[str]) -> None:
+        """Drop the messages in this direction until `heal`."""
+        self._cuts.update(product(sources, targets))
+
+    def isolate(self, names: Iterable[str]) -> None:
+        """Partition the network between these processes and the others."""
+        inside = set(names)
+        outside = set(self.names) - inside
+        self.cut(inside, outside)
+        self.cut(outside, inside)
+
+    def heal(self) -> None:
+        """End all cuts and freezes."""
+        self._cuts.clear()
+        self._in_minority.clear()
+        for process in self.running.values():
+            backlog, process.backlog = process.backlog or [], None
+            for act in backlog:
+                process.after(0, act)
+
+    # ------------------------------------------------------------------ checks
+
+    def check_decision(self, decision: Decision | None) -> None:
+        """Check V1."""
+        if decision is not None and self.decisions.setdefault(decision.slot, decision) != decision:
+            self.violations.append(f"V1: version {decision.version} was decided twice")
+
+    def note_written(self, source: str, members: Iterable[Member]) -> bytes:
+        """Return the payload of a new message."""
+        payload = f"{source}{len(self._destinations)}".encode()
+        self._destinations[payload] = set(members)
+        awake = [name for name, each in self.running.items() if each.backlog is None]
+        side = [source]
+        for name in side:
+            side += [each for each in awake if each not in side and (name, each) not in self._cuts]
+        if 2 * len(set(side) & set(self.voters)) <= len(self.voters):
+            self._in_minority.add(payload)
+        return payload
+
+    def note_delivered(self, member: Member, payload: bytes) -> None:
+        """Check V3."""
+        self.logs[member].append(payload)
+        if payload in self._in_minority:
+            self.violations.append(f"V3: {payload!r} was delivered in a minority")
+
+    def pause_ns(self, names: Iterable[str], since_ns: int) -> int:
+        """Return the longest time without a delivery at any of these processes."""
+        longest = 0
+        for name in names:
+            times = [each for each in self.running[name].delivered_ns if each > since_ns]
+            gaps = [b - a for a, b in pairwise([since_ns, *times, self.world.now_ns])]
+            longest = max(longest, *gaps)
+        return longest
+
+    def finish(self) -> list[str]:
+        """End all faults, check V4 and V2, and return all violations."""
+        self.loss = 0.0
+        self.heal()
+        self.start(self.names)
+        self.run(5 * SESSION_NS)
+        for name, process in self.running.items():
+            members = () if process.core is None else process.core.view.members
+            last_ns = max(process.delivered_ns, default=0)
+            if len(members) != len(self.names) or self.world.now_ns - last_ns > SESSION_NS:
+                self.violations.append(f"V4: {name} has not recovered")
+        received: dict[int, Any] = dict(enumerate(self.logs.values()))
+        if not Logs(sent={}, received=received, destinations={}).is_acyclic():
+            self.violations.append("V2: the deliveries fit no total order")
+        for one, other in permutations(self.logs, 2):
+            for each in skipped(self.logs[one], self.logs[other]):
+                if one in self._destinations[each]:
+                    self.violations.append(f"V2: {one} has skipped {each!r}")
+        return self.violations
+
+
+def random_faults(group: VoterGroup, rounds: int) -> None:
+    """Kill, restart, freeze and partition at random, with loss. Faults overlap."""
+    chance = group.chance
+    group.loss = chance.choice((0.0, 0.02, 0.2))
+    group.delay_max_ns = ms(chance.choice((2, 30, 300)))
+    group.start(group.names)
+    for _ in range(rounds):
+        group.run(chance.randrange(ms(chance.choice((20, 400, 2_500)))))
+        one, other = chance.sample(group.names, 2)
+        match chance.choice(("kill", "restart", "freeze", "isolate", "cut", "heal", "heal")):
+            case "kill":
+                group.kill(one)
+            case "restart":
+                group.kill(one)
+                group.start([one])
+            case "freeze":
+                group.freeze(one)
+            case "isolate":
+                group.isolate([one, other][: chance.randint(1, 2)])
+            case "cut":
+                group.cut([one], [other])
+            case _:
+                group.heal()
+                group.start(group.names)
