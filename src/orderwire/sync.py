@@ -347,6 +347,7 @@ class Reader(BlockingIterator):
         Raises:
             TimeoutError: No sample arrived in time.
             ClosedError: The participant is closed, or the reader is closed and its queue is empty.
+            ReaderStoppedError: The next sample is missing or cannot be decoded. See `skip`.
         """
         return self._poll() or self._inner._read_in_thread(timeout_s)
 
@@ -355,6 +356,10 @@ class Reader(BlockingIterator):
     def read_nowait(self) -> Sample | None:
         """Return the next sample, or `None` if the queue is empty."""
         return self._inner._poll_in_thread()
+
+    def skip(self) -> None:
+        """Continue after the sample at which this reader stopped; see `orderwire.Reader.skip`."""
+        self._inner.skip()
 
     def events(self) -> Iterator[Sample | MemberChange]:
         """Iterate over samples and subsequent membership changes of a `SelectiveTotal` group."""

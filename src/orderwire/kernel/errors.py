@@ -1,6 +1,7 @@
 """Exception classes shared by all of Orderwire."""
 
 from collections.abc import Mapping
+from typing import Any
 
 
 class OrderwireError(Exception):
@@ -20,6 +21,21 @@ class PersistenceError(OrderwireError):
 
     unacknowledged: int = 0
     """After a failed append: how many of the last samples written the log has not acknowledged."""
+
+
+class ReaderStoppedError(OrderwireError):
+    """A total-order reader, or one with a `Position`, could not process a sample.
+
+    It delivers nothing more until `Reader.skip` is called. `__cause__` is the exception of the
+    decoder or the callback.
+    """
+
+    sample: Any = None
+    """The `Sample`. If it could not be decoded, its `data` is the raw payload."""
+
+
+class MissingSamplesError(ReaderStoppedError, PersistenceError):
+    """The log lacks the next samples of a total-order reader. `sample` is an empty placeholder."""
 
 
 class MessagesDroppedError(LocalProtocolError):

@@ -12,10 +12,12 @@ from orderwire.kernel import (
     MembershipLostError,
     MessagesDroppedError,
     MessageTooLargeError,
+    MissingSamplesError,
     OrderwireError,
     PayloadTypeError,
     PermissionDeniedError,
     PersistenceError,
+    ReaderStoppedError,
     SpoolFullError,
 )
 from orderwire.ordering.clock_sync import PeerClock
@@ -82,6 +84,7 @@ __all__ = [
     "MembershipLostError",
     "MessageTooLargeError",
     "MessagesDroppedError",
+    "MissingSamplesError",
     "NoRespondersError",
     "Order",
     "OrderwireError",
@@ -97,6 +100,7 @@ __all__ = [
     "Published",
     "Reader",
     "ReaderCounters",
+    "ReaderStoppedError",
     "RequestError",
     "Responder",
     "Sample",

@@ -2,15 +2,14 @@
 
 import asyncio
 import contextlib
-import inspect
 import logging
 import time
 import weakref
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from enum import Enum
 from functools import partial
-from threading import Thread, get_ident
-from typing import Any, Protocol, Self
+from threading import get_ident
+from typing import Protocol, Self
 
 from msgspec.structs import replace
 
@@ -21,12 +20,12 @@ from orderwire.kernel import (
     LocalProtocolError,
     MembershipLostError,
     ProcessId,
+    ReaderStoppedError,
 )
 from orderwire.participant.bursts.queue import BACKLOG_BYTES as BACKLOG_BYTES
 from orderwire.participant.bursts.queue import BACKLOG_SAMPLES as BACKLOG_SAMPLES
 from orderwire.participant.bursts.queue import RUN_NS as RUN_NS
 from orderwire.participant.bursts.queue import RUN_SAMPLES_MAX as RUN_SAMPLES_MAX
-from orderwire.participant.bursts.queue import ReaderBase
 from orderwire.participant.control import DURABILITIES, VOLATILE, Declare
 from orderwire.participant.flow.gaps import Source
 from orderwire.participant.matching import Matching
@@ -35,6 +34,11 @@ from orderwire.participant.routing.gate import Gate
 from orderwire.participant.routing.order_keys import order_name
 from orderwire.participant.routing.route_table import WriterState
 from orderwire.participant.samples import MemberChange, Sample
+from orderwire.participant.subscriber.callbacks import FULL_TURN_S as FULL_TURN_S
+from orderwire.participant.subscriber.callbacks import TURN_S as TURN_S
+from orderwire.participant.subscriber.callbacks import Callback as Callback
+from orderwire.participant.subscriber.callbacks import CallbackRunner
+from orderwire.participant.subscriber.callbacks import ErrorHandler as ErrorHandler
 from orderwire.participant.subscriber.status import ReaderStatus, WriterEvent
 from orderwire.participant.subscriptions import ANY_DOMAIN
 from orderwire.participant.topics import Decode, Pattern
@@ -46,13 +50,6 @@ QUEUE_SAMPLES_MAX = 65_536
 QUEUE_BYTES_MAX = 256 << 20
 """Default limit of the payload bytes in a reader's queue."""
 
-TURN_S = 0.005
-"""A consumer yields to the event loop after this long, so that the protocols keep running.
-
-A limit on the number of samples would not work, because a flood can exceed it in every iteration.
-"""
-FULL_TURN_S = 0.05
-"""The same while the queue is more than half full. New input waits in the kernel meanwhile."""
 PROGRESS_S = 0.002
 """A blocking participant waits for a thread with such a queue if it takes a sample this often."""
 
@@ -60,10 +57,8 @@ EXPIRY_PAUSE_S = 0.05
 """Interval at which `drain` checks the queue for expired samples."""
 SWEEP_INTERVAL_S = 0.25
 """How often expired samples are freed from a queue that is not being read."""
-
-Callback = Callable[[Sample], None] | Callable[[Sample], Awaitable[None]]
-ErrorHandler = Callable[[Exception, Sample], Awaitable[None] | None]
-_Pending = Coroutine[Any, Any, None]
+STOPPED_HOLD_S = 0.5
+"""A reader that has been stopped for this long is closed if its full queue blocks the group."""
 
 
 class Overflow(Enum):
@@ -100,7 +95,7 @@ class ReaderDomain(Protocol):
         """Return whether the member with this `Sample.incarnation` has left or restarted."""
 
 
-class Reader(ReaderBase):
+class Reader(CallbackRunner):
     """Receives the topics that match a pattern. Create it with `Participant.reader`.
 
     Consume samples with `async for sample in reader`, `read` or a callback. They arrive in the
@@ -109,6 +104,9 @@ class Reader(ReaderBase):
 
     Each reader has its own queue, so one reader may run ahead of another in the same process. To
     observe the order across several topics, use one reader with a pattern.
+
+    A `SelectiveTotal` reader, or one with a `Position`, stops at a sample that it cannot decode or
+    on which its callback raises. See `skip`.
 
     Attributes:
         pattern (Pattern): The topic pattern; `pattern.text` is its string form.
@@ -146,23 +144,16 @@ class Reader(ReaderBase):
         self._lost = ""
         self._domain = domain
         self._gaps.has_ended = domain.has_ended
-        self._callback = callback
-        self._on_error = on_error
+        self._set_callbacks(callback, on_error, in_thread)
         self._own = own
         self._overflow = overflow
-        self._abandoned = False
+        self._watches_stop = False
         self._wants_changes = False
         self._next_drop_warning = self._next_expiry_warning = 1
         self._waiter: asyncio.Future[None] | None = None
         self._matched: list[tuple[int, asyncio.Future[None]]] = []
-        self._loop = asyncio.get_running_loop()
-        self._pumping = False
-        self._task: asyncio.Task[None] | None = None
         self._progress = 0
         """`handed_over` when the loop last waited for the consumer."""
-        self._in_thread = in_thread
-        self._thread: Thread | None = None
-        self._awaits = callback is not None and _is_coroutine_function(callback)
         self._parts: list[Reader] = []
         """The readers that receive for a reader without an order, one per order."""
         self._parent: Reader | None = None
@@ -268,6 +259,7 @@ class Reader(ReaderBase):
 
         Raises:
             MembershipLostError: The participant lost its membership and the queue is empty.
+            ReaderStoppedError: The next sample is missing or cannot be decoded. See `skip`.
         """
         sample: Sample = self._next_in_time_slice() or await self._next_later()
         return sample
@@ -283,12 +275,18 @@ class Reader(ReaderBase):
             if sample is not None:
                 return sample
             self._notify_idle()
-            if self._lost:
-                raise self._lost_error(self._lost)
+            self._raise_failure()
             if self.closed:
                 raise StopAsyncIteration
             await self._wait()
             self._begin_time_slice(TURN_S)
+
+    def _raise_failure(self) -> None:
+        """Raise the reason why no sample can be taken, if there is one."""
+        if (stop := self._stop) is not None:
+            raise stop.with_traceback(None)
+        if self._lost and self.closed and not self._queue:
+            raise self._lost_error(self._lost)
 
     def _begin_time_slice(self, seconds: float) -> None:
         self._time_slice_ends = self._clock.monotonic_ns() + int(seconds * NS_PER_S)
@@ -329,6 +327,7 @@ class Reader(ReaderBase):
             TimeoutError: The timeout expired.
             ClosedError: The reader is closed and its queue is empty.
             MembershipLostError: The participant lost its membership and the queue is empty.
+            ReaderStoppedError: The next sample is missing or cannot be decoded. See `skip`.
             LocalProtocolError: The reader has a callback, or another task is waiting on it.
         """
         self._refuse_mixed_use()
@@ -349,19 +348,38 @@ class Reader(ReaderBase):
         """Return the next sample, or `None` if the queue is empty.
 
         Raises:
+            MembershipLostError: The participant lost its membership and the queue is empty.
+            ReaderStoppedError: The next sample is missing or cannot be decoded. See `skip`.
             LocalProtocolError: The reader has a callback.
         """
         self._refuse_mixed_use()
         sample: Sample | None = self._next()
         if not self._queue:
             self._notify_idle()
+        if sample is None:
+            self._raise_failure()
         return sample
+
+    def skip(self) -> None:
+        """Continue after the sample, or the missing samples, at which this reader has stopped.
+
+        A `SelectiveTotal` reader, or one with a `Position`, stops if its decoder or callback
+        raises. A persistent `SelectiveTotal` reader also stops where the log lacks samples. It
+        then calls `on_error`, or its reads raise `ReaderStoppedError`, and `commit` stores the
+        position before that sample. Any thread may call this method, also from `on_error`. It has
+        no effect on a reader that has not stopped.
+        """
+        if self._stop is not None:
+            self._stop = None
+            self._owner.post(self._notify)
 
     def _poll_in_thread(self) -> Sample | None:
         """`read_nowait` for any thread."""
         if self._callback is not None or self._owner.ident is None:
             self._owner.call(self._refuse_mixed_use)
         sample: Sample | None = self._next_in_thread()
+        if sample is None and (self._stop is not None or self._lost):
+            self._raise_failure()
         return sample
 
     def _read_in_thread(self, timeout_s: float | None) -> Sample:
@@ -372,7 +390,7 @@ class Reader(ReaderBase):
             if (sample := self._poll_in_thread()) is not None:
                 return sample
             if closed:
-                raise self._lost_error(self._lost) if self._lost else self._exhausted()
+                raise self._exhausted()
             self._owner.require_guest()
             if not self._sleep(deadline):
                 timed_out = partial(self._timed_out, timeout_s)
@@ -395,7 +413,9 @@ class Reader(ReaderBase):
 
         Raises:
             TimeoutError: The timeout expired.
-            PersistenceError: The log cannot be read.
+            PersistenceError: The log cannot be read, or lacks records after the start token.
+            ReaderStoppedError: The callback has stopped, and the reader has no `on_error` or a
+                full queue. See `skip`.
             LocalProtocolError: The reader is closed or not persistent.
         """
         raise LocalProtocolError(
@@ -419,9 +439,15 @@ class Reader(ReaderBase):
         )
 
     async def drain(self) -> None:
-        """Wait until every queued sample has been consumed, has expired or has been dropped."""
+        """Wait until every queued sample has been consumed, has expired or has been dropped.
+
+        Raises:
+            ReaderStoppedError: The callback has stopped. See `skip`.
+        """
         self._owner.check()
         while True:
+            if not (self._pumping or self._errors):
+                self._raise_unhandled_stop()
             if self._idle is None:  # before the test, so that a thread cannot finish unnoticed
                 self._idle = self._loop.create_future()
             idle = self._idle
@@ -430,6 +456,7 @@ class Reader(ReaderBase):
             if not idle.done():
                 await asyncio.wait([idle], timeout=EXPIRY_PAUSE_S)
             if idle.done() and not (self._queue or self._pumping):
+                self._raise_unhandled_stop()
                 return
 
     def close(self) -> None:
@@ -452,12 +479,21 @@ class Reader(ReaderBase):
                     waiter.set_exception(self._unmatched())
 
     def lose(self, why: str) -> None:
-        """Internal: close the reader and fail waiting calls with `MembershipLostError(why)`."""
+        """Internal: close the reader. Waiting calls or `on_error` get `MembershipLostError`."""
         self._lost = why
+        if not self.closed:
+            self._report_error(self._lost_error(why))
         for _, waiter in self._matched:
             if not waiter.done():
                 waiter.set_exception(self._lost_error(why))
         self.close()
+
+    def _report_error(self, error: Exception) -> None:
+        if self._on_error is not None:
+            self._errors.append(error)
+            self._notify()
+        elif self._parent is not None and not self._parent._persistent:  # that one has the log
+            self._parent._report_error(error)
 
     def abandon(self) -> None:
         """Stop the callback and discard queued samples, counting them as abandoned."""
@@ -478,7 +514,8 @@ class Reader(ReaderBase):
     async def stopped(self) -> None:
         """Wait until the callback of a closed reader has processed its last sample."""
         if self._callback is not None:
-            await self.drain()
+            with contextlib.suppress(ReaderStoppedError):
+                await self.drain()
 
     # For the domain.
 
@@ -711,6 +748,42 @@ class Reader(ReaderBase):
                 counters.expired,
             )
 
+    # Stopping.
+
+    def _stop_at(self, sample: Sample, what: str, error: BaseException) -> None:
+        stop = ReaderStoppedError(
+            f"the reader of {self.pattern.text!r} has stopped at a sample of {sample.source!r} on "
+            f"{sample.topic!r}, because its {what} raised {error!r}; correct the program and "
+            "restart it, or call reader.skip() to continue without that sample"
+        )
+        stop.sample, stop.__cause__ = sample, error
+        self._stop_with(stop)
+
+    def _stop_with(self, stop: ReaderStoppedError) -> None:
+        if self._stop is None:
+            self._stop = stop
+        else:  # another thread has failed at the same time
+            self._queue.appendleft(stop)
+        self._wake_threads()
+        if not (self._watches_stop or self._persistent):
+            self._watches_stop = True
+            self._owner.post(partial(self._watch_stop, None))
+
+    def _watch_stop(self, before: ReaderStoppedError | None) -> None:
+        self._watches_stop = False  # first, because a thread may be stopping again
+        if (stop := self._stop) is None or self.closed:
+            return
+        if stop is before and self.holds and not self._pumping:
+            self._lost_error = ReaderStoppedError
+            self.lose(
+                f"the reader of {self.pattern.text!r} was closed, because it had stopped and its "
+                "full queue blocked the group; create a new reader"
+            )
+            _LOG.error("%s", self._lost)
+        else:
+            self._watches_stop = True
+            self._loop.call_later(STOPPED_HOLD_S, self._watch_stop, stop)
+
     # Consuming.
 
     def _outlived(self, sample: Sample) -> Sample | None:
@@ -749,7 +822,7 @@ class Reader(ReaderBase):
             time.sleep(PROGRESS_S)
 
     def _notify_idle(self) -> None:
-        if self._idle is not None and not self._queue and not self._pumping:
+        if self._idle is not None and not (self._queue or self._errors or self._pumping):
             self._idle.set_result(None)
             self._idle = None
 
@@ -761,155 +834,3 @@ class Reader(ReaderBase):
                 f"the reader of {self.pattern.text!r} has a callback; omit callback= to read or "
                 "iterate"
             )
-
-    # Callbacks.
-
-    def _pump(self) -> None:
-        """Run the callback on queued samples, in a task if it has to await."""
-        if self._awaits:
-            self._start_task(self._pump_awaiting())
-        else:
-            pending = None
-            try:
-                pending = self._call_for_time_slice()
-            finally:
-                if pending is None:
-                    self._pumped()
-                else:
-                    self._start_task(self._pump_awaiting(pending))
-
-    def _start_task(self, work: _Pending) -> None:
-        self._task = self._loop.create_task(work)
-        self._task.add_done_callback(lambda _: self._pumped())
-
-    def _call_for_time_slice(self) -> _Pending | None:
-        """Call the callback for one time slice, or until it leaves something to await."""
-        callback: Any = self._callback
-        until = self._clock.monotonic_ns() + int(self._time_slice_s() * NS_PER_S)
-        while stop := self._call_all(callback, until, False):
-            sample, result, error = stop
-            pending = self._finish(result, sample) if error is None else self._failed(error, sample)
-            if pending is not None:
-                return pending
-        return None
-
-    def _time_slice_s(self) -> float:
-        """Return how long the consumer may run before it yields to the event loop."""
-        return FULL_TURN_S if self.crowded else TURN_S
-
-    def _start_thread(self) -> None:
-        self._thread = Thread(target=self._serve, name="orderwire-reader", daemon=True)
-        try:
-            self._thread.start()
-        except RuntimeError as error:  # the interpreter is exiting, or is out of threads
-            if not self._abandoned:
-                _LOG.warning("reader of %r is dropping samples: %s", self.pattern.text, error)
-            self._thread = None
-            self.abandon()
-
-    def _serve(self) -> None:
-        """Call the callback in this thread until the reader is closed and its queue is empty."""
-        callback: Any = self._callback
-        while True:
-            closed, self._pumping = self.closed, True
-            while stop := self._call_all(callback, 1 << 62, True):
-                sample, result, error = stop
-                pending = (
-                    self._finish(result, sample) if error is None else self._failed(error, sample)
-                )
-                if pending is not None:
-                    with contextlib.suppress(ClosedError):
-                        self._owner.run(partial(asyncio.ensure_future, pending))
-            self._pumping = False
-            if closed:
-                self._owner.post(self._notify_idle)
-                return
-            self._sleep(None)
-
-    async def _pump_awaiting(self, pending: _Pending | None = None) -> None:
-        if pending is not None:
-            await pending
-        turn_ends = self._loop.time() + self._time_slice_s()
-        while (sample := self._next()) is not None:
-            if (pending := self._call(sample)) is not None:
-                await pending
-            if self._loop.time() > turn_ends:
-                await asyncio.sleep(0)
-                turn_ends = self._loop.time() + self._time_slice_s()
-
-    def _call(self, sample: Sample) -> _Pending | None:
-        """Call the callback; return what must be awaited before the next sample."""
-        callback: Any = self._callback
-        try:
-            result = callback(sample)
-        except BaseException as error:
-            return self._failed(error, sample)
-        return self._finish(result, sample) if self._awaits or inspect.iscoroutine(result) else None
-
-    async def _finish(self, result: _Pending, sample: Sample) -> None:
-        try:
-            await result
-        except GeneratorExit:
-            raise
-        except BaseException as error:
-            cancelled = isinstance(error, asyncio.CancelledError)
-            if cancelled and self._abandoned:
-                raise
-            if (pending := self._failed(error, sample)) is not None:
-                await pending
-            if cancelled and self._task is not None and self._task.cancelling():
-                raise
-
-    def _failed(self, error: BaseException, sample: Sample) -> _Pending | None:
-        """Count and report a failed callback; return what an async `on_error` leaves to await."""
-        self._count_failure()
-        if self._on_error is None or self._ends_program(error):
-            self._log_failure("callback", error, sample)
-            return None
-        if not isinstance(error, Exception):
-            cause, error = error, RuntimeError(f"the callback raised {error!r}")
-            error.__cause__ = cause
-        try:
-            result = self._on_error(error, sample)
-        except BaseException as failure:
-            self._log_failure("on_error", failure, sample)
-            return None
-        return self._finish_on_error(result, sample) if inspect.iscoroutine(result) else None
-
-    def _count_failure(self) -> None:
-        self.counters.failed += 1
-
-    async def _finish_on_error(self, result: _Pending, sample: Sample) -> None:
-        try:
-            await result
-        except Exception as failure:
-            self._log_failure("on_error", failure, sample)
-
-    def _ends_program(self, error: BaseException) -> bool:
-        return isinstance(error, SystemExit | KeyboardInterrupt) and not self._in_thread
-
-    def _log_failure(self, what: str, error: BaseException, sample: Sample) -> None:
-        if self._ends_program(error):
-            raise error
-        _LOG.error(
-            "%s of the reader of %r failed on %s/%d: %r",
-            what,
-            self.pattern.text,
-            sample.source,
-            sample.number,
-            error,
-            exc_info=error,
-        )
-
-    def _pumped(self) -> None:
-        if self._queue:  # samples remain, or have arrived meanwhile
-            self._loop.call_soon(self._pump)
-            return
-        self._pumping = False
-        self._notify_idle()
-
-
-def _is_coroutine_function(callback: Callback) -> bool:
-    return inspect.iscoroutinefunction(callback) or inspect.iscoroutinefunction(
-        getattr(callback, "__call__", None)  # noqa: B004 - an object whose __call__ awaits
-    )

@@ -6,9 +6,23 @@ from typing import Any
 
 import msgspec
 
+from orderwire.kernel import NS_PER_S
 from orderwire.persistence.epochs import Epochs
 from orderwire.persistence.marks import with_lost_causes
 from orderwire.persistence.records import Cause, Spread
+
+
+class MergeLimits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Limits of one reader."""
+
+    cause_timeout_ns: int = 5 * NS_PER_S
+    """A cause is lost if the available log still lacks it this long after its effect."""
+    live_bytes: int = 16 << 20
+    """Live samples that wait for the log or for space in the reader's queue."""
+    stream_bytes: int = 8 << 20
+    """Records of one stream in one partition that wait for other samples."""
+    held_bytes: int = 64 << 20
+    """The same for all streams together."""
 
 
 class Entry(msgspec.Struct, gc=False):

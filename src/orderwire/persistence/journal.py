@@ -128,7 +128,10 @@ class Journal:
         self.space = 0
 
     def add(self, stream: int, first: int, last: int) -> int:
-        """Record consecutive samples, and return the index of their run in `page`."""
+        """Record consecutive samples, and return the index of their run in `page`.
+
+        A run whose `first` exceeds its `last` skips samples that have no record.
+        """
         run, runs = self._run, self.page.runs
         if run.stream == stream and run.last == first - 1:
             run.last = last

@@ -45,14 +45,18 @@ def encode_marks(
     topic_id: str = "",
     epochs: Mapping[int, int] | None = None,
     needed: Needed | None = None,
+    reader_id: int = 0,
 ) -> str:
     """Encode sequence numbers of plain records and of streams.
 
     The `needed` marks are all included, even beyond BYTES_MAX. The last others fill what is left.
+    `reader_id` makes the commits of two readers differ. It is a mark of stream 0, which is ignored.
     """
     ends = [f"{epoch:x}:{end:x}" for epoch, end in (epochs or {}).items() if epoch >= 0]
     log = ",".join([topic_id, *ends[-_EPOCHS_MAX:]])
     words = [f"orderwire2 {log}" if log else "orderwire1", f"{plain:x}"]
+    if reader_id:
+        words.append(f"0:{reader_id:x}")
     left = dict(marks)
     for streams in needed or ():
         wanted = [each for each in reversed(left) if each in streams]
@@ -97,7 +101,7 @@ def decode_needed(text: str | None) -> Needed:
     """Return the needed streams. In a commit of 0.5.0 or earlier, any stream may be ahead."""
     found = _FORMAT.fullmatch(text or "")
     parts = (found["marks"] if found else "").split(f" {_SEPARATOR}")
-    streams = [{stream for stream, _ in _pairs(part)} for part in parts[:2]]
+    streams = [{stream for stream, _ in _pairs(part) if stream} for part in parts[:2]]
     return Needed(*streams) if len(streams) == 2 else Needed(ahead=streams[0])
 
 

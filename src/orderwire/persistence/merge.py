@@ -8,19 +8,18 @@ topic then wait too and follow by timestamp, so that a key's older value does no
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import copy
 from heapq import heapify, heappop, heappush, heapreplace
 from itertools import islice, repeat, starmap
 from math import inf
-
-import msgspec
 
 from orderwire.kernel import NS_PER_S
 from orderwire.persistence.enrolled import covering_alias
 from orderwire.persistence.entries import Checkpoint as Checkpoint
 from orderwire.persistence.entries import Entry as Entry
 from orderwire.persistence.entries import Held
+from orderwire.persistence.entries import MergeLimits as MergeLimits
 from orderwire.persistence.entries import Partition as Partition
 from orderwire.persistence.marks import LOST_CAUSE, LOST_CAUSES_MAX
 from orderwire.persistence.records import Cause, in_record_time
@@ -43,19 +42,6 @@ OVERTAKEN_NS = NS_PER_S
 
 The margin allows for causes that compaction has removed.
 """
-
-
-class MergeLimits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Limits of one reader."""
-
-    cause_timeout_ns: int = 5 * NS_PER_S
-    """A cause is lost if the available log still lacks it this long after its effect."""
-    live_bytes: int = 16 << 20
-    """Live samples that wait for the log or for space in the reader's queue."""
-    stream_bytes: int = 8 << 20
-    """Records of one stream in one partition that wait for other samples."""
-    held_bytes: int = 64 << 20
-    """The same for all streams together."""
 
 
 class Merge:
@@ -90,6 +76,8 @@ class Merge:
         """Set by the runtime if the causes express a total order."""
         self.lost = 0
         """Causes and samples that the log lacks, and offsets that were deleted or corrupt."""
+        self.missing = 0
+        """Samples that a `TotalMerge` has reported as holes instead."""
         self.out_of_order = 0
         self._latest = 0, 0, 0, 0
         """In a total order: the last release's stream, sequence number, time and correction."""
@@ -239,8 +227,12 @@ class Merge:
             if state.partitions is partition.siblings and stream in self.logged:
                 self.logged[stream] = state.forget(partition)
         partition.scanned = partition.position
-        self._watch = self._verdict = self._settling = None
+        self._settling = None
         self._appended.clear()
+        self._restart_timeout()
+
+    def _restart_timeout(self) -> None:
+        self._watch = self._verdict = None
         for each in self.partitions:
             each.overdue = 0
 
@@ -542,9 +534,7 @@ class Merge:
         if sequence <= last:
             return False
         if (held := self._held.get(stream)) is not None:
-            if held.skipped is None and sequence > held.entries[-1].sequence:
-                self._hold(held, entry)
-            return False
+            return self._add_to_held(held, entry)
         if self._is_due(partition, entry):
             self._release(entry)
         else:
@@ -589,9 +579,7 @@ class Merge:
                 self._size -= entry.size
             return False
         if (held := state.held.get(partition)) is not None:
-            if held.skipped is None and sequence > held.entries[-1].sequence:
-                self._hold(held, entry)
-            return False
+            return self._add_to_held(held, entry)
         if (
             sequence == last + 1
             and entry.topic not in self._waiting
@@ -611,13 +599,16 @@ class Merge:
         self.topics[stream] = entry.topic
         former = self._incarnations.get((entry.source, entry.topic), 0)
         self._incarnations[entry.source, entry.topic] = stream
-        if former in self.logged:
+        if former in self.logged and self._follows_former(entry):
             cause = Cause(former, self.logged[former], entry.topic, entry.stamp)
             self._predecessors[stream] = cause
             self._replaced[former] = entry.stamp
             if (entry.spread or former in self._spread) and stream not in self.delivered:
                 state = self._spread.get(stream) or self._add_spread(partition, entry)
                 state.awaits_former, self._successors[former] = True, stream
+
+    def _follows_former(self, first: Entry) -> bool:
+        return True
 
     def _precede(self, partition: Partition, entry: Entry) -> None:
         """Make the next incarnation also wait for this record, unless that refutes their order."""
@@ -634,6 +625,12 @@ class Merge:
             state.awaits_former = False
         elif entry.sequence > cause.sequence:
             self._predecessors[successor] = cause._replace(sequence=entry.sequence)
+
+    def _add_to_held(self, held: Held, entry: Entry) -> bool:
+        """Keep a further record of a waiting stream; return whether it is now the first."""
+        if held.skipped is None and entry.sequence > held.entries[-1].sequence:
+            self._hold(held, entry)
+        return False
 
     def _hold(self, held: Held, entry: Entry) -> None:
         limits = self._limits
@@ -695,7 +692,7 @@ class Merge:
         by_ns = self._correction_ns
         return in_record_time(causes, stamp + by_ns, by_ns) if by_ns else causes
 
-    def _ready(self, causes: Iterable[Cause], overdue: bool) -> bool:
+    def _ready(self, causes: Sequence[Cause], overdue: bool) -> bool:
         for cause in causes:
             last = self.delivered.get(cause.stream, 0)
             if last >= cause.sequence or not self._reads(cause):
@@ -706,8 +703,7 @@ class Merge:
                 return False
             waived = self._waived.get(stream, 0)
             if stamp < self._since and not logged:
-                self.resume(stream, sequence, topic)
-                self._presumed[stream] = sequence
+                self._presume(cause)
             elif sequence > waived:
                 if not overdue and not self._is_gone(cause):
                     return False
@@ -721,6 +717,10 @@ class Merge:
                     missing = sequence - max(last, waived) if last else 1
                     self.lost += _without_corrupt(missing, home.siblings if home else [])
         return True
+
+    def _presume(self, cause: Cause) -> None:
+        self.resume(cause.stream, cause.sequence, cause.topic)
+        self._presumed[cause.stream] = cause.sequence
 
     def _is_being_uploaded(self, cause: Cause) -> bool:
         """Whether the samples before a cause were still arriving during its timeout.
@@ -839,7 +839,7 @@ class Merge:
                 break
             elif self._is_due(partition, entry):
                 self._release_first(held, state)
-            elif self.delivered[stream] == last:  # no gap has closed that others wait for
+            elif self.delivered.get(stream, 0) == last:  # no gap has closed that others wait for
                 blocked.append(heappop(heads))
                 continue
             progress = True
@@ -932,18 +932,21 @@ class Merge:
                     del self._live[stream]
             self._release_held()
 
+    def _fills_gap(self, live: Entry) -> bool:
+        """Whether a live sample may precede logged ones, as when a partition is slow."""
+        return live.stream in self._spread and live.stream not in self._predecessors
+
     def _is_next(self, entry: Entry) -> bool:
         stream = entry.stream
         last = self.delivered.get(stream, 0)
-        # A live sample may fill the gap that a slow partition leaves.
-        fills = stream in self._spread and stream not in self._predecessors
-        logged = 0 if fills else self.logged.get(stream, 0)
+        logged = 0 if self._fills_gap(entry) else self.logged.get(stream, 0)
         if entry.sequence != last + 1 or max(logged, self._waived.get(stream, 0)) > last:
             return False
         # Only the log shows where the previous incarnation of a restarted writer ended.
         if (
             not last
             and self._incarnations.setdefault((entry.source, entry.topic), stream) != stream
+            and self._follows_former(entry)
         ):
             return False
         causes = self._live_causes(entry.causes, entry.stamp)

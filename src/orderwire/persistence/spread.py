@@ -7,7 +7,7 @@ writer is still appending, or one that compaction, retention or a crash has remo
 
 from bisect import bisect_left
 from collections.abc import Mapping
-from heapq import heappop, heappush, heapreplace
+from heapq import heapify, heappop, heappush, heapreplace
 from math import inf
 
 from orderwire.persistence.entries import Entry, Held, Partition
@@ -79,6 +79,11 @@ class SpreadStream:
         """Take the waiting records of another partition."""
         self.held[held.partition] = held
         heappush(self._heads, (held.entries[0].sequence, held.partition.plain, held))
+
+    def reorder(self) -> None:
+        """Continue after a record was inserted among the waiting ones."""
+        self._heads = [(held.entries[0].sequence, plain, held) for _, plain, held in self._heads]
+        heapify(self._heads)
 
     def popped(self) -> None:
         """Continue after the first record of `first` was removed."""

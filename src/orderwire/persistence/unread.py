@@ -23,11 +23,12 @@ class Unread:
         self.append = self._new.append
         self.extend = self._new.extend
 
+    def __len__(self) -> int:
+        return len(self._indexed) + len(self._new)
+
     def keep(self, count: int) -> None:
         """Forget all but the newest `count` entries."""
-        if not count:
-            self._new.clear()
-        for _ in range(len(self._indexed) + len(self._new) - count):
+        for _ in range(len(self) - count):
             if self._indexed:
                 stream = self._indexed.popleft()
                 self._streams[stream].popleft()
@@ -48,12 +49,17 @@ class Unread:
                     if stream == plain:
                         entry.sequence = entry.offset + 1
 
-    def firsts(self) -> list[Entry]:
-        """Return the oldest entry of each stream."""
+    def firsts(self, *, without_oldest: bool = False) -> list[Entry]:
+        """Return the oldest entry of each stream, optionally ignoring the oldest of all."""
         for entry in self._new:
             if entry.stream not in self._streams:
                 self._streams[entry.stream] = deque()
             self._streams[entry.stream].append(entry)
             self._indexed.append(entry.stream)
         self._new.clear()
-        return [entries[0] for entries in self._streams.values()]
+        ignored = self._indexed[0] if without_oldest else None
+        return [
+            entries[at]
+            for stream, entries in self._streams.items()
+            if (at := int(stream == ignored)) < len(entries)
+        ]

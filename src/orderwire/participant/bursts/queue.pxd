@@ -7,7 +7,7 @@ cdef bint _COMPILED
 
 cdef class ReaderBase:
     cdef public object counters, _queue, _clock, _lifetime_ns, _decode, _gaps, _taking, _owner
-    cdef public object _limit, _bytes_max, _shared, _sleepers, _idle
+    cdef public object _limit, _bytes_max, _shared, _sleepers, _idle, _stop, _errors
     cdef public int64_t _bytes_in, _bytes_out, _time_slice_ends, _takers
     cdef public bint _has_gaps, _watches_space, _needs_sweep
     cdef object _pop, _monotonic_ns, _acquire, _release_lock

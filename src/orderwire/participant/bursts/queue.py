@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from orderwire._compiled import why_interpreted
 from orderwire.aio.net.clock import GroupClock
-from orderwire.kernel import NS_PER_US, ClosedError
+from orderwire.kernel import NS_PER_US, ClosedError, ReaderStoppedError
 from orderwire.participant.flow.gaps import ReaderGaps
 from orderwire.participant.loop_thread import LoopThread
 from orderwire.participant.process.guest_input import Sleeper
@@ -39,6 +39,8 @@ class ReaderBase:
     __slots__ = ("__dict__", "counters")  # as when compiled, the class itself has `counters`
 
     _persistent = False
+    _stops_at_failure = False
+    """Whether a sample that cannot be processed stops the reader, instead of being dropped."""
     closed = False
 
     def __init__(
@@ -51,7 +53,11 @@ class ReaderBase:
     ) -> None:
         self.counters = ReaderCounters()
         self._queue: deque[Any] = deque()
-        """Samples, and between them membership changes if they are wanted."""
+        """Samples, and between them membership changes and the errors of missing samples."""
+        self._stop: ReaderStoppedError | None = None
+        """While it is set, nothing is taken from the queue."""
+        self._errors: deque[Exception] = deque()
+        """Errors without a sample, which `on_error` gets after the queued samples."""
         self._pop = self._queue.popleft
         self._clock, self._monotonic_ns = clock, clock.monotonic_ns
         self._lifetime_ns, self._decode = lifetime_ns, direct(decode)
@@ -93,6 +99,14 @@ class ReaderBase:
 
     def _notify_idle(self) -> None:
         """Complete `_idle` if all samples have been consumed."""
+        raise NotImplementedError
+
+    def _stop_with(self, stop: ReaderStoppedError) -> None:
+        """Set `_stop`. Any thread may call this."""
+        raise NotImplementedError
+
+    def _stop_at(self, sample: Sample, what: str, error: BaseException) -> None:
+        """Stop at a sample on which the decoder or the callback has raised."""
         raise NotImplementedError
 
     def _is_large(self) -> bool:
@@ -155,7 +169,7 @@ class ReaderBase:
             self._owner.post(self._notify_idle)
         sleeper = Sleeper(self._shared)
         self._sleepers.append(sleeper)
-        if len(self._queue) or self.closed:
+        if (len(self._queue) and self._stop is None) or self.closed or len(self._errors):
             return True
         if sleeper.wait(deadline):
             return True
@@ -185,7 +199,7 @@ class ReaderBase:
         if not _COMPILED:  # Ctrl-C could strike between `acquire` and `try`
             with self._taking:
                 return self._take(0)
-        if not len(self._queue):
+        if not len(self._queue) or self._stop is not None:
             return None
         sample = self._take_atomically()
         if sample is not None and self._decode is not None:
@@ -225,13 +239,16 @@ class ReaderBase:
         return stamp < origin + elapsed - lifetime_ns and not sample.replayed
 
     def _take(self, elapsed: int) -> Any:
-        while len(self._queue):
+        while len(self._queue) and self._stop is None:
             try:
                 sample = self._pop()
             except IndexError:  # the loop has dropped it to make room
                 continue
             if type(sample) is not Sample:
-                return sample
+                if not isinstance(sample, ReaderStoppedError):
+                    return sample
+                self._stop_with(sample)
+                break
             size = len(sample.data)
             self._bytes_out += size
             if self._watches_space and not self._is_crowded():
@@ -252,12 +269,14 @@ class ReaderBase:
             if sample.meta is not None and sample.tombstone:
                 return replace(sample, data=None)
             return replace(sample, data=self._unlocked(decode, sample.data))
-        except (KeyboardInterrupt, SystemExit):
+        except BaseException as error:
             self._count_undecodable()
-            raise
-        except BaseException:
-            self._count_undecodable()
-            self._unlocked(_log_undecodable, sample)
+            if self._stops_at_failure:
+                self._stop_at(sample, "decoder", error)
+            if isinstance(error, KeyboardInterrupt | SystemExit):
+                raise
+            if not self._stops_at_failure:
+                self._unlocked(_log_undecodable, sample)
             return None
 
     def _unlocked(self, function: Any, argument: Any) -> Any:

@@ -36,6 +36,7 @@ from orderwire.persistence.merge import Merge, MergeLimits
 from orderwire.persistence.names import kafka_name, parse_shared, shared_name
 from orderwire.persistence.records import Cause
 from orderwire.persistence.tokens import decode_token, is_token
+from orderwire.persistence.total_merge import TotalMerge
 from orderwire.schemas import Schema
 
 if TYPE_CHECKING:
@@ -249,10 +250,9 @@ class PersistentEndpoints:
             return matches(cause.topic) and cause.stream not in ignored and tail.finds(cause.topic)
 
         limits = MergeLimits(cause_timeout_ns=durability.cause_timeout_ms * NS_PER_MS)
-        merge = Merge(
+        merge = (TotalMerge if domain.tells_changes else Merge)(
             reads, limits, since=since, replays=replays, now=now, correction_ns=correction_ns
         )
-        merge.agreed = domain.tells_changes
         group = start.name if isinstance(start, Position) else None
         if token is not None:
             merge.restore_token(token)

@@ -3,13 +3,18 @@
 Marks that do not fit in an offset's metadata go to pages in further groups. A commit writes the
 pages, then the offsets that refer to them, and then empties the previous pages, which lets those
 expire.
+
+A commit that a reader has neither loaded nor written shows that another one shares its position.
 """
 
 import asyncio
 import contextlib
 import logging
+import secrets
+import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
+from weakref import WeakValueDictionary
 
 from orderwire.kernel import PersistenceError
 from orderwire.participant.persistent.brokers import REQUEST_S, RETRY_S, Brokers, is_denied, kafka
@@ -20,6 +25,10 @@ _LOG = logging.getLogger(__name__)
 
 RENEW_S = 30.0
 """An idle position is committed again at this interval: half of Kafka's shortest retention."""
+CHECK_S = 1.0
+"""Interval at which a reader that commits looks for the commits of another reader."""
+CHECKED_COMMITS = 8
+"""A reader does so before each of its first commits, because it may not run for that long."""
 _RETRIED = ("COORD", "TIMED", "TRANSPORT", "UNKNOWN_TOPIC")
 """Parts of the names of temporary commit errors."""
 
@@ -34,6 +43,8 @@ class Commit(NamedTuple):
 
 _Groups = dict[str, dict[Key, Commit]]
 """Commits by group id and partition."""
+_USERS: "WeakValueDictionary[tuple[str | None, str, Key], PositionStore]" = WeakValueDictionary()
+"""This process's newest reader, by brokers, position and partition."""
 
 
 class PositionStore:
@@ -53,6 +64,13 @@ class PositionStore:
         self._writing = asyncio.Lock()
         self._is_idle = True
         self._may_use_pages = True
+        self.id = 1 + secrets.randbits(31)
+        self.is_in_use = True
+        self._commits = 0
+        self._check_at = 0.0
+        self._is_in_doubt = False
+        """Whether a commit that failed may have taken effect."""
+        self._has_warned = False
 
     def reconnect(self, consumer: Any) -> None:
         """Continue with another consumer and a new admin client."""
@@ -64,6 +82,11 @@ class PositionStore:
 
     async def load(self, keys: Sequence[Key]) -> dict[Key, Commit]:
         """Return the commits that exist, with their whole metadata. Raises KafkaException."""
+        for key in keys:
+            other = _USERS.get(use := (self._brokers.servers, self._name, key), self)
+            if other is not self and other.is_in_use and self.is_in_use:
+                self._warn_of_sharing(key, "another reader in this process uses it")
+            _USERS[use] = self
         async with self._writing:
             own = await self._committed(keys)
             while True:
@@ -87,6 +110,9 @@ class PositionStore:
         """Commit; return `False` if that must be retried. Raises PersistenceError."""
         async with self._writing:
             try:
+                if self._commits < CHECKED_COMMITS or time.monotonic() >= self._check_at:
+                    self._check_sharing(await self._committed(commits))
+                self._is_in_doubt = True
                 await self._store(commits)
             except kafka().KafkaException as failure:
                 error = failure.args[0]
@@ -95,8 +121,28 @@ class PositionStore:
                 raise PersistenceError(
                     f"cannot commit position {self._name!r}: {error.str()}"
                 ) from None
-            self._is_idle = False
+            self._is_idle = self._is_in_doubt = False
+            self._commits += 1
             return True
+
+    def _check_sharing(self, current: Mapping[Key, Commit]) -> None:
+        self._check_at = time.monotonic() + CHECK_S
+        own = self._stored[self._name]
+        for key, commit in current.items():
+            is_own = key in own and own[key][:2] == commit[:2]
+            if not (is_own or self._is_in_doubt):
+                self._warn_of_sharing(key, "another reader or an operator has committed it")
+
+    def _warn_of_sharing(self, key: Key, evidence: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            _LOG.warning(
+                "position %r of %r is shared: %s. Readers do not divide the samples of a position: "
+                "each gets all, and overwrites the other's commits. Give each its own Position",
+                self._name,
+                key[0],
+                evidence,
+            )
 
     async def renew(self) -> None:
         """Repeat the last commit while there is no new one, until cancelled.
@@ -116,7 +162,7 @@ class PositionStore:
     async def _renew(self) -> None:
         own = self._stored[self._name]
         current = (await self._read({self._name: own}))[self._name]
-        # Another reader or an operator may have moved it meanwhile.
+        self._check_sharing(current)
         unchanged = {key: it for key, it in own.items() if current.get(key, it)[:2] == it[:2]}
         await self._write(
             {

@@ -7,15 +7,17 @@ from typing import Any
 
 from msgspec.structs import force_setattr, replace
 
-from orderwire.kernel import ClosedError, PersistenceError
+from orderwire.kernel import ClosedError, MissingSamplesError, PersistenceError
 from orderwire.participant.control import PERSISTENT
 from orderwire.participant.persistent.meta import decode_meta, decode_run
 from orderwire.participant.persistent.tail import FETCH_RECORDS, Tail
 from orderwire.participant.reader import Reader
-from orderwire.participant.samples import Sample
+from orderwire.participant.samples import MemberChange, Sample
+from orderwire.participant.subscriber.callbacks import placeholder
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.topics import Pattern
-from orderwire.persistence.merge import ENTRY_BYTES, Entry, Merge
+from orderwire.persistence.merge import ENTRY_BYTES, Checkpoint, Entry, Merge
+from orderwire.persistence.total_merge import Hole
 from orderwire.persistence.unread import Unread
 
 _LOG = logging.getLogger(__name__)
@@ -33,6 +35,8 @@ LIVE_TURN_S = 0.1
 """How long live traffic may postpone a reader that is near the end of the log."""
 LIVE_SHARE = 0.25
 """Before that, other work gets this fraction of the time spent on the log."""
+_NO_STREAM = 0
+"""The stream of an entry that represents lost records, whose streams are unknown."""
 
 
 async def yield_while_busy(now: Callable[[], float], limit_s: float) -> None:
@@ -74,10 +78,11 @@ class PersistentReader(Reader):
         self._issued = Unread() if tail.group else None
         if self._issued is not None:
             tail.on_diverged = self._issued.diverge
+        tail.on_incomplete_start = self._report_incomplete_start
         self._waiting: dict[int, tuple[int, bool]] = {}
         """Stream → its first waiting live sample at the last check, and whether it was reported."""
         self._bounds: dict[int, int] | None = None
-        self._lost_reported = 0
+        self._lost_reported = self._lost_before_page = 0
         self._committing = asyncio.Lock()
         self._released = False
         self.running = self._loop.create_task(self._run())
@@ -113,6 +118,11 @@ class PersistentReader(Reader):
             if (stuck := sequence == entry.sequence) and not warned:
                 _LOG.warning("reader of %r: %s", self.pattern.text, self._describe(entry))
             self._waiting[entry.stream] = entry.sequence, stuck
+
+    def close(self) -> None:
+        """See `Reader.close`."""
+        super().close()
+        self._tail.release_position()
 
     def expire(self) -> None:
         """Internal: persistent samples are marked as replayed instead of expiring."""
@@ -193,12 +203,26 @@ class PersistentReader(Reader):
     def _add_to_journal(self, entries: list[Entry]) -> None:
         page, add = self._journal.page, self._journal.add
         for entry in entries:
+            if type(entry.sample) is Hole:
+                self._add_hole(entry)
+                continue
             sequence = entry.sequence
             if entry.preceding:
                 self._set_cursors(entry.preceding, entry.stream, sequence - len(entry.preceding))
             index = add(entry.stream, sequence, sequence)
             if entry.sample is not None:
                 force_setattr(entry.sample, "cursor", (page, index, sequence))
+
+    def _add_hole(self, entry: Entry) -> None:
+        """Add a hole to the journal, and replace it with what the application gets."""
+        hole, entry.sample = entry.sample, None
+        self._journal.add(entry.stream, hole.last + 1, hole.last)
+        if not hole.is_explained:
+            entry.sample = self._missing(
+                entry.topic,
+                f"the log lacks samples of {entry.topic!r} that the group delivered before one "
+                f"from {entry.source!r} (stream {entry.stream}, up to number {hole.last})",
+            )
 
     def _release(self) -> bool:
         """Move samples from the merge to the queue; return whether there were any."""
@@ -207,7 +231,8 @@ class PersistentReader(Reader):
         merge, counters = self._merge, self.counters
         if self._issued is not None:
             self._bounds = merge.bounds()
-        if self._journal.space <= 0 or merge.lost != counters.lost:
+        self._check_losses()
+        if self._journal.space <= 0:
             self._journal.turn_page()
         entries = merge.take(
             min(self._limit - len(self._queue), FETCH_RECORDS),
@@ -218,38 +243,88 @@ class PersistentReader(Reader):
                 "reader of %r: a sample reached the log after later ones", self.pattern.text
             )
         counters.out_of_order = merge.out_of_order
-        counters.lost = merge.lost
+        counters.lost = merge.lost + merge.missing
         if not entries:
             return False
         self._add_to_journal(entries)
         if self._past is not None:
             self._past.extend(entries)
         if merge.lost > self._lost_reported:
-            self._report_losses(entries)
+            entries = self._report_losses(entries)
+        self._queue_entries(entries)
+        return True
+
+    def _queue_entries(self, entries: list[Entry]) -> None:
         entries = [e for e in entries if e.sample is not None and e.stream not in self._ignored]
         if self._issued is not None:
             self._issued.extend(entries)
             for entry in entries if self._bounds else ():
-                entry.bounds = self._bounds
+                if entry.stream != _NO_STREAM:
+                    entry.bounds = self._bounds
         samples: list[Sample] = []
         for entry in entries:
             if entry.preceding:
                 samples += entry.preceding
-            samples.append(entry.sample)
+            if type(entry.sample) is Sample:
+                samples.append(entry.sample)
+            else:
+                self._queue_samples(samples)
+                self._queue.append(entry.sample)
+                samples = []
+        self._queue_samples(samples)
+
+    def _queue_samples(self, samples: list[Sample]) -> None:
         if self._status is not None and self._status.deadline_s is not None:
             self._status.arrived(samples)  # they may have had no live writer
         Reader.put(self, samples)
-        return True
 
-    def _report_losses(self, entries: list[Entry]) -> None:
-        """Set `dropped_before` of the first sample after each loss."""
-        lost = 0
+    def _check_losses(self) -> None:
+        """Handle the records that were lost since the last release."""
+        merge = self._merge
+        if merge.agreed and merge.lost > self._lost_reported:
+            self._queue_entries([self._lost_records(merge.lost)])
+        if merge.lost != self._lost_before_page:  # later tokens must not need those records
+            self._lost_before_page = merge.lost
+            self._journal.end_page()
+
+    def _report_losses(self, entries: list[Entry]) -> list[Entry]:
+        """Set `dropped_before` of the first sample after each loss, or insert an error there."""
+        lost, reported = 0, []
         for entry in entries:
             lost = max(lost, entry.lost_so_far)
             is_wanted = entry.sample is not None and entry.stream not in self._ignored
-            if is_wanted and lost > self._lost_reported:
+            if self._merge.agreed and lost > self._lost_reported:
+                reported.append(self._lost_records(lost))
+            elif is_wanted and lost > self._lost_reported:
                 entry.sample = replace(entry.sample, dropped_before=lost - self._lost_reported)
                 self._lost_reported = lost
+            reported.append(entry)
+        return reported
+
+    def _lost_records(self, lost: int) -> Entry:
+        count, self._lost_reported = lost - self._lost_reported, lost
+        entry = self._loss(f"{count} records were deleted or corrupted before it read them")
+        partitions = self._journal.page.snapshot.partitions
+        entry.bounds = {plain: each.offset for plain, each in partitions.items()}
+        return entry
+
+    def _report_incomplete_start(self, why: str) -> None:
+        if self._merge.agreed:
+            self._queue_entries([self._loss(why)])
+        else:
+            _LOG.warning("reader of %r: %s; starting at its oldest record", self.pattern.text, why)
+
+    def _loss(self, why: str) -> Entry:
+        error = self._missing(self.pattern.text, why)
+        return Entry(_NO_STREAM, 1, "", "", error.sample.stamp, (), 0, 0, error)
+
+    def _missing(self, topic: str, why: str) -> MissingSamplesError:
+        error = MissingSamplesError(
+            f"the reader of {self.pattern.text!r} has stopped, because {why}; start from the token "
+            "of a newer snapshot, or call reader.skip() to continue with incomplete state"
+        )
+        error.sample = placeholder(topic, self._clock.now())
+        return error
 
     async def _run(self) -> None:
         maintaining = self._loop.create_task(self._tail.maintain())
@@ -261,7 +336,7 @@ class PersistentReader(Reader):
                 if maintaining.done():
                     maintaining.result()
                 if self._issued is not None:
-                    self._issued.keep(len(self._queue))
+                    self._issued.keep(len(self._queue) + 1)  # the last one taken may still fail
                 if (began := now()) >= check_at:
                     check_at = began + WAITING_S
                     self._warn_of_waiting()
@@ -303,6 +378,8 @@ class PersistentReader(Reader):
             async with asyncio.timeout(timeout_s):
                 while self._merge.replaying or not self._merge.attached:
                     self._require_log()
+                    if self._on_error is None or self._is_full(1):
+                        self._raise_unhandled_stop()
                     await asyncio.sleep(POLL_MAX_S / 4)
         except TimeoutError:
             problem = (
@@ -311,6 +388,22 @@ class PersistentReader(Reader):
             )
             raise TimeoutError("; ".join([problem, *self._tail.unreadable.values()])) from None
 
+    def _checkpoint(self, issued: Unread) -> Checkpoint | None:
+        """Return what to commit, or `None` if any commit would hide an incomplete start."""
+        self._check_losses()
+        unread = len(self._queue)
+        if self._wants_changes:
+            unread = sum(not isinstance(each, MemberChange) for each in self._queue.copy())
+        issued.keep(unread + 1)
+        firsts = issued.firsts(without_oldest=self._stop is None and len(issued) > unread)
+        checkpoint = self._merge.checkpoint(firsts)
+        for loss in (each for each in firsts if each.stream == _NO_STREAM):
+            if loss.bounds is None:
+                return None
+            for partition, offset in checkpoint.low_water.items():
+                checkpoint.low_water[partition] = min(offset, loss.bounds.get(partition.plain, 0))
+        return checkpoint
+
     async def commit(self, timeout_s: float | None = None) -> None:
         """See `Reader.commit`."""
         if self._issued is None:
@@ -318,11 +411,8 @@ class PersistentReader(Reader):
         self._require_log()
         if self._abandoned:
             raise ClosedError(f"the reader of {self.pattern.text!r} has discarded its queue")
-        queue = self._queue
-        self._issued.keep(
-            sum(isinstance(each, Sample) for each in queue) if self._wants_changes else len(queue)
-        )
-        checkpoint = self._merge.checkpoint(self._issued.firsts())
+        if (checkpoint := self._checkpoint(self._issued)) is None:
+            return None
         try:
             async with asyncio.timeout(timeout_s), self._committing:
                 while True:

@@ -130,6 +130,8 @@ class Tail:
         """Partitions whose `history` was measured on the log that is being read."""
         self.unreadable: dict[_Key, str] = {}
         """A description of each partition whose corrupt records keep samples from arriving."""
+        self.on_incomplete_start: Callable[[str], None] = lambda why: None
+        """Called if the reader needs a topic's first records, but they have been deleted."""
         self.on_diverged: Callable[[int, int], None] = lambda plain, offset: None
         self._at = kafka().TopicPartition
         self._connect()
@@ -168,6 +170,10 @@ class Tail:
         if (offset := self._aliases_offset) is not None:
             self._consumer.incremental_assign([self._at(ALIASES_TOPIC, PARTITION, offset)])
         await asyncio.shield(asyncio.gather(self._call(consumer.close), fetcher.close()))
+
+    def release_position(self) -> None:
+        """Let another reader in this process use the position without a warning."""
+        self._positions.is_in_use = False
 
     def close(self) -> "asyncio.Future[Any]":
         """Release the consumer after any request in progress."""
@@ -589,6 +595,7 @@ class Tail:
         committed = await self._positions.load(keys) if self.group else {}
         if self.group and not self._merge.attached:
             await self._warn_if_expired(committed, starts, ends)
+        incomplete: dict[str, str] = {}
         resumed: dict[str, dict[Partition, dict[int, int]]] = {}
         for key in keys:
             start = starts[key]
@@ -599,11 +606,9 @@ class Tail:
                 metadata = position.metadata
                 topic_id, epochs = decode_log(position.metadata)
                 if topic_id and self._topic_ids.setdefault(key[0], topic_id) != topic_id:
-                    _LOG.warning(
-                        "Kafka topic %r was deleted and recreated after position %r was "
-                        "committed; starting at its oldest record",
-                        key[0],
-                        self.group,
+                    incomplete[key[0]] = (
+                        f"Kafka topic {key[0]!r} was deleted and recreated after position "
+                        f"{self.group!r} was committed"
                     )
                     is_recreated, epochs = True, {}
                 else:
@@ -611,6 +616,10 @@ class Tail:
                     partial = start > 0 and not has_all_marks(position.metadata)
                     if not epochs and position.leader_epoch >= 0:
                         epochs = {position.leader_epoch: start}
+            elif low:
+                incomplete[key[0]] = (
+                    f"the records of {key[0]}[{key[1]}] before offset {low} were deleted"
+                )
             partition = self._add_partition(key, start, start if new else ends[key])
             partition.partial = partial and since is None
             partition.epochs.low = low
@@ -624,6 +633,8 @@ class Tail:
         for log, found in resumed.items():
             self._merge.restore(found, self._names[log])
             self._inherit(each for each in chain(*found.values()) if each < LOST_CAUSE)
+        if reasons := list(incomplete.values()):
+            self.on_incomplete_start(", ".join(reasons[:3]) + ", ..." * (len(reasons) > 3))
         self._steer()
 
     def _inherit(self, streams: Iterable[int]) -> None:
@@ -708,7 +719,8 @@ class Tail:
         for key, partition in partitions.items():
             offset, plain, marks = found[partition]
             epochs = checkpoint.epochs.get(partition, {})
-            metadata = encode_marks(plain, marks, self._topic_ids.get(key[0], ""), epochs, needed)
+            topic_id = self._topic_ids.get(key[0], "")
+            metadata = encode_marks(plain, marks, topic_id, epochs, needed, self._positions.id)
             epoch = next((e for e, end in epochs.items() if end >= offset), max(epochs, default=-1))
             commits[key] = Commit(offset, metadata, epoch)
         return commits

@@ -16,7 +16,7 @@ from orderwire.participant.discovery.adoption import order_from_key
 from orderwire.participant.discovery.finding import Finding
 from orderwire.participant.domains import Domains
 from orderwire.participant.drops import DropWatch
-from orderwire.participant.durability import Durability, Start
+from orderwire.participant.durability import Durability, Position, Start
 from orderwire.participant.loop_thread import LoopThread
 from orderwire.participant.permissions import (
     require_subscribe,
@@ -105,7 +105,10 @@ class Subscribing(Finding):
             callback: Function or coroutine function that receives the samples one at a time.
                 Without it, iterate over the reader.
             on_error: Called as `on_error(error, sample)` if the callback raises. By default the
-                exception is logged. Delivery continues even if `on_error` raises.
+                exception is logged. A `SelectiveTotal` reader, or one with a `Position`, also
+                reports a sample that it cannot decode, and stops until `Reader.skip` is called;
+                other readers continue. If the reader loses its group or its log, or samples are
+                missing there, `sample` is an empty placeholder with the `number` -1.
             in_thread: Run a blocking callback in a dedicated thread instead of the event loop. It
                 can publish with `Writer.write_threadsafe`.
             own: Also receive this participant's own messages.
@@ -176,6 +179,7 @@ class Subscribing(Finding):
             **options,
         )
         reader._takes_views = viewing is not None and not persistent
+        reader._stops_at_failure = domain.tells_changes or isinstance(start, Position)
         self._readers[reader] = None
         if self._drops is not None:
             self._drops.track(reader)
