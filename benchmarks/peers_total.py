@@ -4,6 +4,8 @@ Orderwire runs `TotalGroup`, with the relay in member 0's process. The baselines
 closed process groups (agreed order), JGroups' sequencer, one NATS server and PySyncObj (Raft,
 1 ms tick, no log compaction). Every message goes to all members. Figures are medians over the runs.
 
+With --voters, it compares a `SelectiveTotal` topic with voters and one with a separate relay.
+
 saturated  three members write 200-byte messages at full speed (not run for JGroups)
 paced      three members, 1,000 messages per second in total, replies included
 lossy      four members, 800 messages per second, 2 % frame loss
@@ -79,11 +81,15 @@ def main() -> None:
     )
     parser.add_argument("--loads", nargs="+", default=LOADS, choices=LOADS, help="workloads")
     parser.add_argument("--rivals", nargs="*", default=RIVALS, choices=RIVALS, help="baselines")
+    parser.add_argument("--voters", action="store_true", help="compare voters with a relay")
     options = parser.parse_args()
+    subject = "voters" if options.voters else OURS
+    if options.voters:
+        options.rivals = ["separate-relay"]
     if options.quick:
         options.seconds, options.repeats, options.messages = 2.0, 1, 2_000
-    lacking = prerequisites.unavailable([OURS, *options.rivals])
-    systems = [name for name in (OURS, *options.rivals) if name not in lacking]
+    lacking = prerequisites.unavailable([subject, *options.rivals])
+    systems = [name for name in (subject, *options.rivals) if name not in lacking]
     runs: dict[tuple[str, str], list[dict[str, Any]]] = {}
     for _ in range(options.repeats):
         for load in options.loads:
@@ -99,22 +105,22 @@ def main() -> None:
     results = tables | {name: {"missing": why} for name, why in lacking.items()}
     harness.report(
         "peers-total",
-        ours=results[OURS],
+        ours=results[subject],
         rivals={name: results.get(name, {}) for name in options.rivals},
-        ratios=_ratios(tables),
+        ratios=_ratios(tables, subject),
         repeats=options.repeats,
         as_json=options.json,
-        goals=_goals(tables.get(OURS, {})),
+        goals=_goals(tables.get(subject, {})),
     )
 
 
-def _ratios(tables: dict[str, dict[str, Any]]) -> dict[str, float]:
+def _ratios(tables: dict[str, dict[str, Any]], subject: str) -> dict[str, float]:
     """Ours over each rival's, by load and figure."""
     found = {}
     for name, table in tables.items():
-        for load, theirs in table.items() if name != OURS else ():
+        for load, theirs in table.items() if name != subject else ():
             for key in ("messages_per_s", "ms50", "ms99"):
-                ours = tables[OURS].get(load, {}).get(key)
+                ours = tables[subject].get(load, {}).get(key)
                 if ours is not None and theirs.get(key):
                     found[f"{load}, {key} / {name}"] = round(ours / theirs[key], 4)
     return found

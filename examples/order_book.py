@@ -2,13 +2,10 @@
 
 Three traders publish bids and asks concurrently, to be matched first come, first served. Both
 engines read both topics and make the same trades. Dora reads only the bids and sees them in the
-same order as the engines. A relay process sequences the group's messages.
+same order as the engines. These three are the group's voters, so it needs no server.
 """
 
 import asyncio
-import json
-import subprocess
-import sys
 from collections import deque
 
 from orderwire import Participant, Reader, SelectiveTotal, Topic
@@ -43,8 +40,8 @@ async def match(reader: Reader) -> list[tuple[str, str]]:
     return trades
 
 
-async def main(relay: str) -> None:
-    order = SelectiveTotal(relay=relay)
+async def main() -> None:
+    order = SelectiveTotal(voters=("engine-1", "engine-2", "dora"))
     people = {name: Participant(name, members=MEMBERS) for name in NAMES}
     async with asyncio.TaskGroup() as opening:
         for each in people.values():
@@ -62,13 +59,4 @@ async def main(relay: str) -> None:
     await asyncio.gather(*(each.close() for each in people.values()))
 
 
-with subprocess.Popen(
-    [sys.executable, "-m", "orderwire", "channel", "--listen", "127.0.0.1:0", "--json"],
-    stdout=subprocess.PIPE,
-    stderr=subprocess.DEVNULL,
-) as channel:
-    assert channel.stdout is not None
-    try:
-        asyncio.run(main(json.loads(channel.stdout.readline())["listen"]))
-    finally:
-        channel.terminate()
+asyncio.run(main())

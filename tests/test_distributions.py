@@ -78,6 +78,7 @@ def test_core_publishes_and_subscribes(tmp_path, wheels, source):
     build = "compiled" if source == "manylinux" else "interpreted"
     assert f"{CORE['project']['version']} ({build}" in venv.orderwire("--version")
     assert "Hello, Ben!" in venv.python(ROOT / "examples/hello.py")
+    assert "both engines agree: True" in venv.python(ROOT / "examples/order_book.py")
     command = [venv.bin / "orderwire", "sub", "t", "--count=1"]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as sub:
         try:

@@ -28,6 +28,7 @@ from orderwire import (
     Order,
     Participant,
     Published,
+    SelectiveTotal,
     Topic,
     TotalGroup,
     TotalGroupSettings,
@@ -143,6 +144,32 @@ async def total_group(options: argparse.Namespace, member: Member) -> AsyncItera
     await group.close()
     if relay is not None:
         await relay.close()
+
+
+@contextlib.asynccontextmanager
+async def total_topic(options: argparse.Namespace, member: Member) -> AsyncIterator[None]:
+    """Use a `SelectiveTotal` topic, with all members as voters or with a separate relay."""
+    hosts = {str(each): f"{host}:{PORT}" for each, host in enumerate(addresses(options))}
+    if options.order == "voters":
+        topic = Topic("t", SelectiveTotal(voters=tuple(hosts)))
+    else:
+        topic = Topic("t", SelectiveTotal(relay=f"{options.hub_ip}:{RELAY_PORT}"))
+    async with Participant(str(options.me), members=hosts, insecure=True) as taking_part:
+        taking_part.reader(topic, callback=lambda sample: member.take(sample.data))
+        writer = taking_part.writer(topic)
+        waiting: asyncio.Queue[bytes] = asyncio.Queue()
+        member.write = waiting.put_nowait
+
+        async def write() -> None:
+            while True:
+                data = await waiting.get()
+                await writer.drain()
+                writer.write(data)
+
+        await writer.wait_matched(options.members, timeout_s=30)
+        task = asyncio.create_task(write())
+        yield
+        task.cancel()
 
 
 @contextlib.asynccontextmanager
@@ -316,6 +343,8 @@ CPG_OK, CPG_ALL, CPG_AGREED = 1, 2, 2
 """Corosync's CS_OK, CS_DISPATCH_ALL and CPG_TYPE_AGREED."""
 SYSTEMS = {
     "selective-total": total_group,
+    "voters": total_topic,
+    "separate-relay": total_topic,
     "pysyncobj": raft,
     "cpg": closed_process_group,
     "nats": nats_server,

@@ -16,6 +16,7 @@ from peers.testbed import START_DELAY_S, Node, RunError, Testbed, address, start
 
 NODE = Path(__file__).with_name("order_node.py")
 NATS_PORT = 4222
+RELAY_PORT = 7_801
 FLOOD_TIMEOUT_S = 60.0
 COROSYNC_CONFIG = """totem {{
 version: 2
@@ -100,6 +101,9 @@ def _group(
     with contextlib.ExitStack() as cleanup, testbed(members + 1) as bed:
         if system == "nats":
             bed.start(members, "nats-server", "-a", hub, "-p", NATS_PORT).wait_listening(NATS_PORT)
+        if system == "separate-relay":
+            relay = ("-m", "orderwire", "channel", f"--listen={hub}:{RELAY_PORT}", "--insecure")
+            bed.start(members, sys.executable, *relay).wait_listening(RELAY_PORT)
         if system == "cpg":
             for daemon in _start_corosync(bed, members):
                 cleanup.callback(_remove_shared_memory, daemon.process.pid)

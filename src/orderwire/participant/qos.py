@@ -12,7 +12,7 @@ from urllib.parse import quote
 import msgspec
 
 from orderwire.aio.net.addresses import PORT_MAX, split_address
-from orderwire.aio.zookeeper.access import SESSION_MS_MIN
+from orderwire.aio.zookeeper.access import GROUP_SESSION_MS, SESSION_MS_MIN
 from orderwire.kernel import NS_PER_MS, LocalProtocolError, ProcessId, exact_ns
 from orderwire.ordering.catalog import algorithm
 from orderwire.ordering.settings import OrderingSettings
@@ -30,7 +30,6 @@ DEFAULT_GROUP = "group"
 VOTERS_MAX = 9
 KEY_BYTES_MAX = 512
 """The longest `Order.key` that other participants accept."""
-ZOOKEEPER_SESSION_MS = 4_000
 VOTERS_SESSION_MS = 1_200
 
 SELECTIVE_TOTAL = "tachikawa-st"
@@ -436,7 +435,7 @@ class SelectiveTotal(Order, frozen=True, kw_only=True, forbid_unknown_fields=Tru
             raise LocalProtocolError(f"least={self.least!r} must be at least 1")
         self._check_voters()
         if self.session_ms is None:
-            default_ms = VOTERS_SESSION_MS if self.voters else ZOOKEEPER_SESSION_MS
+            default_ms = VOTERS_SESSION_MS if self.voters else GROUP_SESSION_MS
             msgspec.structs.force_setattr(self, "session_ms", default_ms)
         assert self.session_ms is not None
         for name, value_ms in (("session_ms", self.session_ms), ("enter_ms", self.enter_ms)):

@@ -10,6 +10,7 @@ from certificates import Authority
 from discovered import in_a_loop, until
 from loopback import free_members
 from protocol_harness.discovery_net import RecordingPeer
+from voter_groups import names_in_view
 
 from orderwire import (
     Credentials,
@@ -320,6 +321,31 @@ async def test_the_other_side_enforces_permissions(ca, kind):
         for private, public in readers:
             assert (await public.read(timeout_s=60)).data == b"allowed"
             assert private.counters.delivered == 0
+
+
+@in_a_loop
+async def test_a_group_with_voters_is_encrypted_and_keeps_the_permissions(ca, capture, caplog):
+    order = SelectiveTotal(voters=("ana", "ben"), session_ms=30_000)
+    camera = ca.credentials("cam", Identity("cam", ("video",), ()))
+    async with group(
+        ana=ca.credentials("ana"),
+        ben=ca.credentials("ben"),
+        guest=ca.credentials("guest", GUEST),
+        cam=camera,
+        **{"other@cam": unchecked(camera)},
+    ) as (ana, ben, guest, cam, careless):
+        await exchange(ana, [ben], topic=Topic("private/plans", order))
+        await exchange(guest, [ana, ben], topic=Topic("public/a", order))
+        with pytest.raises(PermissionDeniedError):
+            guest.writer(Topic("private/plans", order))
+        with pytest.raises(LocalProtocolError, match="a voter relays all"):
+            guest.writer(Topic("public/a", SelectiveTotal(voters=["guest"], group="own")))
+        with pytest.raises(LocalProtocolError, match="--total-order"):
+            cam.writer(Topic("video", order))
+        careless.writer(Topic("video", order))
+        await until(lambda: "does not allow its role" in caplog.text)
+        assert names_in_view(ana) == ["ana", "ben", "guest"]
+    assert not leaks(capture)
 
 
 @in_a_loop

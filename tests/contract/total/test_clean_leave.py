@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from discovered import in_a_loop, until
-from view_cluster import views
+from view_cluster import join_as_an_older_release, views
 
 from orderwire import MembershipLostError, Participant, SelectiveTotal, Topic, TotalGroup
 
@@ -28,7 +28,8 @@ async def test_one_member_admits_a_succession_of_writers() -> None:
 
 
 @in_a_loop
-async def test_a_lost_majority_is_reported_to_members_and_joiners() -> None:
+async def test_a_lost_majority_is_reported_to_members_and_joiners(monkeypatch) -> None:
+    join_as_an_older_release(monkeypatch)
     async with views("g") as zookeeper:
         ana, ben = await asyncio.gather(*(TotalGroup.enter(zookeeper, "g", least=2) for _ in "ab"))
         async with ana, ben:

@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 from discovered import in_a_loop, until
-from view_cluster import QUICK, start_relay
+from view_cluster import QUICK, join_as_an_older_release, start_relay
 
 from orderwire import MembershipLostError, Participant, SelectiveTotal, Topic, TotalGroup
 from orderwire.aio.zookeeper.server import managed_zookeeper
@@ -113,6 +113,7 @@ async def test_a_member_that_cannot_receive_expels_no_other(order):
 async def test_a_member_that_a_majority_needs_is_awaited_for_longer(
     resumes, order, caplog, monkeypatch
 ):
+    join_as_an_older_release(monkeypatch)
     enter = partial(TotalGroup.enter, order.zookeeper, order.group, least=2, session_ns=ms(1000))
     writer, stalled = groups = await asyncio.gather(enter(), enter())
     try:
@@ -151,3 +152,26 @@ async def test_a_new_reader_misses_nothing_while_the_direct_connection_lags(orde
         monkeypatch.undo()
         reader.close()
         await until(lambda: writer.write(b"unread") is None)
+
+
+@in_a_loop
+async def test_the_death_of_most_members_ends_no_other(order):
+    enter = partial(TotalGroup.enter, order.zookeeper, order.group, least=5, session_ns=ms(20_000))
+    groups = await asyncio.gather(*(enter() for _ in range(5)))
+    replicas, clients = groups[:2], groups[2:]
+    try:
+        for each in clients:
+            each._end()
+        for each in clients:  # the sessions end without a record of a clean leave
+            await each._views.close()
+        await replicas[0].write(b"after")
+        for each in replicas:
+            assert (await anext(aiter(each))).payload == b"after"
+        for _ in range(3):
+            await (await enter()).close()
+        records = replicas[0]._views._state.znodes
+        dead = {f"unanimous-{each._own.incarnation}" for each in clients}
+        await until(lambda: dead.isdisjoint(records))
+        assert f"unanimous-{replicas[1]._own.incarnation}" in records
+    finally:
+        await asyncio.gather(*(each.close(wait_s=1) for each in replicas))

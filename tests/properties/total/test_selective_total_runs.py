@@ -26,7 +26,7 @@ from orderwire.ordering.total.settings import Delivery, TotalSettings
 from orderwire.ordering.total.tachikawa_st import TachikawaST
 from orderwire.research.baselines.total.catalog import ALGORITHMS
 from orderwire.research.baselines.total.st_csn import StCsn
-from orderwire.research.sim.total.run import GENERATORS, HEAVY, LARGE, leaving, run
+from orderwire.research.sim.total.run import GENERATORS, HEAVY, LARGE, decimated, leaving, run
 from orderwire.research.sim.total.vectors import Script, ScriptConfig, ScriptStep
 from orderwire.trace import MemorySink
 from orderwire.verify.batch.audit import audit
@@ -290,3 +290,9 @@ def test_a_blocked_sender_requests_window_space() -> None:
 def test_the_order_holds_when_up_to_all_members_but_one_leave() -> None:
     for seed in range(90):
         assert run(leaving(seed), seed).violations == (), f"seed {seed}"
+
+
+def test_any_members_but_one_may_crash_and_none_has_skipped_a_message() -> None:
+    """In the last three runs, a member fails that could deliver past a message that it lacks."""
+    for seed in (*range(60), 131, 155, 456):
+        assert run(decimated(seed), seed).violations == (), f"seed {seed}"

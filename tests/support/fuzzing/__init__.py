@@ -13,6 +13,7 @@ TARGETS = (
     "discovery",
     "rendezvous",
     "relay",
+    "voting",
     "records",
     "record_headers",
     "status_records",

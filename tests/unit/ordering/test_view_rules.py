@@ -120,3 +120,11 @@ def test_a_failed_member_counts_until_a_view_without_it_is_installed() -> None:
     assert two is not None
     assert next_view(two, _alive(ABC[0], installed=1), [ONE], ME, left=left) is None
     assert _ids(next_view(two, _alive(ABC[0], installed=2), [ONE], ME, left=left)) == [0]
+
+
+def test_a_majority_is_needed_only_if_a_member_of_an_older_release_has_failed() -> None:
+    view, alone = _first(), _alive(ABC[0], installed=1)
+    assert _ids(next_view(view, alone, [ONE], ME, unanimous=view.members[1:])) == [0]
+    assert without_majority(view, alone, (), view.members[1:]) is None
+    assert next_view(view, alone, [ONE], ME, unanimous=view.members[:2]) is None
+    assert without_majority(view, alone, (), view.members[:2]) == view.since()[0]

@@ -21,7 +21,7 @@ from urllib.parse import quote
 import msgspec
 
 from orderwire.aio.net.addresses import looked_up, split_address
-from orderwire.aio.zookeeper.access import ZookeeperAccess
+from orderwire.aio.zookeeper.access import GROUP_SESSION_MS, ZookeeperAccess
 from orderwire.aio.zookeeper.client import ClientSettings, Session, ZookeeperClient
 from orderwire.aio.zookeeper.errors import (
     BadVersion,
@@ -56,7 +56,7 @@ _LOG = logging.getLogger(__name__)
 ROOT = "/orderwire/groups"
 PROPOSE_NS = 30 * NS_PER_MS
 """The delay before proposing a view, per rank in the order of member ids."""
-SESSION_NS = 4 * NS_PER_S
+SESSION_NS = GROUP_SESSION_MS * NS_PER_MS
 """The default session timeout, after which an unresponsive process loses its membership."""
 LEAVE_S = 2.0
 """Timeout for recording a clean leave. Without the record, the member counts as failed."""

@@ -12,7 +12,7 @@ own timer, so a node that was frozen does not blame the others for their silence
 
 from dataclasses import dataclass
 from random import Random
-from typing import ClassVar, TypeAlias, assert_never
+from typing import TypeAlias, assert_never
 
 import msgspec
 
@@ -116,8 +116,6 @@ class VotingService:
     The ids of peers are addresses of the transport, and unrelated to the member ids of a view.
     """
 
-    REGISTER: ClassVar[type[Register]] = Register
-
     def __init__(self, settings: VotingSettings, chance: Random, now: Instant) -> None:
         self._settings = settings
         self._chance = chance
@@ -141,7 +139,7 @@ class VotingService:
         return self._chance.randrange(1, 1 << INCARNATION_BITS)
 
     def _new_register(self) -> Register:
-        return self.REGISTER(Node(self._settings.name, self._draw()))
+        return Register(Node(self._settings.name, self._draw()))
 
     # ------------------------------------------------------------------ contract
 

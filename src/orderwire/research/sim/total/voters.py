@@ -56,7 +56,7 @@ class Process:
     def __init__(self, group: "VoterGroup", name: str) -> None:
         self._group, self._world, self.name = group, group.world, name
         settings = VotingSettings(name=name, voters=group.voters, session_ns=SESSION_NS, relay=name)
-        self.service = group.make_service(settings, group.chance, self._world.now_ns)
+        self.service = VotingService(settings, group.chance, self._world.now_ns)
         self.core: TachikawaST | None = None
         self.relay: RelayAt | None = None
         self.exclusions = 0
@@ -183,14 +183,13 @@ class VoterGroup:
         seed: int,
         voters: str = "abc",
         clients: str = "xy",
-        make_service: type[VotingService] = VotingService,
         make_core: type[TachikawaST] = TachikawaST,
     ) -> None:
         """Each letter is the name of a process."""
         self.world = World()
         self.chance = stream(seed, "voters")
         self.voters, self.names = tuple(voters), tuple(voters + clients)
-        self.make_service, self.make_core = make_service, make_core
+        self.make_core = make_core
         self.loss = 0.0
         self.delay_max_ns = ms(2)
         """That of the view service's messages, which may overtake each other."""

@@ -1,0 +1,36 @@
+"""Messages of the voters' view service, parsed and then given to a client and a voter."""
+
+from random import Random
+
+from orderwire.kernel import ms
+from orderwire.ordering.total.voting import messages
+from orderwire.ordering.total.voting.service import Join, VotingService, VotingSettings
+
+
+def node(name):
+    settings = VotingSettings(name=name, voters=("a",), session_ns=ms(1_000), relay="127.0.0.1:1")
+    service = VotingService(settings, Random(name), 0)
+    service.submit(Join(), 0)
+    return service
+
+
+def seeds():
+    voter, client, ballot = node("a"), node("x"), (1, "a")
+    me, decision = voter.register.me, voter.register.decision
+    for message in (
+        voter.heartbeat(),
+        client.heartbeat(),
+        messages.Prepare(me, decision.slot, ballot),
+        messages.Promise(me, decision.slot, ballot, ballot, decision),
+        messages.Accept(me, decision.slot, ballot, decision),
+        messages.Accepted(me, decision.slot, ballot),
+        messages.Decided(me, decision),
+    ):
+        yield messages.encode(message)
+
+
+def parse(data):
+    message = messages.decode(data)
+    for service in map(node, "ax"):
+        service.receive(1, message, 0)
+        service.wake(service.next_deadline())
