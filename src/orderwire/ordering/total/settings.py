@@ -55,6 +55,9 @@ class TotalSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     messages wait for the window polls after T_hb, because only a poll may reopen it."""
     control_ns: int = ms(10)
     """T_ctl: the retransmission interval of a recovery's control PDU."""
+    view_backoff: bool = False
+    """Whether a view change multiplies T_ctl by the number of members, and doubles it up to
+    T_hb_max. On a channel that repairs losses, earlier repetitions only delay slow members."""
     nak_ns: int = ms(10)
     """T_nak: the interval between requests for missing messages."""
     guard_ns: int = ms(5)

@@ -14,6 +14,9 @@ cdef class _Cursor:
     @cython.locals(count=Py_ssize_t)
     cpdef tuple vector(self)
 
+    @cython.locals(last=object)
+    cpdef tuple ascending(self)
+
 @cython.locals(value=int64_t)
 cdef _write(bytearray out, number)
 

@@ -70,6 +70,7 @@ class TachikawaSTCodec:
         self._own: Data | None = None
         self._own_full_in = 0
         self._last: dict[ProcessId, Data] = {}
+        self._records = _RecordReader()
 
     def encode(self, pdu: Pdu) -> bytes:
         """Return the whole PDU, payload last.  A member's DATA are encoded in order."""
@@ -119,10 +120,10 @@ class TachikawaSTCodec:
         elif form == _RST:
             pdu = Rst(epoch)
         elif form == _PAK:
-            need, known, at = _read_control(data, kind, at)
+            need, known, at = _read_control(data, kind, at, self._records)
             pdu = RstPak(epoch, need, known)
         elif form == _ACK:
-            need, known, at = _read_control(data, kind, at)
+            need, known, at = _read_control(data, kind, at, self._records)
             line, at = read_varint(data, at)
             order, at = _read_vector(data, at)
             pdu = RstAck(epoch, need, known, line, tuple(map(_process, order)))
@@ -266,6 +267,18 @@ class _Cursor:
             )
         return tuple([self.number() for _ in range(count)])
 
+    def ascending(self) -> Numbers:
+        """Read what `_write_ascending` wrote."""
+        length = self.number()
+        left = len(self._data) - self.at
+        if length > min(LIST_MAX, left):
+            raise RemoteProtocolError(f"a list of {length} numbers in {left} bytes")
+        numbers, last = [], -1
+        for _ in range(length):
+            last += self.number() + 1
+            numbers.append(last)
+        return tuple(numbers)
+
 
 def _read_vector(data: bytes, at: int) -> tuple[Numbers, int]:
     cursor = _Cursor(data, at)
@@ -301,15 +314,9 @@ def _write_ascending(out: bytearray, numbers: Numbers) -> None:
 
 
 def _read_ascending(data: bytes, at: int) -> tuple[Numbers, int]:
-    length, at = read_varint(data, at)
-    if length > min(LIST_MAX, len(data) - at):
-        raise RemoteProtocolError(f"a list of {length} numbers in {len(data) - at} bytes")
-    numbers, last = [], -1
-    for _ in range(length):
-        gap, at = read_varint(data, at)
-        last += gap + 1
-        numbers.append(last)
-    return tuple(numbers), at
+    cursor = _Cursor(data, at)
+    numbers = cursor.ascending()
+    return numbers, cursor.at
 
 
 def _write_changes(out: bytearray, former: Numbers, numbers: Numbers) -> None:
@@ -389,18 +396,30 @@ def _write_control(out: bytearray, kind: int, pdu: RstPak | RstAck) -> None:
         _write_record(out, known.record)
 
 
-def _read_control(data: bytes, kind: int, at: int) -> tuple[Destinations, Known, int]:
+class _RecordReader:
+    """Keeps the last record, which has n² numbers and is in every member's control PDUs."""
+
+    def __init__(self) -> None:
+        self._encoded = b""
+        self._record: Record | None = None
+
+    def read(self, data: bytes, at: int) -> tuple[Record, int]:
+        if self._record is None or not data.startswith(self._encoded, at):
+            self._record, end = _read_record(data, at)
+            self._encoded = data[at:end]
+        return self._record, at + len(self._encoded)
+
+
+def _read_control(
+    data: bytes, kind: int, at: int, records: _RecordReader
+) -> tuple[Destinations, Known, int]:
     need, at = decode_set(data, at, GROUP_SIZE_MAX)
     count, at = read_varint(data, at)
     if count > GROUP_SIZE_MAX:
         raise RemoteProtocolError(f"receipt state for {count} sources, at most {GROUP_SIZE_MAX}")
-    has = []
-    for _ in range(count):
-        preq, at = read_varint(data, at)
-        holes, at = _read_ascending(data, at)
-        held, at = _read_ascending(data, at)
-        has.append(Has(preq, holes, held))
-    pseq, at = _read_vector(data, at)
+    cursor = _Cursor(data, at)
+    has = [Has(cursor.number(), cursor.ascending(), cursor.ascending()) for _ in range(count)]
+    pseq, at = _read_vector(data, cursor.at)
     tseq, at = read_varint(data, at)
     ack, at = _read_vector(data, at)
     count, at = read_varint(data, at)
@@ -415,7 +434,7 @@ def _read_control(data: bytes, kind: int, at: int) -> tuple[Destinations, Known,
         headers.append(Header(_process(source), number, mask, numbers))
     record = None
     if kind & _RECORD:
-        record, at = _read_record(data, at)
+        record, at = records.read(data, at)
     return need, Known(tuple(has), pseq, tseq, ack, record, tuple(headers)), at
 
 

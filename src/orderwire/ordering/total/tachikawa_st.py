@@ -82,6 +82,7 @@ class TachikawaST(DataTransfer):
         self._early: dict[ProcessId, Control] = {}
         """Control PDUs of views that have not yet been announced to this member."""
         self._control_sent_at = self._last_sent_at = Instant(-NEVER)
+        self._control_ns = settings.control_ns
 
     @property
     def view(self) -> ChangeView:
@@ -121,9 +122,16 @@ class TachikawaST(DataTransfer):
         self._broadcast_control(effects, RstPak(epoch, Destinations(0), self._known()), now)
 
     def _broadcast_control(self, effects: Effects, pdu: Control, now: Instant) -> None:
-        self._current = pdu
+        settings, before, self._current = self._settings, self._current, pdu
+        assert self._collection is not None
+        if not (settings.view_backoff and self._collection.changes_view):
+            self._control_ns = settings.control_ns
+        elif before is None or before.known is not pdu.known:
+            self._control_ns = settings.control_ns * len(self._collection.members)
+        elif pdu.need and self._control_ns < settings.heartbeat_max_ns:
+            self._control_ns *= 2
         self._control_sent_at = now
-        self._ctl_at = Instant(now + self._settings.control_ns)
+        self._ctl_at = Instant(now + self._control_ns)
         effects.append(Broadcast(pdu))
 
     def _known(self) -> Known:

@@ -332,6 +332,7 @@ class TotalGroup:
                 guard_ns=2 * NS_PER_MS,
                 fail_ns=settings.fail_ns,
                 unanimous=joining,
+                view_backoff=True,
             ),
             joining=joining,
         )

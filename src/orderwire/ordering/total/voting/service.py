@@ -242,7 +242,7 @@ class VotingService:
     def _follow(self, effects: Effects) -> None:
         """Indicate a new view, and what it means for this node's member."""
         decision = self.register.decision
-        if decision is None or decision.view is self.view:
+        if decision is None or decision.view == self.view:
             return
         self.view = decision.view
         if self._request:
