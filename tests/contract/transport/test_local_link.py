@@ -396,6 +396,8 @@ async def test_a_view_that_a_forked_child_may_have_is_not_overwritten():
 
 @in_a_loop
 async def test_kept_views_need_no_descriptors():
+    async with group(ana={}):
+        pass  # uvloop reserves a descriptor when it first uses TCP
     gc.collect()
     before = len(os.listdir("/proc/self/fd"))
     async with group(ana={}, ben={}) as (ana, ben):

@@ -26,6 +26,7 @@ from orderwire.aio.cluster.frames import (
 from orderwire.aio.cluster.link import HELLO_WAIT_S, Link
 from orderwire.aio.net.accepting import accept_no_more
 from orderwire.aio.net.addresses import split_address
+from orderwire.aio.net.connecting import connect
 from orderwire.aio.net.tls import Credentials
 from orderwire.aio.net.tls_listener import TlsListener
 from orderwire.broker.replication.active.messages import Commit, Copied, RelayAppend, SyncClose
@@ -236,7 +237,6 @@ class ClusterLinks:
 
     async def _connect(self, broker: BrokerId) -> None:
         """Retry until a link is established or the peer is no longer registered."""
-        loop = asyncio.get_running_loop()
         attempt = 0
         try:
             while not self._closing and broker not in self._links:
@@ -247,8 +247,8 @@ class ClusterLinks:
                 context = None if self._tls is None else self._tls.client
                 try:
                     async with asyncio.timeout(_DIAL_WAIT_S):
-                        _, link = await loop.create_connection(
-                            lambda hello=hello: self._new_link(hello),
+                        link = await connect(
+                            partial(self._new_link, hello),
                             peer.host,
                             peer.port,
                             ssl=context,

@@ -10,6 +10,7 @@ import msgspec
 from orderwire.aio.cluster.frames import ADMINISTRATOR, VERSION, FrameKind, Hello, plain_frame
 from orderwire.aio.cluster.link import Link
 from orderwire.aio.net.addresses import split_address
+from orderwire.aio.net.connecting import connect
 from orderwire.aio.net.tls import Credentials
 from orderwire.aio.zookeeper.client import ZookeeperClient
 from orderwire.aio.zookeeper.errors import NoZnode
@@ -47,23 +48,16 @@ async def ask_status(address: str, tls: Credentials | None = None) -> dict[str, 
 
     host, port = split_address(address)
     hello = Hello(VERSION, "", ADMINISTRATOR, "", 1, ADMINISTRATOR)
-    async with asyncio.timeout(STATUS_WAIT_S):
-        _, link = await loop.create_connection(
-            lambda: Link(
-                hello=hello,
-                greeted=on_handshake,
-                received=received,
-                settled=lambda: None,
-                ended=ended,
-            ),
-            host,
-            port,
-            ssl=None if tls is None else tls.client,
-        )
-        try:
+    link = Link(
+        hello=hello, greeted=on_handshake, received=received, settled=lambda: None, ended=ended
+    )
+    try:
+        async with asyncio.timeout(STATUS_WAIT_S):
+            await connect(lambda: link, host, port, ssl=None if tls is None else tls.client)
             return await answer
-        finally:
-            link.close("asked")
+    finally:
+        answer.cancel()  # otherwise `ended` sets an exception that is never retrieved
+        link.close("asked")
 
 
 async def query_current_status(

@@ -28,7 +28,7 @@ _START_TURNS = 4
 async def connect(make: Callable[[], ProtocolT], host: str, port: int, **options: Any) -> ProtocolT:
     """Connect and return the protocol. The options are `local_addr` and `ssl`. Raises OSError."""
     loop = asyncio.get_running_loop()
-    if not _is_uvloop(loop):
+    if not is_uvloop(loop):
         return (await loop.create_connection(make, host, port, **options))[1]
     connected = await _connect_to_host(host, port, options.pop("local_addr", None))
     if options.get("ssl") is not None:
@@ -48,7 +48,7 @@ async def attach_connected(
         finally:
             # If the connection ends before the call returns, uvloop closes the descriptor but
             # leaves its number in the socket object, which would later close an unrelated file.
-            if _is_uvloop(loop):
+            if is_uvloop(loop):
                 connected.detach()
 
     protocol: ProtocolT = await _Starting(start())
@@ -60,6 +60,20 @@ async def attach_accepted(
 ) -> None:
     """Like `connect_accepted_socket(make, accepted)`. Raises OSError."""
     await _Starting(asyncio.get_running_loop().connect_accepted_socket(make, accepted, **tls))
+
+
+async def serve(
+    make: Callable[[], asyncio.BaseProtocol], listener: socket.socket
+) -> asyncio.Server:
+    """Like `create_server(make, sock=listener)`, but a cancellation closes the listener."""
+    loop = asyncio.get_running_loop()
+    server = await loop.create_server(make, sock=listener, start_serving=False)
+    try:
+        await server.start_serving()
+    except BaseException:
+        server.close()
+        raise
+    return server
 
 
 class _Starting(asyncio.Task[Any]):
@@ -109,6 +123,7 @@ async def connect_socket(
     return connecting
 
 
-def _is_uvloop(loop: asyncio.AbstractEventLoop) -> bool:
+def is_uvloop(loop: asyncio.AbstractEventLoop) -> bool:
+    """Whether this is a loop of uvloop, without importing that."""
     uvloop = sys.modules.get("uvloop")
     return uvloop is not None and isinstance(loop, uvloop.Loop)

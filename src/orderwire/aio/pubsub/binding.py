@@ -8,6 +8,7 @@ from collections.abc import Callable
 import msgspec
 
 from orderwire.aio.net.addresses import family_of, join_address, looked_up
+from orderwire.aio.net.connecting import serve
 from orderwire.aio.net.datagram import Address, open_socket
 from orderwire.aio.net.fork import close_on_fork
 from orderwire.kernel import NS_PER_S, LocalProtocolError
@@ -80,10 +81,9 @@ async def bind(
 
     `stream` makes the protocol of an accepted connection. It runs only after the caller yields.
     """
-    loop = asyncio.get_running_loop()
     _, address = await looked_up(join_address(*address))
     for left in reversed(range(_PORT_TRIES)):
-        server = await loop.create_server(stream, sock=listen_on(address))
+        server = await serve(stream, listen_on(address))
         try:
             udp, offloads = open_socket(server.sockets[0].getsockname()[:2], offload=offload)
         except OSError:

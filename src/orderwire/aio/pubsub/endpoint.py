@@ -200,15 +200,19 @@ class Endpoint:
         )
         endpoint = cls(me, clock or GroupClock(), settings, server, udp, offload, impairment)
         owner.append(endpoint)
-        if settings.multicast is not None:
-            endpoint._join_group(udp, settings.multicast)
-        elif settings.local and impairment is None and local_pairing.is_available():
-            endpoint._local.enable()
-        if credentials is not None:
-            endpoint._encrypt(credentials)
-        for peer in sorted(addresses):
-            if peer != me:
-                await endpoint.add_peer(peer, addresses[peer])
+        try:
+            if settings.multicast is not None:
+                endpoint._join_group(udp, settings.multicast)
+            elif settings.local and impairment is None and local_pairing.is_available():
+                endpoint._local.enable()
+            if credentials is not None:
+                endpoint._encrypt(credentials)
+            for peer in sorted(addresses):
+                if peer != me:
+                    await endpoint.add_peer(peer, addresses[peer])
+        except BaseException:
+            await endpoint.close()
+            raise
         return endpoint
 
     def _encrypt(self, credentials: Credentials) -> None:

@@ -19,7 +19,7 @@ cdef class LocalSocket:
     cdef object _owner, _buffer, _empty, _loop, _take_frame, _send, _receive_into, _read_once
     cdef Turn _turn
     cdef Encoder _encoder
-    cdef bint _open, _reading, _watched, _is_done
+    cdef bint _open, _reading, _watched, _is_done, _on_uvloop
 
     @cython.locals(size=Py_ssize_t, sent=Py_ssize_t)
     cpdef bint write(self, int kind, head, body) except -1

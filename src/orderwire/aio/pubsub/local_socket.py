@@ -12,6 +12,7 @@ from collections import deque
 from itertools import islice
 from typing import Any, Protocol
 
+from orderwire.aio.net.connecting import is_uvloop
 from orderwire.aio.net.datagram import enlarge_buffers
 from orderwire.aio.net.framing import FrameBuffer
 from orderwire.aio.net.turn import Turn, add_input
@@ -94,6 +95,7 @@ class LocalSocket:
         self._empty: memoryview | None = None
         """The buffer, while it holds no part of a frame."""
         self._loop = asyncio.get_running_loop()
+        self._on_uvloop = is_uvloop(self._loop)
         self._open = True
         self._encoder = Encoder()
         self._take_frame = owner.take_frame
@@ -173,7 +175,13 @@ class LocalSocket:
                 self._socket.shutdown(socket.SHUT_RDWR)
             except OSError:
                 pass
-            return sum(map(len, parts))
+            if self._on_uvloop and self._open:  # it reads only once more after a reset
+                self._loop.call_soon_threadsafe(self._read_rest)
+            return sum(map(len, self.unsent or parts))
+
+    def _read_rest(self) -> None:
+        if self._open:
+            self.read_all()
 
     def _advance(self, sent: int) -> None:
         unsent = self.unsent
