@@ -1,8 +1,11 @@
 """Which gaps between a thread's writes make it a paced writer, on a scripted clock."""
 
+import asyncio
 from collections import Counter
+from types import SimpleNamespace
 
 import pytest
+import uvloop
 
 from orderwire.participant.flow import pace
 
@@ -29,3 +32,24 @@ def test_a_short_gap_is_a_pause_only_if_the_thread_sleeps(size, write_s, gap_s, 
         thread.leave()
         spent[cause] += gap_s
     assert verdicts == [False] * 2 + [cause == "sleep"] * 18
+
+
+def test_a_tick_of_uvloop_s_millisecond_clock_is_no_pause(monkeypatch):
+    spent = Counter()
+
+    class Loop(uvloop.Loop):
+        def time(self):
+            return int(spent.total() * 1_000) / 1_000
+
+    async def flood():
+        paces, outlet = pace.Paces(), SimpleNamespace(threaded=False, samples=0)
+        for _ in range(200):
+            spent["producing"] += 0.000_7
+            assert not paces.of_write(outlet, 1).is_paced
+            spent["writing"] += 0.000_03
+            await asyncio.sleep(0)
+
+    monkeypatch.setattr(pace, "_usage", lambda now: pace._Usage(now, spent.total(), 0, 0, 0, 1))
+    monkeypatch.setattr(pace, "time", SimpleNamespace(perf_counter=spent.total, monotonic=None))
+    with asyncio.Runner(loop_factory=Loop) as runner:
+        runner.run(flood())

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from typing import NamedTuple
 
+from orderwire.aio.net.connecting import is_uvloop
 from orderwire.participant.routing.outlet import Outlet
 
 TIMED_BYTES = 256 << 10
@@ -226,7 +227,8 @@ class Paces:
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._threads = _Threads()
-        self._own = Pace(self._loop.time)
+        # uvloop's clock advances in milliseconds, so each tick would look like a pause.
+        self._own = Pace(time.perf_counter if is_uvloop(self._loop) else self._loop.time)
         self._iteration: asyncio.Handle | None = None
         self._last: tuple[Outlet, int] | None = None
         """The outlet that was written in the last timed iteration, and its samples after that."""
