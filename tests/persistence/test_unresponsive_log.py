@@ -42,8 +42,9 @@ async def test_the_event_loop_leaves_a_busy_consumer_alone(orderwire_broker, nam
         reader = ana.reader(topic, start=Position(name))
         await reader.read(WAIT_S)
         reader._tail._consumer = consumer = Consumer(reader._tail._consumer)
+        reader._tail._positions.reconnect(consumer)
         commit = asyncio.ensure_future(reader.commit(WAIT_S))
-        await asyncio.to_thread(consumer.committing.wait, WAIT_S)
+        assert await asyncio.to_thread(consumer.committing.wait, WAIT_S)
         commit.cancel()  # as a timeout does; the request continues
         try:
             for _ in range(5):

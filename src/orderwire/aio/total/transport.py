@@ -10,7 +10,6 @@ datagram. The transport's tail-loss probe covers only the datagrams that get no 
 polls only after a time without progress.
 """
 
-import asyncio
 import socket
 import time
 from collections import Counter
@@ -18,6 +17,7 @@ from collections.abc import Callable
 
 from orderwire.aio.net.addresses import is_loopback
 from orderwire.aio.net.clock import GroupClock
+from orderwire.aio.net.connecting import serve
 from orderwire.aio.net.datagram import Address
 from orderwire.aio.net.fork import close_on_fork
 from orderwire.aio.net.tls import Credentials
@@ -75,8 +75,7 @@ class RelayEndpoint(Endpoint):
 
     async def listen(self, listener: socket.socket) -> None:
         """Accept connections on a listening socket."""
-        loop = asyncio.get_running_loop()
-        self._server = await loop.create_server(self.connections.protocol, sock=listener)
+        self._server = await serve(self.connections.protocol, listener)
 
     @property
     def send_errors(self) -> int:

@@ -29,6 +29,7 @@ from orderwire.aio.net.addresses import (
     split_address,
 )
 from orderwire.aio.net.clock import GroupClock
+from orderwire.aio.net.connecting import attach_accepted
 from orderwire.aio.pubsub.endpoint import Address, Endpoint
 from orderwire.aio.pubsub.stream import TOKEN_BYTES
 from orderwire.discovery.commands import (
@@ -484,8 +485,8 @@ class Discovering:
         assert self._host is not None
         transport, connections = self._host.transport, endpoint.connections
         if transport.rendezvous:
-            accept = self._loop.connect_accepted_socket
-            transport.on_tunnel = partial(accept, partial(connections.protocol, None, True))
+            tunnelled = partial(connections.protocol, None, True)
+            transport.on_tunnel = partial(attach_accepted, tunnelled)
             connections.dialler.open_tunnel = lambda member: transport.open_tunnel(
                 self.peers[member].listens
             )

@@ -171,7 +171,8 @@ class ReaderStatus:
 
     def _report(self, topic: str, silent: bool, elapsed_s: float) -> None:
         if self._on_deadline is not None:
-            event = DeadlineEvent(topic=topic, silent=silent, elapsed_ms=elapsed_s * 1_000)
+            elapsed_ms = round(elapsed_s * 1_000, 3)  # uvloop's 30 ms can be 29.999999998
+            event = DeadlineEvent(topic=topic, silent=silent, elapsed_ms=elapsed_ms)
             self._post(self._on_deadline, event)
         elif silent and topic not in self._warned and len(self._warned) < WARNINGS_MAX:
             self._warned.add(topic)
