@@ -757,6 +757,8 @@ class Reader(CallbackRunner):
             "restart it, or call reader.skip() to continue without that sample"
         )
         stop.sample, stop.__cause__ = sample, error
+        if self._ends_program(error):  # it propagates instead of being reported
+            self._unhandled_stop = stop
         self._stop_with(stop)
 
     def _stop_with(self, stop: ReaderStoppedError) -> None:

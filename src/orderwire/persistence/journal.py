@@ -195,7 +195,7 @@ def _marks_after(before: Mapping[int, Mark], runs: Iterable[_Run]) -> dict[int, 
     newest: dict[int, tuple[int, int]] = {}
     for run in runs:
         if (stream := run.stream) > 0:
-            sequence, ahead = newest.pop(stream, None) or before.get(stream, (0, 0))[:2]
+            sequence, ahead = newest.pop(stream, before.get(stream, (0, 0))[:2])
             if run.last > sequence:
                 earlier = ahead if run.first == sequence + 1 else 0
                 sequence, ahead = run.last, earlier + run.last - run.first + 1

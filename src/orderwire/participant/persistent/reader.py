@@ -144,7 +144,7 @@ class PersistentReader(Reader):
             and (run := decode_run(samples))
             and merge.advance(run[0], run[1], run[3], 0, len(samples), samples[0].stamp)
         ):
-            copies = list(map(Sample.__copy__, samples))  # other local readers share the samples
+            copies = list(map(replace, samples))  # other local readers share the samples
             self._set_cursors(copies, run[0], run[1])
             Reader.put(self, copies)
             return
@@ -152,7 +152,7 @@ class PersistentReader(Reader):
             if (meta := decode_meta(shared.meta)) is None or not meta[0]:
                 continue
             stream, sequence, previous, causes = meta
-            sample = shared.__copy__()
+            sample = replace(shared)
             offset = 0
             if issued is not None:
                 self._tail.sightings.live.add(stream)

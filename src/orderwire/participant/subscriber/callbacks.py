@@ -240,7 +240,9 @@ class CallbackRunner(ReaderBase):
         )
 
     def _has_work(self) -> bool:
-        return bool(self._errors or (self._queue and self._stop is None))
+        if (stop := self._stop) is not None:
+            return bool(self._errors) or stop is not self._unhandled_stop
+        return bool(self._errors or self._queue)
 
     def _pumped(self) -> None:
         if self._has_work():  # samples remain, or have arrived meanwhile
