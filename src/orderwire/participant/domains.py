@@ -17,10 +17,12 @@ from orderwire.participant.domain import Domain, channel_number
 from orderwire.participant.inputs import InputRecorder
 from orderwire.participant.matching import Matching
 from orderwire.participant.members import Members
+from orderwire.participant.persistent.brokers import Brokers
 from orderwire.participant.qos import Order, SelectiveTotal
 from orderwire.participant.quiet import Quiet
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.total.domain import TotalDomain, TotalPlace
+from orderwire.participant.total.durable.log_access import LogAccess
 from orderwire.participant.total.voting import VotingGroups
 from orderwire.participant.tracing import Trace
 from orderwire.trace.errors import TraceError
@@ -50,6 +52,7 @@ class Surroundings(msgspec.Struct, frozen=True, kw_only=True):
     """Called with the reason when this participant loses its membership of a total-order group."""
     clocks: Clocks | None = None
     voting: VotingGroups | None = None
+    brokers: Brokers | None = None
 
 
 class Domains:
@@ -59,8 +62,6 @@ class Domains:
         self._around = around
         self._clocks = around.clocks or Clocks(around.endpoint, around.members.names)
         self._domains: dict[str, TopicDomain] = {}
-        self._lost: list[TopicDomain] = []
-        """Total-order domains that lost their membership, and were replaced in order to rejoin."""
 
     def __getitem__(self, key: str) -> TopicDomain:
         return self._domains[key]
@@ -70,7 +71,7 @@ class Domains:
         return self._domains.get(key)
 
     def __iter__(self) -> Iterator[TopicDomain]:
-        return iter([*self._domains.values(), *self._lost])
+        return iter(self.current())
 
     def use_zookeeper(self, zookeeper: str | None, access: ZookeeperAccess | None) -> None:
         """Give later domains an ensemble that was unknown at first."""
@@ -93,7 +94,7 @@ class Domains:
                 domain.renumber(me)
 
     def current(self) -> list[TopicDomain]:
-        """Return the domains that have not been replaced."""
+        """Return all domains."""
         return list(self._domains.values())
 
     def of(self, order: Order) -> TopicDomain:
@@ -104,9 +105,8 @@ class Domains:
                 f"this participant already joined group {order.group!r} as {domain.order!r} and "
                 f"cannot also join it as {order!r}"
             )
-        if domain is not None and domain.lost:
-            self._lost.append(self._domains.pop(order.key))
-            domain = None
+        if isinstance(domain, TotalDomain):
+            domain.reopen()
         if domain is None:
             domain = self._open(order)
             self._domains[order.key] = domain
@@ -172,6 +172,7 @@ class Domains:
             around.matching,
             place,
             around.out,
+            None if around.brokers is None else LogAccess(around.brokers, self._clocks.wall_time),
         )
 
     def _trace(self, domain: TopicDomain) -> None:

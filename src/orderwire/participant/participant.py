@@ -461,6 +461,7 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
                 out=self._notify_membership_lost,
                 clocks=self._clocks,
                 voting=self._control.voting,
+                brokers=self._brokers,
             )
         )
         if isinstance(discovering := self._members, Discovering):
@@ -726,6 +727,9 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
 
     async def lost(self) -> None:
         """Wait until this participant loses its membership, then raise. Never returns normally.
+
+        An exclusion from a `SelectiveTotal` group does not count if all writers and readers
+        continue, as persistent ones do unless a write was in flight.
 
         Raises:
             MembershipLostError: It was excluded from the discovery domain, for example because

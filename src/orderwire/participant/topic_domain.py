@@ -56,7 +56,7 @@ class TopicDomain(ABC):
         self.histories: dict[int, History] = {}
         """The open writers' histories, by id."""
         self.lost = ""
-        """Why this domain has lost its membership; empty while it is usable."""
+        """Why this domain has lost writers, readers or writes, until it gets a new endpoint."""
         self.past = Past()
         """The persistent samples that precede this participant's next write."""
         self.streams: list[Callable[[int], LogProgress | None]] = []

@@ -80,6 +80,7 @@ class Writer(WriterBase):
         self.topic = topic
         self.closed = False
         self._lost = ""
+        self._is_excluded = False
         self._domain = domain
         self._queued = _QUEUES.setdefault(domain, WriteQueue())
         """While it has writes, `_ready` is false, so that no later write overtakes them."""
@@ -403,7 +404,10 @@ class Writer(WriterBase):
         """
         self._owner.check()
         with self._waits:
-            await self._domain.drain(self._busy_outlet())
+            if not self._is_excluded:
+                await self._domain.drain(self._busy_outlet())
+        if self._is_excluded:
+            self._require_usable()
 
     async def flush(
         self, timeout_s: float | None = None, *, strict: bool = False
@@ -432,6 +436,8 @@ class Writer(WriterBase):
                 flush that waits only for the log succeeds if the log has all samples.
         """
         self._owner.check()
+        if self._is_excluded:
+            self._require_usable()
         with self._flushes:
             await self._queued.flush(timeout_s)
             return await self._flush(timeout_s, strict)
@@ -444,6 +450,12 @@ class Writer(WriterBase):
         self._lost, self._ready = why, False
         self._outlet.fail(why)
         self._waits.end(why, MembershipLostError)
+
+    def exclude(self, why: str) -> None:
+        """Internal: `lose` and close. Flushing fails too, even after the participant rejoins."""
+        self._is_excluded = True
+        self.lose(why)
+        self.close()
 
     def close(self) -> None:
         """Close the writer. Messages already written are still sent."""

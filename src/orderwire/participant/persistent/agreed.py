@@ -1,25 +1,47 @@
 """Expresses a group's agreed order as causes, so that a replay reproduces it.
 
-Every member receives every persistent sample, and takes all samples delivered before it as its
-causes. The writer appends a sample when the group delivers it back.
+Every member receives at least the header of every persistent sample, and takes all samples
+delivered before it as its causes. A new member gets the earlier ones from the others. The founders
+of a group get them from their former memberships and from the log.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
-from msgspec.structs import replace
-
-from orderwire.kernel import Instant
-from orderwire.participant.envelopes import Envelope, pack_envelopes
-from orderwire.participant.persistent.meta import decode_meta, encode_causes, encode_past
-from orderwire.participant.persistent.stream import Stream
-from orderwire.participant.total.payload import Entry, encode_stamp, head
-from orderwire.participant.transient.history import Kept
+from orderwire.kernel import Instant, ProcessId
+from orderwire.participant.envelopes import Envelope
+from orderwire.participant.persistent.meta import decode_meta, encode_past
+from orderwire.participant.total.payload import encode_handover
 from orderwire.persistence.past import STREAMS_MAX, Past
 from orderwire.persistence.records import Cause
 
-HANDOVER_TOPIC = "*"
-"""Not a valid topic name, so no sample has it."""
 _HANDOVER_CAUSES = 128
+
+
+def merged(one: Sequence[Cause], other: Sequence[Cause]) -> tuple[Cause, ...]:
+    """Combine two lists of streams' last samples from one order. Each has its oldest first."""
+    if not (one and other):
+        return (*one, *other)[-STREAMS_MAX:]
+    known = {each.stream: each.sequence for each in one}
+    shared = [at for at, each in enumerate(other) if known.get(each.stream, 0) >= each.sequence]
+    if shared:
+        older = other[: shared[-1]]
+    elif other[-1].stamp < one[-1].stamp and not any(each.stream in known for each in other):
+        older = other
+    else:
+        older = ()
+    forgotten = [each for each in older if each.stream not in known]
+    last = {each.stream: each for each in (*forgotten, *one)}
+    for each in other:
+        if each.stream not in last or last[each.stream].sequence < each.sequence:
+            last.pop(each.stream, None)
+            last[each.stream] = each
+    return tuple(last.values())[-STREAMS_MAX:]
+
+
+def beyond(samples: Sequence[Cause], past: Sequence[Cause]) -> tuple[Cause, ...]:
+    """Return the samples that a past does not include."""
+    known = {each.stream: each.sequence for each in past}
+    return tuple(each for each in samples if each.sequence > known.get(each.stream, 0))
 
 
 class AgreedOrder:
@@ -27,59 +49,76 @@ class AgreedOrder:
 
     def __init__(self) -> None:
         self.complete = False
-        """Whether all other members have passed on what they delivered in earlier views."""
-        self.own: dict[int, Stream] = {}
-        self._member = -1
+        """Whether the samples from before this membership are known."""
+        self.is_founded = False
+        """Whether a member is complete, so that its handover is all that is needed."""
+        self.awaited: set[ProcessId] = set()
+        """The members that have promised samples from before the group's founding."""
+        self.early = Past()
+        """The samples that were delivered before the handover was complete."""
         self._past = Past()
         self._followed: set[int] = set()
-        self._early: list[tuple[Entry, int]] = []
-        """Messages delivered before the handover is complete."""
+        self._parts: dict[ProcessId, list[Cause]] = {}
+        self._inherited: tuple[Cause, ...] = ()
+        self._others_early: tuple[Cause, ...] = ()
+
+    @property
+    def past(self) -> tuple[Cause, ...]:
+        """The last sample of each recent stream, oldest first, without the `unordered` ones."""
+        return self._past.causes() if self.complete else self._inherited
+
+    @property
+    def unordered(self) -> tuple[Cause, ...]:
+        """Like `past`, for the samples that have no causes yet."""
+        past = Past()
+        past.update((*self._others_early, *self.early.causes()))
+        return past.causes()
 
     def handover(self) -> list[bytes]:
-        """Return the messages that bring a member up to date that joins at this position."""
-        causes = self._past.causes()
+        """Return the messages that pass `past` to a member that joins at this position."""
+        causes = self.past
         parts = [
             Envelope(b"", meta=encode_past(causes[at : at + _HANDOVER_CAUSES]))
             for at in range(0, len(causes), _HANDOVER_CAUSES)
         ]
-        prefix = head(HANDOVER_TOPIC, several=True) + encode_stamp(Instant(0))
-        return [prefix + pack_envelopes([part], 0)[0][0] for part in parts]
+        return [encode_handover(part, Instant(0)) for part in parts]
 
-    def take_over(self, envelopes: Sequence[Envelope]) -> None:
+    def take_over(self, member: ProcessId, envelopes: Sequence[Envelope]) -> None:
         """Accept a message of another member's handover, which precedes its greeting."""
         for envelope in envelopes:
             if not self.complete and (meta := decode_meta(envelope.meta)) is not None:
-                self._past.update(meta[3])
+                self._parts.setdefault(member, []).extend(meta[3])
 
-    def finish_joining(self, member: int) -> None:
-        """Order the messages delivered so far, now that every member has sent its greeting."""
-        self.complete, self._member = True, member
-        for message in self._early:
-            self.deliver(*message)
-        self._early.clear()
+    def greeted(self, member: ProcessId) -> None:
+        """End a member's handover."""
+        self.inherit(self._parts.pop(member, ()))
 
-    def deliver(self, message: Entry, number: int) -> list[Envelope]:
-        """Return the envelopes of a delivered message with their causes, and append local ones."""
-        if not self.complete:  # persistent readers get these from the log
-            self._early.append((message, number))
-            return list(message.envelopes)
-        envelopes = list(message.envelopes)
-        for place, envelope in enumerate(envelopes):
-            if envelope.meta is not None and (meta := decode_meta(envelope.meta)) is not None:
-                stream, sequence = meta[:2]
-                causes = () if place else self._causes(stream)
-                self._past.add(stream, sequence, message.topic, message.stamp)
-                if (own := self.own.get(stream)) is not None and not own.failure:
-                    own.header.process = self._member
-                    own.add(Kept(sequence, envelope, number, message.stamp, place, 0), causes)
-                if causes:
-                    envelopes[place] = replace(envelope, meta=envelope.meta + encode_causes(causes))
-        return envelopes
+    def inherit(self, past: Sequence[Cause], unordered: Sequence[Cause] = ()) -> None:
+        """Include what another member knows."""
+        if not self.complete:
+            self._inherited = merged(self._inherited, past)
+            self._others_early = merged(self._others_early, unordered)
 
-    def _causes(self, stream: int) -> tuple[Cause, ...]:
+    def keep(self, members: Collection[ProcessId]) -> None:
+        """Stop waiting for all other members."""
+        self.awaited.intersection_update(members)
+        self._parts = {key: each for key, each in self._parts.items() if key in members}
+
+    def finish_joining(self) -> None:
+        """Complete the handover. The early samples must be delivered next."""
+        self._past.update((*self._inherited, *self._others_early))
+        self.complete = self.is_founded = True
+        self._inherited, self._others_early, self.early = (), (), Past()
+
+    def causes_of(self, stream: int) -> tuple[Cause, ...]:
+        """Return the causes of a stream's next sample."""
         if stream in self._followed:
             return self._past.causes(stream)
         if len(self._followed) >= STREAMS_MAX:
             self._followed.clear()
         self._followed.add(stream)
         return tuple(cause for cause in self._past.causes() if cause.stream != stream)
+
+    def add(self, sample: Cause) -> None:
+        """Make a delivered sample a cause of the later ones."""
+        (self._past if self.complete else self.early).add(*sample)

@@ -73,6 +73,10 @@ _PARTITION_ERRORS = {"_GAPLESS_GUARANTEE", *_SEQUENCE_ERRORS}
 """Fatal errors that one partition causes."""
 
 
+class Superseded(str):
+    """The `Stream.failure` of a stream that has ended with its writer's membership of a group."""
+
+
 class _Producer:
     """A Kafka producer for the topics with one size limit, which applies to whole batches."""
 
@@ -182,6 +186,7 @@ class Appender:
         """The ids of all streams so far, including those that have failed."""
         self._latest: dict[str, Stream] = {}
         """By topic. A topic gets another stream when its schema changes."""
+        self._guards: dict[int, Callable[[], bool]] = {}
         self._stored_schemas: dict[tuple[str, Schema], asyncio.Task[str]] = {}
         if brokers.files.uses_tls or len(brokers.certificates) > 1:
             self._spawn(self._watch_certificates())
@@ -189,7 +194,7 @@ class Appender:
     def open(self, stream: Stream) -> None:
         """Prepare the stream's Kafka topic in the background."""
         if self._failures:
-            self.streams = [each for each in self.streams if not each.failure_raised]
+            self.streams = [each for each in self.streams if not _is_reported(each)]
             self._failures = sum(bool(each.failure) for each in self.streams)
         self.streams.append(stream)
         self._brokers.rejection = None
@@ -224,11 +229,55 @@ class Appender:
     def fail(self, stream: Stream, reason: str) -> None:
         """Stop a stream. Its writers raise from now on."""
         if not stream.failure:
-            _LOG.error("cannot append to Kafka topic %r: %s", stream.kafka_topic, reason)
+            if not isinstance(reason, Superseded):
+                _LOG.error("cannot append to Kafka topic %r: %s", stream.kafka_topic, reason)
+                stream.failure_raised = False
+            elif stream.acknowledged == stream.written:
+                stream.failure_raised = True  # there is nothing to report
             stream.failure, stream.doubtful, stream.producer = reason, stream.may_be_logged, None
+            if stream.id in self._guards:
+                stream.doubtful = stream.written - stream.acknowledged
             self._failures += 1
             stream.release()
             stream.prepared.set()
+
+    def guard(self, stream: Stream, may_append: Callable[[], bool]) -> None:
+        """Check a condition before each append of a stream that others may append too."""
+        self._guards[stream.id], stream.offsets = may_append, {}
+
+    def unguard(self, stream: Stream) -> None:
+        """Reverse `guard`."""
+        self._guards.pop(stream.id, None)
+
+    def logged(self, stream: Stream) -> tuple[int, dict[int, int]]:
+        """Return a guarded stream's last logged sample, and offsets that no later one precedes."""
+        is_exact = stream.router is None or not stream.may_be_logged
+        return stream.acknowledged, dict(stream.offsets or {}) if is_exact else {}
+
+    def withdraw(self, stream: Stream) -> None:
+        """Take a guarded stream's unsent records back, unless that would disturb other streams."""
+        busy = [each for each in self.buffer.active if each.producer is not None and each.in_flight]
+        for producer in {each.producer for each in busy if each.id == stream.id}:
+            if all(each.id in self._guards for each in busy if each.producer is producer):
+                producer.stopped = True
+                producer.poll()
+
+    def supersede(self, stream: Stream, logged: int, reason: Superseded) -> bool:
+        """End a guarded stream, which others may have logged. Return False if it is too early."""
+        if not stream.failure and logged >= stream.ordered:
+            if stream.in_flight:
+                return False
+            stream.release()
+            stream.acknowledged = stream.ordered
+            stream.errors.clear()
+            stream.release()
+            self.fail(stream, reason)
+        self.unguard(stream)
+        return True
+
+    def abandon(self) -> None:
+        """Release the clients without waiting or reporting."""
+        self._release_clients()
 
     async def drain(self) -> None:
         """Wait for buffer space."""
@@ -375,7 +424,7 @@ class Appender:
             return False
         more = False
         try:
-            more = self._produce(stream)
+            more = self._may_produce(stream) and self._produce(stream)
         except kafka().KafkaException as failure:
             producer = stream.producer
             if _is_new_partition(stream, failure.args[0]):
@@ -389,6 +438,10 @@ class Appender:
         if stream.ending is not None and stream.acknowledged >= stream.ending[0]:
             self.fail(stream, stream.ending[1])
         return more
+
+    def _may_produce(self, stream: Stream) -> bool:
+        guard = self._guards.get(stream.id)
+        return guard is None or (stream.produced < stream.ordered and guard())
 
     def _produce(self, stream: Stream) -> bool:
         return stream.produce(STEP_RECORDS_MAX)
@@ -588,10 +641,16 @@ class Appender:
             return await request(self._brokers, self._admin, call, subject)
 
 
+def _is_reported(stream: Stream) -> bool:
+    return bool(stream.failure) and stream.failure_raised
+
+
 def raise_failures(streams: Iterable[Stream]) -> None:
     """Raise one `PersistenceError` that describes all failed streams."""
     errors = []
     for stream in streams:
+        if isinstance(stream.failure, Superseded) and stream.failure_raised:
+            continue
         try:
             stream.check()
         except PersistenceError as error:

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
 from orderwire.kernel import NS_PER_MS, NS_PER_US, LocalProtocolError
@@ -166,6 +166,25 @@ class PersistentEndpoints:
         permit: Callable[[str], None] = lambda name: None,
     ) -> PersistentWriter:
         """Create a writer. `process` is the participant's id. `permit` checks a topic's name."""
+        next_stream = partial(self._stream_of, domain, topic, process, transfers)
+        stream, keeper_of = next_stream()
+        by_name = ByName(domain, topic, stream, permit) if stream.topic != topic.name else None
+        if self.spool is None:
+            assert self._appender is not None
+            writer = PersistentWriter(domain, topic, self._appender, stream, keeper_of, by_name)
+        else:
+            if domain not in self._continued:  # new samples follow the spooled ones across topics
+                self._continued.add(domain)
+                for cause in self.spool.inherited():
+                    domain.past.add(*cause)
+            writer = SpoolWriter(domain, topic, self.spool, stream, keeper_of, by_name)
+        writer.next_stream = next_stream
+        return writer
+
+    def _stream_of(
+        self, domain: TopicDomain, topic: Topic, process: int, transfers: Transfers
+    ) -> tuple[Stream, Callable[[Outlet], Keeper]]:
+        """Return a topic's stream, opened if need be, and a function that returns its keeper."""
         assert isinstance(topic.durability, Persistent)
         status = self.start_status(f"persistent topic {topic.name!r}")
         assert self._appender is not None
@@ -175,6 +194,15 @@ class PersistentEndpoints:
             name = shared_name(name, topic.durability.kafka_topic or "", schema_name)
         key = domain, topic.name, topic.durability, topic.schema
         stream = self._streams.get(key)
+        if (
+            stream is not None
+            and isinstance(domain, TotalDomain)
+            and stream.id not in domain.log.own.current
+        ):
+            self._keepers.pop(stream.id, None)
+            if not stream.written:
+                self._own.discard(stream.id)
+            stream = None  # it has ended with a membership
         if stream is None or stream.failure:
             buffer = self._appender.buffer if self.spool is None else self.spool.incoming
             inline = inline_schema(topic.type, topic.schema)
@@ -200,15 +228,8 @@ class PersistentEndpoints:
             return self._keepers[history.id]
 
         if isinstance(domain, TotalDomain):
-            domain.agreed.own[stream.id] = stream
-        by_name = ByName(domain, topic, stream, permit) if name != topic.name else None
-        if self.spool is None:
-            return PersistentWriter(domain, topic, self._appender, stream, keeper_of, by_name)
-        if domain not in self._continued:  # new samples follow the spooled ones across topics
-            self._continued.add(domain)
-            for cause in self.spool.inherited():
-                domain.past.add(*cause)
-        return SpoolWriter(domain, topic, self.spool, stream, keeper_of, by_name)
+            domain.log.own.add(stream, self._appender)
+        return stream, keeper_of
 
     def reader(
         self,
@@ -253,6 +274,8 @@ class PersistentEndpoints:
         merge = (TotalMerge if domain.tells_changes else Merge)(
             reads, limits, since=since, replays=replays, now=now, correction_ns=correction_ns
         )
+        if isinstance(merge, TotalMerge) and isinstance(domain, TotalDomain):
+            merge.is_pending = domain.is_pending
         group = start.name if isinstance(start, Position) else None
         if token is not None:
             merge.restore_token(token)

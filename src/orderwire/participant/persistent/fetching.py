@@ -18,6 +18,8 @@ from orderwire.persistence.entries import Partition
 from orderwire.persistence.lost_offsets import RepairPendingError, find_lost_offsets
 
 FETCH_RECORDS = 1_024
+TOTAL_FETCH_RECORDS = 128
+"""In a total order, records have many causes, and a stalled event loop gets its member excluded."""
 BATCHES_MAX = 16
 """Prefetched batches that share one request, so that a compacted log costs few round trips."""
 BATCHES_BYTES_MAX = 16 << 20
@@ -36,12 +38,14 @@ class Fetcher:
         consumer: Any,
         partitions: Mapping[Key, Partition],
         report: Callable[[Any], None],
+        batch_records: int = FETCH_RECORDS,
     ) -> None:
         """`report` gets the `KafkaError` of a failed request."""
         self._brokers = brokers
         self._consumer = consumer
         self._partitions = partitions
         self._report = report
+        self._batch_records = batch_records
         self._batches: deque[Batch] = deque()
         """Messages that wait for the search, oldest first. `take` returns them before new ones."""
         self._searched: list[Key] = []
@@ -55,7 +59,7 @@ class Fetcher:
         """A second consumer: on the first one's connection, a request would wait for a fetch."""
 
     def take(self, *, others: bool) -> Batch:
-        """Return up to FETCH_RECORDS messages. It never blocks.
+        """Return up to `batch_records` messages. It never blocks.
 
         `others`: whether the consumer has also been assigned partitions that are not merged.
         """
@@ -66,7 +70,7 @@ class Fetcher:
             self._accept(search)
         if self._batches:
             return self._batches.popleft()
-        messages = self._consumer.consume(FETCH_RECORDS, 0)
+        messages = self._consumer.consume(self._batch_records, 0)
         if messages and len(self._partitions) == 1 and not others:
             ((key, partition),) = self._partitions.items()
             if are_consecutive(messages, partition.fetched):
@@ -118,7 +122,7 @@ class Fetcher:
                 size += sum(map(len, messages))
             if len(self._batches) == BATCHES_MAX or size >= BATCHES_BYTES_MAX:
                 break
-            batch = _by_partition(self._consumer.consume(FETCH_RECORDS, 0))
+            batch = _by_partition(self._consumer.consume(self._batch_records, 0))
         wanted = self._ranges_with_gaps(joined)
         self._searched = list(wanted)
         self._search = self.find_lost(wanted)

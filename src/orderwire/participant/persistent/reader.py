@@ -10,7 +10,7 @@ from msgspec.structs import force_setattr, replace
 from orderwire.kernel import ClosedError, MissingSamplesError, PersistenceError
 from orderwire.participant.control import PERSISTENT
 from orderwire.participant.persistent.meta import decode_meta, decode_run
-from orderwire.participant.persistent.tail import FETCH_RECORDS, Tail
+from orderwire.participant.persistent.tail import Tail
 from orderwire.participant.reader import Reader
 from orderwire.participant.samples import MemberChange, Sample
 from orderwire.participant.subscriber.callbacks import placeholder
@@ -235,7 +235,7 @@ class PersistentReader(Reader):
         if self._journal.space <= 0:
             self._journal.turn_page()
         entries = merge.take(
-            min(self._limit - len(self._queue), FETCH_RECORDS),
+            min(self._limit - len(self._queue), self._tail.batch_records),
             self._bytes_max - self._bytes_in + self._bytes_out,
         )
         if merge.out_of_order and not counters.out_of_order:

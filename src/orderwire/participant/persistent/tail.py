@@ -25,8 +25,13 @@ from orderwire._compiled import why_interpreted
 from orderwire.kernel import NS_PER_MS, Instant, PersistenceError
 from orderwire.participant.persistent.brokers import REQUEST_S, RETRY_S, Brokers, is_denied, kafka
 from orderwire.participant.persistent.decoding import entries_of
-from orderwire.participant.persistent.fetching import FETCH_RECORDS as FETCH_RECORDS
-from orderwire.participant.persistent.fetching import Fetcher, are_consecutive, by_key
+from orderwire.participant.persistent.fetching import (
+    FETCH_RECORDS,
+    TOTAL_FETCH_RECORDS,
+    Fetcher,
+    are_consecutive,
+    by_key,
+)
 from orderwire.participant.persistent.fetching import Key as _Key
 from orderwire.participant.persistent.positions import Commit, PositionStore
 from orderwire.participant.persistent.resuming import Resumption
@@ -90,6 +95,7 @@ class Tail:
         """Read all topics that match, or `only` one topic from its Kafka topic."""
         self.brokers = brokers
         self._merge = merge
+        self.batch_records = TOTAL_FETCH_RECORDS if merge.agreed else FETCH_RECORDS
         self._matches = matches
         self._only = None if only is None else only[1]
         self.finds_shared = True
@@ -159,7 +165,9 @@ class Tail:
                 "queued.max.messages.kbytes": 16_384,
             },
         )
-        self._fetcher = Fetcher(self.brokers, self._consumer, self._partitions, self._report)
+        self._fetcher = Fetcher(
+            self.brokers, self._consumer, self._partitions, self._report, self.batch_records
+        )
 
     async def _reconnect(self) -> None:
         """Continue with clients that load the renewed TLS files."""
@@ -225,7 +233,7 @@ class Tail:
                 self._add_aliases(run)
         self.schemas.request()
         self._active = runs.keys() & self._partitions.keys() or self._active
-        return sum(map(len, runs.values())) == FETCH_RECORDS
+        return sum(map(len, runs.values())) == self.batch_records
 
     def _decode(self, key: _Key, records: list[Any], now: Instant) -> list[Entry]:
         def decode(some: list[Any]) -> list[Entry]:

@@ -2,17 +2,21 @@
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 
 from msgspec.structs import force_setattr
 
+from orderwire.kernel import MembershipLostError
+from orderwire.participant.control import PERSISTENT
 from orderwire.participant.envelopes import Envelope
 from orderwire.participant.flow.flushing import report_losses
-from orderwire.participant.persistent.appender import Appender
+from orderwire.participant.persistent.appender import Appender, Superseded
 from orderwire.participant.persistent.by_name import ByName
 from orderwire.participant.persistent.meta import encode_past
 from orderwire.participant.persistent.sender import Sender
 from orderwire.participant.persistent.stream import Stream
+from orderwire.participant.process.waits import Waits
 from orderwire.participant.routing.outlet import Outlet
 from orderwire.participant.samples import Written
 from orderwire.participant.topic_domain import TopicDomain
@@ -67,18 +71,70 @@ class PersistentWriter(Writer):
         by_name: ByName | None = None,
     ) -> None:
         super().__init__(domain, topic, stream.id)
-        self._keeper = keeper_of(self._outlet)
+        self._topic_domain = domain
         self._appender = appender
         self._sent_to = domain.sent_to
-        self._stream = stream
         self._coalescer = None
         self._by_name = by_name
+        self._log_waits = Waits()
+        self._former_streams: list[Stream] = []
+        self.next_stream: Callable[[], tuple[Stream, Callable[[Outlet], Keeper]]]
+        """Internal: with total order, returns the arguments for the next membership."""
+        self._use(stream, keeper_of)
+
+    def _use(self, stream: Stream, keeper_of: Callable[[Outlet], Keeper]) -> None:
+        self._stream, self._keeper = stream, keeper_of(self._outlet)
+        domain, appender = self._topic_domain, self._appender
         sender = Sender(
-            domain, self._outlet, stream, self._keeper, lambda: appender.backlog, by_name
+            domain, self._outlet, stream, self._keeper, lambda: appender.backlog, self._by_name
         )
         self._send = sender.send  # type: ignore[method-assign]
         if sender.coalescer is not None:
             self._send_one = sender.send_one
+
+    @property
+    def _is_in_doubt(self) -> bool:
+        """Whether its membership has ended before all its samples were delivered."""
+        stream = self._stream
+        has_ended = stream.ending is not None and isinstance(stream.ending[1], Superseded)
+        return has_ended and stream.ordered < stream.written
+
+    @property
+    def can_continue(self) -> bool:
+        """Internal: whether it has nothing to report after the end of a membership."""
+        stream = self._stream
+        reason = stream.failure if stream.ending is None else stream.ending[1]
+        has_failed = reason and not isinstance(reason, Superseded)
+        return not (self._lost or has_failed or self._is_in_doubt)
+
+    def renew_stream(self) -> None:
+        """Internal: continue on a new stream, because the last one has ended with a membership."""
+        stream, keeper_of = self.next_stream()
+        self._former_streams = [
+            each for each in self._streams if not (each.failure_raised and self._is_logged(each))
+        ]
+        old, matching = self._outlet, self._domain.matching
+        matching.withdraw(old)
+        self._keeper.release()
+        self._outlet = new = matching.declare(
+            old.name, old.domain, PERSISTENT, stream.id, old.schema
+        )
+        new.slow_member = old.slow_member
+        new._waiters, old._waiters = [*new._waiters, *old._waiters], []
+        self._announced = self._ready = False
+        self._use(stream, keeper_of)
+
+    @property
+    def _streams(self) -> list[Stream]:
+        return [*self._former_streams, self._stream]
+
+    def _is_logged(self, stream: Stream) -> bool:
+        return self._appender.logged(stream)[0] >= stream.written
+
+    def _require_usable(self) -> None:
+        if self._is_excluded and self._is_in_doubt:
+            self._stream.failure_raised = True
+        super()._require_usable()
 
     @property
     def matched(self) -> int:
@@ -158,7 +214,19 @@ class PersistentWriter(Writer):
         """Internal: wait for the log only."""
         self._owner.check()
         await self._queued.flush(timeout_s)
-        await self._appender.flush([self._stream], timeout_s)
+        await self._unless_in_doubt(partial(self._appender.flush, self._streams, timeout_s))
+
+    async def _unless_in_doubt(self, wait: Callable[[], Awaitable[None]]) -> None:
+        """Wait, but raise MembershipLostError as soon as an exclusion leaves samples in doubt."""
+        try:
+            if not (self._is_excluded and self._is_in_doubt):
+                with self._log_waits:
+                    await wait()
+        except MembershipLostError:
+            self._require_usable()
+            raise
+        if self._is_excluded and self._is_in_doubt:
+            self._require_usable()
 
     async def flush_stored(self, timeout_s: float | None = None) -> None:
         """Internal: wait until the samples would survive this process."""
@@ -167,7 +235,7 @@ class PersistentWriter(Writer):
     @property
     def unstored(self) -> int:
         """Internal: how many of its topic's last samples would not survive this process."""
-        return self._stream.written - self._stream.acknowledged
+        return sum(each.written - each.acknowledged for each in self._streams)
 
     def lose(self, why: str) -> None:
         """Internal: also fail the samples that the group has not ordered."""
@@ -175,3 +243,5 @@ class PersistentWriter(Writer):
         stream = self._stream
         if stream.ordered < stream.written:
             stream.end_after(stream.ordered, why)
+        if self._is_in_doubt:
+            self._log_waits.end(why, MembershipLostError)

@@ -27,7 +27,7 @@ from orderwire.kernel import (
 )
 from orderwire.ordering.wire import encode_varint
 from orderwire.participant.control import Start, Subscribe
-from orderwire.participant.envelopes import Envelope, unpack_envelopes
+from orderwire.participant.envelopes import Envelope, pack_envelopes, unpack_envelopes
 from orderwire.participant.topics import NAME_BYTES_MAX
 
 MESSAGE_BYTES_MAX = 47_000
@@ -40,6 +40,17 @@ STARTS = b"\x0d*start"
 """The header of a list of `Start`s, which is also that of an invalid topic name."""
 REPORTS_STARTS = -1
 """In `Greeting.closed`, where older releases ignore it: the member responds to `asks_start`."""
+TAKES_HEADERS = -3
+"""Likewise: the member understands split messages and reports; see `durable`."""
+HOLDS_SAMPLES = -4
+"""Likewise: the member has a log, and appends for writers that fail."""
+KNOWS_PAST = -5
+"""Likewise: the member's handover has all samples that precede this view."""
+SENDS_PAST = -6
+"""Likewise: the member will report the samples from before the group's founding."""
+
+HANDOVER_TOPIC = "*"
+"""Not a valid topic name, so no sample has it."""
 
 _STAMP = struct.Struct("<q")
 
@@ -103,6 +114,12 @@ def head(topic: str, *, several: bool) -> bytes:
 def encode_stamp(stamp: Instant) -> bytes:
     """Encode the timestamp, which follows `head`."""
     return _STAMP.pack(stamp)
+
+
+def encode_handover(envelope: Envelope, stamp: Instant) -> bytes:
+    """Return a message on `HANDOVER_TOPIC`."""
+    body, _, _ = pack_envelopes([envelope], 0)[0]
+    return head(HANDOVER_TOPIC, several=True) + encode_stamp(stamp) + body
 
 
 def decode_burst(payload: bytes) -> tuple[Instant, bytes]:

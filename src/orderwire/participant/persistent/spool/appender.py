@@ -25,6 +25,7 @@ from orderwire.participant.persistent.appender import (
     LINGER_S,
     POLL_S,
     Appender,
+    Superseded,
     raise_failures,
 )
 from orderwire.participant.persistent.brokers import REQUEST_S, RETRY_S, Brokers, is_denied, kafka
@@ -169,6 +170,29 @@ class SpoolAppender(Appender):
         """Return the backlog of a stream that has been opened."""
         return self._backlogs[stream]
 
+    def logged(self, stream: Stream) -> tuple[int, dict[int, int]]:
+        """See `Appender.logged`. The disk does not count, because it may never be uploaded."""
+        if (backlog := self._backlogs.get(stream)) is None:
+            return stream.acknowledged, {}
+        return backlog.acknowledged, {} if stream.router else dict(backlog.last_offsets)
+
+    def supersede(self, stream: Stream, logged: int, reason: Superseded) -> bool:
+        """See `Appender.supersede`. The spool still uploads the samples after `logged`."""
+        backlog = self._backlogs[stream]
+        if logged > backlog.acknowledged:
+            if backlog.upload is not None:
+                self.fail(backlog.upload, reason)
+            backlog.skip_logged(logged)
+            if backlog.is_on_disk:
+                self._disk.to_update[backlog] = None
+        if stream.acknowledged >= stream.ordered:
+            self.fail(stream, reason)
+        self.unguard(stream)
+        if not self._is_closing:
+            self._pending[backlog] = None
+            self._start_timer()
+        return True
+
     def inherited(self) -> list[Cause]:
         """Return the last samples of earlier processes that are still to be uploaded."""
         return [
@@ -202,7 +226,8 @@ class SpoolAppender(Appender):
         if not self._is_verified.is_set() or self._disk.topic_bytes[stream.topic]:
             return False
         # Without a running upload, its samples would take the space that is left for other topics.
-        return self._backlogs[stream].upload is not None or self._disk.is_exhausted
+        backlog = self._backlogs.get(stream)
+        return backlog is None or backlog.upload is not None or self._disk.is_exhausted
 
     def refuse(self, stream: Stream, samples: int) -> SpoolFullError:
         """Count a write that does not fit, and return its error."""
@@ -560,7 +585,7 @@ class SpoolAppender(Appender):
                 await asyncio.sleep(RETRY_S)
             finally:
                 self.streams.remove(upload)
-            if upload.failure:
+            if upload.failure and not isinstance(upload.failure, Superseded):
                 if self._is_verified.is_set() and upload.failure not in _RESTARTS:
                     self._refusals[source.kafka_topic] = (
                         f"cannot append {source.topic!r} to Kafka topic {source.kafka_topic!r}: "
@@ -568,7 +593,8 @@ class SpoolAppender(Appender):
                     )
                 await asyncio.sleep(backoff.next())
         backlog.previous.clear()
-        if backlog.is_inherited:
+        is_superseded = isinstance(source.failure, Superseded) and source.id not in self._guards
+        if backlog.is_inherited or (is_superseded and source.failure_raised):
             del self._backlogs[source]
         if source.is_background:
             self._own.discard(source.id)

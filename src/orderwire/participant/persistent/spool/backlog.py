@@ -222,6 +222,12 @@ class Backlog:
             self.source.acknowledged = last
             self.source.release()
 
+    def skip_logged(self, last: int) -> None:
+        """End the upload, because another member has appended the samples up to this one."""
+        self.stop()
+        self.acknowledged = self.sent = last
+        self.release(last)
+
     def new_upload(self, buffer: Buffer) -> Stream:
         """Return a stream for `start`, once the appender has prepared it."""
         upload = _stream_of(self.state(), buffer)

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from orderwire.participant.persistent.brokers import REQUEST_S, Brokers, kafka
 from orderwire.participant.persistent.worker import Worker
-from orderwire.persistence.records import HEADER, decode_header
+from orderwire.persistence.records import HEADER, RecordHeader, decode_header
 
 _LOG = logging.getLogger(__name__)
 
@@ -108,9 +108,9 @@ class _Scan:
         partition = message.partition()
         if message.offset() + 1 >= self._search.ends[partition]:
             self._unfinished.discard(partition)
-        stream, sequence = _identity_of(message)
-        if (last := self._found.get(stream)) is not None:
-            last[partition] = max(sequence, last.get(partition, 0))
+        header = header_of(message)
+        if header is not None and (last := self._found.get(header.stream)) is not None:
+            last[partition] = max(header.sequence, last.get(partition, 0))
             if message.offset() > self._search.offsets[partition]:
                 self._quiet_at = time.monotonic() + self._search.quiet_s
         elif self._until_ms is not None and message.timestamp()[1] > self._until_ms:
@@ -138,11 +138,10 @@ class _Scan:
         self._consumer.resume(wanted)
 
 
-def _identity_of(message: Any) -> tuple[int, int]:
-    """Return a record's stream and sequence number, or zeros for a plain record."""
+def header_of(message: Any) -> RecordHeader | None:
+    """Return a record's header, or `None` for a plain record."""
     try:
         pairs = message.headers()
     except (UnicodeDecodeError, SystemError):  # another client's header name is not UTF-8
-        return 0, 0
-    header = decode_header(pairs[0][1]) if pairs and pairs[0][0] == HEADER else None
-    return (0, 0) if header is None else (header.stream, header.sequence)
+        return None
+    return decode_header(pairs[0][1]) if pairs and pairs[0][0] == HEADER else None

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 from orderwire.participant.envelopes import Envelope
@@ -35,6 +36,9 @@ class SpoolWriter(PersistentWriter):
         self._spool = appender
         self._has_drained = False
         """The write after `drain` is accepted, even if the space has been taken meanwhile."""
+
+    def _use(self, stream: Stream, keeper_of: Callable[[Outlet], Keeper]) -> None:
+        super()._use(stream, keeper_of)
         self._send_admitted = self._send
         self._send = self._admit  # type: ignore[method-assign]
         self._send_one = None
@@ -68,4 +72,4 @@ class SpoolWriter(PersistentWriter):
         if not self._stream.written:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._spool.wait_prepared(self._stream), PREPARE_S)
-        await self._spool.store([self._stream], timeout_s)
+        await self._unless_in_doubt(partial(self._spool.store, self._streams, timeout_s))

@@ -1,0 +1,240 @@
+"""One takeover: finds which held samples the log lacks, and appends them as their writer would."""
+
+import asyncio
+import contextlib
+import logging
+import secrets
+import time
+from collections.abc import Iterator, Sequence
+from itertools import chain, islice
+
+from msgspec.structs import replace
+
+from orderwire.kernel import NS_PER_MS, PersistenceError
+from orderwire.participant.persistent.appender import Appender
+from orderwire.participant.persistent.brokers import is_denied, kafka
+from orderwire.participant.persistent.fetching import Key
+from orderwire.participant.persistent.spool.scan import Search, last_logged
+from orderwire.participant.persistent.stream import STEP_RECORDS_MAX, Stream
+from orderwire.participant.persistent.timeline import Timeline
+from orderwire.participant.total.durable.held import HeldStream
+from orderwire.participant.total.durable.log_access import (
+    STALLED_S,
+    HeaderReader,
+    LogAccess,
+    header_reader,
+)
+from orderwire.participant.transient.history import Kept
+from orderwire.persistence.records import PARTITION, Cause, RecordHeader, SpreadHeader
+from orderwire.persistence.routing import Route
+
+_LOG = logging.getLogger(__name__)
+
+IN_FLIGHT_S = 0.3
+"""The log must have gained none of the samples for this long."""
+CLOCK_ERROR_MS = 10_000
+"""The search begins this long before the first held sample, or at the writer's last offset."""
+STALL_S = 1.0
+"""After such a stall of this process, another member may have appended the samples."""
+_POLL_S = 0.02
+
+
+class Remainder:
+    """The samples of a stream that were held when the takeover began."""
+
+    def __init__(self, held: HeldStream) -> None:
+        self.held = held
+        self.messages = list(held.messages)
+        self.last = self.messages[-1].sequences[-1]
+        self.refusal = ""
+        self.appended = 0
+        self._logged = held.logged
+        self.found: set[int] = set()
+        """The samples after `held.logged` that the log has."""
+        self.indexes: dict[int, int] = {}
+        """By partition, the highest `Spread.index` found."""
+
+    @property
+    def logged(self) -> int:
+        """The sample up to which the log has all."""
+        self._logged = max(self._logged, self.held.logged)
+        while self._logged + 1 in self.found:
+            self._logged += 1
+        return self._logged
+
+    def missing(self) -> Iterator[tuple[Kept, tuple[Cause, ...]]]:
+        """Yield the samples to append."""
+        known = logged = self.logged
+        for message in self.messages:
+            if self.held.info.is_spooled and message.sequences[0] > known + 1:
+                return  # the spool would skip the gap, because it continues after the last record
+            known = max(known, message.sequences[-1])
+            for place, sequence in enumerate(message.sequences):
+                if sequence > logged and sequence not in self.found:
+                    envelope = message.envelopes[place]
+                    kept = Kept(sequence, envelope, message.number, message.stamp, place, 0)
+                    yield kept, () if place else message.causes
+
+
+class Takeover:
+    """Completes some streams of one Kafka topic."""
+
+    def __init__(self, log: LogAccess, streams: Sequence[HeldStream]) -> None:
+        self.remainders = {each.info.id: Remainder(each) for each in streams}
+        self._brokers, self._wall = log
+        self._kafka_topic = streams[0].kafka_topic
+        self._searched: dict[Key, int] = {}
+        self._can_read = True
+        self._running_at = time.monotonic()
+
+    async def run(self) -> None:
+        """Raises KafkaException, TimeoutError, and LocalProtocolError for unusable settings."""
+        brokers = self._brokers
+        brokers.require_encryption(brokers.servers or "", f"Kafka topic {self._kafka_topic!r}")
+        async with header_reader(brokers) as reader:
+            await self._search(reader)
+            lacking = [each for each in self.remainders.values() if next(each.missing(), None)]
+            if not lacking:
+                return
+            appender = Appender(brokers, self._wall)
+            try:
+                await self._append(reader, appender, lacking)
+            finally:
+                appender.abandon()
+
+    async def _append(
+        self, reader: HeaderReader, appender: Appender, lacking: list[Remainder]
+    ) -> None:
+        uploads = {each: self._open(appender, each.held) for each in lacking}
+        with contextlib.suppress(PersistenceError):  # each upload keeps its failure
+            await appender.flush_all(STALLED_S)
+        await asyncio.sleep(IN_FLIGHT_S)
+        watching = asyncio.create_task(self._watch_stalls())
+        try:
+            await self._claim()
+            while await self._search(reader):
+                await asyncio.sleep(IN_FLIGHT_S)
+            for remainder, upload in uploads.items():
+                await self._upload(appender, remainder, upload)
+        finally:
+            watching.cancel()
+
+    async def _watch_stalls(self) -> None:
+        self._running_at = time.monotonic()
+        while self._is_current():
+            self._running_at = time.monotonic()
+            await asyncio.sleep(_POLL_S)
+
+    def _is_current(self) -> bool:
+        return time.monotonic() < self._running_at + STALL_S
+
+    def _open(self, appender: Appender, held: HeldStream) -> Stream:
+        info = held.info
+        upload = Stream(info.topic, info.durability, held.writer.name, info.schema, appender.buffer)
+        upload.id = upload.header.stream = info.id
+        upload.header.run, upload.header.process = info.run, held.writer.member.process
+        upload.timeline = Timeline.begin(self._wall)
+        if info.inline_schema_header:
+            upload.schema_header, upload.has_inline_schema = info.inline_schema_header, True
+        appender.guard(upload, self._is_current)
+        appender.open(upload)
+        return upload
+
+    async def _claim(self) -> None:
+        """On Orderwire's broker, wait for spools and for holders that are outside the group."""
+        if self._can_read:
+            start = {PARTITION: self._searched.get((self._kafka_topic, PARTITION), 0)}
+            streams, claimant = frozenset(self.remainders), secrets.token_hex(8)
+            search = Search(self._kafka_topic, streams, start, start, None, 0, claimant)
+            with self._unless_denied():
+                async with asyncio.timeout(STALLED_S):
+                    await last_logged(self._brokers, search)
+
+    async def _search(self, reader: HeaderReader) -> bool:
+        """Read up to the end of the log; return whether it had further samples of the streams."""
+        before = self._found_count()
+        if self._can_read:
+            with self._unless_denied():
+                ends = await reader.ends(await reader.partitions(self._kafka_topic))
+                starts = self._searched or await self._starts(reader, ends)
+                ranges = {key: range(starts.get(key, 0), end) for key, end in ends.items()}
+                await reader.read(ranges, self._include)
+                self._searched = ends
+        return self._found_count() > before
+
+    def _found_count(self) -> int:
+        return sum(len(each.found) for each in self.remainders.values())
+
+    @contextlib.contextmanager
+    def _unless_denied(self) -> Iterator[None]:
+        """Continue without reading, but only after the other holders have had their turn."""
+        try:
+            yield
+        except kafka().KafkaException as failure:
+            is_retry = all(each.held.refusals for each in self.remainders.values())
+            if not (is_retry and is_denied(failure.args[0])):
+                raise
+            self._can_read = False
+            _LOG.warning(
+                "cannot check which samples Kafka topic %r already has, so some may be appended "
+                "twice; allow Read on it",
+                self._kafka_topic,
+            )
+
+    async def _starts(self, reader: HeaderReader, ends: dict[Key, int]) -> dict[Key, int]:
+        remainders = self.remainders.values()
+        first_ns = min(each.messages[0].stamp for each in remainders)
+        first_ns += min(0, self._wall.correction_ns())
+        by_time = await reader.offsets(ends, max(0, first_ns // NS_PER_MS - CLOCK_ERROR_MS))
+        starts = {}
+        for key, offset in by_time.items():
+            reported = min(each.held.offsets.get(key[1], 0) for each in remainders)
+            # Records may have the brokers' time instead, so the last ones are always read.
+            recent = ends[key] - STEP_RECORDS_MAX - sum(it.last - it.logged for it in remainders)
+            starts[key] = max(reported, recent if offset < 0 else min(offset, recent))
+        return starts
+
+    def _include(self, partition: int, header: RecordHeader) -> None:
+        if (remainder := self.remainders.get(header.stream)) is not None:
+            if remainder.held.logged < header.sequence <= remainder.last:
+                remainder.found.add(header.sequence)
+            spread = header.spread if isinstance(header, SpreadHeader) else None
+            remainder.indexes[partition] = header.sequence if spread is None else spread.index
+
+    async def _upload(self, appender: Appender, remainder: Remainder, upload: Stream) -> None:
+        missing, logged = remainder.missing(), remainder.logged
+        if (first := next(missing, None)) is None:
+            return
+        upload.has_inline_schema &= first[0].sequence == 1
+        if not remainder.held.is_refused:  # the writer's own earlier streams are not known here
+            upload.may_overtake = lambda cause: False
+        if (router := upload.router) is not None:
+            router.restore(replace(router.state(), indexes=remainder.indexes))
+        missing = chain([first], missing)
+        while not upload.failure and (batch := list(islice(missing, STEP_RECORDS_MAX))):
+            samples = [kept for kept, _ in batch]
+            routes: list[Route] = []
+            if router is not None:
+                routes = [
+                    router.route(kept.envelope.key, kept.envelope.size, kept.stamp, causes, logged)
+                    for kept, causes in batch
+                ]
+            sizes = [kept.envelope.size for kept in samples]
+            upload.extend(samples, [causes for _, causes in batch], sizes, routes)
+            await self._flush(appender, upload)
+            appended = samples[: upload.acknowledged - remainder.appended]
+            remainder.found.update(kept.sequence for kept in appended)
+            remainder.appended = upload.acknowledged
+        remainder.refusal = upload.failure
+
+    async def _flush(self, appender: Appender, upload: Stream) -> None:
+        progress_at, acknowledged = time.monotonic(), upload.acknowledged
+        while upload.sizes:
+            if upload.acknowledged > acknowledged:
+                progress_at, acknowledged = time.monotonic(), upload.acknowledged
+            if not self._is_current():
+                raise TimeoutError("this process has stalled")
+            if time.monotonic() > progress_at + STALLED_S:
+                raise TimeoutError(appender.backlog)
+            with contextlib.suppress(TimeoutError, PersistenceError):
+                await appender.flush([upload], STALL_S)

@@ -1,0 +1,163 @@
+"""A participant's own streams: it reports their progress, and appends only while it is a member.
+
+The others take over an excluded member's streams, possibly before it learns of that. So it appends
+only within one session timeout of sending a message that the group has delivered. A stream ends
+with its membership. Its writer is then one of the holders, which check the log before they append.
+"""
+
+import math
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+from orderwire.participant.persistent.appender import Appender, Superseded
+from orderwire.participant.persistent.stream import Stream
+from orderwire.participant.total.durable.held import HeldStream, HeldStreams
+from orderwire.participant.total.durable.reports import Progress, Report, ReportChannel, StreamInfo
+from orderwire.participant.total.payload import Entry
+from orderwire.participant.transient.history import Kept
+from orderwire.persistence.records import Cause
+
+UNCONFIRMED_S = 3.0
+"""A member that has neither proof nor an exclusion after this long appends anyway."""
+_STALL_S = 1.0
+
+
+@dataclass
+class _Ended:
+    stream: Stream
+    held: HeldStream | None
+    reason: Superseded
+
+
+class OwnStreams:
+    """Connects the participant's appender with the group."""
+
+    def __init__(
+        self, held: HeldStreams, channel: ReportChannel, now: Callable[[], int], lease_ns: float
+    ) -> None:
+        self.current: dict[int, Stream] = {}
+        self.confirmed_ns = 0
+        """The timestamp of this member's last message that was delivered."""
+        self._held, self._channel, self._now, self._lease_ns = held, channel, now, lease_ns
+        self._appender: Appender
+        self._reported: dict[int, int] = {}
+        """The last progress of each stream that has been described."""
+        self._unreported: dict[Stream, None] = {}
+        self._ended: dict[int, _Ended] = {}
+        self._refused_at = self._refused_since = -math.inf
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether `step` has work."""
+        return bool(self._unreported or self._ended)
+
+    def add(self, stream: Stream, appender: Appender) -> None:
+        """Register a writer's stream."""
+        if stream.id not in self.current:
+            self.current[stream.id], self._appender = stream, appender
+            appender.guard(stream, partial(self._may_append, stream))
+
+    def introduction(self, stream_id: int) -> Report | None:
+        """Return the report that must precede a sample, if it is its stream's first."""
+        if stream_id in self._reported or stream_id not in self.current:
+            return None
+        self._reported[stream_id] = 0
+        return Report(streams=(self._info(self.current[stream_id]),))
+
+    def introductions(self) -> Report:
+        """Return the report for a new member."""
+        streams = [self.current[each] for each in self._reported]
+        return Report(tuple(map(self._info, streams)), tuple(map(self._progress, streams)))
+
+    def _info(self, stream: Stream) -> StreamInfo:
+        return StreamInfo(
+            stream.id,
+            stream.topic,
+            stream.durability,
+            stream.header.run,
+            stream.schema,
+            stream.schema_header if stream.has_inline_schema else b"",
+            is_spooled=stream.buffer is not self._appender.buffer,
+        )
+
+    def _progress(self, stream: Stream) -> Progress:
+        return Progress(stream.id, *self._appender.logged(stream), bool(stream.failure))
+
+    def deliver(
+        self, stream: Stream, first: int, entry: Entry, number: int, causes: tuple[Cause, ...]
+    ) -> None:
+        """Queue a delivered message for the log."""
+        self.confirmed_ns, self._unreported[stream] = entry.stamp, None
+        if not stream.failure:
+            for place, envelope in enumerate(entry.envelopes):
+                kept = Kept(first + place, envelope, number, entry.stamp, place, 0)
+                stream.add(kept, () if place else causes)
+
+    def _may_append(self, stream: Stream) -> bool:
+        if any(each.stream.topic == stream.topic for each in self._ended.values()):
+            return False  # also a successor, so that the log keeps this writer's order
+        if abs(self._now() - self.confirmed_ns) < self._lease_ns:
+            return True
+        now = time.monotonic()
+        if now > self._refused_at + _STALL_S:
+            self._refused_since = now
+        self._refused_at = now
+        if self._channel.is_idle:
+            self._channel.send(Report())
+        return now > self._refused_since + UNCONFIRMED_S
+
+    def step(self) -> None:
+        """Report new acknowledgements, and complete the ended streams that the log has."""
+        news = []
+        for stream in list(self._unreported):
+            progress = self._progress(stream)
+            self._held.advance(progress)
+            if stream.failure or progress.logged > self._reported[stream.id]:
+                self._reported[stream.id] = progress.logged
+                news.append(progress)
+            if stream.failure or progress.logged >= stream.ordered:
+                del self._unreported[stream]
+            if stream.failure:
+                self._forget(stream)
+        if news:
+            self._channel.send(Report(progress=tuple(news)))
+        self._ended = {key: each for key, each in self._ended.items() if not self._complete(each)}
+
+    def _forget(self, stream: Stream) -> None:
+        """Leave a failed stream to the other holders."""
+        self.current.pop(stream.id, None)
+        self._reported.pop(stream.id, None)
+        self._appender.unguard(stream)
+        if (held := self._held.streams.pop(stream.id, None)) is not None:
+            self._held.release(held, math.inf)
+
+    def end(self, why: str) -> bool:
+        """End all streams; return whether the fate of any sample is unknown."""
+        in_doubt = False
+        for stream in list(self.current.values()):
+            if stream.failure:
+                self._forget(stream)
+                continue
+            del self.current[stream.id]
+            in_doubt |= stream.ordered < stream.written
+            ended = _Ended(stream, self._held.streams.get(stream.id), Superseded(why))
+            self._ended[stream.id] = ended
+            stream.end_after(stream.ordered, ended.reason)
+            self._appender.withdraw(stream)
+        self._reported.clear()
+        self._unreported.clear()
+        self.step()
+        return in_doubt
+
+    def _complete(self, ended: _Ended) -> bool:
+        stream, held, appender = ended.stream, ended.held, self._appender
+        logged, offsets = appender.logged(stream)
+        if held is not None:
+            self._held.advance(Progress(stream.id, logged, offsets))
+            if held.messages and not held.refusal:
+                return False
+            logged = held.logged
+            self._held.release(held, math.inf)  # after a refusal, its own append reports the error
+        return appender.supersede(stream, logged, ended.reason)

@@ -1,0 +1,209 @@
+"""Decides which holder appends the samples that a writer has left behind.
+
+Holders claim a stream in the total order, and the first claimant in the view appends it. It
+withdraws its claim when it has finished or failed. Holders whose group does not work, or that are
+excluded, begin one after another instead.
+"""
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import Callable, Collection
+
+from orderwire.kernel import LocalProtocolError, ProcessId
+from orderwire.participant.persistent.brokers import is_denied, kafka
+from orderwire.participant.persistent.spool.scan import STREAMS_MAX
+from orderwire.participant.total.durable.appending import Remainder, Takeover
+from orderwire.participant.total.durable.held import HeldStream, HeldStreams
+from orderwire.participant.total.durable.log_access import LogAccess
+from orderwire.participant.total.durable.reports import Progress, Report, ReportChannel
+from orderwire.participant.total.seats import Seat
+
+_LOG = logging.getLogger(__name__)
+
+SILENT_S = 1.0
+"""A disconnected writer that reports nothing for this long may have died without a view change."""
+ALONE_S = 2.5
+ALONE_OWN_S = 1.0
+STAGGER_S = 0.25
+"""Without its group, a holder waits `ALONE_S`, plus this for each member before it in the view."""
+RETRY_S = 1.0
+REFUSALS_MAX = 10
+"""Samples are dropped after this many refusals. The pause doubles after each."""
+TAKEOVERS_MAX = 4
+_POLL_S = 0.01
+
+
+class Takeovers:
+    """One member's claims and running takeovers."""
+
+    def __init__(
+        self,
+        log: LogAccess,
+        held: HeldStreams,
+        channel: ReportChannel,
+        is_connected: Callable[[Seat], bool],
+        *,
+        is_fixed: bool,
+    ) -> None:
+        self.claimed: tuple[int, ...] = ()
+        """The claims that this member sent last."""
+        self.claimants: dict[int, list[ProcessId]] = {}
+        """By stream, in the order of their claims."""
+        self._log, self._held, self._channel = log, held, channel
+        self._is_connected, self._is_fixed = is_connected, is_fixed
+        self._me: ProcessId | None = None
+        self._rank = 0
+        self._claimed_at = 0.0
+        self._running: dict[str, tuple[asyncio.Task[None], list[HeldStream]]] = {}
+        """By Kafka topic."""
+
+    def install(self, me: ProcessId, stayed: Collection[ProcessId], rank: int) -> None:
+        """Forget the claims of members that have left."""
+        self._me, self._rank = me, rank
+        for member in {each for members in self.claimants.values() for each in members}:
+            if member not in stayed:
+                self.receive(member, ())
+
+    def leave(self) -> None:
+        """Forget all claims."""
+        self.claimed, self.claimants = (), {}
+
+    def receive(self, member: ProcessId, claims: Collection[int]) -> None:
+        """Replace a member's claims. Those that it repeats keep their position."""
+        for stream in self.claimants.keys() - claims:
+            self.claimants[stream] = [each for each in self.claimants[stream] if each != member]
+            if not self.claimants[stream]:
+                del self.claimants[stream]
+        for stream in claims:
+            if member not in (members := self.claimants.setdefault(stream, [])):
+                members.append(member)
+
+    def step(self, *, may_claim: bool) -> None:
+        """Update the claims, and begin the takeovers that are due."""
+        now = time.monotonic()
+        wanted = [each for each in self._held.active if self._is_wanted(each, now)]
+        claims = tuple(each.info.id for each in wanted)
+        is_probe_due = claims and self._channel.is_idle and now > self._claimed_at + RETRY_S
+        is_due = may_claim and (claims != self.claimed or is_probe_due)
+        if is_due and self._channel.send(Report(claims=claims)):
+            self.claimed, self._claimed_at = claims, now
+        for task, streams in self._running.values():
+            if not task.cancelling() and not all(map(self._is_abandoned, streams)):
+                task.cancel()  # a writer has proved to be alive
+        due: dict[str, list[HeldStream]] = {}
+        for stream in filter(self._is_turn, wanted):
+            due.setdefault(stream.kafka_topic, []).append(stream)
+        for name, streams in due.items():
+            if name not in self._running and len(self._running) < TAKEOVERS_MAX:
+                self._start(name, streams[:STREAMS_MAX])
+
+    def _is_abandoned(self, stream: HeldStream) -> bool:
+        return stream.is_orphan or not (stream.is_own or self._is_connected(stream.writer))
+
+    def _is_wanted(self, stream: HeldStream, now: float) -> bool:
+        if now < stream.retry_at or not self._is_abandoned(stream):
+            return False
+        # A holder that lacks the first samples lets the others claim first.
+        has_next = stream.messages[0].sequences[0] <= stream.logged + 1
+        if stream.is_orphan and not has_next and not stream.retry_at:
+            stream.retry_at = now + RETRY_S
+            return False
+        return stream.is_orphan or now > stream.progress_at + SILENT_S
+
+    def _is_turn(self, stream: HeldStream) -> bool:
+        alone_s = ALONE_OWN_S if stream.is_own else ALONE_S + self._rank * STAGGER_S
+        if self._channel.unconfirmed_s > alone_s:
+            return True
+        is_first = self.claimants.get(stream.info.id, [])[:1] == [self._me]
+        return is_first and (stream.is_orphan or self._is_fixed)
+
+    def _start(self, name: str, streams: list[HeldStream]) -> None:
+        task = asyncio.create_task(self._run(Takeover(self._log, streams)))
+        self._running[name] = task, streams
+        task.add_done_callback(lambda _: self._running.pop(name))
+
+    async def _run(self, takeover: Takeover) -> None:
+        remainders, refusal, is_done = takeover.remainders.values(), "", False
+        try:
+            await takeover.run()
+            is_done = True
+        except LocalProtocolError as error:
+            refusal = str(error)
+        except TimeoutError as error:
+            _LOG.warning("retrying to append the samples of a former member: %s", error)
+        except kafka().KafkaException as failure:
+            if is_denied(cause := self._log.brokers.rejection or failure.args[0]):
+                refusal = cause.str()
+            else:
+                self._log.brokers.report(cause)
+        finally:
+            for each in remainders:
+                each.held.retry_at = time.monotonic() + RETRY_S
+        if is_done:
+            self._log.brokers.recovered()
+        news = [
+            Progress(each.held.info.id, each.logged)
+            for each in remainders
+            if each.logged > each.held.logged
+        ]
+        for progress in news:
+            self._held.advance(progress)
+        if news:
+            self._channel.send(Report(progress=tuple(news)))
+        for each in remainders:
+            if refusal or each.refusal:
+                self._refused(each, refusal or each.refusal)
+            elif is_done:
+                self._finished(each)
+
+    def _finished(self, remainder: Remainder) -> None:
+        stream = remainder.held
+        self._held.release(stream, remainder.last)
+        if remainder.appended:
+            _LOG.info(
+                "appended %d samples of %r for %r",
+                *(remainder.appended, stream.info.topic, stream.writer.name),
+            )
+
+    def _refused(self, remainder: Remainder, refusal: str) -> None:
+        stream = remainder.held
+        stream.refusals, stream.refusal = stream.refusals + 1, refusal
+        stream.retry_at = time.monotonic() + RETRY_S * 2**stream.refusals
+        if is_last := stream.refusals >= REFUSALS_MAX:
+            self._held.release(stream, remainder.last)
+        _LOG.error(
+            "cannot append the samples of %r that %r has left unlogged: %s. %s; a replay fails "
+            "there unless a member may read and write Kafka topic %r",
+            *(stream.info.topic, stream.writer.name, refusal),
+            *("Dropping them" if is_last else "Retrying later", stream.kafka_topic),
+        )
+
+    async def finish(self, timeout_s: float) -> None:
+        """Wait for the samples whose writers are gone, unless the log is unavailable."""
+        targets = {
+            each: each.messages[-1].sequences[-1]
+            for each in self._held.active
+            if self._is_abandoned(each) and not each.is_own
+        }
+
+        def unlogged() -> list[HeldStream]:
+            return [each for each, last in targets.items() if each.messages and each.logged < last]
+
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while not (self._log.brokers.failing or all(each.refusal for each in unlogged())):
+                    await asyncio.sleep(_POLL_S)
+        for each in unlogged():
+            _LOG.warning(
+                "closing, although the log may lack samples of %r from %r",
+                *(each.info.topic, each.writer.name),
+            )
+
+    async def close(self) -> None:
+        """Stop the running takeovers."""
+        tasks = [task for task, _ in self._running.values()]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)

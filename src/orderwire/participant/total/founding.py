@@ -1,0 +1,138 @@
+"""Completes a new member's knowledge of the order, also if the whole group is new.
+
+The members of a group that has ended may have stopped at different samples. So the founders of the
+next one give no sample its causes before they have combined their pasts with the end of the log.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from functools import partial
+
+from orderwire.kernel import (
+    ProcessId,
+)
+from orderwire.participant.control import PERSISTENT
+from orderwire.participant.persistent.agreed import beyond, merged
+from orderwire.participant.total.durable.log_tail import find_last_samples
+from orderwire.participant.total.durable.reports import Report, decode_report
+from orderwire.participant.total.membership import Membership
+from orderwire.participant.total.payload import (
+    Entry,
+)
+from orderwire.persistence.past import STREAMS_MAX
+from orderwire.persistence.records import Cause
+
+_LOG = logging.getLogger(__name__)
+
+REUNION_S = 5.0
+"""How long a founder waits for the other members of its last view to rejoin or to append."""
+_POLL_S = 0.02
+
+
+class Founding(Membership):
+    """The part of `TotalDomain` that continues the order of persistent samples."""
+
+    _former_names: frozenset[str] = frozenset()
+    _former_unlogged: tuple[Cause, ...] = ()
+    """The part of the former past that the log was not known to have."""
+
+    def _begin_term(self) -> None:
+        self._early: list[Callable[[], None]] = []
+        """The deliveries that wait for the handover."""
+        self._is_searching = False
+        super()._begin_term()
+
+    def _remember_past(self) -> None:
+        if self.agreed.complete:
+            self._former_past, self._former_names = self.agreed.past, frozenset(self._seats.names)
+            unlogged = {each.info.id for each in self.log.held.active}
+            self._former_unlogged = tuple(it for it in self._former_past if it.stream in unlogged)
+
+    def _continue_joining(self) -> None:
+        agreed = self.agreed
+        if not all(
+            self._seats.at(each.process) or each.process in self._rejected_members
+            for each in self._view
+        ):
+            return
+        if not agreed.is_founded and agreed.awaited:
+            if self._owes_past and not self._is_searching:
+                self._is_searching = True
+                self._spawn(self._search_past())
+            return
+        agreed.finish_joining()
+        self._send_past(())
+        self._check_continuity()
+        early, self._early = self._early, []
+        for deliver in early:
+            deliver()
+        self.log.joined()
+
+    async def _search_past(self) -> None:
+        deadline = self._loop.time() + (REUNION_S if self._former_past else 0)
+        while self._loop.time() < deadline and not self._former_names <= set(self._seats.names):
+            await asyncio.sleep(_POLL_S)
+
+        def found(logged: tuple[Cause, ...]) -> None:
+            new = {each.stream for each in self.agreed.early.causes()}
+            old = [each for each in logged if each.stream not in new]
+            self._send_past(merged(self._former_past, old))
+
+        if self.log.access.is_usable:
+            await find_last_samples(
+                self.log.access.brokers,
+                self._uses_log,
+                found,
+                awaits_brokers=bool(self._former_past),
+            )
+        else:
+            found(())
+
+    def _send_past(self, past: tuple[Cause, ...]) -> None:
+        if self._owes_past:
+            self._owes_past = False
+            self.log.channel.send(Report(past=past))
+
+    def _check_continuity(self) -> None:
+        """Handle a group that was founded without knowing this member's last samples."""
+        past = self.agreed.past
+        missed = beyond(self._former_unlogged, past)
+        if not missed or len(past) >= STREAMS_MAX:  # it may have forgotten them
+            return
+        self.log.channel.send(Report(missed=missed))
+        newer = beyond(past, self._former_past)
+        for reader in [each for each in self.readers if each.durability == PERSISTENT]:
+            matches = reader.pattern.matches
+            if any(matches(it.topic) for it in missed) and any(matches(it.topic) for it in newer):
+                why = (
+                    f"group {self.order.group!r} was founded again without the last samples that "
+                    f"{self._place.name!r} had received, so the reader of {reader.pattern.text!r} "
+                    "may disagree with the log; rebuild its state with a new reader"
+                )
+                _LOG.error("%s", why)
+                reader.lose(why)
+
+    def _take_handover(self, source: ProcessId, entry: Entry) -> None:
+        """Raises RemoteProtocolError."""
+        if source in self._rejected_members:
+            return
+        agreed = self.agreed
+        if (report := decode_report(entry)) is None:
+            agreed.take_over(source, entry.envelopes)
+            return
+        agreed.inherit(report.past or (), report.unordered)
+        if report.past is not None:
+            agreed.awaited.discard(source)
+        for sample in report.missed:
+            self._count_sample(sample)
+        if report.claims is not None:
+            self.log.takeovers.receive(source, report.claims)
+        if (seat := self._seats.at(source)) is not None:
+            self.log.receive(report, entry.stamp, seat, self._identities[source])
+
+    def _count_sample(self, sample: Cause) -> None:
+        """Give a sample that this member does not hold its position in the order."""
+        self.agreed.add(sample)
+        if not self.agreed.complete:
+            self._early.append(partial(self.agreed.add, sample))

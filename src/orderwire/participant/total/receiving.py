@@ -1,0 +1,260 @@
+"""Passes the messages that a group delivers to a participant's readers and to its log."""
+
+from collections.abc import Sequence
+from functools import partial
+from typing import cast
+
+import msgspec
+
+from orderwire.aio.total.member import TotalMessage
+from orderwire.kernel import (
+    Instant,
+    ProcessId,
+    RemoteProtocolError,
+)
+from orderwire.ordering.pdu import Delivered
+from orderwire.participant.bursts.receiving import Delivery, samples_of
+from orderwire.participant.control import PERSISTENT, TRANSIENT_LOCAL, VOLATILE
+from orderwire.participant.envelopes import Envelope, unpack_envelopes
+from orderwire.participant.flow.gaps import Source
+from orderwire.participant.permissions import allows
+from orderwire.participant.persistent.meta import decode_meta, encode_causes
+from orderwire.participant.reader import Reader
+from orderwire.participant.routing.route_table import Route
+from orderwire.participant.samples import Sample
+from orderwire.participant.total.durable.splitting import BODIES, decode_bodies, is_header
+from orderwire.participant.total.founding import Founding
+from orderwire.participant.total.group import TotalGroup
+from orderwire.participant.total.holding import (
+    FULL_READERS,
+)
+from orderwire.participant.total.payload import (
+    BURST,
+    HANDOVER_TOPIC,
+    STARTS,
+    Entry,
+    Greeting,
+    decode,
+    decode_burst,
+    decode_starts,
+)
+from orderwire.participant.total.schemas import ANNOUNCED
+from orderwire.participant.total.seats import Seat
+from orderwire.participant.transient.history import TAG, origin_of
+from orderwire.persistence.records import Cause
+from orderwire.schemas import Schema
+
+ROUTES_MAX = 4_096
+"""Limit on the topics whose local readers are cached."""
+
+
+class Receiving(Founding):
+    """The part of `TotalDomain` that decodes delivered messages."""
+
+    def _begin_term(self) -> None:
+        self._position = 0, 0
+        """The view's number, and how many durable messages were delivered in it."""
+        super()._begin_term()
+
+    def _take(self, group: TotalGroup, message: TotalMessage, position: int) -> None:
+        """Process a message. One that is malformed becomes a hole before its successor."""
+        tally = group._tallies[message.source]
+        if position > tally.entered:
+            missing = tally.close_hole(position, message.number)
+            if (seat := self._seats.at(message.source)) is not None:
+                self._hole_found(seat, missing)
+        try:
+            numbers = self._deliver(group, message)
+        except RemoteProtocolError:
+            self._counters.malformed += 1
+        else:
+            tally.entered, tally.next_number = position + 1, message.number + numbers
+
+    def _hole_found(self, seat: Seat, samples: int) -> None:
+        """Report a hole to all readers but those that find their own gaps."""
+        self._log_hole(seat.name, samples)
+        self._counters.lost += samples
+        for reader in self.readers:
+            if reader.durability == VOLATILE or reader in self.matching.table.accepts_volatile:
+                reader.missed(Source(seat.name, seat.incarnation), samples, 0, self.clock.now())
+
+    def _deliver(self, group: TotalGroup, message: TotalMessage) -> int:
+        """Return how many numbers the message takes. Raises RemoteProtocolError."""
+        source = message.source
+        payload = self._defragmenter.add(source, message.payload)
+        if payload is None:
+            return 1
+        if payload.startswith(ANNOUNCED):
+            payload = self._schemas.learn(source, payload)
+        if payload.startswith(BURST):
+            return self._take_burst(message, source == group.me, *decode_burst(payload))
+        if payload.startswith(STARTS):
+            self._starts.receive(source, decode_starts(payload))
+        elif payload.startswith(BODIES):
+            self._bodies[source] = decode_bodies(payload, message.number)
+        elif payload.startswith(FULL_READERS):
+            if (seat := self._seats.at(source)) is not None:
+                may_read = partial(allows, self._identities[source].subscribe)
+                self._held.receive(source, seat.name, payload, may_read, own=source == group.me)
+        else:
+            self._take_single(group, message, decode(payload))
+        return 1
+
+    def _take_single(
+        self, group: TotalGroup, message: TotalMessage, decoded: Greeting | Entry
+    ) -> None:
+        source = message.source
+        if isinstance(decoded, Greeting):
+            if self._authenticate(group, source, decoded.name):
+                self._on_handshake(group, source, decoded)
+            else:
+                self._rejected_members.add(source)
+        elif decoded.topic == HANDOVER_TOPIC:
+            self._take_handover(source, decoded)
+        elif not is_header(decoded):
+            self._take_samples(message, decoded, own=source == group.me)
+        elif (body := self._bodies.get(source, {}).pop(message.number, None)) is not None:
+            whole = Entry(decoded.topic, decoded.stamp, (), unpack_envelopes(body, 0))
+            self._take_samples(message, whole, own=source == group.me)
+        else:
+            self._count_durable(decoded.envelopes)
+            if self._may_publish(source, decoded.topic) and (last := _sample_at(decoded, 0)):
+                self._count_sample(last)
+
+    def _may_publish(self, source: ProcessId, topic: str) -> bool:
+        if self._seats.at(source) is None:
+            return source not in self._rejected_members
+        return allows(self._identities[source].publish, topic)
+
+    def _take_samples(self, message: TotalMessage, entry: Entry, *, own: bool) -> None:
+        source, number, counters = message.source, message.number, self._counters
+        durable = self._count_durable(entry.envelopes)
+        seat, may_publish = self._seats.at(source), self._may_publish(source, entry.topic)
+        if seat is not None and not may_publish:
+            counters.malformed += 1
+            return
+        if own and durable:
+            self._returned_number = number
+        readers = () if seat is None else self._readers_of(entry.topic, own)
+        counters.delivered += 1
+        counters.unclaimed += not (readers or durable)
+        last = _sample_at(entry, -1) if durable and may_publish else None
+        schema = self._schemas.of(source, entry.topic)
+        if seat is None:
+            if last is not None:
+                self._count_sample(last)
+        elif last is None:
+            self._put_entry(readers, seat, entry, number, schema)
+        elif self.agreed.complete:
+            self._order(last, readers, seat, entry, number, schema)
+        else:  # persistent readers need the causes, which are not known yet
+            self.agreed.add(last)
+            later = [each for each in readers if each.durability == PERSISTENT]
+            self._early.append(partial(self._order, last, later, seat, entry, number, schema))
+            self._put_entry([it for it in readers if it not in later], seat, entry, number, schema)
+
+    def _order(
+        self,
+        last: Cause,
+        readers: Sequence[Reader],
+        seat: Seat,
+        entry: Entry,
+        number: int,
+        schema: Schema | None,
+    ) -> None:
+        """Give a persistent message its causes, and pass it to the log and to these readers."""
+        causes = self.agreed.causes_of(last.stream)
+        self.agreed.add(last)
+        self.log.deliver(seat, last, entry, number, causes)
+        if causes and readers:
+            first, *rest = entry.envelopes
+            first = msgspec.structs.replace(first, meta=(first.meta or b"") + encode_causes(causes))
+            entry = Entry(entry.topic, entry.stamp, (), [first, *rest])
+        self._put_entry([it for it in readers if not it.closed], seat, entry, number, schema)
+
+    def _put_entry(
+        self,
+        readers: Sequence[Reader],
+        seat: Seat,
+        entry: Entry,
+        number: int,
+        schema: Schema | None,
+    ) -> None:
+        if not readers or not (entry.envelopes or entry.data):
+            return
+        now = Instant(max(self.clock.now(), entry.stamp))  # skew must not make a delay negative
+        envelopes = entry.envelopes or [Envelope(each) for each in entry.data]
+        samples = samples_of(
+            envelopes,
+            entry.topic,
+            seat.name,
+            seat.incarnation,
+            number,
+            entry.stamp,
+            now,
+            now,
+            schema,
+        )
+        meta = samples[0].meta
+        offered = VOLATILE if meta is None else TRANSIENT_LOCAL if meta[:1] == TAG else PERSISTENT
+        for reader in readers:
+            self._put(reader, samples, offered)
+
+    def _take_burst(self, message: TotalMessage, own: bool, stamp: Instant, burst: bytes) -> int:
+        """Deliver an `OpenBurst` and return how many writes it has. Raises RemoteProtocolError."""
+        source, counters = message.source, self._counters
+        seat = self._seats.at(source)
+
+        def route(_: int, topic: str, *__: int) -> Route | None:
+            if seat is None:
+                return None
+            if not allows(self._identities[source].publish, topic):
+                counters.malformed += 1
+                return None
+            return topic, self._readers_of(topic, own), self._schemas.of(source, topic)
+
+        now = Instant(max(self.clock.now(), stamp))
+        whole = Delivered(source, message.number, stamp, now, burst, message.destinations, 0)
+        name, incarnation = (seat.name, seat.incarnation) if seat else ("", 0)
+        delivery = Delivery(whole, name, incarnation, now, None, 0, lambda _: None, route)
+        counters.delivered += delivery.delivered
+        counters.unclaimed += delivery.unclaimed
+        for reader, samples in delivery.samples.items():
+            self._put(reader, samples, VOLATILE)
+        return delivery.numbers
+
+    def _put(self, reader: Reader, samples: Sequence[Sample], offered: int) -> None:
+        if reader.durability <= offered or reader in self.matching.table.accepts_volatile:
+            reader.put(samples)
+            if reader.holds:
+                self._full.filled(reader, samples)
+
+    def _count_durable(self, envelopes: Sequence[Envelope]) -> bool:
+        """Give durable samples their position in the local histories; return whether they are."""
+        origins = [origin for each in envelopes if (origin := origin_of(each.meta))]
+        if origins:
+            self._position = self._position[0], self._position[1] + 1
+        for history, sequence in origins:
+            if history in self.histories:
+                self.histories[history].set_agreed(sequence, self._position)
+        return bool(origins)
+
+    def _readers_of(self, topic: str, own: bool) -> tuple[Reader, ...]:
+        readers = self._routes.get((topic, own))
+        if readers is None:
+            local = cast(list[Reader], self.matching.table.local_readers(topic))
+            readers = tuple(
+                each for each in local if each in self.readers and each.wants(topic, own=own)
+            )
+            if not self.matching.table.may_read(self._me, topic):
+                readers = ()
+            if len(self._routes) >= ROUTES_MAX:
+                self._routes.clear()
+            self._routes[topic, own] = readers
+        return readers
+
+
+def _sample_at(entry: Entry, index: int) -> Cause | None:
+    """Identify a message's sample, if it is persistent."""
+    meta = decode_meta(entry.envelopes[index].meta)
+    return None if meta is None else Cause(meta[0], meta[1], entry.topic, entry.stamp)

@@ -1,0 +1,197 @@
+"""The log gets what a total-order group has delivered, also if its writer fails."""
+
+import asyncio
+
+import pytest
+from broker_harness.persistent_topics import WAIT_S, asynchronous, data, numbers, persistent
+from broker_harness.total_log import (
+    SOLE_VOTER,
+    crash,
+    domain_of,
+    exclude,
+    resume_appending,
+    service,
+    settled,
+    stop_appending,
+    values,
+)
+from discovered import until
+from loopback import free_members
+from voter_groups import people
+
+from orderwire import MissingSamplesError, Participant, SelectiveTotal
+from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.aio.total.relay import ChannelRelay
+
+pytestmark = [pytest.mark.network, pytest.mark.timeout(200)]
+DURABLE = "orderwire.participant.total.durable"
+
+
+async def deliver_unlogged(group, logged=5, total=20):
+    group.writer.write_many(numbers(logged))
+    await group.writer.flush(WAIT_S)
+    stop_appending(group.client)
+    for payload in numbers(logged, total):
+        group.writer.write(payload, key=payload)
+    for reader in group.readers:
+        assert await data(reader, total) == numbers(total)
+
+
+@pytest.mark.default_cases
+@pytest.mark.parametrize("partitions", [None, 3])
+@asynchronous
+async def test_survivors_append_once_what_a_dead_writer_has_not(brokers, name, partitions):
+    async with service(brokers, name, partitions=partitions) as group:
+        await deliver_unlogged(group)
+        await crash(group.client)
+        late = (await group.start("late")).reader(group.topic, start="earliest")
+        assert await data(late, 20) == numbers(20)
+        await settled(group.a, group.b)
+        assert sorted(await values(brokers, name, partitions or 1)) == sorted(numbers(20))
+        await until(lambda: not domain_of(group.a).log.held.streams)
+
+
+@pytest.mark.extended
+@asynchronous
+async def test_the_next_holder_continues_when_the_first_dies_too(
+    orderwire_broker, name, monkeypatch
+):
+    from orderwire.participant.total.durable.appending import Takeover
+
+    flush, interrupted = Takeover._flush, asyncio.Event()
+
+    async def hang_after_the_first_batch(*arguments):
+        await flush(*arguments)
+        if not interrupted.is_set():
+            interrupted.set()
+            await asyncio.Event().wait()
+
+    monkeypatch.setattr(Takeover, "_flush", hang_after_the_first_batch)
+    monkeypatch.setattr(f"{DURABLE}.appending.STEP_RECORDS_MAX", 4)
+    async with service(orderwire_broker, name) as group:
+        await deliver_unlogged(group)
+        (held,) = domain_of(group.a).log.held.active
+        held.retry_at = float("inf")
+        await crash(group.client)
+        await interrupted.wait()
+        held.retry_at = 0
+        await crash(group.b)
+        await settled(group.a)
+        assert await values(orderwire_broker, name) == numbers(20)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("spool", [False, True])
+@asynchronous
+async def test_an_excluded_writer_repeats_nothing(orderwire_broker, name, spool, tmp_path):
+    async with service(
+        orderwire_broker, name, client={"spool": tmp_path if spool else None}
+    ) as group:
+        await deliver_unlogged(group)
+        await until(lambda: group.writer._stream.ordered == 20)
+        await exclude(group.client)
+        resume_appending(group.client)
+        group.writer.write(b"20")
+        await group.writer.flush(WAIT_S)
+        await group.client.flush(WAIT_S)
+        await settled(group.a, group.b, group.client)
+        assert await values(orderwire_broker, name) == numbers(21)
+
+
+@pytest.mark.extended
+@asynchronous
+async def test_a_writer_that_wakes_up_checks_its_membership_before_it_appends(
+    orderwire_broker, name
+):
+    async with service(orderwire_broker, name) as group:
+        await deliver_unlogged(group)
+        stream = group.writer._stream
+        await until(lambda: stream.ordered == 20)
+        domain_of(group.client).log.own.confirmed_ns -= SOLE_VOTER.session_ns
+        resume_appending(group.client)
+        group.client._persistent._appender._step()
+        assert stream.produced == 5
+        await group.writer.flush(WAIT_S)
+
+
+@pytest.mark.extended
+@asynchronous
+async def test_a_spool_skips_what_the_survivors_have_appended(orderwire_broker, name, tmp_path):
+    async with service(orderwire_broker, name, client={"spool": tmp_path}) as group:
+        await deliver_unlogged(group)
+        await group.client.flush_spool(WAIT_S)
+        await crash(group.client)
+        await settled(group.a, group.b)
+        assert await values(orderwire_broker, name) == numbers(20)
+        await (await group.start("client", spool=tmp_path)).flush(WAIT_S)
+        assert await values(orderwire_broker, name) == numbers(20)
+
+
+@pytest.mark.extended
+@asynchronous
+async def test_a_closing_member_of_a_fixed_group_appends_first(orderwire_broker, name):
+    relay = await ChannelRelay.open(("127.0.0.1", 0))
+    topic = persistent(name, SelectiveTotal(relay=f"127.0.0.1:{relay.address[1]}"))
+    options = {"members": free_members("ana", "ben"), "brokers": orderwire_broker}
+    async with Participant("ana", **options) as ana, Participant("ben", **options) as ben:
+        reader, writer = ana.reader(topic), ben.writer(topic)
+        await writer.wait_matched(1, WAIT_S)
+        stop_appending(ben)
+        writer.write(b"delivered")
+        await data(reader, 1)
+        await crash(ben)
+        await until(lambda: not ana.connected)
+        await ana.close(linger_s=4)
+    await relay.close()
+    assert await values(orderwire_broker, name) == [b"delivered"]
+
+
+@pytest.mark.extended
+@asynchronous
+async def test_a_replay_fails_where_no_holder_had_space(
+    orderwire_broker, name, monkeypatch, caplog
+):
+    monkeypatch.setattr(f"{DURABLE}.held.HELD_BYTES_MAX", 3 * 520)
+    async with service(orderwire_broker, name, cause_timeout_ms=100) as group:
+        await deliver_unlogged(group, logged=0)
+        assert "keeps no copy" in caplog.text
+        await crash(group.client)
+        group.a.writer(group.topic).write(b"later")
+        await group.a.flush(WAIT_S)
+        await settled(group.a, group.b)
+        late = (await group.start("late")).reader(group.topic, start="earliest")
+        assert await data(late, 3) == numbers(3)
+        with pytest.raises(MissingSamplesError, match="up to number 20"):
+            await late.read(WAIT_S)
+
+
+@pytest.mark.extended
+@asynchronous
+async def test_a_holder_that_may_not_append_logs_an_error(tmp_path, caplog):
+    users, topic = tmp_path / "users", persistent("t", SOLE_VOTER)
+    users.touch(0o600)
+    users.write_text("root=secret-word\nguest=secret-word\n")
+    options = (
+        f"--users={users}",
+        "--sasl=PLAIN",
+        "--authorize",
+        "--super-user=User:root",
+        "--insecure",
+    )
+
+    def login(user):
+        config = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "PLAIN"}
+        return config | {"sasl.username": user, "sasl.password": "secret-word"}
+
+    with BrokerProcess.start(tmp_path / "data", *options) as broker:
+        async with people(brokers=broker.address) as group:
+            a = await group.start("a", broker_config=login("guest"))
+            b = await group.start("b", broker_config=login("root"))
+            reader, writer = a.reader("t", order=SOLE_VOTER), b.writer(topic)
+            await writer.wait_matched(1, WAIT_S)
+            stop_appending(b)
+            writer.write(b"delivered")
+            await data(reader, 1)
+            await crash(b)
+            await until(lambda: "that 'b' has left unlogged" in caplog.text, seconds=WAIT_S)
+            assert "authorization failed" in caplog.text

@@ -1,0 +1,80 @@
+"""Groups with a persistent topic, and the faults of their members."""
+
+import asyncio
+from contextlib import asynccontextmanager, suppress
+
+from broker_harness.persistent_topics import WAIT_S, consume, persistent
+from discovered import until
+from msgspec.structs import replace
+from voter_groups import ORDER, people
+
+from orderwire import PersistenceError
+
+SOLE_VOTER = replace(ORDER, voters=("a",))
+
+
+def domain_of(participant):
+    (domain,) = participant._domains.current()
+    return domain
+
+
+@asynccontextmanager
+async def service(brokers, name, *, order=SOLE_VOTER, client=None, **durability):
+    """Two replicas, `a` and `b`, and a `client` with a matched writer."""
+    async with people("client", "late", brokers=brokers) as group:
+        group.topic = topic = persistent(name, order, **durability)
+        group.a, group.b = await group.start("a"), await group.start("b")
+        group.client = await group.start("client", **client or {})
+        group.readers = [each.reader(topic, start="earliest") for each in (group.a, group.b)]
+        group.writer = group.client.writer(topic)
+        await group.writer.wait_matched(2, WAIT_S)
+        for each in group.a, group.b, group.client:
+            await until(lambda each=each: domain_of(each).agreed.complete, seconds=WAIT_S)
+        yield group
+
+
+def stop_appending(participant):
+    """Keep a writer's records in its buffer, as in the moment after their delivery."""
+    participant._persistent._appender._produce = lambda stream: False
+
+
+def resume_appending(participant):
+    del participant._persistent._appender._produce
+
+
+async def crash(participant):
+    """End a participant without letting it append anything more."""
+    if (appender := participant._persistent._appender) is not None:
+        close = appender.close
+        appender.close = lambda timeout_s: close(0)
+    domain_of(participant)._group._member.close()
+    with suppress(PersistenceError):
+        await participant.close(linger_s=0)
+
+
+async def exclude(*participants):
+    """Exclude members at the same moment, and wait until they have noticed."""
+    groups = {each: domain_of(each)._group for each in participants}
+    for group in groups.values():
+        group._exclude("the test wants it")
+    while any(
+        domain_of(each)._group is group and not domain_of(each).lost
+        for each, group in groups.items()
+    ):
+        await asyncio.sleep(0)
+
+
+async def settled(*participants):
+    """Wait until these members hold no sample."""
+    await until(
+        lambda: not any(domain_of(each).log.held.size for each in participants), seconds=WAIT_S
+    )
+
+
+async def values(brokers, name, partitions=1):
+    """What a plain Kafka consumer reads."""
+    return [
+        record.value()
+        for partition in range(partitions)
+        for record in await asyncio.to_thread(consume, brokers, name, partition)
+    ]
