@@ -47,6 +47,7 @@ nav:
   - Program:
       - guides/orders.md
       - guides/python.md
+      - guides/services.md
       - guides/networks.md
       - guides/kafka.md
   - Operate:
