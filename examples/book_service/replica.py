@@ -59,7 +59,7 @@ class Replica:
         return Snapshot(self.book, self._last.token if self._last else self._start)
 
     async def place(self, order: Place) -> int:
-        """Return the traded quantity, once this replica has applied the order."""
+        """Return the traded quantity, once the log has the order and this replica applied it."""
         result = self._waiting[order.id] = asyncio.get_running_loop().create_future()
         try:
             try:
@@ -67,7 +67,9 @@ class Replica:
             except MembershipLostError:  # this order was not sent
                 self._writer = self._member.writer(COMMANDS)
                 self._writer.write(order)
-            return await asyncio.wait_for(result, TIMEOUT_S)
+            async with asyncio.timeout(TIMEOUT_S):
+                await self._writer.flush()
+                return await result
         finally:
             del self._waiting[order.id]
 

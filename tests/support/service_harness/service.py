@@ -13,6 +13,7 @@ import msgspec
 from namespaces import network
 from polling import Poller
 
+from orderwire import Trace
 from orderwire.sync import Participant
 from orderwire.verify.batch.audit import audit
 from orderwire.verify.batch.source import open_source
@@ -139,8 +140,12 @@ class Service:
         """Return the commands in the log up to this id, and the book that they give."""
         example = runpy.run_path(EXAMPLE / "book.py")
         book, ids = example["Book"](), []
-        with self.server.entered(), Participant("replay", address=self.address, insecure=True) as p:
-            reader = p.reader(example["COMMANDS"], start="earliest")
+        trace = Trace(run="service", path=self.folder / "trace")
+        with (
+            self.server.entered(),
+            Participant("replay", address=self.address, insecure=True, trace=trace) as member,
+        ):
+            reader = member.reader(example["COMMANDS"], start="earliest")
             while last not in ids[-1:]:
                 command = reader.read(60).data
                 ids.append(command.id)
