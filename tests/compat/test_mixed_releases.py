@@ -474,3 +474,20 @@ def test_a_reopened_reader_gets_nothing_that_an_old_writer_sent_to_the_closed_on
     writer.write(b"first")
     full.close()
     assert new.take(second, 1, ("data", "dropped_before")) == [(b"first", 0)]
+
+
+def test_a_persistent_total_order_is_the_same_live_and_replayed(connect, processes):
+    (old, new), _ = connect("static", brokers=processes.server("new", "broker"))
+    order = ("SelectiveTotal", {"relay": processes.server("new", "channel")})
+    topic = "ledger", order, ("Persistent", {})
+    live = new.reader(*topic)
+    writers = [each.writer(*topic) for each in (old, new)]
+    content = messages(*[10, 10_000, 10_000] * 4)
+    for writer, (key, headers, data) in zip(itertools.cycle(writers), content):
+        writer.write(data, key=key, headers=headers)
+        assert new.take(live, 1) == [(key, headers, data)]
+    for writer in writers:
+        writer.flush(TIMEOUT_S)
+    for each in old, new:
+        assert each.take(each.reader(*topic, start="earliest"), len(content)) == content
+        assert each.participant.counters.malformed == 0

@@ -72,6 +72,7 @@ from orderwire.participant.services.exchange import REQUESTS, Exchange
 from orderwire.participant.services.requesting import Requesting
 from orderwire.participant.subscriber.subscribing import Subscribing
 from orderwire.participant.topics import Topic
+from orderwire.participant.total.domain import TotalDomain
 from orderwire.participant.tracing import Trace
 from orderwire.participant.transient.transfers import Transfers
 from orderwire.participant.transient.writer import TransientWriter
@@ -673,6 +674,10 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
                         await waiting.sent()
                     waiting = None
                     await self._transfers.sent()
+        except MembershipLostError:
+            if isinstance(waiting, TotalDomain):
+                waiting.log.own.doubts_reported()
+            raise
         except TimeoutError:
             pending = waiting.unacknowledged if waiting else "histories are still being sent"
             raise TimeoutError(f"after {timeout_s} s, {pending}") from None

@@ -403,9 +403,13 @@ class Writer(WriterBase):
             MembershipLostError: The participant was excluded from its `SelectiveTotal` group.
         """
         self._owner.check()
-        with self._waits:
+        try:
+            with self._waits:
+                if not self._is_excluded:
+                    await self._domain.drain(self._busy_outlet())
+        except MembershipLostError:
             if not self._is_excluded:
-                await self._domain.drain(self._busy_outlet())
+                raise
         if self._is_excluded:
             self._require_usable()
 
@@ -452,10 +456,9 @@ class Writer(WriterBase):
         self._waits.end(why, MembershipLostError)
 
     def exclude(self, why: str) -> None:
-        """Internal: `lose` and close. Flushing fails too, even after the participant rejoins."""
+        """Internal: like `lose`, but flushing fails too, even after the participant rejoins."""
         self._is_excluded = True
         self.lose(why)
-        self.close()
 
     def close(self) -> None:
         """Close the writer. Messages already written are still sent."""

@@ -598,6 +598,9 @@ class Merge:
         stream = entry.stream
         self.topics[stream] = entry.topic
         former = self._incarnations.get((entry.source, entry.topic), 0)
+        held = None if former in self._spread else self._held.get(former)
+        if held is not None and any(each.stream == stream for each in held.entries[0].causes):
+            return  # this is the earlier one, which another member has appended late
         self._incarnations[entry.source, entry.topic] = stream
         if former in self.logged and self._follows_former(entry):
             cause = Cause(former, self.logged[former], entry.topic, entry.stamp)

@@ -27,6 +27,8 @@ SCHEMA_S = 60.0
 ARRAY_SCHEMA = b'{"contentMediaType":"application/x-npy"}'
 PARTITION = 0
 """The partition of a stream that is not spread over partitions."""
+TOTAL_CAUSES_MAX = 64
+"""In a total order, a record lists this many causes per topic. The older ones precede those."""
 CACHED_BYTES_MAX = 4_096
 """Consecutive samples repeat their causes, so encodings up to this size are parsed only once."""
 

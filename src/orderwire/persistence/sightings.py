@@ -4,7 +4,7 @@ A stream whose consumed samples all lie before the committed offsets cannot be r
 of a position therefore depends on the writers that are active at its offsets, not on their total.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 
 from orderwire.persistence.entries import Entry, Partition
 from orderwire.persistence.marks import LOST_CAUSE, Needed
@@ -45,6 +45,14 @@ class Sightings:
                     counts = self._counts.setdefault(stream, {})
                     counts[partition] = max(entry.spread.index, counts.get(partition, 0))
             fetched = entry.offset
+
+    def forget(self, streams: Set[int]) -> None:
+        """Remove the streams for which the reader no longer has marks."""
+        self.live -= streams
+        for stream in streams:
+            self._counts.pop(stream, None)
+            for table in self._highest, *self._ends.values():
+                table.pop(stream, None)
 
     def needed(self, marks: Mapping[int, int], offsets: Mapping[Partition, int]) -> Needed:
         """Select among the marks of a Kafka topic, given the offsets of all its partitions."""

@@ -8,7 +8,7 @@ that: a cause that is listed before a consumed one has been consumed too.
 """
 
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from math import inf
 from operator import attrgetter
 from typing import Any, NamedTuple
@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from orderwire.persistence.enrolled import covering_alias
 from orderwire.persistence.entries import Checkpoint, Entry, Held, Partition
 from orderwire.persistence.merge import OVERTAKEN_NS, Merge
-from orderwire.persistence.records import Cause, in_record_time
+from orderwire.persistence.records import TOTAL_CAUSES_MAX, Cause, in_record_time
 from orderwire.persistence.spread import SpreadStream
 from orderwire.persistence.tokens import Token
 
@@ -24,8 +24,8 @@ _TIME_MARK = 0
 """No stream has this id. A position that may omit streams stores its time as this lost cause."""
 _POSITION_STREAMS = 100
 """A position has space for at least this many marks."""
-_CAUSES_AFTER_PAUSE = 64
-"""A stream that was idle for long enough to lose its mark continues with more causes than this."""
+STREAMS_KEPT = 4_096
+"""A stream is forgotten once it has been idle while this many others have begun."""
 
 
 class Hole(NamedTuple):
@@ -51,7 +51,10 @@ class TotalMerge(Merge):
         """Stream → its last record that was skipped because it precedes the start."""
         self._awaited: dict[int, int] = {}
         """Stream → the last of its absent samples that a held record waits for."""
-        self._is_partial = False
+        self._is_partial = self._has_forgotten = False
+        self._earlier_marks: dict[int, int] = {}
+        """`delivered` at the last search for idle streams."""
+        self.on_forget: Callable[[Set[int]], None] = lambda streams: None
 
     def restore(self, marks: Mapping[Partition, Mapping[int, int]], topic: str) -> None:
         """See `Merge.restore`."""
@@ -83,6 +86,8 @@ class TotalMerge(Merge):
 
     def take(self, count: int, size: int) -> list[Entry]:
         """See `Merge.take`."""
+        if len(self.delivered) >= len(self._earlier_marks) + STREAMS_KEPT and not self._held:
+            self._forget_idle_streams()
         self._is_partial = any(each.partial for each in self.partitions)
         out = super().take(count, size)
         while self._held and self._has_capacity() and self._release_hole():
@@ -90,6 +95,38 @@ class TotalMerge(Merge):
         if not self._held:
             self._awaited.clear()
         return out
+
+    def _forget_idle_streams(self) -> None:
+        """Continue like a reader that has started here, from a token without these streams."""
+        idle = {
+            stream
+            for stream, last in self._earlier_marks.items()
+            if stream > 0
+            and self.delivered.get(stream) == last <= self.logged.get(stream, 0)
+            and not (stream in self._live or stream in self._waived)
+        }
+        idle.difference_update(self._successors.values())
+        tables: list[dict[Any, Any]] = [self.delivered, self.topics, self.logged, self._offsets]
+        tables += self._appended, self._presumed, self._predecessors, self._replaced
+        tables += self._spread, self._successors, self._before_start
+        for table in tables:
+            for stream in idle:
+                table.pop(stream, None)
+        self._earlier_marks = dict(self.delivered)
+        if not idle:
+            return
+        self._skewed -= idle
+        self._incarnations = {key: it for key, it in self._incarnations.items() if it not in idle}
+        for partition in self.partitions:
+            partition.streams = [each for each in partition.streams if each not in idle]
+            partition.partial = True
+        self._resumed_at, self._resumed_marks = self._latest[2], self._earlier_marks
+        self._has_forgotten = True
+        self.on_forget(idle)
+
+    def _count_gap(self, partition: Partition, entry: Entry) -> None:
+        if entry.stream in self.delivered or not self._has_forgotten:
+            super()._count_gap(partition, entry)
 
     # Late, reordered and repeated records.
 
@@ -175,13 +212,13 @@ class TotalMerge(Merge):
             return previous_stamp >= self._since and not is_trimmed
         if stream in self._offsets or (self._since == -inf and (last or not self._is_partial)):
             return True
-        if not any(each.start for each in partitions):
+        if not (self._has_forgotten or any(each.start for each in partitions)):
             return True
         if last:  # near the start, timestamps and the agreed order may disagree
             return entry.stamp > self._since + OVERTAKEN_NS
         # Had the previous sample preceded the start, this one would list every stream since then.
         streams = max(len(self._offsets), len(self._resumed_marks)) - len(self.partitions)
-        return 0 < len(entry.causes) < min(streams // 2, _CAUSES_AFTER_PAUSE)
+        return 0 < len(entry.causes) < min(streams // 2, TOTAL_CAUSES_MAX)
 
     def _ready(self, causes: Sequence[Cause], overdue: bool) -> bool:
         return not self._unreleased(causes)

@@ -6,6 +6,7 @@ from random import Random
 import pytest
 
 from orderwire.kernel import NS_PER_S
+from orderwire.participant.persistent.agreed import recent
 from orderwire.persistence.journal import RECENT_STREAMS, Journal
 from orderwire.persistence.marks import LOST_CAUSE, Needed, decode_marks, encode_marks
 from orderwire.persistence.merge import Entry, MergeLimits
@@ -167,3 +168,19 @@ def test_compaction_leaves_no_hole():
     reader = Replay([agreed([1] * 6)[2::3]])
     reader.merge.partitions[0].absent = 4
     assert reader.run() == [2, 5]
+
+
+@pytest.mark.parametrize("partitions", [1, 2])
+def test_clients_that_come_and_go_are_forgotten(monkeypatch, partitions):
+    monkeypatch.setattr("orderwire.persistence.total_merge.STREAMS_KEPT", 80)
+    entries = agreed([*range(1, 400), 5, 5, 400, 401, 402])
+    for entry in entries:
+        entry.causes, entry.source = recent(entry.causes), f"client {entry.stream}"
+        entry.spread = Spread(entry.sequence, 0, 2, 1) if partitions > 1 else None
+    assert len(entries[-1].causes) == 64
+    log = [*entries[:-3], entries[9], entries[-3], entries[-1]]
+    reader = Replay(
+        [[it for it in log if it.stream % partitions == at] for at in range(partitions)]
+    )
+    assert reader.run(20) == [*range(402), "hole", 403]
+    assert max(len(each) for each in vars(reader.merge).values() if isinstance(each, dict)) < 200

@@ -19,9 +19,10 @@ from discovered import until
 from loopback import free_members
 from voter_groups import people
 
-from orderwire import MissingSamplesError, Participant, SelectiveTotal
+from orderwire import MissingSamplesError, Participant, SelectiveTotal, Trace
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.total.relay import ChannelRelay
+from orderwire.pipeline.audit.logs import audit_log
 
 pytestmark = [pytest.mark.network, pytest.mark.timeout(200)]
 DURABLE = "orderwire.participant.total.durable"
@@ -195,3 +196,19 @@ async def test_a_holder_that_may_not_append_logs_an_error(tmp_path, caplog):
             await crash(b)
             await until(lambda: "that 'b' has left unlogged" in caplog.text, seconds=WAIT_S)
             assert "authorization failed" in caplog.text
+
+
+@pytest.mark.extended
+@asynchronous
+async def test_the_log_audit_accepts_takeovers_and_rejoins(orderwire_broker, name, tmp_path):
+    async with service(orderwire_broker, name, trace=Trace(run="test", path=tmp_path)) as group:
+        await deliver_unlogged(group)
+        await until(lambda: group.writer._stream.ordered == 20)
+        await exclude(group.client)
+        resume_appending(group.client)
+        for each in group.client, group.b, group.a:
+            each.writer(group.topic).write(bytes(1_000))
+            await each.flush(WAIT_S)
+            await each.close()
+    report = await asyncio.to_thread(audit_log, str(tmp_path), orderwire_broker)
+    assert (report.verdict.value, report.records, report.unflushed) == ("VALID", 23, 0)

@@ -124,6 +124,23 @@ def test_causes_that_form_a_cycle_lose_no_row():
     assert positions({("t", 0): log}) == [(1, 1), (2, 1)]
 
 
+def test_a_dead_writers_records_may_follow_those_of_its_successor():
+    def record(stream, source, stamp):
+        causes = tuple(Cause(each, 1, "t", 0) for each in range(1, stream))
+        return RecordHeader(1, stream, 1, "t", "t", source, stamp, causes)
+
+    late = record(1, "client", 20)
+    log = [record(2, "other", 19), record(3, "client", 30), late, late]
+    assert positions({("t", 0): log}) == [(1, 1), (2, 1), (3, 1)]
+    merge = Merge(lambda _: True, MergeLimits())
+    entries = [
+        Entry(h.stream, 1, "t", h.source, h.stamp, h.causes, 1, at, None)
+        for at, h in enumerate(log)
+    ]
+    merge.add_partition(0, len(log)).extend(entries, len(log))
+    assert [each.stream for each in merge.take(10, 10)] == [1, 2, 3]
+
+
 def read(spark, servers, pattern, option):
     options = {"kafka.bootstrap.servers": servers, "subscribePattern": pattern, option: "true"}
     return spark.read.format("orderwire").options(**options).load()

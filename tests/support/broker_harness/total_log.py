@@ -19,10 +19,10 @@ def domain_of(participant):
 
 
 @asynccontextmanager
-async def service(brokers, name, *, order=SOLE_VOTER, client=None, **durability):
+async def service(brokers, name, *, client=None, trace=None, **durability):
     """Two replicas, `a` and `b`, and a `client` with a matched writer."""
-    async with people("client", "late", brokers=brokers) as group:
-        group.topic = topic = persistent(name, order, **durability)
+    async with people("client", "late", brokers=brokers, trace=trace) as group:
+        group.topic = topic = persistent(name, SOLE_VOTER, **durability)
         group.a, group.b = await group.start("a"), await group.start("b")
         group.client = await group.start("client", **client or {})
         group.readers = [each.reader(topic, start="earliest") for each in (group.a, group.b)]

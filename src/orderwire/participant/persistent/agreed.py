@@ -5,6 +5,7 @@ delivered before it as its causes. A new member gets the earlier ones from the o
 of a group get them from their former memberships and from the log.
 """
 
+from collections import Counter
 from collections.abc import Collection, Sequence
 
 from orderwire.kernel import Instant, ProcessId
@@ -12,7 +13,7 @@ from orderwire.participant.envelopes import Envelope
 from orderwire.participant.persistent.meta import decode_meta, encode_past
 from orderwire.participant.total.payload import encode_handover
 from orderwire.persistence.past import STREAMS_MAX, Past
-from orderwire.persistence.records import Cause
+from orderwire.persistence.records import TOTAL_CAUSES_MAX, Cause
 
 _HANDOVER_CAUSES = 128
 
@@ -36,6 +37,26 @@ def merged(one: Sequence[Cause], other: Sequence[Cause]) -> tuple[Cause, ...]:
             last.pop(each.stream, None)
             last[each.stream] = each
     return tuple(last.values())[-STREAMS_MAX:]
+
+
+def recent(causes: tuple[Cause, ...]) -> tuple[Cause, ...]:
+    """Keep the last `TOTAL_CAUSES_MAX` of each topic."""
+    if len(causes) <= TOTAL_CAUSES_MAX:
+        return causes
+    counts: Counter[str] = Counter()
+    kept = []
+    for cause in reversed(causes):
+        counts[cause.topic] += 1
+        if counts[cause.topic] <= TOTAL_CAUSES_MAX:
+            kept.append(cause)
+    return tuple(reversed(kept))
+
+
+def may_omit(past: Sequence[Cause], sample: Cause) -> bool:
+    """Return whether a past may lack a sample's stream only because that has long been idle."""
+    streams = {each.stream for each in past if each.topic == sample.topic}
+    is_full = len(past) >= STREAMS_MAX or len(streams) >= TOTAL_CAUSES_MAX
+    return is_full and sample.stream not in streams
 
 
 def beyond(samples: Sequence[Cause], past: Sequence[Cause]) -> tuple[Cause, ...]:
@@ -65,7 +86,7 @@ class AgreedOrder:
     @property
     def past(self) -> tuple[Cause, ...]:
         """The last sample of each recent stream, oldest first, without the `unordered` ones."""
-        return self._past.causes() if self.complete else self._inherited
+        return recent(self._past.causes() if self.complete else self._inherited)
 
     @property
     def unordered(self) -> tuple[Cause, ...]:
@@ -113,11 +134,11 @@ class AgreedOrder:
     def causes_of(self, stream: int) -> tuple[Cause, ...]:
         """Return the causes of a stream's next sample."""
         if stream in self._followed:
-            return self._past.causes(stream)
+            return recent(self._past.causes(stream))
         if len(self._followed) >= STREAMS_MAX:
             self._followed.clear()
         self._followed.add(stream)
-        return tuple(cause for cause in self._past.causes() if cause.stream != stream)
+        return recent(tuple(cause for cause in self._past.causes() if cause.stream != stream))
 
     def add(self, sample: Cause) -> None:
         """Make a delivered sample a cause of the later ones."""

@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from functools import partial
 from typing import Any
 
-from orderwire.kernel import LocalProtocolError, PersistenceError
+from orderwire.kernel import LocalProtocolError, MembershipLostError, PersistenceError
 from orderwire.participant.durability import RECORD_BYTES_DEFAULT, Persistent
 from orderwire.participant.persistent.brokers import RETRY_S, Brokers, is_denied, kafka
 from orderwire.participant.persistent.kafka_topics import REFUSALS, KafkaTopics, request
@@ -75,6 +75,10 @@ _PARTITION_ERRORS = {"_GAPLESS_GUARANTEE", *_SEQUENCE_ERRORS}
 
 class Superseded(str):
     """The `Stream.failure` of a stream that has ended with its writer's membership of a group."""
+
+
+class InDoubtError(PersistenceError, MembershipLostError):
+    """An exclusion has left it unknown whether the last samples were delivered and logged."""
 
 
 class _Producer:
@@ -647,7 +651,7 @@ def _is_reported(stream: Stream) -> bool:
 
 def raise_failures(streams: Iterable[Stream]) -> None:
     """Raise one `PersistenceError` that describes all failed streams."""
-    errors = []
+    errors, kind = [], PersistenceError
     for stream in streams:
         if isinstance(stream.failure, Superseded) and stream.failure_raised:
             continue
@@ -655,7 +659,9 @@ def raise_failures(streams: Iterable[Stream]) -> None:
             stream.check()
         except PersistenceError as error:
             errors.append(error)
+            if isinstance(stream.failure, Superseded):
+                kind = InDoubtError
     if errors:
-        combined = PersistenceError(". Also, ".join(map(str, errors)))
+        combined = kind(". Also, ".join(map(str, errors)))
         combined.unacknowledged = sum(each.unacknowledged for each in errors)
         raise combined

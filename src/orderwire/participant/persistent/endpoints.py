@@ -274,13 +274,13 @@ class PersistentEndpoints:
         merge = (TotalMerge if domain.tells_changes else Merge)(
             reads, limits, since=since, replays=replays, now=now, correction_ns=correction_ns
         )
-        if isinstance(merge, TotalMerge) and isinstance(domain, TotalDomain):
-            merge.is_pending = domain.is_pending
         group = start.name if isinstance(start, Position) else None
         if token is not None:
             merge.restore_token(token)
         journal = Journal(merge, pattern.text, since)
         tail = Tail(self.brokers, merge, matches, only, since, group, journal, token)
+        if isinstance(merge, TotalMerge) and isinstance(domain, TotalDomain):
+            merge.is_pending, merge.on_forget = domain.is_pending, tail.sightings.forget
         tail.finds_shared = not durability.kafka_topic
         options["overflow"] = Overflow.HOLD  # the merge enforces the queue's limits
         reader = PersistentReader(domain, pattern, merge, tail, ignored, **options)

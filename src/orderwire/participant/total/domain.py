@@ -135,7 +135,9 @@ class TotalDomain(Sending, Receiving):
             if type(error) is LocalProtocolError:
                 self._end_term(SettingsProblem(why), recovers=False)
             elif self._was_member and self.order.relay is None and self._has_persistent_users():
-                self._report(why, is_loss=self._lose_endpoints(why, spares=True))
+                is_loss = self._lose_endpoints(why, spares=True)
+                self._close_lost_writers()
+                self._report(why, is_loss=is_loss)
             else:
                 self._end_term(why, recovers=False)
             return None
@@ -217,8 +219,9 @@ class TotalDomain(Sending, Receiving):
         self._keep_members(())
         self._begin_term()
         for writer in list(self.writers):
-            assert isinstance(writer, PersistentWriter)
-            writer.renew_stream()
+            if isinstance(writer, PersistentWriter) and not writer._lost:
+                writer.renew_stream()
+        self._close_lost_writers()
         term.ended.set()
         self._report(why, is_loss=is_loss or bool(term.failure) or not self._is_needed())
 
@@ -235,6 +238,11 @@ class TotalDomain(Sending, Receiving):
         for reader in readers:
             reader.lose(why)
         return bool(writers or readers)
+
+    def _close_lost_writers(self) -> None:
+        """This may send the queued writes of the others, which must have their new streams."""
+        for writer in [each for each in self.writers if each._lost]:
+            writer.close()
 
     def _report(self, why: str, *, is_loss: bool) -> None:
         if is_loss:

@@ -13,14 +13,13 @@ from orderwire.kernel import (
     ProcessId,
 )
 from orderwire.participant.control import PERSISTENT
-from orderwire.participant.persistent.agreed import beyond, merged
+from orderwire.participant.persistent.agreed import beyond, may_omit, merged
 from orderwire.participant.total.durable.log_tail import find_last_samples
 from orderwire.participant.total.durable.reports import Report, decode_report
 from orderwire.participant.total.membership import Membership
 from orderwire.participant.total.payload import (
     Entry,
 )
-from orderwire.persistence.past import STREAMS_MAX
 from orderwire.persistence.records import Cause
 
 _LOG = logging.getLogger(__name__)
@@ -97,8 +96,8 @@ class Founding(Membership):
     def _check_continuity(self) -> None:
         """Handle a group that was founded without knowing this member's last samples."""
         past = self.agreed.past
-        missed = beyond(self._former_unlogged, past)
-        if not missed or len(past) >= STREAMS_MAX:  # it may have forgotten them
+        missed = tuple(it for it in beyond(self._former_unlogged, past) if not may_omit(past, it))
+        if not missed:
             return
         self.log.channel.send(Report(missed=missed))
         newer = beyond(past, self._former_past)

@@ -120,7 +120,7 @@ class Membership(TopicDomain):
         """The past at the end of the last membership."""
         self._burst, self._split = OpenBurst(), OpenBodies()
         self._loop = asyncio.get_running_loop()
-        self.log = GroupLog(order, log, self._write_report, self._is_connected, self._uses_log)
+        self.log = GroupLog(order, log, self._write_report, self._connection, self._uses_log)
         self._begin_term()
 
     def _begin_term(self) -> None:
@@ -207,6 +207,11 @@ class Membership(TopicDomain):
     def _is_connected(self, seat: Seat) -> bool:
         peer = seat.participant
         return self.matching.is_known(peer) and self.members[peer] == seat.name
+
+    def _connection(self, seat: Seat) -> int:
+        return (
+            self.matching.incarnations.get(seat.participant, 0) if self._is_connected(seat) else 0
+        )
 
     def incarnation_of(self, member: ProcessId) -> int:
         """See `TopicDomain`."""

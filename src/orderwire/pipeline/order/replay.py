@@ -393,6 +393,10 @@ class Replay:
         """Place a stream after the scanned rows of its writer's previous incarnation."""
         self._begun[stream] = True
         former = self._newest[self._writer[stream]] - 1
+        if former >= 0 and not self._joined[former]:
+            rows = self._held.get(self._lane_bounds[former])
+            if rows and stream in self._cited[self._bounds[rows[0]] : self._bounds[rows[0] + 1]]:
+                return  # this is the earlier one, which another member has appended late
         self._newest[self._writer[stream]] = stream + 1
         if former >= 0:
             self._former[stream] = former + 1

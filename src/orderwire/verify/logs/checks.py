@@ -12,6 +12,7 @@ from orderwire.persistence.past import STREAMS_MAX
 from orderwire.persistence.records import (
     HEADER,
     PARTITION,
+    TOTAL_CAUSES_MAX,
     Cause,
     RecordHeader,
     SpreadHeader,
@@ -159,8 +160,11 @@ class LogChecks:
                 effect = claimed.pop(header.stream)[1]
                 yield effect.violates("L5", f"depends on {record}, which follows it in the trace")
             if own and "O2" in guarantees:
-                yield from self._omitted(record, seen)
+                yield from self._omitted(
+                    record, _required_in_total(record, seen) if total else seen
+                )
             if own or total or "O1" in guarantees:
+                seen.pop(header.stream, None)
                 seen[header.stream] = record
 
     def _omitted(self, record: _Record, seen: Mapping[int, _Record]) -> Output:
@@ -172,6 +176,14 @@ class LogChecks:
             if known and record.past.get(stream, 0) < cause.header.sequence:
                 yield record.violates("L5", f"omits its cause {cause}")
                 return
+
+
+def _required_in_total(record: _Record, seen: Mapping[int, _Record]) -> Mapping[int, _Record]:
+    """Of many streams, a record must list at least the latest one of each topic."""
+    if len(record.past) < TOTAL_CAUSES_MAX or len(seen) >= STREAMS_MAX:
+        return seen
+    latest = {each.header.topic: each for each in seen.values()}
+    return {each.header.stream: each for each in latest.values()}
 
 
 class _StreamCheck:

@@ -100,6 +100,8 @@ class SpoolAppender(Appender):
         """An ordered set of the backlogs that may have samples to upload."""
         self._newest: dict[tuple[str, str], Backlog] = {}
         """By topic and Kafka topic, the backlog that a new stream has to wait for."""
+        self._superseded: list[Stream] = []
+        """Uploaded streams of former memberships, until their end has been reported."""
         self._number = 0
         """The highest `Backlog.number` so far."""
         self._refusals: dict[str, str] = {}
@@ -407,7 +409,11 @@ class SpoolAppender(Appender):
         problems += [self._disk.deletion, self._disk.shortage]
         problems += self.ring.problems if self.ring else []
         problems += self._brokers.certificate_problems()
-        failed = sum(each.written - each.acknowledged for each in self._backlogs if each.failure)
+        failed = sum(
+            each.written - each.acknowledged
+            for each in self._backlogs
+            if each.failure and not isinstance(each.failure, Superseded)
+        )
         return SpoolStatus(
             directory=store.directory,
             samples=self._samples(),
@@ -593,11 +599,19 @@ class SpoolAppender(Appender):
                     )
                 await asyncio.sleep(backoff.next())
         backlog.previous.clear()
-        is_superseded = isinstance(source.failure, Superseded) and source.id not in self._guards
-        if backlog.is_inherited or (is_superseded and source.failure_raised):
+        if isinstance(source.failure, Superseded):
+            self._superseded.append(source)
+            self._forget_superseded()
+        if backlog.is_inherited:
             del self._backlogs[source]
         if source.is_background:
             self._own.discard(source.id)
+
+    def _forget_superseded(self) -> None:
+        for stream in list(self._superseded):
+            if stream.failure_raised and stream.id not in self._guards:
+                self._superseded.remove(stream)
+                del self._backlogs[stream]
 
     def _recreate_topic(self, stream: Stream) -> None:
         self.fail(stream, _DELETED)  # the next upload also records the new topic's id

@@ -26,7 +26,7 @@ from orderwire.participant.total.durable.log_access import (
 )
 from orderwire.participant.transient.history import Kept
 from orderwire.persistence.records import PARTITION, Cause, RecordHeader, SpreadHeader
-from orderwire.persistence.routing import Route
+from orderwire.persistence.routing import Route, Router
 
 _LOG = logging.getLogger(__name__)
 
@@ -36,6 +36,8 @@ CLOCK_ERROR_MS = 10_000
 """The search begins this long before the first held sample, or at the writer's last offset."""
 STALL_S = 1.0
 """After such a stall of this process, another member may have appended the samples."""
+GAP_ATTEMPTS = 3
+"""A holder that lacks some samples stops before them this often, so that others can append them."""
 _POLL_S = 0.02
 
 
@@ -52,7 +54,8 @@ class Remainder:
         self.found: set[int] = set()
         """The samples after `held.logged` that the log has."""
         self.indexes: dict[int, int] = {}
-        """By partition, the highest `Spread.index` found."""
+        self.highest: dict[int, int] = {}
+        """By partition, the `Spread.index` and the sequence number of the last record found."""
 
     @property
     def logged(self) -> int:
@@ -65,15 +68,25 @@ class Remainder:
     def missing(self) -> Iterator[tuple[Kept, tuple[Cause, ...]]]:
         """Yield the samples to append."""
         known = logged = self.logged
+        # A spool would never fill the gap, because it continues after the last record.
+        stops_at_gap = self.held.info.is_spooled or self.held.stops_at_gap < GAP_ATTEMPTS
         for message in self.messages:
-            if self.held.info.is_spooled and message.sequences[0] > known + 1:
-                return  # the spool would skip the gap, because it continues after the last record
+            if stops_at_gap and message.sequences[0] > known + 1:
+                return
             known = max(known, message.sequences[-1])
             for place, sequence in enumerate(message.sequences):
                 if sequence > logged and sequence not in self.found:
                     envelope = message.envelopes[place]
                     kept = Kept(sequence, envelope, message.number, message.stamp, place, 0)
                     yield kept, () if place else message.causes
+
+    def route(self, router: Router, kept: Kept, causes: tuple[Cause, ...]) -> Route:
+        """Choose a partition that has no later sample. That of a key never has one."""
+        envelope, highest = kept.envelope, self.highest
+        if envelope.key is None and kept.sequence < max(highest.values(), default=0):
+            partition = min(range(router.partitions), key=lambda each: highest.get(each, 0))
+            router.restore(replace(router.state(), turn=partition, sticky_bytes=0))
+        return router.route(envelope.key, envelope.size, kept.stamp, causes, self.logged)
 
 
 class Takeover:
@@ -183,7 +196,7 @@ class Takeover:
 
     async def _starts(self, reader: HeaderReader, ends: dict[Key, int]) -> dict[Key, int]:
         remainders = self.remainders.values()
-        first_ns = min(each.messages[0].stamp for each in remainders)
+        first_ns: int = min(each.messages[0].stamp for each in remainders)
         first_ns += min(0, self._wall.correction_ns())
         by_time = await reader.offsets(ends, max(0, first_ns // NS_PER_MS - CLOCK_ERROR_MS))
         starts = {}
@@ -198,11 +211,12 @@ class Takeover:
         if (remainder := self.remainders.get(header.stream)) is not None:
             if remainder.held.logged < header.sequence <= remainder.last:
                 remainder.found.add(header.sequence)
+            remainder.highest[partition] = header.sequence
             spread = header.spread if isinstance(header, SpreadHeader) else None
             remainder.indexes[partition] = header.sequence if spread is None else spread.index
 
     async def _upload(self, appender: Appender, remainder: Remainder, upload: Stream) -> None:
-        missing, logged = remainder.missing(), remainder.logged
+        missing = remainder.missing()
         if (first := next(missing, None)) is None:
             return
         upload.has_inline_schema &= first[0].sequence == 1
@@ -213,12 +227,7 @@ class Takeover:
         missing = chain([first], missing)
         while not upload.failure and (batch := list(islice(missing, STEP_RECORDS_MAX))):
             samples = [kept for kept, _ in batch]
-            routes: list[Route] = []
-            if router is not None:
-                routes = [
-                    router.route(kept.envelope.key, kept.envelope.size, kept.stamp, causes, logged)
-                    for kept, causes in batch
-                ]
+            routes = [] if router is None else [remainder.route(router, *each) for each in batch]
             sizes = [kept.envelope.size for kept in samples]
             upload.extend(samples, [causes for _, causes in batch], sizes, routes)
             await self._flush(appender, upload)

@@ -22,7 +22,7 @@ from orderwire.persistence.records import Cause
 _LOG = logging.getLogger(__name__)
 
 STEP_S = 0.1
-"""The interval between reports, while samples wait for the log."""
+"""The interval between checks, while samples wait for the log."""
 
 
 class GroupLog:
@@ -32,7 +32,7 @@ class GroupLog:
         order: The group's order.
         access: The participant's log.
         write: Sends a report to all members, and returns whether that was possible.
-        is_connected: Whether a member has a direct connection to this participant.
+        connection: The incarnation of a member's participant, or 0 without a direct connection.
         uses: Whether this participant writes or replays a Kafka topic in this group.
     """
 
@@ -41,16 +41,16 @@ class GroupLog:
         order: SelectiveTotal,
         access: LogAccess,
         write: Callable[[Report], bool],
-        is_connected: Callable[[Seat], bool],
+        connection: Callable[[Seat], int],
         uses: Callable[[str], bool],
     ) -> None:
         is_fixed = order.relay is not None
         lease_ns = math.inf if is_fixed else order.session_ns
-        self.access, self._uses = access, uses
+        self.access, self._connection, self._uses = access, connection, uses
         self.channel = ReportChannel(write)
         self.held = HeldStreams()
         self.own = OwnStreams(self.held, self.channel, access.wall.clock.now, lease_ns)
-        self.takeovers = Takeovers(access, self.held, self.channel, is_connected, is_fixed=is_fixed)
+        self.takeovers = Takeovers(access, self.held, self.channel, connection, is_fixed=is_fixed)
         self._me = -1
         self._is_joining = self._is_member = self._is_closed = False
         self._loop = asyncio.get_running_loop()
@@ -75,7 +75,8 @@ class GroupLog:
         self._is_joining = self._is_member = False
         self.channel.reset(is_member=False)
         self.takeovers.leave()
-        self.held.keep_writers(())
+        for stream in self.held.streams.values():
+            stream.is_orphan |= stream.is_own
         self._wake()
         return self.own.end(why)
 
@@ -87,7 +88,7 @@ class GroupLog:
             self.own.confirmed_ns = stamp
         for info in report.streams:
             if is_own or self._may_hold(info, seat, identity):
-                self.held.describe(info, seat, is_own=is_own)
+                self.held.describe(info, seat, self._connection(seat), is_own=is_own)
         for progress in report.progress:
             self.held.advance(progress)
 
@@ -143,7 +144,7 @@ class GroupLog:
     async def close(self, timeout_s: float) -> None:
         """Send the last report, and wait for the samples that other writers have left behind."""
         try:
-            self.own.step()
+            self.own.step(is_last=True)
             await self.takeovers.finish(timeout_s)
         finally:
             self._is_closed = True

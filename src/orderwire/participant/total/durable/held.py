@@ -42,6 +42,8 @@ class HeldStream:
     info: StreamInfo
     writer: Seat
     is_own: bool
+    connection: int
+    """The incarnation of the writer's participant, if it was connected at first."""
     messages: deque[HeldMessage] = field(default_factory=deque)
     """They have gaps where this member has received only headers."""
     logged: int = 0
@@ -52,6 +54,7 @@ class HeldStream:
     is_refused: bool = False
     """Whether that is because the writer's append has failed."""
     retry_at: float = 0.0
+    stops_at_gap: int = 0
     refusals: int = 0
     refusal: str = ""
     """Why this member's last takeover was refused."""
@@ -72,11 +75,9 @@ class HeldStreams:
         self.size = 0
         self._has_warned = False
 
-    def describe(self, info: StreamInfo, writer: Seat, *, is_own: bool) -> None:
+    def describe(self, info: StreamInfo, writer: Seat, connection: int, *, is_own: bool) -> None:
         """Hold this stream's samples from now on."""
-        stream = self.streams.setdefault(info.id, HeldStream(info, writer, is_own))
-        if stream.writer.member == writer.member:  # it has stayed while this member was excluded
-            stream.is_orphan = stream.is_refused
+        self.streams.setdefault(info.id, HeldStream(info, writer, is_own, connection))
 
     def add(
         self, stream: HeldStream, first: int, entry: Entry, number: int, causes: tuple[Cause, ...]

@@ -21,6 +21,9 @@ from orderwire.persistence.records import Cause
 
 UNCONFIRMED_S = 3.0
 """A member that has neither proof nor an exclusion after this long appends anyway."""
+REPORT_S = 1.0
+REPORT_BYTES = 1 << 20
+"""Progress is reported at this interval, or sooner if it frees this much memory at each holder."""
 _STALL_S = 1.0
 
 
@@ -46,6 +49,8 @@ class OwnStreams:
         """The last progress of each stream that has been described."""
         self._unreported: dict[Stream, None] = {}
         self._ended: dict[int, _Ended] = {}
+        self._in_doubt: list[Stream] = []
+        self._report_at, self._freed_bytes = 0.0, 0
         self._refused_at = self._refused_since = -math.inf
 
     @property
@@ -108,12 +113,21 @@ class OwnStreams:
             self._channel.send(Report())
         return now > self._refused_since + UNCONFIRMED_S
 
-    def step(self) -> None:
+    def step(self, *, is_last: bool = False) -> None:
         """Report new acknowledgements, and complete the ended streams that the log has."""
+        held_bytes = self._held.size
+        for stream in self._unreported:
+            if not stream.failure:
+                self._held.advance(self._progress(stream))
+        self._freed_bytes += held_bytes - self._held.size
+        if is_last or self._freed_bytes >= REPORT_BYTES or time.monotonic() >= self._report_at:
+            self._report()
+        self._ended = {key: each for key, each in self._ended.items() if not self._complete(each)}
+
+    def _report(self) -> None:
         news = []
         for stream in list(self._unreported):
             progress = self._progress(stream)
-            self._held.advance(progress)
             if stream.failure or progress.logged > self._reported[stream.id]:
                 self._reported[stream.id] = progress.logged
                 news.append(progress)
@@ -123,7 +137,7 @@ class OwnStreams:
                 self._forget(stream)
         if news:
             self._channel.send(Report(progress=tuple(news)))
-        self._ended = {key: each for key, each in self._ended.items() if not self._complete(each)}
+            self._report_at, self._freed_bytes = time.monotonic() + REPORT_S, 0
 
     def _forget(self, stream: Stream) -> None:
         """Leave a failed stream to the other holders."""
@@ -135,13 +149,14 @@ class OwnStreams:
 
     def end(self, why: str) -> bool:
         """End all streams; return whether the fate of any sample is unknown."""
-        in_doubt = False
+        in_doubt = []
         for stream in list(self.current.values()):
             if stream.failure:
                 self._forget(stream)
                 continue
             del self.current[stream.id]
-            in_doubt |= stream.ordered < stream.written
+            if stream.ordered < stream.written:
+                in_doubt.append(stream)
             ended = _Ended(stream, self._held.streams.get(stream.id), Superseded(why))
             self._ended[stream.id] = ended
             stream.end_after(stream.ordered, ended.reason)
@@ -149,7 +164,14 @@ class OwnStreams:
         self._reported.clear()
         self._unreported.clear()
         self.step()
-        return in_doubt
+        self._in_doubt = in_doubt or self._in_doubt
+        return bool(in_doubt)
+
+    def doubts_reported(self) -> None:
+        """Keep later flushes from raising again for the last exclusion."""
+        for stream in self._in_doubt:
+            stream.failure_raised |= not stream.failure or isinstance(stream.failure, Superseded)
+        self._in_doubt = []
 
     def _complete(self, ended: _Ended) -> bool:
         stream, held, appender = ended.stream, ended.held, self._appender

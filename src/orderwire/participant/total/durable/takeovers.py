@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection
 from orderwire.kernel import LocalProtocolError, ProcessId
 from orderwire.participant.persistent.brokers import is_denied, kafka
 from orderwire.participant.persistent.spool.scan import STREAMS_MAX
-from orderwire.participant.total.durable.appending import Remainder, Takeover
+from orderwire.participant.total.durable.appending import GAP_ATTEMPTS, Remainder, Takeover
 from orderwire.participant.total.durable.held import HeldStream, HeldStreams
 from orderwire.participant.total.durable.log_access import LogAccess
 from orderwire.participant.total.durable.reports import Progress, Report, ReportChannel
@@ -22,7 +22,7 @@ from orderwire.participant.total.seats import Seat
 
 _LOG = logging.getLogger(__name__)
 
-SILENT_S = 1.0
+SILENT_S = 2.0
 """A disconnected writer that reports nothing for this long may have died without a view change."""
 ALONE_S = 2.5
 ALONE_OWN_S = 1.0
@@ -43,7 +43,7 @@ class Takeovers:
         log: LogAccess,
         held: HeldStreams,
         channel: ReportChannel,
-        is_connected: Callable[[Seat], bool],
+        connection: Callable[[Seat], int],
         *,
         is_fixed: bool,
     ) -> None:
@@ -52,7 +52,7 @@ class Takeovers:
         self.claimants: dict[int, list[ProcessId]] = {}
         """By stream, in the order of their claims."""
         self._log, self._held, self._channel = log, held, channel
-        self._is_connected, self._is_fixed = is_connected, is_fixed
+        self._connection, self._is_fixed = connection, is_fixed
         self._me: ProcessId | None = None
         self._rank = 0
         self._claimed_at = 0.0
@@ -100,15 +100,13 @@ class Takeovers:
                 self._start(name, streams[:STREAMS_MAX])
 
     def _is_abandoned(self, stream: HeldStream) -> bool:
-        return stream.is_orphan or not (stream.is_own or self._is_connected(stream.writer))
+        if stream.is_orphan or stream.is_own:
+            return stream.is_orphan
+        connection = self._connection(stream.writer)
+        return not connection or stream.connection not in (0, connection)
 
     def _is_wanted(self, stream: HeldStream, now: float) -> bool:
         if now < stream.retry_at or not self._is_abandoned(stream):
-            return False
-        # A holder that lacks the first samples lets the others claim first.
-        has_next = stream.messages[0].sequences[0] <= stream.logged + 1
-        if stream.is_orphan and not has_next and not stream.retry_at:
-            stream.retry_at = now + RETRY_S
             return False
         return stream.is_orphan or now > stream.progress_at + SILENT_S
 
@@ -160,7 +158,10 @@ class Takeovers:
 
     def _finished(self, remainder: Remainder) -> None:
         stream = remainder.held
-        self._held.release(stream, remainder.last)
+        if remainder.logged < remainder.last and stream.stops_at_gap < GAP_ATTEMPTS:
+            stream.stops_at_gap += 1
+        else:
+            self._held.release(stream, remainder.last)
         if remainder.appended:
             _LOG.info(
                 "appended %d samples of %r for %r",
