@@ -90,6 +90,6 @@ class SettingsProblem(str):
 class MembershipLostError(LocalProtocolError):
     """This member was excluded from its discovery domain or group, or could not join the group.
 
-    To rejoin a `SelectiveTotal` group, create new writers and readers. To rejoin a discovery
+    In a `SelectiveTotal` group, replace the lost writers and readers. To rejoin a discovery
     domain or a `TotalGroup`, create a new `Participant` or `TotalGroup`.
     """

@@ -19,9 +19,14 @@ from discovered import until
 from loopback import free_members
 from voter_groups import people
 
-from orderwire import MissingSamplesError, Participant, SelectiveTotal, Trace
+from orderwire import MissingSamplesError, Participant, Persistent, SelectiveTotal, Trace
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.total.relay import ChannelRelay
+from orderwire.participant.envelopes import Envelope
+from orderwire.participant.total.durable.appending import GAP_ATTEMPTS, Remainder, Takeover
+from orderwire.participant.total.durable.held import HeldMessage, HeldStream
+from orderwire.participant.total.durable.reports import StreamInfo
+from orderwire.persistence.routing import Router
 from orderwire.pipeline.audit.logs import audit_log
 
 pytestmark = [pytest.mark.network, pytest.mark.timeout(200)]
@@ -57,8 +62,6 @@ async def test_survivors_append_once_what_a_dead_writer_has_not(brokers, name, p
 async def test_the_next_holder_continues_when_the_first_dies_too(
     orderwire_broker, name, monkeypatch
 ):
-    from orderwire.participant.total.durable.appending import Takeover
-
     flush, interrupted = Takeover._flush, asyncio.Event()
 
     async def hang_after_the_first_batch(*arguments):
@@ -212,3 +215,15 @@ async def test_the_log_audit_accepts_takeovers_and_rejoins(orderwire_broker, nam
             await each.close()
     report = await asyncio.to_thread(audit_log, str(tmp_path), orderwire_broker)
     assert (report.verdict.value, report.records, report.unflushed) == ("VALID", 23, 0)
+
+
+def test_a_holder_keeps_each_partition_in_the_order_of_the_stream():
+    held = HeldStream(StreamInfo(1, "t", Persistent(), "", None, b"", False), None, False, 0)
+    for sequences in range(1, 4), range(6, 7):
+        held.messages.append(HeldMessage(sequences, [Envelope(b"")] * 3, 0, 0, (), 0))
+    remainder, router = Remainder(held), Router(None, 0)
+    remainder.found, remainder.highest, router.partitions = {1, 3}, {0: 3, 1: 1}, 2
+    ((kept, causes),) = remainder.missing()
+    assert (kept.sequence, remainder.route(router, kept, causes).partition) == (2, 1)
+    held.stops_at_gap = GAP_ATTEMPTS
+    assert [kept.sequence for kept, _ in remainder.missing()] == [2, 6]

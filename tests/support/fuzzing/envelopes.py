@@ -6,8 +6,10 @@ from orderwire.ordering import bursts
 from orderwire.ordering.pdu import Delivered
 from orderwire.participant import envelopes
 from orderwire.participant.bursts.receiving import Delivery
+from orderwire.participant.durability import Persistent
 from orderwire.participant.subscriptions import name_prefix, read_name
 from orderwire.participant.total import payload
+from orderwire.participant.total.durable import reports, splitting
 from orderwire.participant.total.fragments import Defragmenter
 
 STAMP = 1 << 40
@@ -32,6 +34,11 @@ def fragments(data):
         defragmenter.add(1, fragment)
 
 
+def report(data):
+    if isinstance(entry := payload.decode(data), payload.Entry):
+        reports.decode_report(entry)
+
+
 PARSERS = (
     burst,
     lambda data: envelopes.unpack_envelopes(data, 0),
@@ -39,6 +46,8 @@ PARSERS = (
     read_name,
     fragments,
     payload.decode_starts,
+    report,
+    lambda data: splitting.decode_bodies(data, 0),
 )
 
 
@@ -60,6 +69,9 @@ def seeds():
     yield b"\3" + name_prefix("a/b", 0)
     yield b"\4" + b"||".join(struct.pack("<BII2s", 1, at, 4, b"ab") for at in (0, 2))
     yield b"\5" + payload.encode_starts([payload.Start(1, 2)])
+    info = reports.StreamInfo(1, "a/b", Persistent(partitions=2), "", None, b"", False)
+    yield b"\6" + reports.encode_report(reports.Report((info,), (reports.Progress(1, 2, {0: 3}),)))
+    yield b"\7" + splitting.BODIES + b"\x91\xc4\x02ab"
 
 
 def parse(data):
