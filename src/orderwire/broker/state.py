@@ -53,6 +53,7 @@ from orderwire.broker.security.guard import Guard
 from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.standalone_logs import OpenLog as OpenLog
 from orderwire.broker.standalone_logs import StandaloneLogs
+from orderwire.broker.stream_fences import StreamFences
 from orderwire.broker.transactions.service import Transactions
 from orderwire.broker.wire.batch import HEADER_BYTES
 from orderwire.broker.wire.compression import Compression
@@ -100,6 +101,7 @@ class BrokerState:
         self._clock_offset_ms = 0
         self.retention_clock = RetentionClock()
         self.refused = RefusedProducers()
+        self.fences = StreamFences()
         self.gate = FlushGate()
         self.guard = guard
         """Authenticates and authorises clients; None allows everything."""

@@ -58,6 +58,31 @@ async def test_survivors_append_once_what_a_dead_writer_has_not(brokers, name, p
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("partitions", [None, 3])
+@asynchronous
+async def test_a_request_that_arrives_after_the_takeover_is_refused(
+    orderwire_broker, name, partitions, monkeypatch
+):
+    async with service(orderwire_broker, name, partitions=partitions) as group:
+        await deliver_unlogged(group)
+        stream, appender = group.writer._stream, group.client._persistent._appender
+        await until(lambda: stream.ordered == 20)
+        cut_off = domain_of(group.client)._group
+        await cut_off._views.leave()  # the writer itself does not notice
+        await settled(group.a, group.b)
+
+        monkeypatch.setattr(appender, "_may_produce", lambda _: stream.producer is first)
+        first = stream.producer
+        resume_appending(group.client)
+        await until(lambda: stream.producer is not first or stream.acknowledged == 20)
+        monkeypatch.undo()
+        await exclude(group.client)
+        group.writer.write(b"20")
+        await group.writer.flush(WAIT_S)
+        assert sorted(await values(orderwire_broker, name, partitions or 1)) == sorted(numbers(21))
+
+
+@pytest.mark.extended
 @asynchronous
 async def test_the_next_holder_continues_when_the_first_dies_too(
     orderwire_broker, name, monkeypatch

@@ -10,6 +10,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 import msgspec
+from broker_harness.persistent_topics import consume
 from namespaces import network
 from polling import Poller
 
@@ -166,7 +167,9 @@ class Service:
             assert self.request(name, "/snapshot")["book"] == replayed, name
         stored = self.placed.union(*(self.printed(each, "stored") for each in CLIENTS))
         written = stored.union(self.in_doubt, *(self.printed(each, "writing") for each in CLIENTS))
-        assert len(set(ids)) == len(ids)
+        with self.server.entered():
+            records = consume(self.address, "book.commands")
+        assert len(set(ids)) == len(ids) == len(records)
         assert stored - set(ids) == set() == set(ids) - written
         assert replayed["traded"] > 0
         for name in sorted(self.replicas, reverse=True):

@@ -56,6 +56,7 @@ _TOO_EARLY = Refused(
     ErrorCode.KAFKA_STORAGE_ERROR,
     "an earlier batch of this producer could not be written to disk; retry that batch first",
 )
+_FENCED = Refused(ErrorCode.POLICY_VIOLATION, "another member of the group appends this stream")
 _CLIENT_ID_AT = 10
 """The position of the client id: after the key, version, correlation id and its own length."""
 
@@ -117,6 +118,8 @@ def produce(
                 answer = PartitionProduceResponse(data.index, ErrorCode.INVALID_TOPIC_EXCEPTION, -1)
             elif unconverted and (name, data.index) in unconverted:
                 answer = produced(partition, unconverted[name, data.index], now)
+            elif not broker.fences.admits(name, data.records, now):
+                answer = produced(partition, _FENCED, now)
             elif partition.replica is not None and data.records:
                 waiting.ask(partition, answers, data.records, now)
                 continue

@@ -31,7 +31,7 @@ def fast_path_partition(
         except UnicodeDecodeError:
             return None
     partition = broker.partition(name, index)
-    if partition is None or name in INTERNAL_TOPICS:
+    if partition is None or name in INTERNAL_TOPICS or name in broker.fences.topics:
         return None
     config = partition.log.config
     if config.log_append_time or config.compression is not None:

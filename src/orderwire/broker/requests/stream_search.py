@@ -6,7 +6,6 @@ broker that does not know this extension sends all records, which gives the clie
 """
 
 import re
-from collections.abc import Iterator
 
 from msgspec.structs import replace
 
@@ -15,12 +14,13 @@ from orderwire.broker.log.empty import SPAN_MAX, empty_batch
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replies import Outcome, Reply, Request
 from orderwire.broker.requests.fetch import FetchPlan, fetch
+from orderwire.broker.requests.permission import Operation, may_topic
 from orderwire.broker.state import BrokerState
-from orderwire.broker.wire.batch import HEADER_BYTES, BatchHeader, walk
-from orderwire.broker.wire.compression import decompress
+from orderwire.broker.stream_fences import matching_records
+from orderwire.broker.wire.batch import walk
 from orderwire.broker.wire.generated.fetch import FetchPartition, PartitionData
 from orderwire.broker.wire.parts import FileSlice
-from orderwire.broker.wire.records import Record, build_batch, records_of_batch
+from orderwire.broker.wire.records import Record, build_batch
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 from orderwire.kernel.errors import RemoteProtocolError
 
@@ -32,11 +32,10 @@ CLAIM_NS = 3 * NS_PER_S
 """After a claimant's search, others wait this long, so that only one copy of a spool uploads."""
 CLAIMS_MAX = 16_384
 """Claimed streams per topic."""
+FENCING_DIGITS = 32
+"""A claimant of this length also raises a fence (see `stream_fences`), if it may write."""
 
 _QUERY = re.compile(r"orderwire-streams:([0-9a-f]{0,32}):([0-9]{1,19}(?:,[0-9]{1,19}){,999})")
-_HEADER = "orderwire"
-_STREAM = re.compile(rb"\[[12],(\d+),")
-_NAMED_STREAM = re.compile(_HEADER.encode() + rb"[\x80-\xff]*." + _STREAM.pattern, re.DOTALL)
 
 
 def fetch_or_search(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
@@ -62,7 +61,7 @@ class _Scan:
         """Include the next batches."""
         view = memoryview(data)
         for at, header in walk(view):
-            for stream, record in _matching_records(view, at, header, streams):
+            for stream, record in matching_records(view, at, header, streams):
                 if record.offset >= self.start:
                     batch = build_batch(
                         [Record(None, None, record.timestamp, record.headers[:1])],
@@ -81,21 +80,6 @@ class _Scan:
             first = max(rest, self.offset - SPAN_MAX)
             batches.append(empty_batch(first, self.offset - 1, self.epoch))
         return b"".join(batches)
-
-
-def _matching_records(
-    data: memoryview, at: int, header: BatchHeader, streams: set[bytes]
-) -> Iterator[tuple[bytes, Record]]:
-    """Yield each stream's last record in a batch. Most batches need no parsing."""
-    body = decompress(header.attributes, data[at + HEADER_BYTES : at + header.size_bytes])
-    if streams.isdisjoint(_NAMED_STREAM.findall(body)):
-        return
-    last = {}
-    for record in records_of_batch(data, at):
-        name, value = record.headers[0] if record.headers else ("", None)
-        if name == _HEADER and (match := _STREAM.match(value or b"")) and match[1] in streams:
-            last[match[1]] = record
-    yield from last.items()
 
 
 class StreamSearch(FetchPlan):
@@ -170,6 +154,11 @@ class StreamSearch(FetchPlan):
             claims[stream] = self._claimant, now + CLAIM_NS
         while len(claims) > CLAIMS_MAX or next(iter(claims.values()))[1] <= now:
             del claims[next(iter(claims))]
+        if may_topic(self._broker, self.request, Operation.WRITE, partition.topic):
+            raises = len(self._claimant) == FENCING_DIGITS
+            self._broker.fences.claim(
+                partition.topic, self._streams, self._claimant, now, raises=raises
+            )
         return True
 
     def _read(

@@ -67,6 +67,8 @@ _INTERRUPTIONS = {
 """Delivery errors that a stopped producer reports instead of retrying."""
 _MISSING = {"UNKNOWN_TOPIC_OR_PART", "_UNKNOWN_TOPIC", "_UNKNOWN_PARTITION", "_DESTROY"}
 """Delivery errors after the deletion of a topic. librdkafka destroys its partitions' queues."""
+_FENCED = "POLICY_VIOLATION"
+"""The delivery error of a stream that another member of a total-order group has taken over."""
 _UNREACHABLE = {"_TIMED_OUT", "_TIMED_OUT_QUEUE", "_TRANSPORT"}
 _SEQUENCE_ERRORS = {"OUT_OF_ORDER_SEQUENCE_NUMBER", "UNKNOWN_PRODUCER_ID"}
 _PARTITION_ERRORS = {"_GAPLESS_GUARANTEE", *_SEQUENCE_ERRORS}
@@ -139,6 +141,8 @@ def _refusal(errors: Iterable[Any]) -> str:
             return f"{error.str()} (a compacted topic requires key=)"
         if name in _SEQUENCE_ERRORS:
             return f"{error.str()} (the log may have lost acknowledged samples)"
+        if name == _FENCED:
+            return f"{error.str()} (another member of its group may have appended the samples)"
         if name not in _INTERRUPTIONS:
             return str(error.str())
     return ""
@@ -416,6 +420,8 @@ class Appender:
             errors = [each for each in stream.errors if not _is_new_partition(stream, each)]
             if _retries_timestamps(stream):
                 errors = []
+            if stream.id in self._guards:  # it will learn what the other member has appended
+                errors = [each for each in errors if each.name() != _FENCED]
             if refusal := _refusal(errors) or producer.refusal:
                 self.fail(stream, refusal)
                 return False

@@ -92,7 +92,9 @@ class Remainder:
 class Takeover:
     """Completes some streams of one Kafka topic."""
 
-    def __init__(self, log: LogAccess, streams: Sequence[HeldStream]) -> None:
+    def __init__(self, log: LogAccess, streams: Sequence[HeldStream], *, fences: bool) -> None:
+        """`fences`: whether the broker should refuse the writers' requests from now on."""
+        self._claimant = secrets.token_hex(16 if fences else 8)
         self.remainders = {each.info.id: Remainder(each) for each in streams}
         self._brokers, self._wall = log
         self._kafka_topic = streams[0].kafka_topic
@@ -157,8 +159,8 @@ class Takeover:
         """On Orderwire's broker, wait for spools and for holders that are outside the group."""
         if self._can_read:
             start = {PARTITION: self._searched.get((self._kafka_topic, PARTITION), 0)}
-            streams, claimant = frozenset(self.remainders), secrets.token_hex(8)
-            search = Search(self._kafka_topic, streams, start, start, None, 0, claimant)
+            streams = frozenset(self.remainders)
+            search = Search(self._kafka_topic, streams, start, start, None, 0, self._claimant)
             with self._unless_denied():
                 async with asyncio.timeout(STALLED_S):
                     await last_logged(self._brokers, search)

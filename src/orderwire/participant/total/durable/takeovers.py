@@ -114,11 +114,17 @@ class Takeovers:
         alone_s = ALONE_OWN_S if stream.is_own else ALONE_S + self._rank * STAGGER_S
         if self._channel.unconfirmed_s > alone_s:
             return True
-        is_first = self.claimants.get(stream.info.id, [])[:1] == [self._me]
-        return is_first and (stream.is_orphan or self._is_fixed)
+        return self._is_first(stream) and (stream.is_orphan or self._is_fixed)
+
+    def _is_first(self, stream: HeldStream) -> bool:
+        return self.claimants.get(stream.info.id, [])[:1] == [self._me]
 
     def _start(self, name: str, streams: list[HeldStream]) -> None:
-        task = asyncio.create_task(self._run(Takeover(self._log, streams)))
+        # Only the group knows that a writer has left. A spool may have further samples to upload.
+        fences = all(
+            self._is_first(each) and each.is_orphan and not each.info.is_spooled for each in streams
+        )
+        task = asyncio.create_task(self._run(Takeover(self._log, streams, fences=fences)))
         self._running[name] = task, streams
         task.add_done_callback(lambda _: self._running.pop(name))
 
