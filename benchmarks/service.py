@@ -22,7 +22,9 @@ from service_harness.service import running_service
 
 def main() -> None:
     parser = harness.arguments(__doc__, repeats=50)
-    parser.add_argument("--rate", type=float, default=100, help="commands per second, in all")
+    parser.add_argument(
+        "--rate", type=float, default=40, help="commands per second, between flushes"
+    )
     parser.add_argument("--seed", type=int, default=0, help="selects the victims")
     parser.add_argument("--keep", type=Path, help="keep the logs and the trace in this new folder")
     options = parser.parse_args()

@@ -6,7 +6,9 @@ import time
 
 import pytest
 from broker_harness.persistent_topics import WAIT_S, asynchronous, data, numbers, persistent
-from broker_harness.total_log import (
+from discovered import until
+from msgspec.structs import replace
+from service_harness.total_log import (
     SOLE_VOTER,
     domain_of,
     exclude,
@@ -15,8 +17,6 @@ from broker_harness.total_log import (
     stop_appending,
     values,
 )
-from discovered import until
-from msgspec.structs import replace
 from voter_groups import ORDER, VOTERS, names_in_view, people
 
 from orderwire import MembershipLostError, Topic

@@ -4,7 +4,9 @@ import asyncio
 
 import pytest
 from broker_harness.persistent_topics import WAIT_S, asynchronous, data, numbers, persistent
-from broker_harness.total_log import (
+from discovered import until
+from loopback import free_members
+from service_harness.total_log import (
     SOLE_VOTER,
     crash,
     domain_of,
@@ -15,8 +17,6 @@ from broker_harness.total_log import (
     stop_appending,
     values,
 )
-from discovered import until
-from loopback import free_members
 from voter_groups import people
 
 from orderwire import MissingSamplesError, Participant, Persistent, SelectiveTotal, Trace

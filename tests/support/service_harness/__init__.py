@@ -1,1 +1,1 @@
-"""The reference service: the order book of examples/book_service, on hosts that fail."""
+"""Replicated services whose members fail, among them that of examples/book_service."""
