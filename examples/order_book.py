@@ -56,7 +56,8 @@ async def main() -> None:
     print(
         f"Dora saw the bids in the order in which they were served: {seen == [b for b, _ in one]}"
     )
-    await asyncio.gather(*(each.close() for each in people.values()))
+    for each in reversed(people.values()):  # the voters last
+        await each.close()
 
 
 asyncio.run(main())

@@ -103,7 +103,7 @@ def _compiled() -> Finding:
 
 def _java() -> Finding:
     try:
-        program, major = find_java("Total order, replicated brokers or Spark")
+        program, major = find_java("Total order without voters, replicated brokers or Spark")
     except JavaMissingError as error:
         if not _has("pyspark"):
             return Finding("java", "note", "not usable, and not needed without the spark extra")

@@ -54,7 +54,7 @@ class BufferFullError(LocalProtocolError):
     """
 
     members: tuple[str, ...] = ()
-    """Names of the slow destinations. Empty with total order, where the group shares one buffer."""
+    """Names of the slow destinations. In total order, only those that have a full reader."""
 
 
 class SpoolFullError(BufferFullError):

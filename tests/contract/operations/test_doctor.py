@@ -93,7 +93,7 @@ def test_an_old_java_and_a_taken_port(tmp_path, monkeypatch):
     assert port.endswith(f"{address}: Address already in use")
     text = CliRunner().invoke(main, ["doctor"]).stdout
     assert "PROBLEM  java" in text
-    assert "Remedy: Total order, replicated brokers or Spark needs Java 17" in text
+    assert "Remedy: Total order without voters, replicated brokers or Spark needs Java 17" in text
 
 
 def tls(cert, key, ca):

@@ -130,7 +130,7 @@ class Supervisor:
         clustered = bool(members) or replicas > 1
         has_java = await asyncio.to_thread(can_run_zookeeper, required=clustered)
         if has_java and not clustered and not self._has_space:
-            _LOG.warning("the disk is full, so SelectiveTotal is unavailable until the next start")
+            _LOG.warning("the disk is full, so SelectiveTotal needs voters= until the next start")
             has_java = False
         responder = PortResponder()
         ports = await self._assign_ports(responder, replicas, has_java, clustered)
@@ -445,6 +445,6 @@ def can_run_zookeeper(*, required: bool) -> bool:
     except JavaMissingError as error:
         if required:
             raise JavaMissingError(f"replication needs ZooKeeper: {error}") from None
-        _LOG.warning("SelectiveTotal is unavailable: %s", error)
+        _LOG.warning("SelectiveTotal is unavailable without voters=: %s", error)
         return False
     return True

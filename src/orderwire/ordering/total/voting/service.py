@@ -49,6 +49,7 @@ RECONNECT_TICKS = 2
 """A node whose connection has closed is suspected at this tick, unless it has reconnected."""
 QUARANTINE_SESSIONS = 10
 """The member id of a silent node is not reused for this many session timeouts."""
+CUT_OFF_SESSIONS = 3
 GIVE_UP_SESSIONS = 50
 """A member that reaches no majority for this many session timeouts considers itself excluded."""
 
@@ -278,8 +279,8 @@ class VotingService:
 
     @property
     def is_cut_off(self) -> bool:
-        """Whether this node has had no majority for a session timeout."""
-        return self._ticks_without_majority >= self._session
+        """Whether this node has had no majority for longer than closing a group takes."""
+        return self._ticks_without_majority >= CUT_OFF_SESSIONS * self._session
 
     def is_handing_over(self) -> bool:
         """Whether this voter is in the view, and the others could form one without it."""
