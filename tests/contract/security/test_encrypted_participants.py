@@ -10,7 +10,7 @@ from certificates import Authority
 from discovered import in_a_loop, until
 from loopback import free_members
 from protocol_harness.discovery_net import RecordingPeer
-from voter_groups import names_in_view
+from service_harness.voter_groups import names_in_view
 
 from orderwire import (
     Credentials,

@@ -116,7 +116,7 @@ def test_blocking(callback):
         else:
             assert [reader.take(30).number for _ in range(COUNT)] == list(range(COUNT))
         assert calls["LoopThread.run"] == 0
-        assert calls["Reader._serve"] == callback
+        assert calls["CallbackRunner._serve"] == callback
 
 
 @pytest.mark.parametrize("order", [Unordered(), CAUSAL], ids=lambda order: order.label)

@@ -22,7 +22,7 @@ from orderwire.kernel.extras import EXTRAS
 
 pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
 
-MEMBER = Path(__file__).parents[2] / "support/process_harness/total_member.py"
+MEMBER = Path(__file__).parents[2] / "support" / "total_member.py"
 CHANNEL = [sys.executable, "-m", "orderwire", "channel", "--listen", "127.0.0.1:0", "--json"]
 
 

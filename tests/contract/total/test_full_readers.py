@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from discovered import in_a_loop, until
-from voter_groups import ORDER, people
+from service_harness.voter_groups import ORDER, people
 
 from orderwire import (
     BufferFullError,

@@ -6,7 +6,7 @@ import pytest
 from discovered import domain, in_a_loop, until
 from loopback import free_members
 from msgspec.structs import replace
-from voter_groups import ORDER, VOTERS, names_in_view, node_of, people
+from service_harness.voter_groups import ORDER, VOTERS, names_in_view, node_of, people
 
 from orderwire import LocalProtocolError, MembershipLostError, SelectiveTotal, Topic
 from orderwire.participant.routing.order_keys import order_from_key

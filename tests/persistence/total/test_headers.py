@@ -6,7 +6,7 @@ import pytest
 from broker_harness.persistent_topics import WAIT_S, asynchronous, data, persistent, take
 from discovered import until
 from service_harness.total_log import SOLE_VOTER, crash, domain_of, settled, stop_appending, values
-from voter_groups import people
+from service_harness.voter_groups import people
 
 from orderwire import Persistent, Topic, TransientLocal
 

@@ -17,7 +17,7 @@ from service_harness.total_log import (
     stop_appending,
     values,
 )
-from voter_groups import ORDER, VOTERS, names_in_view, people
+from service_harness.voter_groups import ORDER, VOTERS, names_in_view, people
 
 from orderwire import MembershipLostError, Topic
 from orderwire.aio.net.clock import GroupClock

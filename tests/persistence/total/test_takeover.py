@@ -17,7 +17,7 @@ from service_harness.total_log import (
     stop_appending,
     values,
 )
-from voter_groups import people
+from service_harness.voter_groups import people
 
 from orderwire import MissingSamplesError, Participant, Persistent, SelectiveTotal, Trace
 from orderwire.aio.launch.broker import BrokerProcess

@@ -6,9 +6,9 @@ from contextlib import asynccontextmanager, suppress
 from broker_harness.persistent_topics import WAIT_S, consume, persistent
 from discovered import until
 from msgspec.structs import replace
-from voter_groups import ORDER, people
 
 from orderwire import PersistenceError
+from service_harness.voter_groups import ORDER, people
 
 SOLE_VOTER = replace(ORDER, voters=("a",))
 

@@ -46,6 +46,7 @@ def test_tasks_need_no_other_library():
     for encoding in ("avro", "protobuf"):  # their libraries are sent when a schema needs them
         graph.remove_module(f"orderwire.pipeline.typed.encodings.{encoding}")
     graph.remove_module("orderwire.pipeline.typed.debezium.avro")
+    graph.remove_module("orderwire.schemas.python_types.models")  # only for a program's own class
     for module in graph.find_children("orderwire.pipeline.frames"):  # they need an installation
         graph.remove_module(module)
     graph.remove_module("orderwire.pipeline.frames")
