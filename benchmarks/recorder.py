@@ -24,7 +24,7 @@ from paho.mqtt.client import CallbackAPIVersion, Client
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.chaos.namespaces import Namespace, Switch, program
-from orderwire.participant.persistent.spool.store import waiting_samples
+from orderwire.recorder.spool.store import waiting_samples
 
 LOG = "10.77.0.1:9092"
 WAIT_S = 400

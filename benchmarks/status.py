@@ -21,13 +21,13 @@ from recorder import LOG, Site, until
 
 from orderwire import Fifo, Participant, Persistent, Topic
 from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.participant.persistent.status.reporter import IDLE_S, INTERVAL_S, StatusReporter
 from orderwire.pipeline.source.status_follower import StatusFollower
+from orderwire.recorder.status.reporter import IDLE_S, INTERVAL_S, StatusReporter
 
 TOPIC = Topic("bench", Fifo(), durability=Persistent())
 WITHOUT_STATUS = """
 import runpy
-from orderwire.participant.persistent.status.reporter import StatusReporter
+from orderwire.recorder.status.reporter import StatusReporter
 StatusReporter.start = lambda self: None
 runpy.run_module("orderwire", run_name="__main__")
 """

@@ -47,12 +47,12 @@ MODULES = (
     "orderwire.participant.persistent.decoding",
     "orderwire.participant.persistent.runs",
     "orderwire.participant.persistent.sender",
-    "orderwire.participant.persistent.stream",
     "orderwire.participant.process.guest_input",
     "orderwire.participant.process.signals",
     "orderwire.participant.process.visits",
     "orderwire.participant.transient.history",
     "orderwire.persistence.past",
+    "orderwire.recorder.stream",
 )
 """A `.pxd` file beside a module declares its C types."""
 

@@ -279,6 +279,7 @@ MOVED = {
     "participant.discovering": "participant.discovery.discovering",
     "participant.discovery_trace": "participant.discovery.trace",
     "participant.domain_settings": "participant.discovery.domain_settings",
+    "participant.durability": "persistence.durability",
     "participant.finding": "participant.discovery.finding",
     "participant.foreign": "participant.discovery.foreign",
     "participant.kinds": "participant.discovery.kinds",

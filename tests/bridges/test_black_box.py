@@ -21,12 +21,12 @@ from orderwire.bridges.inbound import Inbound
 from orderwire.bridges.report import Report
 from orderwire.cli.main import main
 from orderwire.cli.options.times import time_text
-from orderwire.participant.persistent.ring import recorder
-from orderwire.participant.persistent.ring.ledger import read_ledger
-from orderwire.participant.persistent.status.run import BridgeRole
 from orderwire.persistence.records import decode_header
 from orderwire.persistence.requests import Request, decode_request
 from orderwire.pipeline.account.window import Window
+from orderwire.recorder.ring import recorder
+from orderwire.recorder.ring.ledger import read_ledger
+from orderwire.recorder.status.run import BridgeRole
 from orderwire.web.fleet.sources import SourceSummary, Totals
 
 MINUTE_NS = 60 * 10**9

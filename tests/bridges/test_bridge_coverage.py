@@ -22,8 +22,8 @@ from orderwire.bridges.mqtt.packets import Message
 from orderwire.bridges.mqtt.server_queue import ServerQueue
 from orderwire.bridges.mqtt.sparkplug import Sequences
 from orderwire.bridges.report import Report
-from orderwire.participant.persistent.status.drops import DropLog
 from orderwire.persistence.status.records import Continuity
+from orderwire.recorder.status.drops import DropLog
 
 VERSION_1 = (
     '{"version":1,"run":7,"source":"r1","boot":"an earlier one","selection":["**"],'

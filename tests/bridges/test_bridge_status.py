@@ -17,7 +17,7 @@ from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.bridges.inbound import Inbound
 from orderwire.bridges.report import Report
 from orderwire.cli.bridge.naming import default_name
-from orderwire.participant.persistent.status.run import BridgeRole
+from orderwire.recorder.status.run import BridgeRole
 
 
 @pytest.fixture(scope="module")

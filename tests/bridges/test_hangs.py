@@ -23,10 +23,11 @@ from orderwire.bridges import refusals
 from orderwire.bridges.dds import backlog, merge
 from orderwire.cli.bridge import running, supervision
 from orderwire.participant.participant import LINGER_S
-from orderwire.participant.persistent import appender, endpoints
-from orderwire.participant.persistent.ring import recorder
-from orderwire.participant.persistent.spool.appender import WINDOWS_BYTES_MAX
-from orderwire.participant.persistent.status import reporter
+from orderwire.participant.persistent import endpoints
+from orderwire.recorder.ring import recorder
+from orderwire.recorder.spool.appender import WINDOWS_BYTES_MAX
+from orderwire.recorder.status import reporter
+from orderwire.recorder.upload import appender
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs glibc and systemd")
 NEVER_S = 100 * WAIT_S

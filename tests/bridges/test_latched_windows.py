@@ -15,8 +15,8 @@ from orderwire.bridges.report import Report
 from orderwire.bridges.triggers.syntax import parse_condition
 from orderwire.incidents import latched, scan
 from orderwire.incidents.excerpt import Request, read_window
-from orderwire.participant.persistent.status.run import BridgeRole
 from orderwire.persistence.records import DDS_SAMPLE_HEADER
+from orderwire.recorder.status.run import BridgeRole
 from orderwire.schemas import Schema
 
 pytestmark = pytest.mark.extended

@@ -40,8 +40,8 @@ from orderwire import (
 )
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.launch.cluster import ClusterProcess
-from orderwire.participant.persistent import appender
 from orderwire.persistence.records import HEADER, Spread, SpreadHeader, decode_header, encode_header
+from orderwire.recorder.upload import appender
 
 pytestmark = pytest.mark.interop
 SET = AlterConfigOpType.SET

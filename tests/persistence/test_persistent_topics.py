@@ -47,7 +47,7 @@ from orderwire import (
     sync,
 )
 from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.participant.persistent import appender, endpoints, tail
+from orderwire.participant.persistent import endpoints, tail
 from orderwire.participant.persistent.reader import yield_while_busy
 from orderwire.persistence.merge import MergeLimits
 from orderwire.persistence.records import (
@@ -55,6 +55,7 @@ from orderwire.persistence.records import (
     SCHEMA_HEADER,
     decode_header,
 )
+from orderwire.recorder.upload import appender
 
 pytestmark = pytest.mark.interop
 

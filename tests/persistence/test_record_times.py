@@ -24,8 +24,8 @@ from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.net import clock
 from orderwire.aio.net.clock import GroupClock
 from orderwire.participant import participant as opening
-from orderwire.participant.persistent.spool import watch
 from orderwire.persistence.records import HEADER, decode_header
+from orderwire.recorder.spool import watch
 
 pytestmark = pytest.mark.interop
 MS, HOUR = 10**6, 3_600 * 10**9
@@ -116,7 +116,7 @@ async def test_records_follow_a_correction_during_a_run(orderwire_broker, name, 
         replayed = await take(ana.reader(topic, start=moment(span.start)), 3)
         assert [each.data for each in replayed if each.stamp in span] == numbers(3, 6)
         for sample in live[0], replayed[0]:
-            assert ana._clocks.wall_time.group_stamp(sample) - ERRORS[error] in span
+            assert ana._clocks.group_stamp(sample) - ERRORS[error] in span
         assert await data(ana.reader(topic, start="earliest"), 6) == numbers(6)
 
 
@@ -279,7 +279,7 @@ async def test_narrow_timestamp_limits_block_nothing(brokers, name, host):
 async def test_without_the_brokers_clock_refused_records_get_no_timestamp(
     brokers, name, host, monkeypatch
 ):
-    monkeypatch.setattr("orderwire.participant.persistent.log_clock.CLOCK_TOPIC", "not allowed")
+    monkeypatch.setattr("orderwire.recorder.upload.log_clock.CLOCK_TOPIC", "not allowed")
     host.error_ns, topic = ERRORS["hours"], persistent(name)
     async with host.participant(brokers=brokers) as ana:
         write(ana.writer(topic), numbers(3))

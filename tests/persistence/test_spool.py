@@ -44,8 +44,8 @@ from orderwire import (
 )
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.participant import participant as opening
-from orderwire.participant.persistent.spool import appender, searches, watch
 from orderwire.persistence.records import HEADER, decode_header
+from orderwire.recorder.spool import appender, searches, watch
 
 pytestmark = pytest.mark.interop
 CHILD = """

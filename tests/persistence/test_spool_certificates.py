@@ -23,8 +23,8 @@ from orderwire.aio.security.authority import Authority
 from orderwire.cli.main import main
 from orderwire.cli.running import run_until_stopped
 from orderwire.participant.discovery import late_join
-from orderwire.participant.persistent import appender
-from orderwire.participant.persistent.spool import watch
+from orderwire.recorder.spool import watch
+from orderwire.recorder.upload import appender
 
 pytestmark = [pytest.mark.network, pytest.mark.timeout(200)]
 

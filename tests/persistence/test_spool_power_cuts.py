@@ -9,10 +9,10 @@ from spool_harness.store import Model, load, opened, payloads_in, restore, write
 
 from orderwire import Participant
 from orderwire.participant import participant as opening
-from orderwire.participant.durability import SPOOL_SYNC_MS_MAX
-from orderwire.participant.persistent.spool import searches, segment
-from orderwire.participant.persistent.spool.backlog import Backlog
-from orderwire.participant.persistent.status.journal import Journal
+from orderwire.persistence.durability import SPOOL_SYNC_MS_MAX
+from orderwire.recorder.spool import searches, segment
+from orderwire.recorder.spool.backlog import Backlog
+from orderwire.recorder.status.journal import Journal
 
 
 @pytest.fixture

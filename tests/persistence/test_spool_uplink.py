@@ -26,11 +26,11 @@ from orderwire import Fifo, Participant, Persistent
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.bridges.inbound import Inbound
 from orderwire.bridges.report import Report
-from orderwire.participant.persistent.brokers import Brokers
-from orderwire.participant.persistent.spool import scan
+from orderwire.recorder.spool import scan
+from orderwire.recorder.upload.brokers import Brokers
 
 pytestmark = [pytest.mark.interop, pytest.mark.extended]
-UPLINK = "orderwire.participant.persistent.spool.uplink"
+UPLINK = "orderwire.recorder.spool.uplink"
 
 
 class Site:

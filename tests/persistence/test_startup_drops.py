@@ -13,7 +13,6 @@ from web_harness.fleet import status_records
 from orderwire.cli.incidents.output import gap_table, gap_totals
 from orderwire.cli.main import main
 from orderwire.kernel import NS_PER_S
-from orderwire.participant.persistent.status.drops import DropLog
 from orderwire.persistence.status.records import (
     STARTUP,
     Drop,
@@ -28,6 +27,7 @@ from orderwire.pipeline.account.arrivals import Arrivals
 from orderwire.pipeline.account.report import Gap
 from orderwire.pipeline.account.segments import Account, Segments
 from orderwire.pipeline.account.spans import Series, Span
+from orderwire.recorder.status.drops import DropLog
 from orderwire.web.fleet.metrics import fleet_families
 from orderwire.web.fleet.roster import Roster
 from orderwire.web.polling import Snapshot

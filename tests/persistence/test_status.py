@@ -37,13 +37,13 @@ from loopback import free_members
 from orderwire import Fifo, Participant, PersistenceError, sync
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.net.clock import GroupClock
-from orderwire.participant.persistent.spool import watch
-from orderwire.participant.persistent.status import reporter
 from orderwire.persistence.records import HEADER, decode_header
 from orderwire.persistence.status.fold import StatusFold, TopicStatus
 from orderwire.persistence.status.records import Heartbeat, decode_status, encode_status
 from orderwire.persistence.status.topics import status_topic
 from orderwire.pipeline.source.status_follower import StatusFollower
+from orderwire.recorder.spool import watch
+from orderwire.recorder.status import reporter
 
 pytestmark = pytest.mark.interop
 awaited_source = partial(asyncio.to_thread, source_when)

@@ -10,9 +10,6 @@ import pytest
 from msgspec.structs import replace
 
 from orderwire.kernel import NS_PER_S
-from orderwire.participant.persistent.status.drops import ENTRIES_MAX, SERIES_MAX, DropLog
-from orderwire.participant.persistent.status.journal import Journal
-from orderwire.participant.persistent.status.pages import Snapshot
 from orderwire.persistence.status.fold import StatusFold
 from orderwire.persistence.status.records import (
     Backlog,
@@ -26,6 +23,9 @@ from orderwire.persistence.status.records import (
     status_key,
 )
 from orderwire.persistence.status.topics import COMMON_TOPIC, source_of, status_topic
+from orderwire.recorder.status.drops import ENTRIES_MAX, SERIES_MAX, DropLog
+from orderwire.recorder.status.journal import Journal
+from orderwire.recorder.status.pages import Snapshot
 
 FIXTURE = Path(__file__).with_name("status-1.json")
 TOPIC = "_orderwire_status.fleet.r1"

@@ -8,8 +8,9 @@ from broker_harness.persistent_topics import WAIT_S, asynchronous, numbers, pers
 
 from orderwire import Participant, Sample, Topic, TransientLocal
 from orderwire._compiled import why_interpreted
-from orderwire.participant.persistent.meta import FIXED, TAG, decode_meta, decode_run, encode_causes
+from orderwire.participant.persistent.meta import decode_meta, decode_run, encode_causes
 from orderwire.persistence.records import Cause
+from orderwire.persistence.samples import FIXED, TAG
 
 COUNT = 4_000
 

@@ -214,7 +214,7 @@ def test_a_writer_without_a_trace_is_unknown(broker, conversation):
 KILLED = """
 import asyncio, os, sys
 from orderwire import Fifo, Participant, Persistent, Topic, Trace
-from orderwire.participant.persistent import appender
+from orderwire.recorder.upload import appender
 from orderwire.trace import open_sink
 
 async def main():

@@ -3,7 +3,8 @@
 from collections.abc import Iterator, Sequence
 
 from orderwire.ordering.bursts import BURST_SAMPLES_MAX
-from orderwire.participant.envelopes import Envelope, pack_envelopes, unpack_envelopes
+from orderwire.participant.envelopes import pack_envelopes, unpack_envelopes
+from orderwire.persistence.samples import Envelope
 
 BATCH_DATA_MAX = BURST_SAMPLES_MAX
 """Payloads in one message, at most."""

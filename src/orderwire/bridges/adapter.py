@@ -5,8 +5,8 @@ from collections.abc import Sequence
 
 from orderwire.bridges.inbound import Inbound
 from orderwire.bridges.report import Report
+from orderwire.kernel.patterns import Patterns
 from orderwire.participant import Sample
-from orderwire.participant.topics import Patterns
 from orderwire.participant.transient.history import META, TAG, origin_of
 
 VIA = "orderwire-via"

@@ -20,18 +20,18 @@ from orderwire.bridges.triggers.rules import Check, ConditionRule, Firing, Topic
 from orderwire.bridges.triggers.syntax import Condition
 from orderwire.kernel import NS_PER_S, BufferFullError, LocalProtocolError, MessageTooLargeError
 from orderwire.kernel.intervals import Interval, difference, union
+from orderwire.kernel.patterns import Patterns
 from orderwire.participant import Participant, Topic
-from orderwire.participant.durability import Persistent
-from orderwire.participant.envelopes import Envelope
-from orderwire.participant.persistent.ring.ledger import Window, offset_ns
-from orderwire.participant.persistent.ring.recorder import WINDOWS_MAX, KeptTopic
-from orderwire.participant.persistent.ring.store import Moment
-from orderwire.participant.persistent.ring.windows import LINGER_NS, new_id
-from orderwire.participant.topics import Patterns
+from orderwire.persistence.durability import Persistent
 from orderwire.persistence.latching import latched_writer
 from orderwire.persistence.names import shared_name, split_key
 from orderwire.persistence.records import DDS_SAMPLE_HEADER
+from orderwire.persistence.samples import Envelope
 from orderwire.persistence.status.records import OVERWRITTEN, TRIGGER_STORM, Drop
+from orderwire.recorder.ring.ledger import Window, offset_ns
+from orderwire.recorder.ring.recorder import WINDOWS_MAX, KeptTopic
+from orderwire.recorder.ring.store import Moment
+from orderwire.recorder.ring.windows import LINGER_NS, new_id
 from orderwire.schemas import Schema
 
 TOPICS_MAX = 8_192

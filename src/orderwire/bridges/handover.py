@@ -14,8 +14,8 @@ from orderwire.aio.net.clock import GroupClock
 from orderwire.bridges.state_files import Checked, read_state, write_state
 from orderwire.kernel import NS_PER_MS
 from orderwire.kernel.parsing import UNREADABLE
-from orderwire.participant.persistent.status.run import RunStatus
 from orderwire.persistence.status.records import Continuity
+from orderwire.recorder.status.run import RunStatus
 
 _LOG = logging.getLogger(__name__)
 

@@ -31,9 +31,13 @@ from orderwire.kernel import (
     SpoolFullError,
 )
 from orderwire.kernel.names import NAME_BYTES_MAX, decode, is_name, topic_name
+from orderwire.kernel.patterns import Pattern
 from orderwire.participant import Order, Participant, Topic, Writer
 from orderwire.participant.control import TOPICS_MAX
-from orderwire.participant.durability import (
+from orderwire.participant.persistent.writer import PREPARE_S, PersistentWriter
+from orderwire.participant.transient.writer import TransientWriter
+from orderwire.participant.writer import RETRY_PAUSE_S
+from orderwire.persistence.durability import (
     RECORD_BYTES_DEFAULT,
     SMALL_RECORD_BYTES_MAX,
     Durability,
@@ -41,14 +45,10 @@ from orderwire.participant.durability import (
     TransientLocal,
     Volatile,
 )
-from orderwire.participant.envelopes import Envelope
-from orderwire.participant.persistent.ring.recorder import KeptTopic
-from orderwire.participant.persistent.writer import PREPARE_S, PersistentWriter
-from orderwire.participant.topics import Pattern
-from orderwire.participant.transient.writer import TransientWriter
-from orderwire.participant.writer import RETRY_PAUSE_S
 from orderwire.persistence.names import split_key
 from orderwire.persistence.records import DDS_SAMPLE_HEADER, PREFIX_HEADER
+from orderwire.persistence.samples import Envelope
+from orderwire.recorder.ring.recorder import KeptTopic
 from orderwire.schemas import Schema
 
 WRITERS_MAX = TOPICS_MAX - 16

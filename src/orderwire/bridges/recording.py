@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from orderwire.bridges.handover import Handover
 from orderwire.kernel import NS_PER_S
-from orderwire.participant.persistent.status.run import RunStatus
 from orderwire.persistence.status.records import Drop
+from orderwire.recorder.status.run import RunStatus
 
 START_S = 10.0
 """A run that connects within this time starts then. A later connection ends an outage."""

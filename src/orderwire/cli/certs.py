@@ -9,7 +9,7 @@ from orderwire.aio.security.authority import CA_DAYS, LOOPBACK_HOSTS, Authority,
 from orderwire.cli.output import emit
 from orderwire.cli.shell.names import warn_of_literal_wildcards
 from orderwire.kernel import LocalProtocolError
-from orderwire.participant.topics import Pattern
+from orderwire.kernel.patterns import Pattern
 
 
 @click.command(epilog="Example:  orderwire certs keys camera --publish 'video/**'")

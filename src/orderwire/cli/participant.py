@@ -24,8 +24,8 @@ from orderwire.cli.shell.names import WILDCARDS_HELP, reader_pattern
 from orderwire.kernel import NS_PER_MS, NS_PER_S, MessageTooLargeError, OrderwireError
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.participant import Sample, Topic, Writer
-from orderwire.participant.durability import Volatile
-from orderwire.participant.persistent.spool.writer import SpoolWriter
+from orderwire.participant.persistent.spool_writer import SpoolWriter
+from orderwire.persistence.durability import Volatile
 from orderwire.schemas import json_text
 
 LINES_WAITING_MAX = 1_000

@@ -11,11 +11,11 @@ from typing import Any
 from orderwire.cli.output import escape_controls, progress
 from orderwire.cli.running import first_of
 from orderwire.participant import Order, Overflow, Participant, Reader, Sample, Writer
-from orderwire.participant.durability import Durability, TransientLocal
-from orderwire.participant.persistent.brokers import REQUEST_S, kafka
 from orderwire.participant.subscriber import subscribing
 from orderwire.participant.subscriber.following import ORDERS_MAX as ORDERS_MAX
+from orderwire.persistence.durability import Durability, TransientLocal
 from orderwire.persistence.names import kafka_name, topic_name
+from orderwire.recorder.upload.brokers import REQUEST_S, kafka
 
 INCOMPATIBLE_CHECK_S = 0.1
 SILENT_WAIT_S = 1.0

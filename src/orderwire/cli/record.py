@@ -19,9 +19,9 @@ from orderwire.cli.shell.names import EXCLUDE, WILDCARDS_HELP, bridged_name, rea
 from orderwire.cli.shell.robot_topics import RobotTopics, one_robot
 from orderwire.kernel.extras import optional_imports
 from orderwire.kernel.paths import local_path
+from orderwire.kernel.patterns import Patterns
 from orderwire.participant import Dropped, Fifo, Order, Sample
 from orderwire.participant.recording import Recorder, RecordingError
-from orderwire.participant.topics import Patterns
 
 FLUSH_INTERVAL_S = 1.0
 """A crash costs at most what was read in this time."""

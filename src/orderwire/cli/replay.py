@@ -21,12 +21,12 @@ from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.mcap_files import LastValueKeys, topic_name, topic_of
 from orderwire.cli.shell.names import WILDCARDS_HELP, reader_pattern
 from orderwire.kernel import NS_PER_MS, NS_PER_S, MessageTooLargeError, OrderwireError
+from orderwire.kernel.patterns import Pattern
 from orderwire.ordering.catalog import algorithm
 from orderwire.participant import Participant, Topic, TransientLocal, Writer
 from orderwire.participant.qos import Order
 from orderwire.participant.recording import Recording
 from orderwire.participant.routing.order_keys import order_name
-from orderwire.participant.topics import Pattern
 from orderwire.persistence.records import DDS_TYPE_HEADER, TYPE_VERIFIED
 from orderwire.schemas.verification import definition_hash
 

@@ -16,9 +16,9 @@ from orderwire.aio.net.addresses import join_address
 from orderwire.cli.output import emit_json, plain_console
 from orderwire.discovery.maps import EndpointData, EndpointKind
 from orderwire.kernel import NS_PER_MS
+from orderwire.kernel.patterns import Pattern
 from orderwire.participant import ForeignPeer, Participant
 from orderwire.participant.samples import DiscoveryCounters
-from orderwire.participant.topics import Pattern
 
 LOOK_S = 0.2
 """The polling interval. Output is printed or redrawn only after a change."""

@@ -25,8 +25,8 @@ from orderwire.cli.running import END_WITH_INPUT, end_with_input, run_until_stop
 from orderwire.cli.shell.help import OWN
 from orderwire.cli.shell.names import warn_of_literal_wildcards
 from orderwire.kernel import LocalProtocolError
+from orderwire.kernel.patterns import Pattern
 from orderwire.participant.discovery.domain_settings import DEFAULT_LISTEN, DomainSettings
-from orderwire.participant.topics import Pattern
 from orderwire.web.app import Console, ConsoleSettings
 from orderwire.web.gauges.selection import SERIES_MAX
 from orderwire.web.server import serving

@@ -18,7 +18,7 @@ from orderwire.demo.settings import (
     Update,
 )
 from orderwire.kernel import NS_PER_S
-from orderwire.participant.topics import Pattern
+from orderwire.kernel.patterns import Pattern
 from orderwire.report.html import Section, Table
 from orderwire.verify.report import RunReport
 from orderwire.verify.verdict import Verdict

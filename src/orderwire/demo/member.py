@@ -35,8 +35,8 @@ from orderwire.participant import (
     Topic,
     Unordered,
 )
-from orderwire.participant.durability import Durability, Persistent, Volatile
 from orderwire.participant.qos import Order
+from orderwire.persistence.durability import Durability, Persistent, Volatile
 
 MATCH_SECONDS_MAX = 30
 FLUSH_SECONDS_MAX = 5

@@ -5,7 +5,7 @@ from functools import lru_cache
 from itertools import chain
 
 from orderwire.kernel.names import instances, overlap
-from orderwire.participant.topics import Patterns
+from orderwire.kernel.patterns import Patterns
 from orderwire.persistence.names import kafka_name, parse_shared
 from orderwire.pipeline.source.names import Catalog
 

@@ -26,14 +26,6 @@ from orderwire.ordering.total.settings import Delivery
 from orderwire.participant.discovery.backbone import Backbone, GatewayState
 from orderwire.participant.discovery.peers import ForeignPeer, Peer
 from orderwire.participant.drops import Dropped
-from orderwire.participant.durability import (
-    Durability,
-    Persistent,
-    Position,
-    SpoolStatus,
-    TransientLocal,
-    Volatile,
-)
 from orderwire.participant.participant import Participant
 from orderwire.participant.qos import (
     DeltaCausal,
@@ -58,6 +50,14 @@ from orderwire.participant.total.group import TotalGroup
 from orderwire.participant.total.settings import TotalGroupSettings
 from orderwire.participant.tracing import Trace
 from orderwire.participant.writer import DATA_BYTES_MAX, Writer
+from orderwire.persistence.durability import (
+    Durability,
+    Persistent,
+    Position,
+    SpoolStatus,
+    TransientLocal,
+    Volatile,
+)
 from orderwire.schemas import Schema, SchemaError
 
 __all__ = [

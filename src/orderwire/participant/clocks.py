@@ -20,7 +20,8 @@ from orderwire.aio.net.clock import AdjustedClock
 from orderwire.aio.pubsub.endpoint import Endpoint
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant, ProcessId, parsed
 from orderwire.ordering.clock_sync import POLL_NS, ClockSync, Outgoing, PeerClock, Reading
-from orderwire.participant.wall_time import PeerWall, WallTime
+from orderwire.participant.samples import Sample
+from orderwire.recorder.wall_time import PeerWall, WallTime
 
 _LOG = logging.getLogger(__name__)
 
@@ -80,6 +81,11 @@ class Clocks:
         """The connected peers whose first reading has been accepted."""
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
+
+    def group_stamp(self, sample: Sample) -> int:
+        """Return a persistent sample's timestamp in group time, from which its age follows."""
+        is_record = sample.replayed and (sample.meta is None or sample.tombstone)
+        return sample.stamp - self.wall_time.correction_ns() if is_record else sample.stamp
 
     def add(self, user: ClockUser, lifetime_ns: int | None) -> None:
         """Register an ordering domain."""

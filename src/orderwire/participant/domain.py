@@ -49,7 +49,6 @@ from orderwire.participant.bursts.receiving import ByName, ByNumber, Delivery, r
 from orderwire.participant.bursts.sending import Coalescer
 from orderwire.participant.clocks import Clocks
 from orderwire.participant.control import PERSISTENT
-from orderwire.participant.envelopes import Envelope
 from orderwire.participant.flow.backpressure import Backpressure
 from orderwire.participant.flow.flushing import Losses
 from orderwire.participant.flow.gaps import SkipTotals, Source
@@ -69,6 +68,7 @@ from orderwire.participant.routing.skips import Skips
 from orderwire.participant.samples import Counters, Written
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.transient.reader import TransientReader
+from orderwire.persistence.samples import Envelope
 from orderwire.trace.discovery_events import DiscoveryTimeline
 from orderwire.trace.events import RunSettings
 

@@ -17,7 +17,6 @@ from orderwire.participant.domain import Domain, channel_number
 from orderwire.participant.inputs import InputRecorder
 from orderwire.participant.matching import Matching
 from orderwire.participant.members import Members
-from orderwire.participant.persistent.brokers import Brokers
 from orderwire.participant.qos import Order, SelectiveTotal
 from orderwire.participant.quiet import Quiet
 from orderwire.participant.topic_domain import TopicDomain
@@ -25,6 +24,7 @@ from orderwire.participant.total.domain import TotalDomain, TotalPlace
 from orderwire.participant.total.durable.log_access import LogAccess
 from orderwire.participant.total.voting import VotingGroups
 from orderwire.participant.tracing import Trace
+from orderwire.recorder.upload.brokers import Brokers
 from orderwire.trace.errors import TraceError
 
 if TYPE_CHECKING:

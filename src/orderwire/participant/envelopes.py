@@ -1,12 +1,11 @@
-"""A sample as it was written, and its form as one message of a burst."""
+"""The limits of a sample, and its form as one message of a burst."""
 
 from collections.abc import Iterable, Mapping
 from typing import TypeAlias
 
-import msgspec
-
 from orderwire.kernel import parsed
 from orderwire.ordering.bursts import BurstBuilder, BurstCursor
+from orderwire.persistence.samples import Envelope, decode_headers, encode_headers
 
 KEY_BYTES_MAX = 4_096
 HEADERS_BYTES_MAX = 16_384
@@ -14,25 +13,6 @@ HEADERS_BYTES_MAX = 16_384
 
 Key: TypeAlias = bytes | str | None
 HeaderValues: TypeAlias = Mapping[str, bytes | str] | None
-
-encode_headers = msgspec.msgpack.Encoder().encode
-decode_headers = msgspec.msgpack.Decoder(dict[str, bytes]).decode
-
-
-class Envelope(msgspec.Struct, frozen=True, gc=False, array_like=True, omit_defaults=True):
-    """One sample as written."""
-
-    data: bytes
-    key: bytes | None = None
-    headers: dict[str, bytes] | None = None
-    meta: bytes | None = None
-    """Opaque to the transport and the ordering protocol; delivered as `Sample.meta`."""
-
-    @property
-    def size(self) -> int:
-        """Bytes of payload, key and encoded headers."""
-        headers = len(encode_headers(self.headers)) if self.headers else 0
-        return len(self.data) + len(self.key or b"") + headers
 
 
 def pack_envelopes(envelopes: Iterable[Envelope], room: int) -> list[tuple[bytes, int, int]]:

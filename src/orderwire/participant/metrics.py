@@ -9,10 +9,10 @@ from msgspec.structs import asdict
 from orderwire.aio.monitoring.families import Family, Source, by, counter, gauge
 from orderwire.kernel import NS_PER_S, OrderwireError
 from orderwire.ordering.clock_sync import PeerClock
-from orderwire.participant.durability import SpoolStatus
-from orderwire.participant.persistent.brokers import Brokers
 from orderwire.participant.reader import Reader
 from orderwire.participant.samples import Counters
+from orderwire.persistence.durability import SpoolStatus
+from orderwire.recorder.upload.brokers import Brokers
 
 
 class Measured(Protocol):

@@ -46,14 +46,12 @@ from orderwire.participant.discovery.peers import Peer
 from orderwire.participant.discovery.renumbering import Renumbering
 from orderwire.participant.domains import Domains, Surroundings
 from orderwire.participant.drops import Dropped, DropWatch
-from orderwire.participant.durability import Persistent, TransientLocal, spool_settings
 from orderwire.participant.flow.flushing import report_losses
 from orderwire.participant.loop_thread import LoopThread
 from orderwire.participant.matching import Matching
 from orderwire.participant.members import Members, listed
 from orderwire.participant.metrics import serve_metrics
 from orderwire.participant.permissions import require_name, require_publish
-from orderwire.participant.persistent.brokers import Brokers
 from orderwire.participant.persistent.endpoints import CLOSE_LINGERS, PersistentEndpoints
 from orderwire.participant.persistent.spooling import Spooling
 from orderwire.participant.persistent.writer import CausalWriter
@@ -77,6 +75,8 @@ from orderwire.participant.tracing import Trace
 from orderwire.participant.transient.transfers import Transfers
 from orderwire.participant.transient.writer import TransientWriter
 from orderwire.participant.writer import Writer
+from orderwire.persistence.durability import Persistent, TransientLocal, spool_settings
+from orderwire.recorder.upload.brokers import Brokers
 
 _LOG = logging.getLogger(__name__)
 

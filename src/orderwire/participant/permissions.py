@@ -7,7 +7,7 @@ from functools import lru_cache
 from orderwire.aio.net.identity import Identity
 from orderwire.kernel import LocalProtocolError, PermissionDeniedError, ProcessId
 from orderwire.kernel.names import overlap as overlap
-from orderwire.participant.topics import Pattern
+from orderwire.kernel.patterns import Pattern
 
 
 @lru_cache(4_096)

@@ -22,6 +22,7 @@ from orderwire.kernel import (
     ProcessId,
     ReaderStoppedError,
 )
+from orderwire.kernel.patterns import Pattern
 from orderwire.participant.bursts.queue import BACKLOG_BYTES as BACKLOG_BYTES
 from orderwire.participant.bursts.queue import BACKLOG_SAMPLES as BACKLOG_SAMPLES
 from orderwire.participant.bursts.queue import RUN_NS as RUN_NS
@@ -41,7 +42,7 @@ from orderwire.participant.subscriber.callbacks import CallbackRunner
 from orderwire.participant.subscriber.callbacks import ErrorHandler as ErrorHandler
 from orderwire.participant.subscriber.status import ReaderStatus, WriterEvent
 from orderwire.participant.subscriptions import ANY_DOMAIN
-from orderwire.participant.topics import Decode, Pattern
+from orderwire.participant.topics import Decode
 
 _LOG = logging.getLogger(__name__)
 

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 from orderwire.aio.net.clock import GroupClock
 from orderwire.kernel import ProcessId
 from orderwire.participant.bursts.sending import Coalescer
-from orderwire.participant.envelopes import Envelope
 from orderwire.participant.flow.flushing import Losses, report_losses
 from orderwire.participant.matching import Matching
 from orderwire.participant.qos import DeltaCausal, Order, Published
@@ -21,6 +20,7 @@ from orderwire.participant.samples import Counters, Written
 from orderwire.participant.transient.history import History
 from orderwire.participant.writer import Writer
 from orderwire.persistence.past import Past
+from orderwire.persistence.samples import Envelope
 from orderwire.trace.log_progress import LogProgress
 
 if TYPE_CHECKING:

@@ -1,6 +1,6 @@
-"""Topics and the patterns that readers choose them by."""
+"""A topic and its qualities of service."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any, Literal
 
 import msgspec
@@ -8,9 +8,10 @@ import msgspec
 from orderwire.kernel import LocalProtocolError
 from orderwire.kernel.names import LEVELS_MAX as LEVELS_MAX
 from orderwire.kernel.names import NAME_BYTES_MAX as NAME_BYTES_MAX
-from orderwire.participant.durability import Durability, Persistent, Volatile
+from orderwire.kernel.patterns import Pattern, split_levels
 from orderwire.participant.qos import Order, SelectiveTotal
 from orderwire.participant.serialization import codec_for, schema_for
+from orderwire.persistence.durability import Durability, Persistent, Volatile
 from orderwire.schemas import Schema
 
 SCHEMA_BYTES_MAX = 768 << 10
@@ -59,7 +60,7 @@ class Topic(msgspec.Struct, frozen=True):
     """
 
     def __post_init__(self) -> None:
-        _levels(self.name, "topic name")
+        split_levels(self.name, "topic name")
         if "*" in self.name:
             if not (isinstance(self.durability, Persistent) and self.durability.kafka_topic):
                 raise LocalProtocolError(
@@ -120,82 +121,3 @@ class Topic(msgspec.Struct, frozen=True):
                 raise LocalProtocolError(
                     f"{what}={function!r} of topic {self.name!r} must be a function of the data"
                 )
-
-
-class Pattern:
-    """A topic filter, in which `*` matches one level and `**` zero or more."""
-
-    def __init__(self, text: str) -> None:
-        """Raises LocalProtocolError for an invalid pattern."""
-        self.text = text
-        self._levels = _levels(text, "pattern")
-        for level in self._levels:
-            if "*" in level and level not in ("*", "**"):
-                raise LocalProtocolError(
-                    f"pattern {text!r}: '*' and '**' must be whole levels, got {level!r}"
-                )
-        if any(
-            mine == next_one == "**"
-            for mine, next_one in zip(self._levels, self._levels[1:], strict=False)
-        ):
-            raise LocalProtocolError(
-                f"pattern {text!r}: consecutive '**' levels are redundant; use one '**'"
-            )
-
-    def matches(self, name: str) -> bool:
-        """Whether a topic name matches. It takes linear time in practice, and never exponential."""
-        if name == self.text:
-            return True
-        pattern, levels = self._levels, name.split("/")
-        at = seen = 0
-        star, retry = -1, 0
-        while seen < len(levels):
-            if at < len(pattern) and pattern[at] == "**":
-                star, retry = at, seen
-                at += 1
-            elif at < len(pattern) and pattern[at] in ("*", levels[seen]):
-                at += 1
-                seen += 1
-            elif star >= 0:
-                retry += 1
-                at, seen = star + 1, retry
-            else:
-                return False
-        return all(level == "**" for level in pattern[at:])
-
-    def __repr__(self) -> str:
-        return f"Pattern({self.text!r})"
-
-
-class Patterns:
-    """The topics that any of some patterns match. It is false without a pattern."""
-
-    def __init__(self, texts: Iterable[str] = ()) -> None:
-        """Raises LocalProtocolError for an invalid pattern."""
-        self.texts = tuple(dict.fromkeys(texts))
-        self._parsed = [Pattern(text) for text in self.texts]
-
-    def __bool__(self) -> bool:
-        return bool(self.texts)
-
-    def __contains__(self, topic: str) -> bool:
-        return any(pattern.matches(topic) for pattern in self._parsed)
-
-
-def _levels(text: str, what: str) -> list[str]:
-    if not isinstance(text, str):
-        raise LocalProtocolError(f"{what} must be a string, got {text!r}")
-    levels = text.split("/")
-    if not text or not all(levels):
-        raise LocalProtocolError(
-            f"{what} {text!r} has an empty level; separate levels with single slashes, as in "
-            "'chat/room'"
-        )
-    if len(text.encode()) > NAME_BYTES_MAX or len(levels) > LEVELS_MAX:
-        raise LocalProtocolError(
-            f"{what} {text[:40]!r}… is too long: at most {NAME_BYTES_MAX} bytes in"
-            f" {LEVELS_MAX} levels"
-        )
-    if not text.isprintable() or " " in text:  # the only printable whitespace
-        raise LocalProtocolError(f"{what} {text!r} must have no spaces or control characters")
-    return levels

@@ -12,7 +12,7 @@ from orderwire.participant.bursts.sending import Coalescer
 from orderwire.participant.bursts.writing import DATA_BYTES_MAX as DATA_BYTES_MAX
 from orderwire.participant.bursts.writing import WriterBase
 from orderwire.participant.control import DURABILITIES
-from orderwire.participant.envelopes import Envelope, HeaderValues, Key
+from orderwire.participant.envelopes import HeaderValues, Key
 from orderwire.participant.flow.flushing import Losses
 from orderwire.participant.lifetimes import delivered_within_ns
 from orderwire.participant.matching import Matching
@@ -24,6 +24,7 @@ from orderwire.participant.process.write_queue import Batch, WriteQueue
 from orderwire.participant.routing.outlet import Outlet
 from orderwire.participant.samples import Written
 from orderwire.participant.topics import Topic
+from orderwire.persistence.samples import Envelope
 
 T = TypeVar("T")
 

@@ -20,12 +20,12 @@ import msgspec
 
 from orderwire.kernel import NS_PER_MS, LocalProtocolError, OrderwireError, parsed
 from orderwire.kernel.names import overlap
+from orderwire.kernel.patterns import Pattern
 from orderwire.participant.control import TOPICS_MAX
 from orderwire.participant.discovery.domain_settings import DomainSettings
 from orderwire.participant.discovery.peers import means
 from orderwire.participant.flow.tap import PATTERNS_MAX, TapRequest, TapResponse
 from orderwire.participant.permissions import allows
-from orderwire.participant.topics import Pattern
 from orderwire.schemas import Schema, SchemaError
 from orderwire.web.messages import FilterText, TopicName
 from orderwire.web.observer import Member, Observer

@@ -34,7 +34,7 @@ from orderwire.aio.net.identity import Identity
 from orderwire.aio.pubsub.endpoint import Endpoint
 from orderwire.aio.security.records import Sealer, new_key
 from orderwire.aio.total.relay import ChannelRelay, RelaySettings
-from orderwire.participant.persistent.brokers import Brokers
+from orderwire.recorder.upload.brokers import Brokers
 
 pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
 

@@ -11,7 +11,7 @@ from total_topic_member import TOPICS
 from view_cluster import QUICK, Process, rest, start_relay, until
 
 from orderwire.aio.zookeeper.server import managed_zookeeper
-from orderwire.participant.topics import Pattern
+from orderwire.kernel.patterns import Pattern
 from orderwire.verify.batch.audit import audit
 from orderwire.verify.batch.source import open_source
 from orderwire.verify.oracles.selective_total import Logs

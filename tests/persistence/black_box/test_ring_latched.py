@@ -11,9 +11,9 @@ from spool_harness.disk import volatile_disk
 from spool_harness.ring import LIMIT, Camera, time_of
 from spool_harness.store import files_of, restore
 
-from orderwire.participant.persistent.ring import files, windows
-from orderwire.participant.persistent.ring.ledger import read_ledger
 from orderwire.persistence.latching import RETAINED
+from orderwire.recorder.ring import files, windows
+from orderwire.recorder.ring.ledger import read_ledger
 
 
 @pytest.fixture(autouse=True)

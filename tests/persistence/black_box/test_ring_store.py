@@ -14,8 +14,8 @@ from spool_harness.ring import LIMIT, SECOND, Camera, time_of
 from spool_harness.store import files_of, restore
 
 from orderwire.kernel.intervals import difference
-from orderwire.participant.persistent.ring import files, windows
-from orderwire.participant.persistent.ring.ledger import FILES, offset_ns
+from orderwire.recorder.ring import files, windows
+from orderwire.recorder.ring.ledger import FILES, offset_ns
 
 
 @pytest.fixture(autouse=True)

@@ -11,7 +11,7 @@ from broker_harness.persistent_topics import WAIT_S, asynchronous, persistent
 from spool_harness.counting_proxy import proxied_broker
 
 from orderwire import Participant
-from orderwire.participant.persistent.spool import sockets, uplink
+from orderwire.recorder.spool import sockets, uplink
 
 RATE = 250_000
 STEP_S = 0.05

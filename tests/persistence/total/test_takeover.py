@@ -22,11 +22,11 @@ from service_harness.voter_groups import people
 from orderwire import MissingSamplesError, Participant, Persistent, SelectiveTotal, Trace
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.total.relay import ChannelRelay
-from orderwire.participant.envelopes import Envelope
 from orderwire.participant.total.durable.appending import GAP_ATTEMPTS, Remainder, Takeover
 from orderwire.participant.total.durable.held import HeldMessage, HeldStream
 from orderwire.participant.total.durable.reports import StreamInfo
 from orderwire.persistence.routing import Router
+from orderwire.persistence.samples import Envelope
 from orderwire.pipeline.audit.logs import audit_log
 
 pytestmark = [pytest.mark.network, pytest.mark.timeout(200)]

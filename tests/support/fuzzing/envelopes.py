@@ -6,11 +6,11 @@ from orderwire.ordering import bursts
 from orderwire.ordering.pdu import Delivered
 from orderwire.participant import envelopes
 from orderwire.participant.bursts.receiving import Delivery
-from orderwire.participant.durability import Persistent
 from orderwire.participant.subscriptions import name_prefix, read_name
 from orderwire.participant.total import payload
 from orderwire.participant.total.durable import reports, splitting
 from orderwire.participant.total.fragments import Defragmenter
+from orderwire.persistence.durability import Persistent
 
 STAMP = 1 << 40
 

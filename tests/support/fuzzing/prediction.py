@@ -19,9 +19,9 @@ from orderwire.ordering.bursts import BurstBuilder
 from orderwire.ordering.settings import OrderingSettings
 from orderwire.participant.bursts.holes import HoleCheck
 from orderwire.participant.bursts.lone import LoneReceiver
-from orderwire.participant.envelopes import encode_headers
 from orderwire.participant.samples import Counters
 from orderwire.participant.subscriptions import name_prefix
+from orderwire.persistence.samples import encode_headers
 
 SETTINGS = OrderingSettings(members=3, lifetime_ns=10**9, tick_ns=1_000)
 ROUTE = "topic", (Ignoring(),), None

@@ -14,7 +14,7 @@ import orderwire as ow
 from order_harness.prediction import state_of
 from orderwire.aio.net.clock import GroupClock
 from orderwire.aio.pubsub.binding import EndpointSettings
-from orderwire.participant.persistent.meta import FIXED, TAG
+from orderwire.persistence.samples import FIXED, TAG
 from orderwire.trace.sinks import MemorySink
 
 ORDERS = {

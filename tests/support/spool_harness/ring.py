@@ -5,12 +5,12 @@ import math
 from msgspec.structs import asdict, replace
 from spool_harness.store import Model
 
-from orderwire.participant.envelopes import Envelope
-from orderwire.participant.persistent.ring.files import KeptState
-from orderwire.participant.persistent.ring.ledger import Progress, RequestPosition, Window
-from orderwire.participant.persistent.ring.store import Entry, Moment, RingStore
-from orderwire.participant.persistent.ring.windows import new_id
-from orderwire.participant.persistent.timeline import TimelineState
+from orderwire.persistence.samples import Envelope
+from orderwire.recorder.ring.files import KeptState
+from orderwire.recorder.ring.ledger import Progress, RequestPosition, Window
+from orderwire.recorder.ring.store import Entry, Moment, RingStore
+from orderwire.recorder.ring.windows import new_id
+from orderwire.recorder.timeline import TimelineState
 
 LIMIT = 1 << 20
 SECOND = 10**9

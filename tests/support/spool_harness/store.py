@@ -12,11 +12,10 @@ import msgspec
 from crc32c import crc32c
 
 from orderwire import Persistent
-from orderwire.participant.envelopes import Envelope
-from orderwire.participant.persistent.spool.state import Chunk, StreamState, Update
-from orderwire.participant.persistent.spool.store import Store
-from orderwire.participant.transient.history import Kept
 from orderwire.persistence.records import Cause
+from orderwire.persistence.samples import Envelope, Kept
+from orderwire.recorder.spool.state import Chunk, StreamState, Update
+from orderwire.recorder.spool.store import Store
 
 LIMIT = 1 << 20
 """The smallest spool, whose segments have 64 KiB."""

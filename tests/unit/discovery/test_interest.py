@@ -32,7 +32,7 @@ from orderwire.discovery.summaries import (
     unpack_hashes,
 )
 from orderwire.kernel import Instant, LocalProtocolError, RemoteProtocolError, ms, stream
-from orderwire.participant.topics import Pattern
+from orderwire.kernel.patterns import Pattern
 from orderwire.research.sim.discovery.world import DiscoveryWorld, Faults
 
 READER, WRITER = EndpointKind

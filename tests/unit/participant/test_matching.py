@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from orderwire import LocalProtocolError, SelectiveTotal, Trace
 from orderwire.aio.net.addresses import is_loopback
 from orderwire.kernel import ProcessId, RemoteProtocolError
+from orderwire.kernel.patterns import Pattern
 from orderwire.participant.control import (
     NUMBER_MAX,
     PROTOCOL_VERSION,
@@ -26,7 +27,6 @@ from orderwire.participant.control import (
 from orderwire.participant.matching import Matching
 from orderwire.participant.members import Members
 from orderwire.participant.routing.outlet import Outlet
-from orderwire.participant.topics import Pattern
 from orderwire.trace import BackgroundSink, MemorySink
 
 NAMES = ("ana", "ben", "carl")

@@ -7,10 +7,9 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from orderwire import Persistent
-from orderwire.participant.envelopes import Envelope
-from orderwire.participant.persistent.stream import Buffer, Stream
-from orderwire.participant.transient.history import Kept
 from orderwire.persistence.records import HEADER, Cause, encode_header
+from orderwire.persistence.samples import Envelope, Kept
+from orderwire.recorder.stream import Buffer, Stream
 
 POSITIVE = st.integers(1, 2**63 - 1)
 SIGNED = st.integers(-(2**63), 2**63 - 1)

@@ -4,7 +4,7 @@ from collections import Counter
 
 from orderwire.bridges.dds.cyclone import Endpoint
 from orderwire.bridges.inbound import Channel, Inbound
-from orderwire.participant.durability import TransientLocal, Volatile
+from orderwire.persistence.durability import TransientLocal, Volatile
 from orderwire.schemas import Schema
 
 DEPTH_MAX = 1 << 18

@@ -49,7 +49,7 @@ from orderwire.bridges.names import topic_name
 from orderwire.kernel import NS_PER_S
 from orderwire.kernel.backoff import Backoff
 from orderwire.participant import Sample
-from orderwire.participant.durability import TransientLocal
+from orderwire.persistence.durability import TransientLocal
 
 _LOG = logging.getLogger(__name__)
 

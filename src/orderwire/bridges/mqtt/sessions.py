@@ -27,7 +27,7 @@ from orderwire.kernel import LocalProtocolError
 from orderwire.kernel.files import make_directories, write_atomically
 from orderwire.kernel.names import overlap
 from orderwire.kernel.parsing import UNREADABLE
-from orderwire.participant.topics import Pattern
+from orderwire.kernel.patterns import Pattern
 
 _LOG = logging.getLogger(__name__)
 

@@ -8,7 +8,7 @@ from typing import NamedTuple, TypeAlias
 from orderwire.bridges.report import Report
 from orderwire.bridges.triggers.evaluation import CdrEvaluator, JsonEvaluator
 from orderwire.bridges.triggers.syntax import Condition
-from orderwire.participant.topics import Pattern
+from orderwire.kernel.patterns import Pattern
 from orderwire.schemas import Schema, SchemaError
 
 PUBLISHERS_MAX = 16_384

@@ -13,7 +13,7 @@ from orderwire.chaos.pubsub.member import REFUSED_BYTES
 from orderwire.chaos.pubsub.members import Members
 from orderwire.chaos.pubsub.plan import DURABILITIES, MEMBERS, SCENES, SERVER, Fault, Plan
 from orderwire.chaos.pubsub.servers import BROKERS, send_signal, until
-from orderwire.participant.persistent.appender import PARTITIONS_S
+from orderwire.recorder.upload.appender import PARTITIONS_S
 
 _CHILD_S = 90.0
 _OPEN_S = 20.0

@@ -22,7 +22,7 @@ from orderwire.kernel import (
     LocalProtocolError,
 )
 from orderwire.kernel.names import instances, is_name
-from orderwire.participant.durability import Persistent, TransientLocal, Volatile
+from orderwire.persistence.durability import Persistent, TransientLocal, Volatile
 from orderwire.persistence.enrolled import check_writer
 
 PREFIX_BYTES_MAX = 128

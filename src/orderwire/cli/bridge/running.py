@@ -41,9 +41,9 @@ from orderwire.kernel.backoff import Backoff
 from orderwire.kernel.extras import optional_imports
 from orderwire.kernel.names import overlap
 from orderwire.participant import Dropped, Fifo, Participant, Reader, Sample, SelectiveTotal
-from orderwire.participant.durability import Persistent, Position, TransientLocal
 from orderwire.participant.metrics import participant_families, spool_families
-from orderwire.participant.persistent.status.run import BridgeRole
+from orderwire.persistence.durability import Persistent, Position, TransientLocal
+from orderwire.recorder.status.run import BridgeRole
 
 _LOG = logging.getLogger(__name__)
 
@@ -394,7 +394,7 @@ class _Bridge:
             await self._outbound.flush()
 
         async def finish() -> None:
-            stamp = inbound.participant._clocks.wall_time.group_stamp
+            stamp = inbound.participant._clocks.group_stamp
             senders = [
                 send_log(reader, logs[:index], self._adapter, self._stop, self._flow.prefix, stamp)
                 for index, reader in enumerate(logs)

@@ -9,15 +9,15 @@ import click
 from confluent_kafka import KafkaError, KafkaException, Producer
 
 from orderwire.cli.topic import REQUEST_SECONDS, Servers
-from orderwire.participant.durability import Persistent
-from orderwire.participant.persistent.kafka_topics import RETENTION_FROM, new_topic_config
-from orderwire.participant.persistent.log_clock import CLOCK_DURABILITY
+from orderwire.persistence.durability import Persistent
 from orderwire.persistence.enrolled import alias_of, is_own, owner_of, samples_topic
 from orderwire.persistence.names import ALIASES_TOPIC, CLOCK_TOPIC
 from orderwire.persistence.records import PARTITION
 from orderwire.persistence.requests import REQUESTS_CONFIG, requests_topic
 from orderwire.persistence.schemas import schemas_topic
 from orderwire.persistence.status.topics import status_topic
+from orderwire.recorder.upload.kafka_topics import RETENTION_FROM, new_topic_config
+from orderwire.recorder.upload.log_clock import CLOCK_DURABILITY
 
 _admin: Any = importlib.import_module("confluent_kafka.admin")
 _ITERATIONS = 4_096

@@ -20,7 +20,7 @@ from orderwire.incidents.latched import is_latched
 from orderwire.kernel import NS_PER_S, LocalProtocolError, OrderwireError
 from orderwire.kernel.files import replacing
 from orderwire.participant import Fifo
-from orderwire.participant.persistent.brokers import Brokers
+from orderwire.recorder.upload.brokers import Brokers
 
 DISPLACED_NS = NS_PER_S
 """A log time that replay order raises by more than this causes a warning."""

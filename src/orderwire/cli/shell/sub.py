@@ -13,9 +13,9 @@ from orderwire.cli.pubsub import adopt_writers, either_name, joined, report_inco
 from orderwire.cli.running import first_of, run_until_stopped
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.names import EXCLUDE, bridged_name, reader_pattern
+from orderwire.kernel.patterns import Patterns
 from orderwire.participant import Reader, Sample
-from orderwire.participant.durability import Position, Start
-from orderwire.participant.topics import Patterns
+from orderwire.persistence.durability import Position, Start
 
 COMMIT_INTERVAL_S = 5.0
 COMMIT_TIMEOUT_S = 30.0

@@ -7,9 +7,9 @@ from orderwire.aio.pubsub.packet import LARGE_BYTES
 from orderwire.kernel import UNREADABLE, Instant, RemoteProtocolError, read_varint
 from orderwire.ordering.bursts import BurstCursor
 from orderwire.ordering.pdu import Delivered
-from orderwire.participant.envelopes import Envelope, decode_headers
 from orderwire.participant.samples import NO_HEADERS, Headers, Sample
 from orderwire.participant.subscriptions import NAMED, read_name
+from orderwire.persistence.samples import Envelope, decode_headers
 from orderwire.schemas import Schema
 
 _Route = tuple[str, Sequence[Any], Schema | None]

@@ -10,10 +10,10 @@ from orderwire.kernel import NS_PER_MS, NS_PER_S, NS_PER_US, Destinations, Insta
 from orderwire.ordering.bursts import BurstBuilder
 from orderwire.ordering.pdu import Sent
 from orderwire.participant.bursts.lone import LoneSender
-from orderwire.participant.envelopes import Envelope, decode_headers, encode_headers
 from orderwire.participant.lifetimes import TICK_NS
 from orderwire.participant.process.shared_loop import SharedLoop
 from orderwire.participant.samples import Counters, Written
+from orderwire.persistence.samples import Envelope, decode_headers, encode_headers
 
 SPAN_NS_MAX = 1 * NS_PER_MS
 """Longest time from the first write of a burst to its last; at most 1/16 of a lifetime."""

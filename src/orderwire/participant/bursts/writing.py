@@ -12,20 +12,13 @@ from orderwire.kernel import (
     PayloadTypeError,
 )
 from orderwire.participant.bursts.sending import Coalescer, OutletState
-from orderwire.participant.envelopes import (
-    HEADERS_BYTES_MAX,
-    KEY_BYTES_MAX,
-    Envelope,
-    HeaderValues,
-    Key,
-    decode_headers,
-    encode_headers,
-)
+from orderwire.participant.envelopes import HEADERS_BYTES_MAX, KEY_BYTES_MAX, HeaderValues, Key
 from orderwire.participant.loop_thread import LoopThread
 from orderwire.participant.process.shared_loop import SharedLoop
 from orderwire.participant.process.stalls import LoopBlockedError
 from orderwire.participant.samples import Written
 from orderwire.participant.serialization import direct_encoder
+from orderwire.persistence.samples import Envelope, decode_headers, encode_headers
 
 DATA_BYTES_MAX = _DATA_BYTES_MAX = 64 << 20
 """Maximum payload size, 64 MiB."""

@@ -2,12 +2,12 @@
 
 from collections.abc import Callable, Sequence
 
+from orderwire.kernel.patterns import Pattern
 from orderwire.participant.control import Declare
 from orderwire.participant.matching import Matching
 from orderwire.participant.routing.order_keys import order_from_key
 from orderwire.participant.samples import Sample
 from orderwire.participant.subscriptions import ANY_DOMAIN
-from orderwire.participant.topics import Pattern
 
 __all__ = ["order_from_key", "watch_writers"]
 

@@ -17,9 +17,9 @@ from orderwire.discovery.maps import PATTERN_MARK, EndpointData, EndpointKind, M
 from orderwire.discovery.messages import MapRecord
 from orderwire.discovery.summaries import Summary, decode_summary, topic_hash, unpack_hashes
 from orderwire.kernel import LocalProtocolError, ProcessId, RemoteProtocolError
+from orderwire.kernel.patterns import Pattern
 from orderwire.participant.routing.topic_index import NameIndex, PatternIndex
 from orderwire.participant.subscriptions import ANY_DOMAIN
-from orderwire.participant.topics import Pattern
 
 LEVEL = "/"
 """The separator of a topic name's levels."""

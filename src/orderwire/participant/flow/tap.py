@@ -19,11 +19,11 @@ import msgspec
 from orderwire.kernel import Instant
 from orderwire.participant.control import PERSISTENT
 from orderwire.participant.discovery.peers import means
-from orderwire.participant.envelopes import Envelope
 from orderwire.participant.permissions import allows
 from orderwire.participant.routing.outlet import Outlet
 from orderwire.participant.topics import NAME_BYTES_MAX
 from orderwire.participant.writer import Writer
+from orderwire.persistence.samples import Envelope
 
 PATTERNS_MAX = 16
 TOPICS_MAX = 1_024

@@ -9,11 +9,11 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 
 from orderwire.kernel import Instant, ProcessId
-from orderwire.participant.envelopes import Envelope
 from orderwire.participant.persistent.meta import decode_meta, encode_past
 from orderwire.participant.total.payload import encode_handover
 from orderwire.persistence.past import STREAMS_MAX, Past
 from orderwire.persistence.records import TOTAL_CAUSES_MAX, Cause
+from orderwire.persistence.samples import Envelope
 
 _HANDOVER_CAUSES = 128
 

@@ -10,18 +10,19 @@ from functools import lru_cache, partial
 
 from orderwire.kernel import LocalProtocolError
 from orderwire.kernel.names import overlap
+from orderwire.kernel.patterns import Pattern
 from orderwire.participant.control import PERSISTENT, TOPICS_MAX, Subscribe
-from orderwire.participant.envelopes import Envelope
 from orderwire.participant.persistent.meta import encode_past
-from orderwire.participant.persistent.stream import Stream
 from orderwire.participant.routing.mismatches import is_compatible
 from orderwire.participant.routing.outlet import Outlet
 from orderwire.participant.routing.topic_index import PatternIndex
 from orderwire.participant.samples import Written
 from orderwire.participant.topic_domain import TopicDomain
-from orderwire.participant.topics import Pattern, Topic
+from orderwire.participant.topics import Topic
 from orderwire.persistence.names import split_key
 from orderwire.persistence.records import Cause
+from orderwire.persistence.samples import Envelope
+from orderwire.recorder.stream import Stream
 
 DECLARED_MAX = TOPICS_MAX // 4
 """Topics that one writer keeps declared. Beyond it, the least recently written is withdrawn."""

@@ -9,38 +9,39 @@ from typing import TYPE_CHECKING, Any
 
 from orderwire.kernel import NS_PER_MS, NS_PER_US, LocalProtocolError
 from orderwire.kernel.names import overlap
-from orderwire.participant.durability import Durability, Persistent, Position, SpoolSettings, Start
-from orderwire.participant.persistent.appender import Appender
-from orderwire.participant.persistent.brokers import Brokers
+from orderwire.kernel.patterns import Pattern
 from orderwire.participant.persistent.by_name import ByName
 from orderwire.participant.persistent.reader import PersistentReader
-from orderwire.participant.persistent.spool.writer import SpoolWriter
-from orderwire.participant.persistent.status.reporter import StatusReporter
-from orderwire.participant.persistent.status.run import BridgeRole, RunStatus
-from orderwire.participant.persistent.stream import Stream
+from orderwire.participant.persistent.spool_writer import SpoolWriter
 from orderwire.participant.persistent.tail import Tail
-from orderwire.participant.persistent.timeline import Timeline
 from orderwire.participant.persistent.writer import PersistentWriter
 from orderwire.participant.reader import Overflow
 from orderwire.participant.routing.outlet import Outlet
 from orderwire.participant.serialization import inline_schema
 from orderwire.participant.topic_domain import TopicDomain
-from orderwire.participant.topics import Pattern, Topic
+from orderwire.participant.topics import Topic
 from orderwire.participant.total.domain import TotalDomain
 from orderwire.participant.transient.history import History
 from orderwire.participant.transient.keeper import Keeper
 from orderwire.participant.transient.transfers import Transfers
-from orderwire.participant.wall_time import WallTime
+from orderwire.persistence.durability import Durability, Persistent, Position, SpoolSettings, Start
 from orderwire.persistence.journal import Journal
 from orderwire.persistence.merge import Merge, MergeLimits
 from orderwire.persistence.names import kafka_name, parse_shared, shared_name
 from orderwire.persistence.records import Cause
 from orderwire.persistence.tokens import decode_token, is_token
 from orderwire.persistence.total_merge import TotalMerge
+from orderwire.recorder.status.reporter import StatusReporter
+from orderwire.recorder.status.run import BridgeRole, RunStatus
+from orderwire.recorder.stream import Stream
+from orderwire.recorder.timeline import Timeline
+from orderwire.recorder.upload.appender import Appender
+from orderwire.recorder.upload.brokers import Brokers
+from orderwire.recorder.wall_time import WallTime
 from orderwire.schemas import Schema
 
 if TYPE_CHECKING:
-    from orderwire.participant.persistent.spool.appender import SpoolAppender
+    from orderwire.recorder.spool.appender import SpoolAppender
 
 CLOSE_LINGERS = 5
 """Closing waits this many times `linger_s` for the log, which may have to create a topic."""
@@ -124,7 +125,7 @@ class PersistentEndpoints:
 
     async def open_spool(self, settings: SpoolSettings, live_count: Callable[[], int]) -> None:
         """Take over a spool, before any writer is created. Raises OSError."""
-        from orderwire.participant.persistent.spool.appender import SpoolAppender  # loads SQLite
+        from orderwire.recorder.spool.appender import SpoolAppender  # loads SQLite
 
         self._require_brokers(f"the spool {settings.directory}")
         run = RunStatus(self._name, self.role, settings.directory, self._wall)

@@ -12,10 +12,10 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from orderwire.participant.persistent.brokers import REQUEST_S, Brokers, kafka
-from orderwire.participant.persistent.worker import Worker
 from orderwire.persistence.entries import Partition
 from orderwire.persistence.lost_offsets import RepairPendingError, find_lost_offsets
+from orderwire.recorder.upload.brokers import REQUEST_S, Brokers, kafka
+from orderwire.recorder.upload.worker import Worker
 
 FETCH_RECORDS = 1_024
 TOTAL_FETCH_RECORDS = 128

@@ -10,10 +10,7 @@ from orderwire.kernel.parsing import UNREADABLE
 from orderwire.participant.samples import Sample
 from orderwire.persistence.past import Past
 from orderwire.persistence.records import CACHED_BYTES_MAX, Cause
-
-TAG = ord("P")
-FIXED = struct.Struct("<BQQq")
-"""`TAG`, stream, sequence number and the previous sample's timestamp. Any causes follow."""
+from orderwire.persistence.samples import FIXED, TAG
 
 encode_causes = msgspec.msgpack.Encoder().encode
 _decode_causes = msgspec.msgpack.Decoder(tuple[Cause, ...]).decode

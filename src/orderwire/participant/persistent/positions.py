@@ -17,9 +17,9 @@ from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
 from orderwire.kernel import PersistenceError
-from orderwire.participant.persistent.brokers import REQUEST_S, RETRY_S, Brokers, is_denied, kafka
 from orderwire.participant.persistent.fetching import Key, by_key
 from orderwire.persistence.marks import BYTES_MAX, PAGE_GROUP, Pages, shortened
+from orderwire.recorder.upload.brokers import REQUEST_S, RETRY_S, Brokers, is_denied, kafka
 
 _LOG = logging.getLogger(__name__)
 

@@ -8,6 +8,7 @@ from typing import Any
 from msgspec.structs import force_setattr, replace
 
 from orderwire.kernel import ClosedError, MissingSamplesError, PersistenceError
+from orderwire.kernel.patterns import Pattern
 from orderwire.participant.control import PERSISTENT
 from orderwire.participant.persistent.meta import decode_meta, decode_run
 from orderwire.participant.persistent.tail import Tail
@@ -15,7 +16,6 @@ from orderwire.participant.reader import Reader
 from orderwire.participant.samples import MemberChange, Sample
 from orderwire.participant.subscriber.callbacks import placeholder
 from orderwire.participant.topic_domain import TopicDomain
-from orderwire.participant.topics import Pattern
 from orderwire.persistence.merge import ENTRY_BYTES, Checkpoint, Entry, Merge
 from orderwire.persistence.total_merge import Hole
 from orderwire.persistence.unread import Unread

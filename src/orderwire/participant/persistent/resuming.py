@@ -5,10 +5,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from orderwire.kernel import PersistenceError
-from orderwire.participant.persistent.brokers import RETRY_S, Brokers, kafka
 from orderwire.participant.persistent.fetching import FETCH_RECORDS, Key
 from orderwire.persistence.records import HEADER, decode_header
 from orderwire.persistence.tokens import Token
+from orderwire.recorder.upload.brokers import RETRY_S, Brokers, kafka
 
 
 class Resumption:

@@ -7,9 +7,9 @@ from typing import Any
 
 from msgspec.structs import force_setattr
 
-from orderwire.participant.persistent.brokers import Brokers, kafka
 from orderwire.participant.samples import Sample
 from orderwire.persistence.schemas import SCHEMAS_TOPIC, LogSchemas, reference_of
+from orderwire.recorder.upload.brokers import Brokers, kafka
 from orderwire.schemas import Schema
 
 _LOG = logging.getLogger(__name__)

@@ -6,18 +6,17 @@ from typing import Any
 from msgspec.structs import force_setattr
 
 from orderwire.kernel import BufferFullError, LocalProtocolError, MessageTooLargeError
-from orderwire.participant.envelopes import Envelope, decode_headers, encode_headers
 from orderwire.participant.persistent.by_name import ByName
-from orderwire.participant.persistent.meta import FIXED, TAG, encode_causes
-from orderwire.participant.persistent.stream import Record, Stream
+from orderwire.participant.persistent.meta import encode_causes
 from orderwire.participant.qos import Unordered
 from orderwire.participant.routing.outlet import Outlet
 from orderwire.participant.samples import Written
 from orderwire.participant.topic_domain import TopicDomain
-from orderwire.participant.transient.history import Kept
 from orderwire.participant.transient.keeper import Keeper
 from orderwire.persistence.past import REPEATED
 from orderwire.persistence.records import HEADER, SCHEMA_HEADER, Cause, encode_header
+from orderwire.persistence.samples import FIXED, TAG, Envelope, Kept, decode_headers, encode_headers
+from orderwire.recorder.stream import Record, Stream
 
 _FRAMING_BYTES = 256
 """Upper bound of Kafka's batch and record framing, and of the numbers in the header."""

@@ -4,15 +4,15 @@ from typing import TYPE_CHECKING
 
 from orderwire.participant.discovery.finding import Finding
 from orderwire.participant.discovery.late_join import LateJoin
-from orderwire.participant.durability import SpoolStatus
 from orderwire.participant.loop_thread import LoopThread
 from orderwire.participant.persistent.endpoints import PersistentEndpoints
-from orderwire.participant.persistent.status.run import BridgeRole, RunStatus
 from orderwire.participant.process.waits import Waits
 from orderwire.participant.process.write_queue import WriteQueue
+from orderwire.persistence.durability import SpoolStatus
+from orderwire.recorder.status.run import BridgeRole, RunStatus
 
 if TYPE_CHECKING:
-    from orderwire.participant.persistent.ring.recorder import Ring
+    from orderwire.recorder.ring.recorder import Ring
 
 
 class Spooling(Finding):

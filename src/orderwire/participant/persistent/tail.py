@@ -23,7 +23,6 @@ from typing import Any
 
 from orderwire._compiled import why_interpreted
 from orderwire.kernel import NS_PER_MS, Instant, PersistenceError
-from orderwire.participant.persistent.brokers import REQUEST_S, RETRY_S, Brokers, is_denied, kafka
 from orderwire.participant.persistent.decoding import entries_of
 from orderwire.participant.persistent.fetching import (
     FETCH_RECORDS,
@@ -37,7 +36,6 @@ from orderwire.participant.persistent.positions import Commit, PositionStore
 from orderwire.participant.persistent.resuming import Resumption
 from orderwire.participant.persistent.runs import decode_runs
 from orderwire.participant.persistent.schemas import SchemaResolver
-from orderwire.participant.persistent.worker import Worker
 from orderwire.persistence.epochs import Verdict
 from orderwire.persistence.journal import Journal
 from orderwire.persistence.lost_offsets import RepairPendingError
@@ -54,6 +52,8 @@ from orderwire.persistence.names import ALIASES_TOPIC, parse_shared, topic_name
 from orderwire.persistence.records import PARTITION
 from orderwire.persistence.sightings import Sightings
 from orderwire.persistence.tokens import Mark, Token
+from orderwire.recorder.upload.brokers import REQUEST_S, RETRY_S, Brokers, is_denied, kafka
+from orderwire.recorder.upload.worker import Worker
 
 _LOG = logging.getLogger(__name__)
 

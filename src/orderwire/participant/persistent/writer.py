@@ -9,13 +9,10 @@ from msgspec.structs import force_setattr
 
 from orderwire.kernel import MembershipLostError
 from orderwire.participant.control import PERSISTENT
-from orderwire.participant.envelopes import Envelope
 from orderwire.participant.flow.flushing import report_losses
-from orderwire.participant.persistent.appender import Appender, Superseded
 from orderwire.participant.persistent.by_name import ByName
 from orderwire.participant.persistent.meta import encode_past
 from orderwire.participant.persistent.sender import Sender
-from orderwire.participant.persistent.stream import Stream
 from orderwire.participant.process.waits import Waits
 from orderwire.participant.routing.outlet import Outlet
 from orderwire.participant.samples import Written
@@ -23,6 +20,9 @@ from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.topics import Topic
 from orderwire.participant.transient.keeper import Keeper
 from orderwire.participant.writer import Writer
+from orderwire.persistence.samples import Envelope
+from orderwire.recorder.stream import Stream
+from orderwire.recorder.upload.appender import Appender, Superseded
 
 PREPARE_S = 2.0
 """How long `wait_matched` also waits to learn the Kafka topic's size limit."""

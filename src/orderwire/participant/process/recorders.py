@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 from orderwire.aio.net.identity import Identity
 from orderwire.kernel import NS_PER_S, LocalProtocolError
 from orderwire.participant.inputs import InputRecorder
-from orderwire.participant.persistent.brokers import Brokers
 from orderwire.participant.tracing import Trace
+from orderwire.recorder.upload.brokers import Brokers
 
 if TYPE_CHECKING:
     from orderwire.trace.sinks import Sink

@@ -14,8 +14,8 @@ from collections import deque
 from typing import Protocol
 
 from orderwire.kernel import BufferFullError
-from orderwire.participant.envelopes import Envelope
 from orderwire.participant.topics import Topic
+from orderwire.persistence.samples import Envelope
 
 _LOG = logging.getLogger(__name__)
 

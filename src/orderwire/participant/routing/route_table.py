@@ -5,6 +5,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Literal, Protocol, cast
 
 from orderwire.kernel import LocalProtocolError, ProcessId, RemoteProtocolError, read_varint
+from orderwire.kernel.patterns import Pattern
 from orderwire.participant.control import (
     DURABILITIES,
     READERS_MAX,
@@ -24,7 +25,6 @@ from orderwire.participant.subscriptions import (
     Subscriptions,
     read_name,
 )
-from orderwire.participant.topics import Pattern
 from orderwire.schemas import Schema
 
 RETIRED_MAX = TOPICS_MAX

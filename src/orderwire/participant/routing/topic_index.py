@@ -7,7 +7,7 @@ level to select candidates, wherever it stands among the wildcards.
 from collections.abc import Collection, Iterator
 from typing import Generic, TypeVar
 
-from orderwire.participant.topics import Pattern
+from orderwire.kernel.patterns import Pattern
 
 K = TypeVar("K")
 T = TypeVar("T")

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from orderwire.kernel import LocalProtocolError, OrderwireError, ProcessId
 from orderwire.participant.bursts.writing import wrap
-from orderwire.participant.envelopes import Envelope, HeaderValues, Key
+from orderwire.participant.envelopes import HeaderValues, Key
 from orderwire.participant.samples import Sample
 from orderwire.participant.services.messages import META, Courier, Kind, Meta
 from orderwire.participant.services.service import (
@@ -31,6 +31,7 @@ from orderwire.participant.services.service import (
     topics_of,
 )
 from orderwire.participant.topic_domain import TopicDomain
+from orderwire.persistence.samples import Envelope
 
 REQUEST_TIMEOUT_S = 10.0
 AVOID_S, AVOID_S_MAX = 5.0, 60.0

@@ -21,7 +21,6 @@ from orderwire.kernel import (
     PermissionDeniedError,
     ProcessId,
 )
-from orderwire.participant.envelopes import Envelope
 from orderwire.participant.qos import Unordered
 from orderwire.participant.samples import Sample
 from orderwire.participant.services.calls import Address, Caller, Request
@@ -29,6 +28,7 @@ from orderwire.participant.services.messages import META, Courier, Kind, Meta
 from orderwire.participant.services.responder import Handler, Responder
 from orderwire.participant.services.service import NoRespondersError, Service, topics_of
 from orderwire.participant.topic_domain import TopicDomain
+from orderwire.persistence.samples import Envelope
 
 _LOG = logging.getLogger(__name__)
 

@@ -9,10 +9,10 @@ from functools import lru_cache
 from typing import NamedTuple, Protocol
 
 from orderwire.kernel import BufferFullError, OrderwireError, ProcessId
-from orderwire.participant.envelopes import Envelope, encode_headers
 from orderwire.participant.routing.outlet import Outlet
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.writer import RETRY_PAUSE_S
+from orderwire.persistence.samples import Envelope, encode_headers
 
 META = struct.Struct("<BHQQd")
 _OUTLETS_MAX = 1_024

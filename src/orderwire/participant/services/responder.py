@@ -13,13 +13,14 @@ from typing import Any, Protocol
 from msgspec.structs import replace
 
 from orderwire.kernel import LocalProtocolError
+from orderwire.kernel.patterns import Pattern
 from orderwire.participant.loop_thread import LoopThread
 from orderwire.participant.process.shared_loop import SharedLoop
 from orderwire.participant.process.threads import DaemonExecutor
 from orderwire.participant.samples import Sample
 from orderwire.participant.services.messages import Kind
 from orderwire.participant.services.service import Service, to_bytes, topics_of
-from orderwire.participant.topics import Pattern, Topic
+from orderwire.participant.topics import Topic
 
 _LOG = logging.getLogger(__name__)
 

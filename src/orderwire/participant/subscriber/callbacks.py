@@ -10,9 +10,9 @@ from threading import Thread
 from typing import Any
 
 from orderwire.kernel import NS_PER_S, ClosedError, Instant, ReaderStoppedError
+from orderwire.kernel.patterns import Pattern
 from orderwire.participant.bursts.queue import ReaderBase
 from orderwire.participant.samples import Sample
-from orderwire.participant.topics import Pattern
 
 _LOG = logging.getLogger("orderwire.participant.reader")
 

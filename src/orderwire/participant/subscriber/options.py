@@ -5,11 +5,12 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from orderwire.kernel import LocalProtocolError
-from orderwire.participant.durability import Durability, TransientLocal, Volatile
+from orderwire.kernel.patterns import Pattern
 from orderwire.participant.qos import Order, SelectiveTotal
 from orderwire.participant.reader import QUEUE_BYTES_MAX, Overflow
 from orderwire.participant.subscriber.following import ANY_ORDER
-from orderwire.participant.topics import Decode, Pattern, Topic
+from orderwire.participant.topics import Decode, Topic
+from orderwire.persistence.durability import Durability, TransientLocal, Volatile
 
 
 class Asked(NamedTuple):

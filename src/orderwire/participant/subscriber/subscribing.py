@@ -16,7 +16,6 @@ from orderwire.participant.discovery.adoption import order_from_key
 from orderwire.participant.discovery.finding import Finding
 from orderwire.participant.domains import Domains
 from orderwire.participant.drops import DropWatch
-from orderwire.participant.durability import Durability, Position, Start
 from orderwire.participant.loop_thread import LoopThread
 from orderwire.participant.permissions import (
     require_subscribe,
@@ -50,6 +49,7 @@ from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.topics import Decode, Topic
 from orderwire.participant.transient.reader import TransientReader
 from orderwire.participant.transient.transfers import Transfers
+from orderwire.persistence.durability import Durability, Position, Start
 
 _LOG = logging.getLogger(__name__)
 

@@ -11,11 +11,11 @@ from functools import lru_cache
 from orderwire.kernel import ClosedError, Instant, MembershipLostError
 from orderwire.ordering.bursts import BurstBuilder
 from orderwire.participant.control import VOLATILE
-from orderwire.participant.envelopes import Envelope, encode_headers
 from orderwire.participant.samples import Written
 from orderwire.participant.subscriptions import name_prefix
 from orderwire.participant.total.group import TotalGroup
 from orderwire.participant.total.payload import BURST, encode_stamp
+from orderwire.persistence.samples import Envelope, encode_headers
 
 BURST_BYTES = 16_000
 

@@ -27,7 +27,6 @@ from orderwire.kernel.backoff import Backoff
 from orderwire.kernel.errors import SettingsProblem
 from orderwire.participant.control import PERSISTENT
 from orderwire.participant.matching import Matching
-from orderwire.participant.persistent.brokers import Brokers
 from orderwire.participant.persistent.writer import PersistentWriter
 from orderwire.participant.qos import SelectiveTotal
 from orderwire.participant.reader import TURN_S
@@ -42,7 +41,8 @@ from orderwire.participant.total.receiving import Receiving
 from orderwire.participant.total.sending import BATCH_BYTES as BATCH_BYTES
 from orderwire.participant.total.sending import Sending
 from orderwire.participant.tracing import Trace
-from orderwire.participant.wall_time import WallTime
+from orderwire.recorder.upload.brokers import Brokers
+from orderwire.recorder.wall_time import WallTime
 from orderwire.trace.errors import TraceError
 
 if TYPE_CHECKING:

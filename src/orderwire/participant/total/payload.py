@@ -27,8 +27,9 @@ from orderwire.kernel import (
 )
 from orderwire.ordering.wire import encode_varint
 from orderwire.participant.control import Start, Subscribe
-from orderwire.participant.envelopes import Envelope, pack_envelopes, unpack_envelopes
+from orderwire.participant.envelopes import pack_envelopes, unpack_envelopes
 from orderwire.participant.topics import NAME_BYTES_MAX
+from orderwire.persistence.samples import Envelope
 
 MESSAGE_BYTES_MAX = 47_000
 """Size limit of a payload that must fit one UDP datagram. See `fragments` for larger ones."""

@@ -15,7 +15,7 @@ from orderwire.kernel import (
 from orderwire.ordering.pdu import Delivered
 from orderwire.participant.bursts.receiving import Delivery, samples_of
 from orderwire.participant.control import PERSISTENT, TRANSIENT_LOCAL, VOLATILE
-from orderwire.participant.envelopes import Envelope, unpack_envelopes
+from orderwire.participant.envelopes import unpack_envelopes
 from orderwire.participant.flow.gaps import Source
 from orderwire.participant.permissions import allows
 from orderwire.participant.persistent.meta import decode_meta, encode_causes
@@ -42,6 +42,7 @@ from orderwire.participant.total.schemas import ANNOUNCED
 from orderwire.participant.total.seats import Seat
 from orderwire.participant.transient.history import TAG, origin_of
 from orderwire.persistence.records import Cause
+from orderwire.persistence.samples import Envelope
 from orderwire.schemas import Schema
 
 ROUTES_MAX = 4_096

@@ -13,7 +13,7 @@ from orderwire.kernel import (
 from orderwire.ordering.total.pdu import Member
 from orderwire.participant.bursts.sending import count_written
 from orderwire.participant.control import PERSISTENT
-from orderwire.participant.envelopes import Envelope, pack_envelopes
+from orderwire.participant.envelopes import pack_envelopes
 from orderwire.participant.permissions import allows
 from orderwire.participant.routing.order_keys import order_name
 from orderwire.participant.routing.outlet import Outlet
@@ -30,6 +30,7 @@ from orderwire.participant.total.payload import (
     head,
 )
 from orderwire.participant.transient.history import origin_of
+from orderwire.persistence.samples import Envelope
 
 BATCH_BYTES = 16_000
 """Size limit of a message that packs several samples."""

@@ -12,8 +12,8 @@ import msgspec
 from msgspec.structs import replace
 
 from orderwire.kernel import Instant
-from orderwire.participant.envelopes import Envelope
 from orderwire.participant.persistent.meta import decode_meta
+from orderwire.persistence.samples import Envelope, Kept
 from orderwire.schemas import Schema
 
 _LOG = logging.getLogger(__name__)
@@ -42,20 +42,6 @@ def origin_of(meta: bytes | None) -> tuple[int, int] | None:
         return history, sequence
     persistent = decode_meta(meta)
     return persistent[:2] if persistent and persistent[0] else None
-
-
-class Kept(msgspec.Struct, gc=False, array_like=True):
-    """A sample in a history."""
-
-    sequence: int
-    envelope: Envelope
-    number: int
-    stamp: Instant
-    place: int
-    rank: int
-    """Position among the writes to all of the participant's histories."""
-    agreed: tuple[int, int] | None = None
-    """With total order, once it is delivered: the view, and its position in that view."""
 
 
 class Deferred(Protocol):

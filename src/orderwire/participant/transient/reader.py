@@ -26,9 +26,10 @@ from orderwire.participant.control import TOPICS_MAX, TRANSIENT_LOCAL
 from orderwire.participant.flow.gaps import Source
 from orderwire.participant.reader import QUEUE_SAMPLES_MAX, Overflow, Reader
 from orderwire.participant.samples import NO_HEADERS, Headers, MemberChange, Sample
-from orderwire.participant.transient.history import META, TAG, Kept, Snapshot, origin_of
+from orderwire.participant.transient.history import META, TAG, Snapshot, origin_of
 from orderwire.participant.transient.last_values import LastValues
 from orderwire.participant.transient.progress import Progress
+from orderwire.persistence.samples import Kept
 
 _LOG = logging.getLogger(__name__)
 

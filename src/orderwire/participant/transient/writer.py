@@ -4,15 +4,16 @@ import asyncio
 import secrets
 from collections.abc import Sequence
 
-from orderwire.participant.envelopes import Envelope, HeaderValues, Key
+from orderwire.participant.envelopes import HeaderValues, Key
 from orderwire.participant.flow.flushing import report_losses
 from orderwire.participant.samples import Written
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.topics import Topic
-from orderwire.participant.transient.history import META, TAG, History, Kept
+from orderwire.participant.transient.history import META, TAG, History
 from orderwire.participant.transient.keeper import Keeper
 from orderwire.participant.transient.transfers import Transfers
 from orderwire.participant.writer import Writer
+from orderwire.persistence.samples import Envelope, Kept
 
 
 class TransientWriter(Writer):

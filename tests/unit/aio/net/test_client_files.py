@@ -10,7 +10,7 @@ from orderwire import Credentials
 from orderwire.aio.net import client_files
 from orderwire.aio.net.client_files import ClientFiles
 from orderwire.aio.security.authority import Authority
-from orderwire.participant.persistent.brokers import Brokers
+from orderwire.recorder.upload.brokers import Brokers
 
 
 @pytest.fixture

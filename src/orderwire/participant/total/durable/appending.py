@@ -11,12 +11,7 @@ from itertools import chain, islice
 from msgspec.structs import replace
 
 from orderwire.kernel import NS_PER_MS, PersistenceError
-from orderwire.participant.persistent.appender import Appender
-from orderwire.participant.persistent.brokers import is_denied, kafka
 from orderwire.participant.persistent.fetching import Key
-from orderwire.participant.persistent.spool.scan import Search, last_logged
-from orderwire.participant.persistent.stream import STEP_RECORDS_MAX, Stream
-from orderwire.participant.persistent.timeline import Timeline
 from orderwire.participant.total.durable.held import HeldStream
 from orderwire.participant.total.durable.log_access import (
     STALLED_S,
@@ -24,9 +19,14 @@ from orderwire.participant.total.durable.log_access import (
     LogAccess,
     header_reader,
 )
-from orderwire.participant.transient.history import Kept
 from orderwire.persistence.records import PARTITION, Cause, RecordHeader, SpreadHeader
 from orderwire.persistence.routing import Route, Router
+from orderwire.persistence.samples import Kept
+from orderwire.recorder.spool.scan import Search, last_logged
+from orderwire.recorder.stream import STEP_RECORDS_MAX, Stream
+from orderwire.recorder.timeline import Timeline
+from orderwire.recorder.upload.appender import Appender
+from orderwire.recorder.upload.brokers import is_denied, kafka
 
 _LOG = logging.getLogger(__name__)
 

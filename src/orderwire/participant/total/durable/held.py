@@ -9,12 +9,12 @@ from typing import NamedTuple
 
 from orderwire.kernel import Instant
 from orderwire.ordering.total.pdu import Member
-from orderwire.participant.envelopes import Envelope
 from orderwire.participant.total.durable.reports import Progress, StreamInfo
 from orderwire.participant.total.payload import Entry
 from orderwire.participant.total.seats import Seat
 from orderwire.persistence.names import kafka_name
 from orderwire.persistence.records import Cause
+from orderwire.persistence.samples import Envelope
 
 _LOG = logging.getLogger(__name__)
 

@@ -8,12 +8,12 @@ from functools import cache
 from importlib.util import find_spec
 from typing import Any, NamedTuple
 
-from orderwire.participant.persistent.brokers import REQUEST_S, Brokers, kafka
 from orderwire.participant.persistent.fetching import Key, by_key
-from orderwire.participant.persistent.spool.scan import header_of
-from orderwire.participant.persistent.worker import Worker
-from orderwire.participant.wall_time import WallTime
 from orderwire.persistence.records import RecordHeader
+from orderwire.recorder.spool.scan import header_of
+from orderwire.recorder.upload.brokers import REQUEST_S, Brokers, kafka
+from orderwire.recorder.upload.worker import Worker
+from orderwire.recorder.wall_time import WallTime
 
 STALLED_S = 10.0
 """An operation on the log fails after this long without progress."""

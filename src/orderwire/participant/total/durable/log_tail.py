@@ -7,10 +7,10 @@ from collections import defaultdict
 from collections.abc import Callable
 from graphlib import CycleError, TopologicalSorter
 
-from orderwire.participant.persistent.brokers import RETRY_S, Brokers, is_denied, kafka
 from orderwire.participant.total.durable.log_access import STALLED_S, HeaderReader, header_reader
 from orderwire.persistence.names import kafka_name
 from orderwire.persistence.records import Cause, RecordHeader
+from orderwire.recorder.upload.brokers import RETRY_S, Brokers, is_denied, kafka
 
 _LOG = logging.getLogger(__name__)
 

@@ -11,13 +11,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from orderwire.participant.persistent.appender import Appender, Superseded
-from orderwire.participant.persistent.stream import Stream
 from orderwire.participant.total.durable.held import HeldStream, HeldStreams
 from orderwire.participant.total.durable.reports import Progress, Report, ReportChannel, StreamInfo
 from orderwire.participant.total.payload import Entry
-from orderwire.participant.transient.history import Kept
 from orderwire.persistence.records import Cause
+from orderwire.persistence.samples import Kept
+from orderwire.recorder.stream import Stream
+from orderwire.recorder.upload.appender import Appender, Superseded
 
 UNCONFIRMED_S = 3.0
 """A member that has neither proof nor an exclusion after this long appends anyway."""

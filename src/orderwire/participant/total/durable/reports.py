@@ -10,10 +10,10 @@ from typing import Annotated
 import msgspec
 
 from orderwire.kernel import Instant, LocalProtocolError, RemoteProtocolError, parsed
-from orderwire.participant.durability import Persistent
-from orderwire.participant.envelopes import Envelope
 from orderwire.participant.total.payload import Entry, encode_handover
+from orderwire.persistence.durability import Persistent
 from orderwire.persistence.records import Cause
+from orderwire.persistence.samples import Envelope
 from orderwire.schemas import Schema
 
 _VERSION_1 = b"R1"

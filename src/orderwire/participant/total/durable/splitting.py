@@ -12,11 +12,12 @@ import contextlib
 import msgspec
 
 from orderwire.kernel import ClosedError, MembershipLostError, parsed
-from orderwire.participant.envelopes import Envelope, pack_envelopes
+from orderwire.participant.envelopes import pack_envelopes
 from orderwire.participant.total.bursts import BURST_BYTES
 from orderwire.participant.total.fragments import fragments
 from orderwire.participant.total.group import TotalGroup
 from orderwire.participant.total.payload import Entry
+from orderwire.persistence.samples import Envelope
 
 BODIES = b"\x0b*body"
 """The header of an invalid topic name."""

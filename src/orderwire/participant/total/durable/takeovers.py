@@ -12,13 +12,13 @@ import time
 from collections.abc import Callable, Collection
 
 from orderwire.kernel import LocalProtocolError, ProcessId
-from orderwire.participant.persistent.brokers import is_denied, kafka
-from orderwire.participant.persistent.spool.scan import STREAMS_MAX
 from orderwire.participant.total.durable.appending import GAP_ATTEMPTS, Remainder, Takeover
 from orderwire.participant.total.durable.held import HeldStream, HeldStreams
 from orderwire.participant.total.durable.log_access import LogAccess
 from orderwire.participant.total.durable.reports import Progress, Report, ReportChannel
 from orderwire.participant.total.seats import Seat
+from orderwire.recorder.spool.scan import STREAMS_MAX
+from orderwire.recorder.upload.brokers import is_denied, kafka
 
 _LOG = logging.getLogger(__name__)
 

@@ -1,0 +1,75 @@
+"""The writer of a persistent topic in a participant that has a spool."""
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+from orderwire.participant.persistent.by_name import ByName
+from orderwire.participant.persistent.writer import PREPARE_S, PersistentWriter
+from orderwire.participant.routing.outlet import Outlet
+from orderwire.participant.samples import Written
+from orderwire.participant.topic_domain import TopicDomain
+from orderwire.participant.topics import Topic
+from orderwire.participant.transient.keeper import Keeper
+from orderwire.persistence.samples import Envelope
+from orderwire.recorder.stream import Stream
+
+if TYPE_CHECKING:
+    from orderwire.recorder.spool.appender import SpoolAppender
+
+
+class SpoolWriter(PersistentWriter):
+    """Refuses the writes for which the spool has no space."""
+
+    def __init__(
+        self,
+        domain: TopicDomain,
+        topic: Topic,
+        appender: "SpoolAppender",
+        stream: Stream,
+        keeper_of: Callable[[Outlet], Keeper],
+        by_name: ByName | None,
+    ) -> None:
+        super().__init__(domain, topic, appender, stream, keeper_of, by_name)
+        self._spool = appender
+        self._has_drained = False
+        """The write after `drain` is accepted, even if the space has been taken meanwhile."""
+
+    def _use(self, stream: Stream, keeper_of: Callable[[Outlet], Keeper]) -> None:
+        super()._use(stream, keeper_of)
+        self._send_admitted = self._send
+        self._send = self._admit  # type: ignore[method-assign]
+        self._send_one = None
+
+    def _admit(
+        self, envelopes: Sequence[Envelope], lifetime_ns: int | None
+    ) -> list[tuple[Written, int]]:
+        if not (self._has_drained or self._spool.admits(self._stream)):
+            raise self._spool.refuse(self._stream, len(envelopes))
+        self._has_drained = False
+        return self._send_admitted(envelopes, lifetime_ns)
+
+    async def drain(self) -> None:
+        """Also wait for space in the spool."""
+        spool, stream = self._spool, self._stream
+        await super().drain()
+        while not self.closed and (spool.is_crowded or not spool.admits(stream)):
+            with self._waits:
+                await spool.drain()
+                await spool.wait_admitted(stream)
+            await super().drain()
+        self._has_drained = True
+
+    async def flush_stored(self, timeout_s: float | None = None) -> None:
+        """Internal: wait for the spool's disk or the log, whichever is first.
+
+        Before the first write, wait briefly for the Kafka topic's size limit instead.
+        """
+        self._owner.check()
+        await self._queued.flush(timeout_s)
+        if not self._stream.written:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._spool.wait_prepared(self._stream), PREPARE_S)
+        await self._unless_in_doubt(partial(self._spool.store, self._streams, timeout_s))

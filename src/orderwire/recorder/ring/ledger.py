@@ -1,0 +1,155 @@
+"""What a ring stores besides its samples, format 1.
+
+A file has `MAGIC` and then a `Ledger` as MessagePack in a zlib stream, which includes a checksum.
+There are two equal files, so that one bad block loses no window.
+
+A *stamp* is a group time. Adding the `offset_ns` of its timeline gives the record time.
+"""
+
+import logging
+import zlib
+from functools import lru_cache
+from pathlib import Path
+
+import msgspec
+
+from orderwire.kernel.files import write_atomically
+from orderwire.kernel.intervals import Interval
+from orderwire.kernel.parsing import UNREADABLE
+from orderwire.persistence.routing import RouterState
+from orderwire.persistence.status.records import Drop
+from orderwire.recorder.timeline import Timeline, TimelineState
+
+_LOG = logging.getLogger(__name__)
+
+MAGIC = b"orderwire-ring-1\n"
+FILES = "ledger", "ledger.copy"
+"""In the order in which they are written."""
+
+
+class History(msgspec.Struct, array_like=True):
+    """One kept stream, also after its samples were overwritten. Its stamps strictly increase."""
+
+    id: int
+    name: str
+    timeline: TimelineState
+    first_stamp: int
+    last: int = 0
+    last_stamp: int = 0
+    longest_pause_ns: int = 0
+    """Between two samples. It gives a lower bound for the samples in an overwritten interval."""
+    requested: list[Interval] = []
+    """The stamps whose samples are in a transfer or a reported loss. None is requested twice."""
+
+    def is_requested(self, stamp: int) -> bool:
+        """Return whether `requested` includes a stamp."""
+        return any(start <= stamp <= end for start, end in reversed(self.requested))
+
+
+class Latch(msgspec.Struct, array_like=True):
+    """Marks a kept stream as that of one latched writer. See `KeptState` for the first fields."""
+
+    writer: str
+    session: int
+    end: int | None = None
+    """The stamp after which the stream's last sample is no longer valid."""
+
+
+class Window(msgspec.Struct, array_like=True):
+    """The stamps that a request, or a series of overlapping triggers, asks for."""
+
+    id: int
+    start: int
+    end: int
+    is_trigger: bool
+    timeline: TimelineState = TimelineState()
+    topics: tuple[str, ...] = ()
+    is_open: bool = True
+    has_match: bool = False
+    samples: int = 0
+    """See `WindowStatus` for these three."""
+
+
+class Progress(msgspec.Struct, frozen=True, array_like=True):
+    """The fields of a transfer's `StreamState` that change."""
+
+    timeline: TimelineState
+    acknowledged: int = 0
+    offsets: dict[int, int] | None = None
+    topic_id: str = ""
+    routing: RouterState | None = None
+    arrival_limit_ms: int = 0
+
+
+class Transfer(msgspec.Struct, array_like=True):
+    """The samples `first` to `last` of a kept stream: all that it has from `start` to `end`."""
+
+    id: int
+    """That of its stream in the log."""
+    stream: int
+    window: int
+    """The transfer can grow while this window is open."""
+    first: int
+    last: int
+    start: int
+    end: int
+    progress: Progress
+
+    @property
+    def waiting(self) -> range:
+        """The kept stream's sequence numbers that must not be overwritten yet."""
+        return range(self.first + self.progress.acknowledged, self.last + 1)
+
+
+class RequestPosition(msgspec.Struct, frozen=True, array_like=True):
+    """The next request to read."""
+
+    topic_id: str = ""
+    offset: int = 0
+
+
+class Ledger(msgspec.Struct):
+    """Each dictionary is keyed by id, oldest first."""
+
+    streams: dict[int, History] = {}
+    windows: dict[int, Window] = {}
+    transfers: dict[int, Transfer] = {}
+    losses: list[Drop] = []
+    """With record times. Each stays here until the log has a status with it."""
+    position: RequestPosition = RequestPosition()
+    forgotten_ns: int | None = None
+    """Up to this record time, it is no longer known which overwritten samples were uploaded."""
+    latches: dict[int, Latch] = {}
+    """By stream. Release 0.6.0 ignores and drops them; the segments then restore them."""
+
+
+@lru_cache(1_024)
+def offset_ns(timeline: TimelineState) -> int:
+    """Return record time minus stamp."""
+    return Timeline(timeline).record_ns(1, 0)
+
+
+def write_ledger(directory: Path, ledger: Ledger) -> None:
+    """Replace both files, and wait for the disk. Raises OSError."""
+    content = MAGIC + zlib.compress(msgspec.msgpack.encode(ledger), 1)
+    for name in FILES:
+        write_atomically(directory / name, content, sync=True)
+
+
+def read_ledger(directory: Path) -> Ledger | None:
+    """Return the first intact copy, if there is one. Raises OSError for a later format."""
+    first_lines = []
+    for path in (directory / name for name in FILES):
+        try:
+            first_line, _, packed = path.read_bytes().partition(b"\n")
+            content = zlib.decompress(packed)
+            if first_line + b"\n" == MAGIC:
+                return msgspec.msgpack.decode(content, type=Ledger)
+            first_lines.append(first_line)
+        except FileNotFoundError:
+            pass
+        except (OSError, zlib.error, *UNREADABLE) as error:
+            _LOG.warning("cannot read %s: %s", path, error)
+    if len(first_lines) == len(FILES) and len(set(first_lines)) == 1:
+        raise OSError(f"it has format {first_lines[0][:40]!r}; upgrade Orderwire")
+    return None

@@ -1,0 +1,98 @@
+"""Reads a source's requests from the log. The robot only makes outgoing connections."""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any
+
+from orderwire.persistence.records import PARTITION
+from orderwire.persistence.requests import decode_request, requests_topic
+from orderwire.recorder.ring.ledger import RequestPosition, Window
+from orderwire.recorder.ring.recorder import Ring
+from orderwire.recorder.upload.brokers import REQUEST_S, Brokers, is_denied, kafka
+from orderwire.recorder.upload.worker import Worker
+
+_LOG = logging.getLogger(__name__)
+
+CHECK_S = 3.0
+"""Interval between two queries for the end of the topic. A consumer exists only for new records."""
+READ_MAX = 16
+"""Requests per check."""
+_POLL_S = 0.02
+_CONSUMER = {
+    "group.id": "orderwire",
+    "enable.auto.commit": False,
+    "auto.offset.reset": "earliest",
+}
+
+
+class Requests:
+    """A request that is read again, as after a crash or a restored log, uploads nothing twice."""
+
+    def __init__(
+        self,
+        ring: Ring,
+        source: str,
+        brokers: Brokers,
+        describe_topic: Callable[[str], Awaitable[Any]],
+        end_offsets: Callable[[str, Iterable[int]], Awaitable[dict[int, int]]],
+    ) -> None:
+        self._ring, self._topic, self._brokers = ring, requests_topic(source), brokers
+        self._describe_topic, self._end_offsets = describe_topic, end_offsets
+        self._has_warned = False
+
+    async def follow(self, is_verified: asyncio.Event) -> None:
+        """Give new requests to the ring while the log is the spool's, until cancelled."""
+        while True:
+            await is_verified.wait()
+            try:
+                if not self._ring.is_busy:
+                    await self._check()
+            except kafka().KafkaException as failure:  # also until the first request creates it
+                if is_denied(failure.args[0]) and not self._has_warned:
+                    self._has_warned = True
+                    _LOG.warning(
+                        "`orderwire fleet fetch` needs this bridge to have Read on Kafka topic %r; "
+                        "for an enrolled robot, that command grants it",
+                        self._topic,
+                    )
+            await asyncio.sleep(CHECK_S)
+
+    async def _check(self) -> None:
+        topic_id = str((await self._describe_topic(self._topic)).topic_id)
+        end = (await self._end_offsets(self._topic, [PARTITION]))[PARTITION]
+        position = self._ring.position
+        start = position.offset if position.topic_id == topic_id and position.offset <= end else 0
+        if start >= end:
+            return
+        for message in await self._read(start):
+            self._ring.position = RequestPosition(topic_id, message.offset() + 1)
+            if (request := decode_request(message.value())) is None:
+                _LOG.error(
+                    "ignoring the unreadable request %d in %r", message.offset(), self._topic
+                )
+                continue
+            times = request.start_ns, request.end_ns
+            window = Window(request.id, *times, is_trigger=False, topics=request.topics)
+            self._ring.add_window(window, is_urgent=True)
+
+    async def _read(self, start: int) -> list[Any]:
+        """Return some records from this offset on, or none if the link is too slow for now."""
+        consumer = self._brokers.client(kafka().Consumer, {"fetch.wait.max.ms": 50}, _CONSUMER)
+        loop, records = asyncio.get_running_loop(), list[Any]()
+        deadline = loop.time() + 15 * REQUEST_S
+        try:
+            consumer.assign([kafka().TopicPartition(self._topic, PARTITION, start)])
+            while not records and loop.time() < deadline:
+                await asyncio.sleep(_POLL_S)
+                for message in consumer.consume(READ_MAX, 0):
+                    if (error := message.error()) is None:
+                        records.append(message)
+                    elif error.name() != "GROUP_AUTHORIZATION_FAILED":  # the group is never used
+                        raise kafka().KafkaException(error)
+        finally:
+            worker = Worker()
+            closing = worker.call(consumer.close)
+            worker.close()
+            await asyncio.shield(closing)
+        return records

@@ -1,0 +1,147 @@
+"""Finds the samples that reached the log although their upload saw no acknowledgement.
+
+A new producer cannot continue an old one's sequence numbers, so the broker would append them again.
+Readers skip such duplicates, but tables and plain Kafka consumers would not.
+
+Orderwire's broker does the search itself, and sends only the result. Other brokers send every
+record, so the search ends where the log has clearly passed the time of the last upload.
+"""
+
+import asyncio
+import logging
+import time
+from collections import Counter
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from orderwire.persistence.records import HEADER, RecordHeader, decode_header
+from orderwire.recorder.upload.brokers import REQUEST_S, Brokers, kafka
+from orderwire.recorder.upload.worker import Worker
+
+_LOG = logging.getLogger(__name__)
+
+STREAMS_MAX = 1_000
+"""Streams per search, whose ids must fit into a rack id."""
+LATER_BYTES = 256 << 10
+"""This much of consecutive records from after the last upload ends the search in a partition."""
+_FETCH_BYTES = 128 << 10
+_RECORD_BYTES = 100
+_RECORDS = 256
+_POLL_S = 0.005
+
+
+class Search(NamedTuple):
+    """Where a Kafka topic may have unacknowledged records of some streams."""
+
+    kafka_topic: str
+    streams: frozenset[int]
+    offsets: Mapping[int, int]
+    ends: Mapping[int, int]
+    """By partition, where to start and where to stop."""
+    until_ms: int | None
+    """The time by which those records had arrived, if it is known."""
+    quiet_s: float
+    """After finding a record, wait this long for more: another process may be uploading them."""
+    claimant: str
+    """If set, Orderwire's broker delays other claimants' searches for the same streams."""
+
+
+async def last_logged(brokers: Brokers, search: Search) -> dict[int, dict[int, int]]:
+    """Return each stream's last sequence number by partition. Raises `KafkaException`."""
+    query = f"orderwire-streams:{search.claimant}:{','.join(map(str, search.streams))}"
+    consumer = brokers.client(
+        kafka().Consumer,
+        {
+            "fetch.wait.max.ms": 50,
+            "fetch.queue.backoff.ms": 20,
+            "max.partition.fetch.bytes": _FETCH_BYTES,
+            "queued.min.messages": 1,
+        },
+        {
+            "client.rack": query,
+            "group.id": "orderwire",
+            "enable.auto.commit": False,
+            "enable.partition.eof": True,
+            "auto.offset.reset": "earliest",
+            "isolation.level": "read_uncommitted",  # another client's transaction would hide some
+        },
+    )
+    worker = Worker()
+    try:
+        return await _Scan(consumer, worker, search).run()
+    finally:
+        closing = worker.call(consumer.close)
+        worker.close()
+        await asyncio.shield(closing)
+
+
+class _Scan:
+    def __init__(self, consumer: Any, worker: Worker, search: Search) -> None:
+        self._consumer, self._worker, self._search = consumer, worker, search
+        self._found: dict[int, dict[int, int]] = {stream: {} for stream in search.streams}
+        self._unfinished = set(search.offsets)
+        self._until_ms = search.until_ms
+        self._later_bytes: Counter[int] = Counter()
+        self._quiet_at = 0.0
+
+    async def run(self) -> dict[int, dict[int, int]]:
+        self._consumer.assign([self._position(*each) for each in self._search.offsets.items()])
+        while self._unfinished or time.monotonic() < self._quiet_at:
+            messages = self._consumer.consume(_RECORDS, 0)
+            for message in messages:
+                if (error := message.error()) is None:
+                    self._include(message)
+                elif error.name() == "_PARTITION_EOF":
+                    self._unfinished.discard(message.partition())
+                elif error.name() != "GROUP_AUTHORIZATION_FAILED":  # the group is never used
+                    raise kafka().KafkaException(error)
+            for partition, size in list(self._later_bytes.items()):
+                if size >= LATER_BYTES:
+                    await self._end_by_time(partition)
+            await asyncio.sleep(0 if messages else _POLL_S)
+        return self._found
+
+    def _position(self, partition: int, offset: int) -> Any:
+        return kafka().TopicPartition(self._search.kafka_topic, partition, offset)
+
+    def _include(self, message: Any) -> None:
+        partition = message.partition()
+        if message.offset() + 1 >= self._search.ends[partition]:
+            self._unfinished.discard(partition)
+        header = header_of(message)
+        if header is not None and (last := self._found.get(header.stream)) is not None:
+            last[partition] = max(header.sequence, last.get(partition, 0))
+            if message.offset() > self._search.offsets[partition]:
+                self._quiet_at = time.monotonic() + self._search.quiet_s
+        elif self._until_ms is not None and message.timestamp()[1] > self._until_ms:
+            self._later_bytes[partition] += len(message) + _RECORD_BYTES
+            return
+        del self._later_bytes[partition]
+
+    async def _end_by_time(self, partition: int) -> None:
+        """Leave a partition, unless such late times also occur before the search's start."""
+        del self._later_bytes[partition]
+        if self._until_ms is None:
+            return
+        wanted = [self._position(partition, self._until_ms + 1)]
+        self._consumer.pause(wanted)
+        (first,) = await self._worker.call(self._consumer.offsets_for_times, wanted, 15 * REQUEST_S)
+        if first.offset >= self._search.offsets[partition]:
+            self._unfinished.discard(partition)
+            return
+        _LOG.warning(
+            "the clocks of the writers of Kafka topic %r disagree, so all its new records are read "
+            "to find which spooled samples it already has",
+            self._search.kafka_topic,
+        )
+        self._until_ms = None
+        self._consumer.resume(wanted)
+
+
+def header_of(message: Any) -> RecordHeader | None:
+    """Return a record's header, or `None` for a plain record."""
+    try:
+        pairs = message.headers()
+    except (UnicodeDecodeError, SystemError):  # another client's header name is not UTF-8
+        return None
+    return decode_header(pairs[0][1]) if pairs and pairs[0][0] == HEADER else None

@@ -1,0 +1,63 @@
+"""What a spool stores about a stream and its samples."""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from orderwire.persistence.durability import Persistent
+from orderwire.persistence.records import Cause
+from orderwire.persistence.routing import RouterState
+from orderwire.persistence.samples import Kept
+from orderwire.recorder.timeline import TimelineState
+from orderwire.schemas import Schema
+
+
+class StreamState(msgspec.Struct, frozen=True, kw_only=True):
+    """What another process needs to continue a stream's upload."""
+
+    id: int
+    topic: str
+    durability: Persistent
+    source: str
+    run: str
+    process: int
+    schema: Schema | None
+    schema_header: bytes
+    has_inline_schema: bool
+    acknowledged: int
+    """The samples up to this one need no upload."""
+    offsets: dict[int, int] | None
+    """By partition, from where the log may have later samples. `None` if none has been sent."""
+    topic_id: str
+    routing: RouterState | None
+    """The partitioner after sample `acknowledged`."""
+    timeline: TimelineState = TimelineState()
+    arrival_limit_ms: int = 0
+    """The time after which none of the samples sent so far reaches the log; 0 if it is unknown."""
+
+
+class Chunk(msgspec.Struct, frozen=True, array_like=True):
+    """Consecutive samples of a stream. Those between two loaded chunks were corrupt."""
+
+    last: int
+    samples: list[Kept] = []
+    causes: list[tuple[Cause, ...]] = []
+    sizes: list[int] = []
+
+
+class Update(NamedTuple):
+    """A stream's new state and its further samples."""
+
+    number: int
+    state: StreamState
+    chunks: Sequence[Chunk]
+
+
+class Found(NamedTuple):
+    """A stream that an earlier process has left, with the sequence and time of its last sample."""
+
+    number: int
+    state: StreamState
+    last: int
+    stamp: int

@@ -1,0 +1,436 @@
+"""One participant's writes to one persistent topic, from `write` until the log has them."""
+
+import asyncio
+import secrets
+import time
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from itertools import islice, repeat, starmap
+from typing import Any
+
+from msgspec.structs import asdict
+
+from orderwire.kernel import NS_PER_MS, Instant, PersistenceError
+from orderwire.persistence.durability import Persistent
+from orderwire.persistence.enrolled import check_writer
+from orderwire.persistence.names import kafka_name
+from orderwire.persistence.records import (
+    HEADER,
+    PARTITION,
+    SCHEMA_HEADER,
+    SCHEMA_RECORDS,
+    SCHEMA_S,
+    Cause,
+    RecordHeader,
+    SpreadHeader,
+    constant_parts,
+    encode_header,
+    with_correction,
+)
+from orderwire.persistence.routing import Route, Router
+from orderwire.persistence.samples import FIXED, TAG, Envelope, Kept
+from orderwire.persistence.schemas import reference
+from orderwire.recorder.timeline import Timeline, TimelineState
+from orderwire.recorder.upload.brokers import kafka
+from orderwire.recorder.upload.timestamps import UNADJUSTED, Timestamps
+from orderwire.schemas import Schema
+from orderwire.trace.log_progress import LogProgress, record_checksum
+
+STEP_RECORDS_MAX = 1_024
+"""Records of one stream per event-loop iteration."""
+IDLE_S = 10.0
+"""After this long without an acknowledgement, a stream has one record in flight per partition.
+
+A broker that has no state for a producer accepts any sequence number. It could then refuse one
+batch and append the next.
+"""
+
+_RECORD_BYTES = 100
+"""About the size of a record without its value."""
+_OVERTAKES = (
+    "it is compacted, and a sample follows one of another writer, which may be logged later. "
+    "Compaction would then keep the older value. Set cleanup.policy=delete, or let the log's order "
+    "decide with Fifo() or Persistent(record_causes=False)"
+)
+_NS_PER_MS = NS_PER_MS
+_pack = FIXED.pack
+
+
+class Record:
+    """A written sample. Its `Kept` form and its metadata are built only on demand."""
+
+    data: bytes
+    key: bytes | None
+    headers: dict[str, bytes] | None
+    causes: tuple[Cause, ...]
+    sequence: int
+    number: int
+    stamp: int
+    place: int
+    rank: int
+    correction_ns: int
+    """Record time minus `stamp`. Set when the record is produced."""
+    envelope: Envelope | None
+    """If there is none, the remaining attributes are the fields of the metadata."""
+    stream: int
+    previous: int
+    encoded_causes: bytes
+
+    def meta(self) -> bytes:
+        """Return the metadata of a record that has no envelope."""
+        return _pack(TAG, self.stream, self.sequence, self.previous) + self.encoded_causes
+
+    def kept(self) -> Kept:
+        """Return the sample as histories and the spool store it."""
+        envelope = self.envelope or Envelope(self.data, self.key, self.headers, self.meta())
+        stamp: Any = self.stamp
+        return Kept(self.sequence, envelope, self.number, stamp, self.place, self.rank)
+
+
+def _record_of(kept: Kept, causes: tuple[Cause, ...]) -> Record:
+    record = Record.__new__(Record)
+    record.envelope = envelope = kept.envelope
+    record.data, record.key, record.headers = envelope.data, envelope.key, envelope.headers
+    record.sequence, record.number, record.stamp = kept.sequence, kept.number, kept.stamp
+    record.place, record.rank, record.causes = kept.place, kept.rank, causes
+    return record
+
+
+class Buffer:
+    """Counts a participant's unacknowledged samples."""
+
+    def __init__(self, samples_max: int, bytes_max: int, on_active: Callable[[], None]) -> None:
+        self.samples = self._bytes = 0
+        self.full = False
+        self.active: dict[Stream, None] = {}
+        """Streams that have such samples."""
+        self._samples_max, self._bytes_max, self._on_active = samples_max, bytes_max, on_active
+
+    @property
+    def size(self) -> int:
+        """The bytes of these samples."""
+        return self._bytes
+
+    def change(self, samples: int, size: int) -> None:
+        """Add samples, or remove them if the numbers are negative."""
+        self.samples += samples
+        self._bytes += size
+        self.full = self.samples >= self._samples_max or self._bytes >= self._bytes_max
+
+
+class Stream:
+    """Writers of the same topic share a stream. Each partition holds a prefix of its share."""
+
+    def __init__(
+        self,
+        topic: str,
+        durability: Persistent,
+        source: str,
+        schema: Schema | None,
+        buffer: Buffer,
+        inline_schema: bytes | None = None,
+    ) -> None:
+        """`inline_schema` is a JSON Schema that some records carry, for release 0.2.0's ingest."""
+        check_writer(topic, durability.kafka_topic)
+        self.buffer = buffer
+        self.id = secrets.randbelow(2**63 - 1) + 1
+        self.topic = topic
+        self.durability = durability
+        self.kafka_topic = durability.kafka_topic or kafka_name(topic)
+        self.header = RecordHeader(1, self.id, 0, topic, self.kafka_topic, source, 0)
+        """The fields that all records share."""
+        self.record_bytes_max = durability.record_bytes_max
+        self.compacted = False
+        self.is_background = False
+        """Whether its upload gets only the part of the link that other streams leave."""
+        self.may_overtake: Callable[[Cause], bool] = lambda cause: False
+        """Whether a record could reach this Kafka topic before that cause does."""
+        self.prepared = asyncio.Event()
+        self.producer: Any = None
+        self.written = self.ordered = self.acknowledged = 0
+        """Sample counts. With total order, a sample is ordered when the group delivers it."""
+        self.stamp = Instant(0)
+        self.ending: tuple[int, str] | None = None
+        """The last sample that can be appended, and why the next one cannot."""
+        self.errors: list[Any] = []
+        """The `KafkaError` of each record that the current producer has not appended."""
+        self.offsets: dict[int, int] | None = None
+        """If set, it is given the offset of each partition's last acknowledged record."""
+        self.failure = ""
+        self.failure_raised = False
+        self.doubtful = 0
+        """After a failure: unacknowledged samples that may be in the log."""
+        self.sizes: deque[int] = deque()
+        """One per sample that occupies the buffer."""
+        self.schema = schema
+        self.has_inline_schema = inline_schema is not None
+        self._schema_reference = reference(schema) if schema else b""
+        self.schema_header = reference(schema, inline_schema or b"{}") if schema else b""
+        self.timeline = Timeline(TimelineState())
+        self.timestamps: Timestamps | None = None
+        """Set once the settings of the Kafka topic are known."""
+        self._records: list[Record] = []
+        """Kept until they are acknowledged, so that another producer can take over."""
+        self.router = Router(kafka().murmur2, self.id) if durability.partitions else None
+        self._routes: list[Route] = []
+        self._routed_in_flight = 0
+        self._partitions_idle_at: dict[int, float] = {}
+        """Negative while the first record is in flight."""
+        self._with_schema: set[int] = set()
+        self._released = self.produced = self._encoded = 0
+        self._idle_at = self._schema_due = 0.0
+        self._checksum = 0
+        self._traced = (0, 0, 0)
+
+    @property
+    def in_flight(self) -> int:
+        """Records whose delivery report is outstanding."""
+        if self.router is not None:
+            return self._routed_in_flight
+        return self.produced - self.acknowledged - len(self.errors)
+
+    @property
+    def may_be_logged(self) -> int:
+        """The number of unacknowledged samples, up to the last one that may be in the log."""
+        if self.router is None:
+            return self.in_flight
+        logged = [at for at, route in enumerate(self._routes, self._released + 1) if route.logged]
+        return max(self.produced if self.in_flight else 0, self.acknowledged, *logged) - (
+            self.acknowledged
+        )
+
+    def reserve(self, size: int) -> None:
+        """Account for a written sample until the log acknowledges it."""
+        if not self.sizes:
+            self.buffer.active[self] = None
+            self.buffer._on_active()
+        self.written += 1
+        self.sizes.append(size)
+        self.buffer.change(1, size)
+
+    def add(self, kept: Kept, causes: tuple[Cause, ...]) -> None:
+        """Queue the next reserved sample for the log."""
+        self.append(_record_of(kept, causes))
+
+    def append(self, record: Record) -> None:
+        """Like `add`."""
+        self.ordered += 1
+        self._records.append(record)
+
+    def unreleased(
+        self, after: int, count: int
+    ) -> tuple[list[Kept], list[tuple[Cause, ...]], list[int]]:
+        """Return the queued samples that follow a sequence number, with causes and sizes."""
+        start = after - self._released
+        end = min(start + count, len(self._records))
+        sizes = list(islice(self.sizes, start, end))
+        samples, causes = [], []
+        for record in self._records[start:end]:
+            samples.append(record.kept())
+            causes.append(record.causes)
+        return samples, causes, sizes
+
+    def extend(
+        self,
+        samples: list[Kept],
+        causes: list[tuple[Cause, ...]],
+        sizes: list[int],
+        routes: list[Route],
+    ) -> None:
+        """Reserve and queue samples that another stream has numbered and, if spread, routed."""
+        if samples:
+            self.buffer.active[self] = None
+            self.buffer._on_active()
+            self.written = self.ordered = self.written + len(samples)
+            for kept, its_causes in zip(samples, causes, strict=True):
+                self._records.append(_record_of(kept, its_causes))
+            self._routes += routes
+            self.sizes.extend(sizes)
+            self.buffer.change(len(sizes), sum(sizes))
+
+    def end_after(self, sequence: int, reason: str) -> None:
+        """Append the samples up to this one, and then fail."""
+        if self.ending is None or sequence < self.ending[0]:
+            self.ending = sequence, reason
+
+    def set_limits(self, record_bytes_max: int, compacted: bool) -> None:
+        """Apply the Kafka topic's settings, also to the samples written before they were known."""
+        self.record_bytes_max, self.compacted = record_bytes_max, compacted
+        for before, size in enumerate(self.sizes, self._released):
+            if size > record_bytes_max:
+                self.end_after(
+                    before,
+                    f"a record of {size} bytes with its headers is too large, at most "
+                    f"{record_bytes_max} (max.message.bytes)",
+                )
+                break
+
+    def attach(self, producer: Any) -> None:
+        """Continue on this producer with the first unacknowledged record."""
+        self.producer, self.produced, self._idle_at = producer, self.acknowledged, 0.0
+        self.errors.clear()
+        self._partitions_idle_at.clear()
+
+    def produce(self, count_max: int) -> bool:
+        """Pass records to the producer; return whether more can be passed at once."""
+        now, before = time.monotonic(), self.produced
+        is_known = now < self._idle_at or self.router is not None
+        if not is_known:
+            count_max = min(count_max, 1 - self.in_flight)
+        last = min(before + count_max, self.ordered)
+        if self.ending is not None:
+            last = min(last, self.ending[0])
+        if last <= before:
+            return False
+        record = self._records[0]
+        self.timeline.forget_before(record.sequence)
+        record = self._records[before - self._released]
+        correction_ns, corrected_through = self.timeline.correction(record.sequence)
+        timestamps, stamp = self.timestamps, record.stamp + correction_ns
+        adjustment = UNADJUSTED if timestamps is None else timestamps.adjustment(stamp)
+        if adjustment is None:
+            return False
+        offset_ms, earliest_ms, latest_ms = adjustment
+        produce, log = self.producer.client.produce, self.kafka_topic
+        report: Any = self._report
+        is_traced = bool(self.header.run)
+        partition, route, wide = PARTITION, None, None
+        start, names, trace = constant_parts(self.header)
+        previous_causes: tuple[Cause, ...] = ()
+        causes_json = "[]"
+        for sequence in range(before + 1, last + 1):
+            record = self._records[sequence - self._released - 1]
+            if record.sequence > corrected_through:
+                return True
+            if sequence > self._encoded or not is_traced:  # else the trace has its checksum
+                record.correction_ns = correction_ns
+            causes, stamp = record.causes, record.stamp + record.correction_ns
+            if self.compacted and record.key is None:
+                self.end_after(sequence - 1, "a compacted topic requires key=")
+                break
+            if self.compacted and any(map(self.may_overtake, causes)):
+                self.end_after(sequence - 1, _OVERTAKES)
+                break
+            if self.router is not None:
+                route = self._route(sequence - self._released - 1, record)
+                if route.logged:  # by the previous producer
+                    self.produced = sequence
+                    continue
+                partition, causes = route.partition, route.causes
+                if self._partitions_idle_at.get(partition, 0.0) < 0:
+                    break
+                report = partial(self._report_route, route)
+            if route is not None and route.spread is not None:
+                wide = wide or self._spread_header(route)
+                wide.sequence, wide.stamp, wide.number = record.sequence, stamp, record.number
+                wide.causes, wide.place, wide.spread = causes, record.place, route.spread
+                header = encode_header(wide)
+            else:
+                if causes is not previous_causes:
+                    previous_causes, causes_json = causes, encode_header(causes).decode()
+                header = (
+                    f"{start}{record.sequence}{names}{stamp},{causes_json}{trace}"
+                    f"{record.number},{record.place}]"
+                ).encode()
+            if record.correction_ns:
+                header = with_correction(header, record.correction_ns)
+            headers = [(HEADER, header)]
+            if schema := self._schema_reference:
+                if self.has_inline_schema and self._has_schema(sequence, now):
+                    schema = self.schema_header
+                headers.append((SCHEMA_HEADER, schema))
+            if record.headers:
+                headers += record.headers.items()
+            if sequence > self._encoded:
+                self._encoded = sequence
+                if is_traced:
+                    self._checksum += record_checksum(record.key, record.data, headers)
+            timestamp = (record.stamp + correction_ns) // _NS_PER_MS + offset_ms
+            timestamp = min(max(timestamp, earliest_ms), latest_ms)
+            try:  # keyword arguments would double the cost
+                produce(log, record.data, record.key, partition, report, None, timestamp, headers)
+            except BufferError:
+                break
+            self.produced = sequence
+            if route is not None:
+                self._routed_in_flight += 1
+                if self._partitions_idle_at.get(partition, 0.0) <= now:
+                    self._partitions_idle_at[partition] = -1.0
+        return self.produced - before == STEP_RECORDS_MAX
+
+    def _spread_header(self, route: Route) -> SpreadHeader:
+        return SpreadHeader(**asdict(self.header) | {"version": 2, "spread": route.spread})
+
+    def _route(self, at: int, record: Record) -> Route:
+        if at == len(self._routes):
+            assert self.router is not None
+            size, stamp = len(record.data) + _RECORD_BYTES, Instant(record.stamp)
+            route = self.router.route(record.key, size, stamp, record.causes, self.acknowledged)
+            self._routes.append(route)
+        return self._routes[at]
+
+    def _report_route(self, route: Route, error: Any, message: Any) -> None:
+        self._routed_in_flight -= 1
+        if error is None:
+            route.logged = True
+            self._partitions_idle_at[route.partition] = time.monotonic() + IDLE_S
+            if self.offsets is not None and (offset := message.offset()) is not None:
+                self.offsets[route.partition] = offset
+        else:
+            self.errors.append(error)
+
+    def _has_schema(self, sequence: int, now: float) -> bool:
+        """Decide only once per record, so that the trace's checksum holds if it is sent again."""
+        if sequence > self._encoded and (now >= self._schema_due or sequence % SCHEMA_RECORDS == 1):
+            self._schema_due = now + SCHEMA_S
+            self._with_schema.add(sequence)
+        return sequence in self._with_schema
+
+    def _report(self, error: Any, message: Any) -> None:
+        if error is None:
+            self.acknowledged += 1
+            if self.offsets is not None and (offset := message.offset()) is not None:
+                self.offsets[PARTITION] = offset
+        else:
+            self.errors.append(error)
+
+    def release(self) -> None:
+        """Free the acknowledged samples, or all after a failure."""
+        for route in () if self.failure else self._routes:
+            if not route.logged:
+                break
+            self.acknowledged += 1
+        self.produced = max(self.produced, self.acknowledged)
+        count = len(self.sizes) if self.failure else self.acknowledged - self._released
+        if not count:
+            return
+        self._released += count
+        self._idle_at = time.monotonic() + IDLE_S
+        del self._records[:count], self._routes[:count]
+        self._with_schema = {each for each in self._with_schema if each > self._released}
+        self.buffer.change(-count, -sum(starmap(self.sizes.popleft, repeat((), count))))
+        if not self.sizes:
+            del self.buffer.active[self]
+
+    def progress(self, unclaimed: int) -> LogProgress | None:
+        """Return the counts for the trace, if they have changed since the last call."""
+        counts = self.written, self._encoded, self.acknowledged
+        if counts == self._traced:
+            return None
+        self._traced = counts
+        return LogProgress(1, self.id, self.kafka_topic, *counts, self._checksum, unclaimed)
+
+    def check(self) -> None:
+        """Raise `PersistenceError` if an append has failed."""
+        if self.failure:
+            self.failure_raised = True
+            count = self.written - self.acknowledged
+            logged = f"the first {self.doubtful} of them may be" if self.doubtful else "none is"
+            error = PersistenceError(
+                f"cannot append {self.topic!r} to Kafka topic {self.kafka_topic!r}: "
+                f"{self.failure}; the last {count} samples are unacknowledged, and {logged} in "
+                "the log. Fix the cause and create a new writer"
+            )
+            error.unacknowledged = count
+            raise error
