@@ -20,8 +20,9 @@ from view_cluster import until
 
 from orderwire.aio.monitoring import systemd
 from orderwire.bridges import refusals
+from orderwire.bridges.bridge import STOP_S
 from orderwire.bridges.dds import backlog, merge
-from orderwire.cli.bridge import running, supervision
+from orderwire.cli.bridge import supervision
 from orderwire.participant.participant import LINGER_S
 from orderwire.participant.persistent import endpoints
 from orderwire.recorder.ring import recorder
@@ -153,7 +154,7 @@ def test_a_refused_notification_is_repeated(tmp_path, monkeypatch, caplog):
 
 def test_the_deadline_leaves_time_for_every_wait_of_an_orderly_stop():
     closing_s = (3 + endpoints.CLOSE_LINGERS) * LINGER_S + endpoints.CLOSE_MIN_S
-    assert 1.5 * (running.STOP_S + closing_s + reporter.STOP_S) <= supervision.STOP_MAX_S
+    assert 1.5 * (STOP_S + closing_s + reporter.STOP_S) <= supervision.STOP_MAX_S
 
 
 def test_only_the_bridge_is_limited_and_its_buffers_take_under_half_of_the_limit(tmp_path):

@@ -49,9 +49,13 @@ def prepare(monkeypatch):
         assert result.exit_code == 0, result.output
         return bridges.pop()
 
-    monkeypatch.setattr(running._Bridge, "run", run)
+    monkeypatch.setattr(running.Bridge, "run", run)
     monkeypatch.setattr(running, "log_to_stderr", lambda: None)
     return invoke
+
+
+def joining_of(bridge):
+    return bridge._settings.create_participant.__self__
 
 
 def problems(bridge):
@@ -79,7 +83,7 @@ def test_a_missing_default_spool_must_be_accepted(prepare, state_home):
     state_home.touch()
     arguments = *MQTT, "--in=a", f"--brokers={LOG}", "--durability=persistent"
     [problem] = problems(bridge := prepare(*arguments, "--spool-sync-ms=500"))
-    assert bridge._joining.spool_sync_ms is None
+    assert joining_of(bridge).spool_sync_ms is None
     assert "--no-spool" in problem
     assert not problems(prepare(*arguments, "--no-spool"))
 
@@ -114,8 +118,8 @@ def test_the_command_line_overrides_the_file(prepare, tmp_path, form):
         f'durability = "persistent"\nbrokers = "{LOG}"\nspool = "here"\n'
     )
     bridge = prepare(*form.format(file).split(), "--prefix=two")
-    assert (bridge._flow.patterns_in, bridge._flow.prefix) == (("a/#", "b c"), "two")
-    assert bridge._joining.spool == tmp_path / "here"
+    assert bridge._settings.role.patterns == ("two/a/**", "two/b%20c")
+    assert joining_of(bridge).spool == tmp_path / "here"
 
 
 @pytest.mark.parametrize(

@@ -14,10 +14,11 @@ from typing import Any
 import click
 import msgspec
 
+from orderwire.aio.waiting import first_of
 from orderwire.cli.options.joining import Joining, joins_group
 from orderwire.cli.output import EXIT_GOOD, emit_json, escape_controls, progress
-from orderwire.cli.pubsub import joined, report_incompatible, subscribe, wait_for_readers
-from orderwire.cli.running import first_of, run_until_stopped
+from orderwire.cli.pubsub import joined, report_incompatible, wait_for_readers
+from orderwire.cli.running import run_until_stopped
 from orderwire.cli.shell.decoding import Decoder
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.names import WILDCARDS_HELP, reader_pattern
@@ -25,6 +26,7 @@ from orderwire.kernel import NS_PER_MS, NS_PER_S, MessageTooLargeError, Orderwir
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.participant import Sample, Topic, Writer
 from orderwire.participant.persistent.spool_writer import SpoolWriter
+from orderwire.participant.subscriber.commands import subscribe
 from orderwire.persistence.durability import Volatile
 from orderwire.schemas import json_text
 

@@ -2,18 +2,14 @@
 
 import asyncio
 import contextlib
-import logging
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
-from functools import partial
+from collections.abc import AsyncIterator, Collection, Sequence
 from importlib.util import find_spec
-from typing import Any
 
+from orderwire._moved import keep_released_names
 from orderwire.cli.output import escape_controls, progress
-from orderwire.cli.running import first_of
-from orderwire.participant import Order, Overflow, Participant, Reader, Sample, Writer
-from orderwire.participant.subscriber import subscribing
+from orderwire.participant import Participant, Reader, Writer
+from orderwire.participant.subscriber.commands import opened
 from orderwire.participant.subscriber.following import ORDERS_MAX as ORDERS_MAX
-from orderwire.persistence.durability import Durability, TransientLocal
 from orderwire.persistence.names import kafka_name, topic_name
 from orderwire.recorder.upload.brokers import REQUEST_S, kafka
 
@@ -24,22 +20,11 @@ SILENT_WAIT_S = 1.0
 
 @contextlib.asynccontextmanager
 async def joined(participant: Participant, stop: asyncio.Event) -> AsyncIterator[Participant]:
-    """Open the participant, or raise InterruptedError as soon as `stop` is set."""
-    async with contextlib.AsyncExitStack() as stack:
-        logger = logging.getLogger(subscribing.__name__)
-        logger.addFilter(_is_unexpected)
-        stack.callback(logger.removeFilter, _is_unexpected)
-        await first_of(stack.enter_async_context(participant), stop.wait())
-        if stop.is_set():
-            raise InterruptedError("interrupted while joining")
+    """Like `opened`, and print the address of the participant's metrics."""
+    async with opened(participant, stop):
         if participant.http is not None:
             progress(f"serving metrics on http://{participant.http}/metrics")
         yield participant
-
-
-def _is_unexpected(record: logging.LogRecord) -> bool:
-    """A command that holds writers also reads those with a lifetime, and reports their drops."""
-    return "cannot hold the writers" not in record.msg
 
 
 async def either_name(participant: Participant, name: str) -> str:
@@ -61,76 +46,6 @@ async def either_name(participant: Participant, name: str) -> str:
         return name
     progress(f"using the topic {other}, which the log stores as {name}")
     return other
-
-
-def subscribe(
-    participant: Participant,
-    patterns: Sequence[str],
-    order: Order | None,
-    callback: Callable[[Sample], Any],
-    *,
-    own: bool = True,
-    durability: Durability | None = None,
-    hold: bool = False,
-) -> list[Reader]:
-    """Pass each sample to the callback once, however many of the patterns match it.
-
-    With `hold`, the writers of orders without a lifetime wait for a full queue.
-    """
-
-    def deliver(earlier: Sequence[Reader], sample: Sample) -> Any:
-        if any(reader.pattern.matches(sample.topic) for reader in earlier):
-            return None
-        return callback(sample)
-
-    readers: list[Reader] = []
-    overflow = _holding(order) if hold else None
-    for pattern in patterns:
-        once = partial(deliver, tuple(readers)) if readers else callback
-        readers.append(
-            participant.reader(
-                pattern,
-                order=order,
-                callback=once,
-                own=own,
-                durability=durability,
-                overflow=overflow,
-            )
-        )
-    return readers
-
-
-def adopt_writers(
-    participant: Participant,
-    patterns: Sequence[str],
-    callback: Callable[[Sample, Order], None],
-    *,
-    hold: bool = False,
-) -> list[Reader]:
-    """Subscribe in every order that a matching writer uses, with the history that it keeps."""
-
-    def deliver(index: int, sample: Sample) -> None:
-        order = readers[index].order
-        assert order is not None
-        if not any(reader.pattern.matches(sample.topic) for reader in readers[:index]):
-            callback(sample, order)
-
-    overflow = _holding(None) if hold else None
-    readers = [
-        participant.reader(
-            pattern,
-            durability=TransientLocal(),
-            callback=partial(deliver, index),
-            overflow=overflow,
-        )
-        for index, pattern in enumerate(patterns)
-    ]
-    return readers
-
-
-def _holding(order: Order | None) -> Overflow | None:
-    """Return `Overflow.HOLD` unless the order has a lifetime."""
-    return Overflow.HOLD if order is None or order.lifetime_ns is None else None
 
 
 async def report_incompatible(readers: Sequence[Reader]) -> None:
@@ -160,3 +75,6 @@ async def wait_for_readers(writers: Collection[Writer], count: int, hint: str = 
                 f" {writer.matched} of {count} matched{hint}"
             )
             await writer.wait_matched(count)
+
+
+keep_released_names(__name__)

@@ -7,12 +7,13 @@ from pathlib import Path
 import click
 import msgspec
 
+from orderwire.aio.waiting import first_of
 from orderwire.cli.options.joining import Joining, joins_group, tell_drop
 from orderwire.cli.options.paths import OVERWRITE, check_output
 from orderwire.cli.options.times import TIME_HELP, time_ns
 from orderwire.cli.output import EXIT_GOOD, emit_json, progress
-from orderwire.cli.pubsub import adopt_writers, joined, report_incompatible, subscribe
-from orderwire.cli.running import first_of, run_until_stopped
+from orderwire.cli.pubsub import joined, report_incompatible
+from orderwire.cli.running import run_until_stopped
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.mcap_files import McapRecorder
 from orderwire.cli.shell.names import EXCLUDE, WILDCARDS_HELP, bridged_name, reader_pattern
@@ -22,6 +23,7 @@ from orderwire.kernel.paths import local_path
 from orderwire.kernel.patterns import Patterns
 from orderwire.participant import Dropped, Fifo, Order, Sample
 from orderwire.participant.recording import Recorder, RecordingError
+from orderwire.participant.subscriber.commands import adopt_writers, subscribe
 
 FLUSH_INTERVAL_S = 1.0
 """A crash costs at most what was read in this time."""

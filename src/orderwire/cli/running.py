@@ -1,7 +1,6 @@
 """Runs a command until its work is done, or until Ctrl-C or SIGTERM."""
 
 import asyncio
-import contextlib
 import signal
 import sys
 from collections.abc import Callable, Coroutine
@@ -9,6 +8,7 @@ from typing import Any
 
 import click
 
+from orderwire._moved import keep_released_names
 from orderwire.cli.output import EXIT_FAILED, printable
 from orderwire.kernel.errors import (
     BufferFullError,
@@ -83,15 +83,4 @@ def end_with_input(loop: asyncio.AbstractEventLoop, stop: asyncio.Event) -> None
     loop.add_reader(sys.stdin.fileno(), ended)
 
 
-async def first_of(*waits: Coroutine[Any, Any, Any]) -> None:
-    """Wait for the first coroutine to finish, and cancel the others. Propagates its exception."""
-    tasks = [asyncio.ensure_future(wait) for wait in waits]
-    try:
-        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        for task in done:
-            task.result()
-    finally:
-        for task in tasks:
-            task.cancel()
-        with contextlib.suppress(asyncio.CancelledError):
-            await asyncio.gather(*tasks, return_exceptions=True)
+keep_released_names(__name__)

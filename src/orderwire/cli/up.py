@@ -22,6 +22,7 @@ from orderwire.aio.net.addresses import (
     split_address,
 )
 from orderwire.aio.net.deployment import ADDRESS_VARIABLE, Deployment
+from orderwire.aio.waiting import first_of
 from orderwire.aio.zookeeper.access import ZookeeperAccess
 from orderwire.broker.coordination.layout import REPLICAS_MAX
 from orderwire.cli.ingesting.supervised import checked_ingests
@@ -30,7 +31,7 @@ from orderwire.cli.options.gauges import checked_gauges, gauge_options
 from orderwire.cli.options.protection import FILE, check_listen, credentials, protected
 from orderwire.cli.options.server import is_monitored, monitor, server_command
 from orderwire.cli.output import EXIT_GOOD, emit, emit_json, progress
-from orderwire.cli.running import END_WITH_INPUT, end_with_input, first_of, run_until_stopped
+from orderwire.cli.running import END_WITH_INPUT, end_with_input, run_until_stopped
 from orderwire.cli.shell.help import OWN
 from orderwire.web.gauges.selection import SERIES_MAX
 

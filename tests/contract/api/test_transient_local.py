@@ -12,7 +12,7 @@ from orderwire import (
     Topic,
     TransientLocal,
 )
-from orderwire.cli.pubsub import adopt_writers
+from orderwire.participant.subscriber.commands import adopt_writers
 from orderwire.participant.transient import history
 
 pytestmark = pytest.mark.network

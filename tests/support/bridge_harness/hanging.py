@@ -9,7 +9,8 @@ import os
 import sys
 import threading
 
-from orderwire.cli.bridge import running, supervision
+from orderwire.bridges.bridge import Bridge
+from orderwire.cli.bridge import supervision
 from orderwire.cli.main import main
 
 
@@ -75,7 +76,7 @@ def slow_close(bridge):
 if __name__ == "__main__":
     fault = globals()[sys.argv[1]]
     supervision.STOP_MAX_S = float(sys.argv[2])
-    run = running._Bridge.run
+    run = Bridge.run
 
     async def run_with_fault(bridge):
         def begin():
@@ -86,5 +87,5 @@ if __name__ == "__main__":
         asyncio.get_running_loop().add_reader(0, begin)
         await run(bridge)
 
-    running._Bridge.run = run_with_fault
+    Bridge.run = run_with_fault
     main(sys.argv[3:])

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from orderwire.aio.waiting import first_of
 from orderwire.cli.options.joining import Joining, joins_group
 from orderwire.cli.options.pairs import pairs
 from orderwire.cli.options.persistence import (
@@ -17,7 +18,7 @@ from orderwire.cli.options.persistence import (
 from orderwire.cli.output import EXIT_FAILED, EXIT_GOOD, emit_json, progress
 from orderwire.cli.participant import INPUT_FORMAT, publish_lines, stdin_lines
 from orderwire.cli.pubsub import SILENT_WAIT_S, either_name, joined
-from orderwire.cli.running import first_of, run_until_stopped
+from orderwire.cli.running import run_until_stopped
 from orderwire.cli.shell.decoding import schema_from_options
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.names import bridged_name

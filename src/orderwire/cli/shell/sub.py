@@ -6,15 +6,17 @@ from datetime import datetime
 
 import click
 
+from orderwire.aio.waiting import first_of
 from orderwire.cli.options.joining import Joining, joins_group
 from orderwire.cli.output import EXIT_GOOD, progress
 from orderwire.cli.participant import SamplePrinter
-from orderwire.cli.pubsub import adopt_writers, either_name, joined, report_incompatible, subscribe
-from orderwire.cli.running import first_of, run_until_stopped
+from orderwire.cli.pubsub import either_name, joined, report_incompatible
+from orderwire.cli.running import run_until_stopped
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.names import EXCLUDE, bridged_name, reader_pattern
 from orderwire.kernel.patterns import Patterns
 from orderwire.participant import Reader, Sample
+from orderwire.participant.subscriber.commands import adopt_writers, subscribe
 from orderwire.persistence.durability import Position, Start
 
 COMMIT_INTERVAL_S = 5.0
