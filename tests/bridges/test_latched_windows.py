@@ -15,7 +15,7 @@ from orderwire.bridges.report import Report
 from orderwire.bridges.triggers.syntax import parse_condition
 from orderwire.incidents import latched, scan
 from orderwire.incidents.excerpt import Request, read_window
-from orderwire.persistence.records import DDS_SAMPLE_HEADER
+from orderwire.persistence.bridged import DDS
 from orderwire.recorder.status.run import BridgeRole
 from orderwire.schemas import Schema
 
@@ -66,7 +66,7 @@ class Robot:
 
     def write(self, topic, data, writer=b"a", *, is_latched=False, schema=None):
         channel = self.inbound.channel(topic, Volatile(), schema)
-        headers = {DDS_SAMPLE_HEADER: b"%s:%d" % (writer, time.monotonic_ns())}
+        headers = {DDS.number_header: b"%s:%d" % (writer, time.monotonic_ns())}
         self.inbound.write(channel, data, writer if is_latched else None, headers)
         return channel
 

@@ -1,7 +1,8 @@
-"""A bridge keeps its default spool when the deployment gains hosts."""
+"""A bridge keeps its default spool after an upgrade, and when the deployment gains hosts."""
 
 import click
 import msgspec
+import pytest
 
 from orderwire.cli.bridge.spooling import with_default_spool
 
@@ -23,3 +24,16 @@ def test_a_longer_list_takes_the_spool_over_and_another_address_does_not(state_h
     assert not (spool_for("x:1,y:1,z:1") / "marker").exists()
     assert (spool_for("a:1,b:1,d:1") / "marker").exists()
     assert (spool_for("a:1,b:1,c:1,d:1,e:1") / "marker").exists()
+
+
+@pytest.mark.parametrize(
+    ("kind", "options", "released_name"),
+    [
+        ("mqtt", {"url": "mqtt://plant"}, "mqtt-b8e87433a1-f1f10d65e7"),
+        ("ros2", {"dds_domain": 7}, "ros2-6588862d0e-f1f10d65e7"),
+    ],
+)
+def test_default_spools_keep_their_released_names(state_home, kind, options, released_name):
+    with click.Context(click.Command(kind)) as context:
+        context.params = options
+        assert with_default_spool(Options("b:1"), ["plant/#"]).spool.name == released_name

@@ -9,8 +9,6 @@ from orderwire.kernel.patterns import Patterns
 from orderwire.participant import Sample
 from orderwire.participant.transient.history import META, TAG, origin_of
 
-VIA = "orderwire-via"
-"""Header that lists, separated by spaces, the systems from which bridges have taken a sample."""
 FROM_LOG = META.pack(TAG, 0, 0)
 """The `Sample.meta` of what `--position` sends. It makes `is_last_value` true."""
 

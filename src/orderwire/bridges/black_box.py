@@ -22,10 +22,9 @@ from orderwire.kernel import NS_PER_S, BufferFullError, LocalProtocolError, Mess
 from orderwire.kernel.intervals import Interval, difference, union
 from orderwire.kernel.patterns import Patterns
 from orderwire.participant import Participant, Topic
+from orderwire.persistence.bridged import latched_writer, publisher_of
 from orderwire.persistence.durability import Persistent
-from orderwire.persistence.latching import latched_writer
 from orderwire.persistence.names import shared_name, split_key
-from orderwire.persistence.records import DDS_SAMPLE_HEADER
 from orderwire.persistence.samples import Envelope
 from orderwire.persistence.status.records import OVERWRITTEN, TRIGGER_STORM, Drop
 from orderwire.recorder.ring.ledger import Window, offset_ns
@@ -160,7 +159,7 @@ class BlackBox:
         self, checks: Sequence[Check], data: bytes, headers: Mapping[str, bytes]
     ) -> list[Accepted]:
         """Open a window if this message fires a trigger. Return the triggers that were accepted."""
-        publisher = headers.get(DDS_SAMPLE_HEADER, b"").partition(b":")[0]
+        publisher = publisher_of(headers)
         accepted = []
         for check in checks:
             if (firing := check(publisher, data)) is None:

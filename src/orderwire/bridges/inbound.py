@@ -37,6 +37,7 @@ from orderwire.participant.control import TOPICS_MAX
 from orderwire.participant.persistent.writer import PREPARE_S, PersistentWriter
 from orderwire.participant.transient.writer import TransientWriter
 from orderwire.participant.writer import RETRY_PAUSE_S
+from orderwire.persistence.bridged import is_latched_by_publisher
 from orderwire.persistence.durability import (
     RECORD_BYTES_DEFAULT,
     SMALL_RECORD_BYTES_MAX,
@@ -46,7 +47,7 @@ from orderwire.persistence.durability import (
     Volatile,
 )
 from orderwire.persistence.names import split_key
-from orderwire.persistence.records import DDS_SAMPLE_HEADER, PREFIX_HEADER
+from orderwire.persistence.records import PREFIX_HEADER
 from orderwire.persistence.samples import Envelope
 from orderwire.recorder.ring.recorder import KeptTopic
 from orderwire.schemas import Schema
@@ -304,7 +305,7 @@ class Inbound:
             self._watch(channel, data, headers)
         if channel.shared is not None:
             name, shared = channel.name.encode(), channel.shared
-            is_latched = key is not None and DDS_SAMPLE_HEADER in (headers or ())
+            is_latched = is_latched_by_publisher(key, headers)
             key = name if key is None else b"%s %s" % (name, key)
             if channel.kept is None:
                 is_large = len(data) > _SMALL_BYTES_MAX or channel.name in self._large

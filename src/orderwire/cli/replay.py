@@ -27,7 +27,7 @@ from orderwire.participant import Participant, Topic, TransientLocal, Writer
 from orderwire.participant.qos import Order
 from orderwire.participant.recording import Recording
 from orderwire.participant.routing.order_keys import order_name
-from orderwire.persistence.records import DDS_TYPE_HEADER, TYPE_VERIFIED
+from orderwire.persistence.records import TYPE_HASH_HEADER, TYPE_VERIFIED
 from orderwire.schemas.verification import definition_hash
 
 _HINT = "; select topics with --topic, or skip the wait with --wait-readers 0"
@@ -193,8 +193,8 @@ def _type_header(channel: Channel) -> dict[str, bytes] | None:
         return None
     with suppress(ModuleNotFoundError):
         if definition_hash(channel.schema) == channel.type_hash:
-            return {DDS_TYPE_HEADER: TYPE_VERIFIED}
-    return {DDS_TYPE_HEADER: channel.type_hash.encode()}
+            return {TYPE_HASH_HEADER: TYPE_VERIFIED}
+    return {TYPE_HASH_HEADER: channel.type_hash.encode()}
 
 
 async def _play(

@@ -25,9 +25,7 @@ import msgspec
 from orderwire.incidents.reading import header_of, offsets_at
 from orderwire.kernel import NS_PER_S
 from orderwire.kernel.intervals import Interval, union
-from orderwire.persistence.latching import is_latched as is_latched
-from orderwire.persistence.latching import is_retained as is_retained
-from orderwire.persistence.latching import latched_writer
+from orderwire.persistence.bridged import latched_writer, records_retained
 from orderwire.persistence.names import parse_shared, split_key
 from orderwire.persistence.records import PARTITION, RecordHeader
 from orderwire.persistence.status.records import StreamStatus
@@ -67,7 +65,8 @@ class _Stream(msgspec.Struct):
     """What has been read of a stream's samples before the window."""
 
     status: StreamStatus
-    is_mqtt: bool
+    has_retained: bool
+    """Whether its system latches one message per topic, and not one per publisher."""
     last: int
     """The number of the last one, as far as it is known."""
     highest: int = 0
@@ -96,7 +95,7 @@ class _Stream(msgspec.Struct):
         return len(self.offsets) >= self.last
 
     def may_have_other_topics(self, name: str) -> bool:
-        return not self.is_mqtt and _topic_of(self.status) != name
+        return not self.has_retained and _topic_of(self.status) != name
 
     def add_writer(self, writer: str) -> None:
         if len(self.writers) < SPARSE_WRITERS_MAX:
@@ -148,6 +147,7 @@ class LatchedSearch:
         for run in source.runs:
             if not run.identity.kind:
                 continue
+            has_retained = records_retained(run.identity.kind)
             if self._is_outdated(source, run):
                 own = [each for each in run.streams() if not (each.inherited or each.latched)]
                 self._outdated.update(each.id for each in own)
@@ -155,7 +155,7 @@ class LatchedSearch:
                 is_earlier = status.first_ns < self._start_ns and status.id not in self._outdated
                 if is_earlier and self._matches(status.topic) and not status.is_window:
                     last = status.acknowledged if status.last_ns < self._start_ns else 0
-                    self._streams[status.id] = _Stream(status, run.identity.kind == "mqtt", last)
+                    self._streams[status.id] = _Stream(status, has_retained, last)
 
     def _add_uploads(self, source: Source) -> None:
         """The run that has received a sample decides whether it applies, not its uploader."""
@@ -181,13 +181,13 @@ class LatchedSearch:
         self._uploads |= {each.status.id: each for each in newest.values()}
 
     def _is_outdated(self, source: Source, run: Run) -> bool:
-        """A restarted DDS bridge logs the present latched samples again; an MQTT one does not."""
+        """A restarted bridge logs the present latched samples again, except retained ones."""
         if source.has_ended and source.runs[-1].heartbeat.time_ns < self._start_ns:
             return True
         successor = source.successors.get(run.id)
         while successor is not None and successor.heartbeat.continuity.rejoined:
             successor = source.successors.get(successor.id)
-        if successor is None or run.identity.kind == "mqtt":
+        if successor is None or records_retained(run.identity.kind):
             return False
         return successor.heartbeat.started_ns <= self._start_ns
 
@@ -276,10 +276,12 @@ class LatchedSearch:
             step *= 4
 
     def _has_several_values(self, stream: _Stream) -> bool:
-        """Otherwise it is a DDS topic that is not latched, or a single MQTT topic."""
+        """Otherwise it is a topic that is not latched, or one with a single retained value."""
         if stream.home not in self._bounds:
             return False
-        return stream.is_shared or (not stream.is_mqtt and stream.home.topic in self._with_latched)
+        return stream.is_shared or (
+            not stream.has_retained and stream.home.topic in self._with_latched
+        )
 
     def _has_unread(self, stream: _Stream) -> bool:
         first = stream.offsets.get(1, self._bounds[stream.home].low)
@@ -343,7 +345,7 @@ class LatchedSearch:
     def _needs_recent(self, stream: _Stream) -> bool:
         if not self._has_unread(stream):
             return False
-        if stream.is_mqtt:
+        if stream.has_retained:
             return stream.is_shared or stream.home.topic not in self._with_latched
         return stream.has_latched
 

@@ -12,7 +12,7 @@ from itertools import groupby
 import msgspec
 from msgspec.structs import force_setattr
 
-from orderwire.incidents.latched import LatchedSearch, is_latched
+from orderwire.incidents.latched import LatchedSearch
 from orderwire.incidents.reading import header_of, offsets_at
 from orderwire.incidents.span import Edges, Span
 from orderwire.incidents.stage import Stage
@@ -20,6 +20,7 @@ from orderwire.incidents.topics import Selection
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 from orderwire.participant.persistent.decoding import entries_of
 from orderwire.participant.samples import Sample
+from orderwire.persistence.bridged import is_latched
 from orderwire.persistence.merge import ENTRY_BYTES, Entry, Merge, MergeLimits
 from orderwire.persistence.records import RecordHeader
 from orderwire.persistence.schemas import LogSchemas

@@ -7,9 +7,9 @@ from itertools import count
 
 import msgspec
 
-from orderwire.incidents.latched import is_retained
 from orderwire.kernel import Instant
 from orderwire.participant.samples import Sample
+from orderwire.persistence.bridged import is_retained
 from orderwire.persistence.merge import Entry, Merge, MergeLimits, Partition
 from orderwire.persistence.records import PARTITION, Cause
 from orderwire.pipeline.source.offsets import TopicPartition
@@ -91,7 +91,7 @@ class Stage:
             self._database.execute("INSERT OR IGNORE INTO timed VALUES (?, ?, ?, ?)", row)
 
     def add_latched(self, entry: Entry) -> None:
-        """Store a sample from before the window, if it is its DDS writer's or MQTT topic's last."""
+        """Store a sample from before the window, if it is its publisher's or its topic's last."""
         if (sample := entry.sample) is None:
             return
         writer = b"" if is_retained(sample.headers) else sample.key

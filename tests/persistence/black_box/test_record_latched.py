@@ -14,8 +14,9 @@ from msgspec.structs import replace
 from orderwire.bridges.mqtt.properties import RETAIN
 from orderwire.cli.main import main
 from orderwire.incidents import latched, scan
+from orderwire.persistence.bridged import DDS
 from orderwire.persistence.names import ALIASES_TOPIC, kafka_name, shared_name
-from orderwire.persistence.records import DDS_SAMPLE_HEADER, HEADER, RecordHeader, encode_header
+from orderwire.persistence.records import HEADER, RecordHeader, encode_header
 from orderwire.persistence.status.records import (
     Continuity,
     Heartbeat,
@@ -54,7 +55,7 @@ class Robot:
             header = RecordHeader(1, stream, number, name, log, self.name, ns(second))
             headers, keys = {HEADER: encode_header(header)}, [topic] if self.shared else []
             if self.kind == "ros2":
-                headers[DDS_SAMPLE_HEADER] = b"0:%d" % number
+                headers[DDS.number_header] = b"0:%d" % number
                 keys += [latched[second]] if second in latched else []
             elif second in latched:
                 headers[RETAIN] = b"1"

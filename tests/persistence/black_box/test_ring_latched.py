@@ -11,7 +11,7 @@ from spool_harness.disk import volatile_disk
 from spool_harness.ring import LIMIT, Camera, time_of
 from spool_harness.store import files_of, restore
 
-from orderwire.persistence.latching import RETAINED
+from orderwire.persistence.bridged import RETAINED
 from orderwire.recorder.ring import files, windows
 from orderwire.recorder.ring.ledger import read_ledger
 

@@ -10,7 +10,7 @@ from lake_harness.robots import Robots
 from robot_harness import jazzy
 
 from orderwire import Schema
-from orderwire.persistence.records import DDS_TYPE_HEADER, SCHEMA_HEADER, TYPE_VERIFIED
+from orderwire.persistence.records import SCHEMA_HEADER, TYPE_HASH_HEADER, TYPE_VERIFIED
 from orderwire.persistence.schemas import reference
 from orderwire.pipeline.typed import kinds
 from orderwire.pipeline.typed.encodings.sources import SchemaSources
@@ -73,7 +73,7 @@ def test_every_definition_has_its_hash_and_gives_rows(installed, files):
     sources = SchemaSources({})
     for name, (type_hash, samples) in corpus.items():
         sources.add_logged([schema := types.schema(name)])
-        headers = [(SCHEMA_HEADER, reference(schema)), (DDS_TYPE_HEADER, type_hash.encode())]
+        headers = [(SCHEMA_HEADER, reference(schema)), (TYPE_HASH_HEADER, type_hash.encode())]
         common = {"topic": "t", "partition": 0, "offset": 0, "timestamp_ms": 1, "headers": headers}
         records = [common | {"value": payload + b"\xff" * 9} for payload, _ in samples]
         batch = pa.RecordBatch.from_pylist(records, RECORD)

@@ -13,7 +13,7 @@ from orderwire import Schema
 from orderwire.bags.blocks import Details
 from orderwire.bags.playback import open_bag
 from orderwire.bags.recorder import McapWriter
-from orderwire.persistence.records import DDS_TYPE_HEADER, TYPE_VERIFIED
+from orderwire.persistence.records import TYPE_HASH_HEADER, TYPE_VERIFIED
 from orderwire.pipeline import Lake, ingest_files
 from orderwire.schemas.ros2 import Ros2Types
 
@@ -135,7 +135,7 @@ def test_bags_are_decoded_by_their_hashes_and_retried(spark, tmp_path):
         writer = McapWriter(file)
         channel = writer.add_channel("state", UNDEFINED, {})
         for fields, type_hash in hashes.items():
-            details = Details(headers={DDS_TYPE_HEADER: type_hash.encode()})
+            details = Details(headers={TYPE_HASH_HEADER: type_hash.encode()})
             writer.add(channel, version(fields).encode(ROW), 1, 1, 1, details)
         writer.finish()
     lake = Lake(tmp_path / "lake")

@@ -9,7 +9,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from lake_harness.inline_spark import inline_spark
 from orderwire import Schema
 from orderwire.persistence.enrolled import samples_topic
-from orderwire.persistence.records import DDS_TYPE_HEADER, SCHEMA_HEADER
+from orderwire.persistence.records import SCHEMA_HEADER, TYPE_HASH_HEADER
 from orderwire.persistence.schemas import encode_schema, reference, schemas_topic
 from orderwire.pipeline import Lake, TopicSource, ingest_fleet
 
@@ -43,7 +43,7 @@ class Robots:
         payload = message if isinstance(message, bytes) else schema.encode(message)
         headers = {SCHEMA_HEADER: reference(schema)}
         if type_header:
-            headers[DDS_TYPE_HEADER] = type_header
+            headers[TYPE_HASH_HEADER] = type_header
         log = self.topics[robot]
         self._unsent.append((schemas_topic(log), encode_schema(schema), schema.id, None))
         self._unsent.append((log, payload, f"{self._site}/{robot}/{topic}", headers))

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 
-from orderwire.bridges.adapter import VIA, Adapter, Selection
+from orderwire.bridges.adapter import Adapter, Selection
 from orderwire.bridges.dds.cyclone import MATCH_S, Node
 from orderwire.bridges.dds.incoming import TIMESTAMP, Incoming
 from orderwire.bridges.dds.known_topics import KnownTopics, default_directory
@@ -22,6 +22,7 @@ from orderwire.bridges.dds.progress import SAVE_S, Progress
 from orderwire.bridges.dds.receiver import Receiver
 from orderwire.bridges.inbound import Inbound
 from orderwire.participant import Sample
+from orderwire.persistence.bridged import VIA
 
 _LOG = logging.getLogger(__name__)
 

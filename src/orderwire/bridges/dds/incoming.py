@@ -16,7 +16,7 @@ from operator import attrgetter, length_hint
 
 from msgspec.structs import replace
 
-from orderwire.bridges.adapter import VIA, Selection
+from orderwire.bridges.adapter import Selection
 from orderwire.bridges.dds.backlog import Shares
 from orderwire.bridges.dds.channels import DEPTH_MAX as DEPTH_MAX
 from orderwire.bridges.dds.channels import Channels
@@ -39,10 +39,12 @@ from orderwire.bridges.dds.source import Merged, Source
 from orderwire.bridges.dds.topic_limit import TopicLimit
 from orderwire.bridges.inbound import Inbound
 from orderwire.bridges.report import Report
+from orderwire.persistence.bridged import DDS, VIA
 from orderwire.persistence.node_graph import GRAPH_HEADER
-from orderwire.persistence.records import DDS_SAMPLE_HEADER, DDS_TYPE_HEADER
+from orderwire.persistence.records import TYPE_HASH_HEADER
 
-TIMESTAMP = "dds-timestamp"
+_NUMBER = DDS.number_header
+TIMESTAMP = DDS.time_header
 """Header with the source timestamp, in decimal nanoseconds since the Unix epoch."""
 FORGET_S = 5.0
 """How long after a writer has left its samples are still recognised."""
@@ -309,9 +311,9 @@ class Incoming:
                 if not backlog or self._reserve(source.channel.name, len(data)):
                     headers = {TIMESTAMP: b"%d" % timestamp, VIA: source.via}
                     if type_header := source.definition.header:
-                        headers[DDS_TYPE_HEADER] = type_header
+                        headers[TYPE_HASH_HEADER] = type_header
                     if is_logged:
-                        headers[DDS_SAMPLE_HEADER] = source.number_format % sequence
+                        headers[_NUMBER] = source.number_format % sequence
                         graph = self._graph.header(source.endpoint.guid)
                         if source.graph_schedule.is_due(graph, timestamp, len(data)):
                             headers[GRAPH_HEADER] = graph

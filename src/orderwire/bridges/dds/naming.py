@@ -52,7 +52,7 @@ class WriterType:
         schema (Schema): The best guess so far.
         is_known (bool): Whether `schema` has a definition.
         is_settled (bool): Whether further samples need no `check`.
-        header (bytes): The value of `DDS_TYPE_HEADER`. It is empty without a type hash.
+        header (bytes): The value of `TYPE_HASH_HEADER`. It is empty without a type hash.
     """
 
     def __init__(

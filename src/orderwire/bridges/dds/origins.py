@@ -16,10 +16,11 @@ from collections.abc import Iterable
 
 from orderwire.bridges.host import hardware_addresses
 from orderwire.bridges.host import network_namespace as _network_namespace
+from orderwire.persistence.bridged import DDS
 
 ORIGINS_MAX = 65_536
 """Names of other participants and bridges that are remembered."""
-SCHEME = b"dds://"
+SCHEME = DDS.scheme.encode()
 _PREFIX_DIGITS = 24
 """The part of a GUID that identifies the participant."""
 _DIGEST_DIGITS = 12

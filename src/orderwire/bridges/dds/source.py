@@ -33,7 +33,7 @@ class Source:
         self.key = endpoint.guid.encode() if endpoint.profile.durable else None
         """Gives each writer of a topic such as /tf_static its own last value."""
         self.number_format = endpoint.guid.encode() + b":%d"
-        """Makes the header `DDS_SAMPLE_HEADER` from a sequence number."""
+        """Makes the value of `DDS.number_header` from a sequence number."""
         self.graph_schedule = HeaderSchedule()
         self.instances = False
         """Whether each of its DDS keys also has its own last value."""

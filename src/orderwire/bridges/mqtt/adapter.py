@@ -14,7 +14,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from orderwire.aio.net.addresses import is_loopback, join_address
-from orderwire.bridges.adapter import FROM_LOG, VIA, Adapter, Selection, is_transient_local
+from orderwire.bridges.adapter import FROM_LOG, Adapter, Selection, is_transient_local
 from orderwire.bridges.inbound import WRITERS_MAX, Channel, Inbound, Shortcut
 from orderwire.bridges.mqtt.connection import (
     Connection,
@@ -49,6 +49,7 @@ from orderwire.bridges.names import topic_name
 from orderwire.kernel import NS_PER_S
 from orderwire.kernel.backoff import Backoff
 from orderwire.participant import Sample
+from orderwire.persistence.bridged import VIA
 from orderwire.persistence.durability import TransientLocal
 
 _LOG = logging.getLogger(__name__)

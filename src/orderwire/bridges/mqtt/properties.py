@@ -7,6 +7,7 @@ from typing import Any
 from orderwire.bridges.mqtt.names import STRING_BYTES_MAX, is_mqtt_text, is_topic
 from orderwire.kernel import MessageTooLargeError
 from orderwire.participant import Sample
+from orderwire.persistence.bridged import MQTT
 from orderwire.persistence.records import HEADER, SCHEMA_HEADER
 
 KEY = "orderwire-key"
@@ -15,7 +16,7 @@ PUBLISHER = "orderwire-bridge"
 """User property with the name of the bridge that published the message."""
 TOPIC = "mqtt-topic"
 """Header with the MQTT name of a topic whose name had to be shortened."""
-RETAIN = "mqtt-retain"
+RETAIN = MQTT.retain_header
 """Header with a message's retain flag, `1` or `0`."""
 _BINARY = ".base64"
 """Ends the name of a user property whose value is not text."""

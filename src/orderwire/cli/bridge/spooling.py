@@ -19,7 +19,11 @@ from orderwire.recorder.spool.store import LOCK_WAIT_S, Store, waiting_samples
 _LOG = logging.getLogger(__name__)
 
 _SOURCE_OPTIONS = ("url", "dds_domain")
-"""The options that name the other system."""
+"""The options that name the other system.
+
+Never add, remove or reorder an entry. Their values are hashed into every bridge's default spool
+and name, so upgraded bridges would abandon their spools. A new adapter calls its option `url`.
+"""
 _ENTRIES_MAX = 9
 """The longest address whose shorter lists are tried; `orderwire up` has no more hosts."""
 

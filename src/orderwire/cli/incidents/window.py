@@ -16,10 +16,10 @@ from orderwire.cli.output import EXIT_FAILED, EXIT_GOOD, emit_json, progress
 from orderwire.cli.shell.mcap_files import McapRecorder
 from orderwire.cli.shell.robot_topics import RobotTopics
 from orderwire.incidents.excerpt import END_WAIT_S, Excerpt, Request, read_window
-from orderwire.incidents.latched import is_latched
 from orderwire.kernel import NS_PER_S, LocalProtocolError, OrderwireError
 from orderwire.kernel.files import replacing
 from orderwire.participant import Fifo
+from orderwire.persistence.bridged import is_latched
 from orderwire.recorder.upload.brokers import Brokers
 
 DISPLACED_NS = NS_PER_S

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from orderwire.kernel import NS_PER_MS
 from orderwire.kernel.names import overlap
+from orderwire.persistence.bridged import is_unmarked_lower_bound
 from orderwire.persistence.status.records import (
     Drop,
     Heartbeat,
@@ -137,8 +138,8 @@ class Run(msgspec.Struct):
         return sorted(drops, key=lambda drop: drop.start_ns)
 
     def undercounts(self, drop: Drop) -> bool:
-        """Return whether a count is a lower bound. Release 0.5.0 does not mark Sparkplug's."""
-        return drop.is_lower_bound or (self.identity.kind, drop.reason) == ("mqtt", "lost")
+        """Return whether a count is a lower bound."""
+        return drop.is_lower_bound or is_unmarked_lower_bound(self.identity.kind, drop.reason)
 
 
 class Uncovered(NamedTuple):

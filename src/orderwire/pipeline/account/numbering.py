@@ -7,10 +7,10 @@ import numpy as np
 import pyarrow as pa
 
 from orderwire.kernel import NS_PER_MS
+from orderwire.persistence.bridged import PUBLISHER_DIGITS, number_headers
 from orderwire.persistence.enrolled import is_own, owner_of
 from orderwire.persistence.names import split_key
 from orderwire.persistence.records import (
-    DDS_SAMPLE_HEADER,
     HEADER,
     PREFIX_HEADER,
     SpreadHeader,
@@ -40,7 +40,6 @@ from orderwire.pipeline.account.texts import Texts
 COLUMNS = ("topic", "partition", "offset", "timestamp_ms", "key", "headers")
 """The columns of `raw_messages` that are needed."""
 _STREAM_AT = len("[1,")
-_GUID_DIGITS = 32
 _TIME_MS_MAX = 2**63 // NS_PER_MS - 1
 
 
@@ -120,14 +119,16 @@ class _Batch:
         """Where each record's header should have its time."""
 
     def arrivals(self) -> list[Arrivals]:
-        """Return the spans of its streams, DDS writers and plain records."""
+        """Return the spans of its streams, bridged publishers and plain records."""
         found, headers = [], self._records["headers"]
         bounds = headers.offsets.to_numpy()
         if bounds[0] < bounds[-1]:
             self._names, self._values = map(Texts, headers.values[bounds[0] : bounds[-1]].flatten())
             self._header_rows = np.repeat(np.arange(len(headers)), np.diff(bounds))
             self._own_headers = self._find(HEADER)
-            found = self._of_streams() + self._of_publishers()
+            found = self._of_streams()
+            for name in number_headers():
+                found += self._of_publishers(name)
         return found + self._of_plain_records()
 
     def sample_numbers(self) -> Iterator[tuple[int, np.ndarray, np.ndarray]]:
@@ -224,16 +225,16 @@ class _Batch:
         headers = self._values.values(self._own_headers[rows])
         return np.array([getattr(decode_header(each), field, 0) for each in headers])
 
-    def _of_publishers(self) -> list[Arrivals]:
-        values, headers = self._values, self._find(DDS_SAMPLE_HEADER)
+    def _of_publishers(self, header_name: str) -> list[Arrivals]:
+        values, headers = self._values, self._find(header_name)
         if not len(rows := np.flatnonzero((headers >= 0) & (self._stream_of_row >= 0))):
             return []
         starts = values.starts[headers[rows]]
         try:
-            numbers = values.integers(starts + _GUID_DIGITS + 1, values.ends[headers[rows]])
+            numbers = values.integers(starts + PUBLISHER_DIGITS + 1, values.ends[headers[rows]])
         except ValueError:  # an application's header of the same name
             return []
-        guids = values.at(starts, _GUID_DIGITS).view(np.int64).reshape(len(rows), -1).T
+        guids = values.at(starts, PUBLISHER_DIGITS).view(np.int64).reshape(len(rows), -1).T
         found = _Sorted(rows, numbers, *guids, self._stream_of_row[rows])
         rows, series = found.rows[found.group_ends], []
         for index, value, key in zip(
@@ -242,7 +243,8 @@ class _Batch:
             self._records["key"].take(rows).to_pylist(),
             strict=True,
         ):
-            stream, guid = self._streams[index], value[:_GUID_DIGITS].decode(errors="replace")
+            stream = self._streams[index]
+            guid = value[:PUBLISHER_DIGITS].decode(errors="replace")
             topic = (split_key(key)[0] if "*" in stream.topic else "") or stream.topic
             if (owner := owner_of(stream.kafka_topic)) and not is_own(owner, topic):
                 topic = f"{owner}/**"

@@ -17,7 +17,7 @@ from orderwire.bags.blocks import Details, Record
 from orderwire.bags.files import BagFile
 from orderwire.bags.layout import BagError, Block, Definitions, Layout
 from orderwire.kernel.names import topic_name
-from orderwire.persistence.records import DDS_TYPE_HEADER, SCHEMA_HEADER
+from orderwire.persistence.records import SCHEMA_HEADER, TYPE_HASH_HEADER
 from orderwire.pipeline.bags.positions import INDEX_BITS, Expected
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.lake_files import NOT_SHARED
@@ -250,7 +250,7 @@ def _records(batch: pa.RecordBatch, piece: Piece) -> pa.RecordBatch:
 
     named = {SCHEMA_HEADER: piece.schema_header}
     if piece.type_hash:
-        named[DDS_TYPE_HEADER] = piece.type_hash.encode()
+        named[TYPE_HASH_HEADER] = piece.type_hash.encode()
     if batch["headers"].null_count == len(batch):
         headers = repeated("headers", [*named.items()])
     else:

@@ -9,6 +9,7 @@ import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
+from orderwire.persistence.bridged import SYSTEMS
 from orderwire.pipeline.causality.messages import Message
 from orderwire.pipeline.source.exclusion import Exclusion
 
@@ -17,8 +18,9 @@ HOPS_MAX = 64
 UNSEEN = ("services", "action goals and results", "parameters", "files", "data passed in memory")
 """The kinds of input that no node graph shows."""
 _LEFT_OUT = {"heartbeat": "as shared heartbeats", "excluded": "by request"}
+_WITHOUT_GRAPH = "there is no basis for causes, because {} does not show what a client has read"
 _TEXTS = {
-    "mqtt": "there is no basis for causes, because MQTT does not show what a client has read",
+    **{each.name: _WITHOUT_GRAPH.format(each.title) for each in SYSTEMS if not each.has_node_graph},
     "plain": "there is no basis for causes, because the row is a plain Kafka record or from a bag",
     "no_graph": "there is no basis for a message's own causes, because the lake has no node graph "
     "of its writer; ROS 2 and DDS bridges after release 0.5.0 log one",

@@ -17,7 +17,7 @@ from orderwire.persistence.heartbeats import is_heartbeat
 from orderwire.persistence.node_graph import Graph, Input, decode_graph, participant_of
 from orderwire.pipeline.causality.findings import HOPS_MAX, Findings, LeftOut, Link, small_frame
 from orderwire.pipeline.causality.latched import Latched, Request, search_latched
-from orderwire.pipeline.causality.messages import Message, Windows
+from orderwire.pipeline.causality.messages import GRAPHED, Message, Windows
 
 
 class _Visit(NamedTuple):
@@ -100,7 +100,7 @@ class _Graphs:
 
     def load(self, messages: Iterable[Message]) -> None:
         """Read those of these messages' topics."""
-        topics = {each.topic for each in messages if each.kind == "dds"} - self._topics
+        topics = {each.topic for each in messages if each.kind == GRAPHED} - self._topics
         if not topics:
             return
         self._topics |= topics
@@ -267,7 +267,7 @@ class InferredSearch:
             .join(wanted, "topic")
             .where("time_ns between start_ns and end_ns and id not in (reader, effect)")
             # The others are commands that a bridge sends into the domain, and rows from bags.
-            .where("domain = reader_domain or kind != 'dds'")
+            .where(f"domain = reader_domain or kind != '{GRAPHED}'")
             .groupBy("edge", "writer")
             .agg(F.max(F.struct(*Message._fields)))
         )
@@ -329,5 +329,5 @@ class InferredSearch:
             self._reached.append((link, hops))
             further = self._visits(link, edge.end_ns, edge)
             if not further:
-                self._findings.warn(topic, "no_graph" if message.kind == "dds" else "not_dds")
+                self._findings.warn(topic, "no_graph" if message.kind == GRAPHED else "not_dds")
             yield from further

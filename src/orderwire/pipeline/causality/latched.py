@@ -11,7 +11,7 @@ from pyspark.sql import functions as F
 from orderwire.kernel import NS_PER_S
 from orderwire.persistence.node_graph import LatchedWriter, decode_graph, participant_of
 from orderwire.pipeline.causality.findings import small_frame
-from orderwire.pipeline.causality.messages import DELAY_NS, Message, Windows
+from orderwire.pipeline.causality.messages import DELAY_NS, GRAPHED, Message, Windows
 
 FIRST_STEP_NS = 3_600 * NS_PER_S
 STEP_FACTOR = 8
@@ -128,7 +128,7 @@ def _read(windows: Windows, requests: list[Request], near_ns: int, far_ns: int) 
     )
     latest = (
         rows.join(wanted, ["topic", "domain"])
-        .where("kind = 'dds' and time_ns <= end_ns and record_ns >= first_record_ns")
+        .where(f"kind = '{GRAPHED}' and time_ns <= end_ns and record_ns >= first_record_ns")
         .where("writer = named or (named is null and record_ns <= last_record_ns)")
         .groupBy("request", "writer", "stream")
         .agg(

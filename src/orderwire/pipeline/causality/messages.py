@@ -6,15 +6,16 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from datetime import datetime
 from functools import cached_property, reduce
-from typing import Any, Literal, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.types import ArrayType, BinaryType
 
 from orderwire.kernel import NS_PER_S, NS_PER_US
+from orderwire.persistence.bridged import SYSTEMS, VIA, number_headers, time_headers
 from orderwire.persistence.node_graph import GRAPH_HEADER, REPEAT_NS
-from orderwire.persistence.records import DDS_SAMPLE_HEADER, PREFIX_HEADER
+from orderwire.persistence.records import PREFIX_HEADER
 from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.order.columns import ORDER
 from orderwire.pipeline.queries.results import json_object
@@ -27,6 +28,8 @@ DELAY_NS = 10 * NS_PER_S
 """A row is found if its record time or its `_time` is this close to the window."""
 VALUE_LENGTH_MAX = 65_536
 """A longer array or binary column, such as an image's pixels, is null in `row`."""
+GRAPHED = "graphed"
+"""The kind of a message from a bridged system with a node graph, whose causes are inferred."""
 REQUIRED = ("_topic", "_partition", "_offset", "_timestamp_ms", "_headers", *ORDER.names)
 _TIME_MAX_NS = 2**63 - 1
 _TOPIC_COLUMNS = ("_topic_name", "_stream_topic")
@@ -40,21 +43,22 @@ class Message(NamedTuple):
     """The columns of `as_messages` that the driver needs. Later messages are greater."""
 
     time_ns: int
-    """The DDS source timestamp, or else the record time."""
+    """The time of publication, or else the record time."""
     sequence: int
     stream: int
     record_ns: int
     id: str
     table: str
     topic: str
-    kind: Literal["dds", "mqtt", "orderwire", "plain"]
+    kind: str
+    """`orderwire`, `plain`, `GRAPHED`, or the name of a bridged system without a node graph."""
     writer: str
-    """The GUID of a DDS writer, or else the participant's name."""
+    """The id of a bridged publisher, or else the participant's name."""
     domain: str
     """Identifies a DDS domain: the bridge's prefix, or else the bridge's name for the domain."""
     type_name: str
     is_latched: bool
-    """Whether it is from a transient-local DDS writer, whose GUID ends the record's key."""
+    """Whether it is latched by its publisher, whose id then ends the record's key."""
 
 
 def _header(name: str) -> Column:
@@ -65,23 +69,38 @@ def _header_text(name: str) -> Column:
     return F.make_valid_utf8(_header(name).cast("string"))
 
 
+def _published_ns(headers: Iterable[str]) -> Column:
+    return F.coalesce(*(_header_text(name).try_cast("long") for name in headers))
+
+
+def _kind() -> Column:
+    """A message that has passed through any system without a node graph counts as that one's."""
+    via = _header_text(VIA)
+    without_graph = [
+        F.when(via.contains(system.scheme), system.name)
+        for system in SYSTEMS
+        if not system.has_node_graph
+    ]
+    graphed_ns = _published_ns(system.time_header for system in SYSTEMS if system.has_node_graph)
+    return F.coalesce(
+        *without_graph,
+        F.when(graphed_ns.isNotNull(), GRAPHED),
+        F.when(F.col("_causes").isNotNull(), "orderwire"),
+        F.lit("plain"),
+    )
+
+
 def as_messages(rows: DataFrame, table: str) -> DataFrame:
     """Return the fields of `Message`, `graph`, `row`, and the columns that `causal_past` needs."""
 
     def optional(name: str) -> Column:
         return F.col(name) if name in rows.columns else F.lit(None)
 
-    via = _header_text("orderwire-via")
-    published_ns = _header_text("dds-timestamp").try_cast("long")
+    published_ns = _published_ns(time_headers())
     record_ns = F.expr("coalesce(_stamp_ns, try_multiply(_timestamp_ms, 1000000), 0)")
-    guid = F.substring_index(_header_text(DDS_SAMPLE_HEADER), ":", 1)
-    origin = F.substring_index(via, " ", 1)
-    kind = (
-        F.when(via.contains("mqtt://"), "mqtt")
-        .when(published_ns.isNotNull(), "dds")
-        .when(F.col("_causes").isNotNull(), "orderwire")
-        .otherwise("plain")
-    )
+    guid = F.substring_index(F.coalesce(*map(_header_text, number_headers())), ":", 1)
+    origin = F.substring_index(_header_text(VIA), " ", 1)
+    kind = _kind()
     columns = {
         "time_ns": F.coalesce(published_ns, record_ns),
         "sequence": F.coalesce("_sequence", F.lit(0)),

@@ -26,7 +26,7 @@ from orderwire.pipeline.causality.findings import (
     small_frame,
 )
 from orderwire.pipeline.causality.inferred import InferredSearch
-from orderwire.pipeline.causality.messages import REQUIRED, Message, Windows, as_messages
+from orderwire.pipeline.causality.messages import GRAPHED, REQUIRED, Message, Windows, as_messages
 from orderwire.pipeline.causality.recorded import RecordedSearch
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.lake import Lake
@@ -134,10 +134,10 @@ def find_causes(
     recorded = RecordedSearch(windows, findings, is_exhaustive=is_exhaustive)
     recorded.follow([link for link in roots if link.message.kind == "orderwire"])
     for link in findings.links.values():
-        if link.message.kind in ("mqtt", "plain"):
+        if link.message.kind not in ("orderwire", GRAPHED):
             findings.warn(link.message.topic, link.message.kind)
     inferred = InferredSearch(windows, findings, is_exhaustive=is_exhaustive)
-    bridged = [link for link in findings.links.values() if link.message.kind == "dds"]
+    bridged = [link for link in findings.links.values() if link.message.kind == GRAPHED]
     inferred.follow(bridged)
 
     if is_exhaustive and (frames := [*recorded.all_rows(), *inferred.all_rows()]):

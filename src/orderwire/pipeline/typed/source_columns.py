@@ -6,13 +6,20 @@ Times are arrays of microseconds since 1970, in which a missing time is negative
 
 from collections import Counter
 from collections.abc import Sequence
+from functools import reduce
 from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.persistence.records import DDS_SAMPLE_HEADER
+from orderwire.persistence.bridged import (
+    NUMBER_PATTERN,
+    PUBLISHER_DIGITS,
+    TIME_PATTERN,
+    number_headers,
+    time_headers,
+)
 from orderwire.pipeline.typed.kinds import DATE, TIME, Kind
 from orderwire.pipeline.typed.name_columns import header_arrays
 from orderwire.pipeline.typed.time_fields import (
@@ -25,9 +32,6 @@ from orderwire.pipeline.typed.time_fields import (
     stated_times,
 )
 
-_DDS_TIMESTAMP_HEADER = "dds-timestamp"
-_DDS_SAMPLE = r"^[0-9a-f]{32}:[0-9]{1,18}$"
-_GUID_DIGITS = 32
 _MILLISECOND, _DAY_MS = 1_000, 86_400_000
 _YEAR_10000_MS = 253_402_300_800_000
 _AHEAD_MAX = 3_600 * SECOND
@@ -60,8 +64,8 @@ def source_columns(
     if "_log_time_ns" in records.schema.names:
         record.append(_integers(records["_log_time_ns"]) // 1_000)
     record.append(_scaled(timestamps_ms, _MILLISECOND))
-    numbers = (sourced and sourced.numbers) or _dds_numbers(records)
-    times = row_times(payload, _dds_times(records), record)
+    numbers = (sourced and sourced.numbers) or _publisher_numbers(records)
+    times = row_times(payload, _publisher_times(records), record)
     if has_time_fields(kind) and not sourced:
         stated = stated_times(records["value"], fields, kind, _first_usable(record), notes)
         times = pc.coalesce(pa.array(stated, TIME.type, mask=stated < 0), times)
@@ -80,10 +84,10 @@ def row_days(times: pa.Array, timestamps_ms: pa.Array, kind: Kind) -> pa.Array:
 def row_times(
     payload: Sequence[np.ndarray], published: np.ndarray, record: Sequence[np.ndarray]
 ) -> pa.Array:
-    """Choose the first usable time of: the payload's, the DDS source timestamp, the record's.
+    """Choose the first usable time of: the payload's, the time of publication, the record's.
 
     Only the record's time follows a correction of the clock. It therefore replaces the others if
-    the DDS source timestamp shows that the publisher's clock was wrong. A timestamp that is merely
+    the time of publication shows that the publisher's clock was wrong. A timestamp that is merely
     old shows nothing: a transient-local sample can be days old when a bridge receives it.
     """
     recorded = _first_usable(record)
@@ -172,14 +176,18 @@ def header_texts(records: pa.RecordBatch, name: str, pattern: str) -> pa.Array:
     return values.take(pa.array(indexes, mask=indexes < 0)).cast(pa.string())
 
 
-def _dds_times(records: pa.RecordBatch) -> np.ndarray:
-    texts = header_texts(records, _DDS_TIMESTAMP_HEADER, r"^[0-8]?[0-9]{1,18}$")  # fits 63 bits
+def _first_header(records: pa.RecordBatch, names: Sequence[str], pattern: str) -> pa.Array:
+    return reduce(pc.coalesce, (header_texts(records, name, pattern) for name in names))
+
+
+def _publisher_times(records: pa.RecordBatch) -> np.ndarray:
+    texts = _first_header(records, time_headers(), TIME_PATTERN)
     return _integers(texts) // 1_000
 
 
-def _dds_numbers(records: pa.RecordBatch) -> tuple[pa.Array, pa.Array]:
-    texts = header_texts(records, DDS_SAMPLE_HEADER, _DDS_SAMPLE)
+def _publisher_numbers(records: pa.RecordBatch) -> tuple[pa.Array, pa.Array]:
+    texts = _first_header(records, number_headers(), NUMBER_PATTERN)
     if texts.null_count == len(texts):
         return texts, pa.nulls(len(texts), pa.int64())
-    writers = pc.utf8_slice_codeunits(texts, 0, _GUID_DIGITS)
-    return writers, pc.utf8_slice_codeunits(texts, _GUID_DIGITS + 1).cast(pa.int64())
+    writers = pc.utf8_slice_codeunits(texts, 0, PUBLISHER_DIGITS)
+    return writers, pc.utf8_slice_codeunits(texts, PUBLISHER_DIGITS + 1).cast(pa.int64())

@@ -13,8 +13,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.persistence.bridged import VIA, tombstone_pattern
 from orderwire.persistence.enrolled import FORBIDDEN_NAME
-from orderwire.persistence.records import DDS_TYPE_HEADER, SCHEMA_HEADER, TYPE_VERIFIED
+from orderwire.persistence.records import SCHEMA_HEADER, TYPE_HASH_HEADER, TYPE_VERIFIED
 from orderwire.pipeline.account.arrivals import Parcel
 from orderwire.pipeline.account.numbering import Collector
 from orderwire.pipeline.errors import LakeError
@@ -51,9 +52,7 @@ from orderwire.trace.locations import Location
 CLIENT_IDLE_MS = 60_000
 EXPANDED_BYTES = 1 << 20
 """Records that are expanded at once. Each of their rows may come from a few bytes."""
-_VIA = "orderwire-via"
-"""The header in which a bridge names the system that a record came from."""
-_DDS_TYPE = f"^({TYPE_VERIFIED.decode()}|{TYPE_HASH})$"
+_TYPE_HASH_VALUE = f"^({TYPE_VERIFIED.decode()}|{TYPE_HASH})$"
 _KEPT = ("topic", "partition", "offset", "timestamp_ms", "key", "headers")
 RECORD = pa.schema(map(TABLES["raw_messages"].schema.field, (*_KEPT, "value")))
 READ = RECORD.set(_KEPT.index("timestamp_ms"), pa.field("timestampMs", pa.int64()))
@@ -360,7 +359,8 @@ class RowMaker:
     def _with_tombstones(self, records: pa.RecordBatch) -> pa.RecordBatch:
         """Make empty values without a schema null, as MQTT clears a retained message with one.
 
-        Only from MQTT do they delete an upserted row, or replace a record with a schema id.
+        They delete an upserted row, or replace a record with a schema id, only if they come from
+        a system in which an empty payload is a tombstone.
         """
         decoding = self.decoding
         empty = pc.equal(pc.binary_length(records["value"]), 0).fill_null(False)
@@ -369,7 +369,9 @@ class RowMaker:
         cleared = np.full(
             len(records), not decoding.upsert and decoding.value_framing != "confluent"
         )
-        cleared[[row for row, via in _header(records, _VIA) if b"mqtt://" in via]] = True
+        rows, systems = header_arrays(records, VIA)
+        is_tombstone = pc.match_substring_regex(systems, tombstone_pattern())
+        cleared[rows.filter(is_tombstone).to_numpy()] = True
         for name in (SCHEMA_HEADER, "__value_schema_id"):
             cleared[[row for row, _ in _header(records, name)]] = False
         return _with_values(records, pc.if_else(pc.and_(empty, cleared), None, records["value"]))
@@ -383,7 +385,7 @@ class RowMaker:
             for name in names.unique()
         }
         in_headers = dict(_header(records, "__value_schema_id")) if decoding.value_framing else {}
-        type_hashes = header_texts(records, DDS_TYPE_HEADER, _DDS_TYPE)
+        type_hashes = header_texts(records, TYPE_HASH_HEADER, _TYPE_HASH_VALUE)
         values = grouper.groups(
             records["value"], "value", decoding.value_framing, named, in_headers, type_hashes
         )

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from orderwire.persistence.latching import RETAINED
+from orderwire.persistence.bridged import RETAINED
 from orderwire.recorder.ring.files import KeptStream, Part, RingFiles
 from orderwire.recorder.ring.ledger import History, Latch, Ledger, offset_ns
 from orderwire.recorder.spool.segment import FrameSegment

@@ -43,7 +43,7 @@ class Reference(NamedTuple):
     topic: str = ""
     """The topic of a registry's id, which is unique only within one of its contexts."""
     type_hash: str = ""
-    """The records' `DDS_TYPE_HEADER`, if they have a valid one."""
+    """The records' `TYPE_HASH_HEADER`, if they have a valid one."""
 
     @property
     def text(self) -> str:
@@ -78,7 +78,7 @@ class Grouper:
     ) -> list[Group]:
         """Group records. Some have a `SCHEMA_HEADER`, and some their framing in a header.
 
-        `type_hashes` has each record's `DDS_TYPE_HEADER`, or null.
+        `type_hashes` has each record's `TYPE_HASH_HEADER`, or null.
         """
         left, groups = values.is_valid().to_numpy(zero_copy_only=False), []
         for header, listed in named.items():
