@@ -47,6 +47,7 @@ from orderwire import (
     sync,
 )
 from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.kernel.errors import TopicRecreatedError
 from orderwire.participant.persistent import endpoints, tail
 from orderwire.participant.persistent.reader import yield_while_busy
 from orderwire.persistence.merge import MergeLimits
@@ -329,7 +330,7 @@ async def test_a_deleted_topic_is_skipped_and_a_recreated_one_raises(orderwire_b
         assert await data(reader, 3) == [b"old", b"old", b"1.1"]
         await reader.commit(WAIT_S)
         produce(brokers, gone, [{"value": each} for each in numbers(3)])
-        with pytest.raises(PersistenceError, match="recreated"):
+        with pytest.raises(TopicRecreatedError, match="recreated"):
             await take(reader, 4)
 
 

@@ -21,6 +21,7 @@ from orderwire.kernel import (
     PersistenceError,
 )
 from orderwire.kernel.backoff import Backoff
+from orderwire.kernel.errors import TopicRecreatedError
 from orderwire.participant import Dropped, Order, Participant, Reader, Sample
 from orderwire.participant.metrics import participant_families, spool_families
 from orderwire.participant.subscriber.commands import opened, subscribe
@@ -141,7 +142,7 @@ class Bridge:
         if isinstance(error, PersistenceError):
             text = "some messages did not reach the log"
             self.report.drop("in", "not_logged", text, error.unacknowledged, is_in_status=True)
-            if "recreated" in str(error) and self._settings.position:
+            if isinstance(error, TopicRecreatedError):
                 text = "--position may have skipped samples of a recreated Kafka topic"
                 self.report.gap(text, reason=None)
 

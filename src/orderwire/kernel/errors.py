@@ -23,6 +23,10 @@ class PersistenceError(OrderwireError):
     """After a failed append: how many of the last samples written the log has not acknowledged."""
 
 
+class TopicRecreatedError(PersistenceError):
+    """A reader's Kafka topic was recreated or has lost data, so records may have been skipped."""
+
+
 class ReaderStoppedError(OrderwireError):
     """A total-order reader, or one with a `Position`, could not process a sample.
 

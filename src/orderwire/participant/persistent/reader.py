@@ -8,6 +8,7 @@ from typing import Any
 from msgspec.structs import force_setattr, replace
 
 from orderwire.kernel import ClosedError, MissingSamplesError, PersistenceError
+from orderwire.kernel.errors import TopicRecreatedError
 from orderwire.kernel.patterns import Pattern
 from orderwire.participant.control import PERSISTENT
 from orderwire.participant.persistent.meta import decode_meta, decode_run
@@ -357,7 +358,8 @@ class PersistentReader(Reader):
                 error,
                 exc_info=not isinstance(error, PersistenceError),
             )
-            self._lost_error = PersistenceError
+            is_recreated = isinstance(error, TopicRecreatedError)
+            self._lost_error = TopicRecreatedError if is_recreated else PersistenceError
             self.lose(str(error))
         finally:
             self._released = True

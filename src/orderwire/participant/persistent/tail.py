@@ -23,6 +23,7 @@ from typing import Any
 
 from orderwire._compiled import why_interpreted
 from orderwire.kernel import NS_PER_MS, Instant, PersistenceError
+from orderwire.kernel.errors import TopicRecreatedError
 from orderwire.participant.persistent.decoding import entries_of
 from orderwire.participant.persistent.fetching import (
     FETCH_RECORDS,
@@ -547,7 +548,7 @@ class Tail:
                 found = str(future.result().topic_id)
                 # A broker without topic ids reports zero, in Base64.
                 if found.strip("A") and self._topic_ids.setdefault(log, found) != found:
-                    raise PersistenceError(
+                    raise TopicRecreatedError(
                         f"Kafka topic {log!r} was deleted and recreated, so this reader may have "
                         "skipped records. Create a reader with start='earliest' or a new Position"
                     )
@@ -692,7 +693,7 @@ class Tail:
         elif partition.fetched > end and partition.epochs.horizon:
             self._diverged.setdefault(key, end)
         elif partition.fetched > end:
-            raise PersistenceError(
+            raise TopicRecreatedError(
                 f"Kafka topic {key[0]!r} ends at offset {end}, before this reader's offset "
                 f"{partition.fetched}: it was recreated or lost data. Create a reader with "
                 "start='earliest' or a new Position"
