@@ -217,7 +217,7 @@ def test_a_revoked_user_loses_the_console(operator, tmp_path):
 
 @pytest.mark.extended
 def test_retention_bounds_what_a_robot_can_write(operator, monkeypatch):
-    monkeypatch.setattr("orderwire.cli.fleet.access._INTERNAL_BYTES_MAX", 1 << 20)
+    monkeypatch.setattr("orderwire.fleet.access._INTERNAL_BYTES_MAX", 1 << 20)
     operator.enrol("g/r1")
     assert operator.fleet("revoke", "g/r1").exit_code == 0
     login = operator.enrol("g/r1", "--retention-mib=1", "--record-mib=1")

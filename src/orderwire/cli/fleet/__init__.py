@@ -7,7 +7,6 @@ from typing import Any
 import click
 from confluent_kafka import KafkaError, KafkaException
 
-from orderwire.cli.fleet.access import append_record, create_topic
 from orderwire.cli.fleet.enrolment import enrol, revoke
 from orderwire.cli.fleet.fetch import fetch
 from orderwire.cli.fleet.restored import restored
@@ -16,6 +15,7 @@ from orderwire.cli.options.client_config import CLIENT_CONFIG
 from orderwire.cli.output import emit, emit_json
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.topic import REQUEST_SECONDS, Servers
+from orderwire.fleet.access import append_record, create_topic
 from orderwire.persistence.ingest_groups import GROUP_PREFIX
 from orderwire.persistence.status.retired import RETIRED_CONFIG, RETIRED_TOPIC, RETIRED_VALUE
 from orderwire.persistence.status.topics import source_of

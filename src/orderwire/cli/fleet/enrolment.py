@@ -10,7 +10,6 @@ from pathlib import Path
 import click
 from confluent_kafka import KafkaException
 
-from orderwire.cli.fleet.access import Access
 from orderwire.cli.options.address import address_option
 from orderwire.cli.options.client_config import CLIENT_CONFIG
 from orderwire.cli.options.persistence import (
@@ -21,6 +20,7 @@ from orderwire.cli.options.persistence import (
 from orderwire.cli.output import emit, emit_json, progress
 from orderwire.cli.shell.help import OWN, SectionedCommand
 from orderwire.cli.topic import Servers
+from orderwire.fleet.access import Access, FleetError
 from orderwire.kernel.names import is_name
 from orderwire.persistence.enrolled import samples_topic
 from orderwire.persistence.names import kafka_name
@@ -136,6 +136,8 @@ def _access(action: str, name: str, servers: Servers) -> Iterator[Access]:
     try:
         with closing(Access(servers, name)) as access:
             yield access
+    except FleetError as error:
+        raise click.ClickException(str(error)) from None
     except KafkaException as error:
         reason = error.args[0].str()
         if error.args[0].name() in ("_TIMED_OUT", "_TRANSPORT"):

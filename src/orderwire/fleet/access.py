@@ -3,12 +3,11 @@
 import importlib
 import time
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, Protocol, TypeVar
 
-import click
 from confluent_kafka import KafkaError, KafkaException, Producer
 
-from orderwire.cli.topic import REQUEST_SECONDS, Servers
+from orderwire.kernel import OrderwireError
 from orderwire.persistence.durability import Persistent
 from orderwire.persistence.enrolled import alias_of, is_own, owner_of, samples_topic
 from orderwire.persistence.names import ALIASES_TOPIC, CLOCK_TOPIC
@@ -19,6 +18,8 @@ from orderwire.persistence.status.topics import status_topic
 from orderwire.recorder.upload.kafka_topics import RETENTION_FROM, new_topic_config
 from orderwire.recorder.upload.log_clock import CLOCK_DURABILITY
 
+REQUEST_SECONDS = 15.0
+_Client = TypeVar("_Client")
 _admin: Any = importlib.import_module("confluent_kafka.admin")
 _ITERATIONS = 4_096
 _POLL_S = 0.05
@@ -27,6 +28,17 @@ _INTERNAL_BYTES_MAX = 64 << 20
 _SEGMENTS = 8
 """Within a size limit. Retention deletes only whole segments."""
 _SEGMENT_BYTES_MIN, _SEGMENT_BYTES_MAX = 1 << 20, 1 << 30
+
+
+class FleetError(OrderwireError):
+    """The state of the deployment or of a robot does not allow an operation."""
+
+
+class Servers(Protocol):
+    """The brokers, with an operator's login."""
+
+    def client(self, kind: Callable[[dict[str, Any]], _Client], **settings: Any) -> _Client:
+        """Create a librdkafka client."""
 
 
 def append_record(servers: Servers, topic: str, key: str, value: bytes) -> None:
@@ -56,7 +68,7 @@ def _request(call: Callable[..., Any], subjects: list[Any], tolerated: int = 0) 
 
 
 class Access:
-    """What one user may do. Its methods raise KafkaException and click.ClickException."""
+    """What one user may do. Its methods raise KafkaException and FleetError."""
 
     def __init__(self, servers: Servers, name: str) -> None:
         self._servers, self._name = servers, name
@@ -85,12 +97,12 @@ class Access:
         name = self._name
         self._client.describe_acls(self._own_rules, request_timeout=REQUEST_SECONDS).result()
         if self._mechanisms():
-            raise click.ClickException(
+            raise FleetError(
                 f"user {name!r} exists; to replace its login, run `orderwire fleet revoke` first"
             )
         for other in sorted(self.sources()):
             if is_own(other, name) or is_own(name, other):
-                raise click.ClickException(
+                raise FleetError(
                     f"the topics of {name!r} would overlap those of {other!r}; choose another "
                     f"prefix, or delete the Kafka topic {samples_topic(other)}"
                 )
@@ -189,7 +201,7 @@ class Access:
         had_login, deadline = False, time.monotonic() + 3 * REQUEST_SECONDS
         while mechanisms := self._mechanisms():  # Kafka takes one change per user and request
             if time.monotonic() > deadline:
-                raise click.ClickException(f"{self._name!r} can still log in; run this again")
+                raise FleetError(f"{self._name!r} can still log in; run this again")
             had_login = True
             change = _admin.UserScramCredentialDeletion(self._name, mechanisms[0])
             alter = self._client.alter_user_scram_credentials

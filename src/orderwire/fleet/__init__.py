@@ -1,0 +1,1 @@
+"""The operator's side of a fleet: what each robot may access, and requests for its kept topics."""
