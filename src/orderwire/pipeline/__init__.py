@@ -12,7 +12,7 @@ from orderwire.kernel.extras import optional_imports
 if TYPE_CHECKING:
     from orderwire.pipeline.account.frames import gaps
     from orderwire.pipeline.account.lakes import find_gaps
-    from orderwire.pipeline.account.report import Coverage, Gap, GapReport
+    from orderwire.pipeline.account.report import Assumption, Coverage, Gap, GapReport
     from orderwire.pipeline.audit.follow import FollowedAudit, RunUpdate, follow_audit
     from orderwire.pipeline.bags.ingest import FilesIngested, ingest_files
     from orderwire.pipeline.causality.query import causes
@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from orderwire.pipeline.typed.ingest import TableIngested, ingest_table
 
 __all__ = [
+    "Assumption",
     "Coverage",
     "DataLossError",
     "DeadLetterLimitError",

@@ -14,13 +14,13 @@ from orderwire.cli.incidents.output import gap_json, gap_table, gap_totals, has_
 from orderwire.cli.options.paths import OVERWRITE, StoragePath, check_output
 from orderwire.cli.options.spark import JSON
 from orderwire.cli.options.times import TIME_HELP, check_window, time_ns, time_text
-from orderwire.cli.output import EXIT_FAILED, emit, emit_json, progress
+from orderwire.cli.output import EXIT_FAILED, emit, emit_json, escape_controls, progress
 from orderwire.incidents.coverage import beyond_account, unknown
 from orderwire.kernel import OrderwireError
 from orderwire.pipeline.account.amendments.explanations import EXPLANATIONS, explained
 from orderwire.pipeline.account.filters import select
 from orderwire.pipeline.account.lakes import find_gaps
-from orderwire.pipeline.account.report import INTENDED, Coverage, GapReport
+from orderwire.pipeline.account.report import INTENDED, Assumption, Coverage, GapReport
 from orderwire.pipeline.account.startups import with_summed_startups
 from orderwire.pipeline.lake import Lake
 from orderwire.pipeline.source.names import has_wildcard
@@ -102,6 +102,8 @@ def command(
         if report.gaps:
             emit(gap_table(report.gaps))
         emit(_summary(report))
+        for line in _assumption_lines(report.assumptions):
+            emit(line)
     if report.has_failures:
         raise SystemExit(EXIT_FAILED)
 
@@ -169,6 +171,8 @@ def some_names(names: set[str]) -> str:
 def _summary(report: GapReport) -> str:
     outcome = "No losses" if has_only_startups(report.gaps) else "Incomplete"
     verdict = f"{outcome} ({gap_totals(report.gaps)})." if report.gaps else "No gaps."
+    if report.assumptions and not report.gaps:
+        verdict = "No gaps are known, but that rests on assumptions."
     if not report.has_failures and any(
         it.explanation or it.state in INTENDED for it in report.gaps
     ):
@@ -179,6 +183,14 @@ def _summary(report: GapReport) -> str:
     return f"{verdict} The account covers {time_text(min(times))} to {time_text(max(times))}."
 
 
+def _assumption_lines(assumptions: Sequence[Assumption]) -> list[str]:
+    """Return one line for each condition, however many intervals rest on it."""
+    sources: dict[str, set[str]] = {}
+    for each in assumptions:
+        sources.setdefault(each.text, set()).add(escape_controls(each.source))
+    return [f"Assumed for {some_names(names)}: {text}" for text, names in sources.items()]
+
+
 def report_json(report: GapReport) -> dict[str, Any]:
     """Return the keys of the JSON object that describe a report."""
     gaps = with_summed_startups(report.gaps, STARTUPS_LISTED_MAX)
@@ -187,13 +199,14 @@ def report_json(report: GapReport) -> dict[str, Any]:
         "complete": not report.gaps,
         "summary": _summary(report),
         "gaps": [gap_json(gap) | {"table": gap.table} for gap in gaps],
-        "coverage": [_coverage_json(each) for each in report.coverage],
+        "coverage": [_interval_json(each) for each in report.coverage],
         "warnings": report.warnings,
+        "assumptions": [_interval_json(each) for each in report.assumptions],
     }
 
 
-def _coverage_json(coverage: Coverage) -> dict[str, Any]:
-    fields = msgspec.structs.asdict(coverage)
+def _interval_json(interval: Coverage | Assumption) -> dict[str, Any]:
+    fields = msgspec.structs.asdict(interval)
     fields["start"] = time_text(fields.pop("start_ns"))
     fields["end"] = time_text(fields.pop("end_ns"))
     return fields

@@ -22,6 +22,10 @@ OVERWRITTEN, TRIGGER_STORM = "overwritten", "trigger_storm"
 """Reasons of a `Drop`: a window was requested too late, or its trigger was refused."""
 STARTUP = "startup"
 """Reason of a `Drop`: a starting publisher sent the samples before it had matched the bridge."""
+DISCONNECTED, AWAY = "disconnected", "away"
+"""Reasons of a `Drop`. While a bridge is `AWAY`, it trusts its source to keep the messages."""
+SERVER_QUEUE, SESSION_LOST = "server_queue", "session_lost"
+"""Reasons of a `Drop`: an MQTT server has dropped queued messages, or the whole session."""
 
 _Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 _Signed = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
@@ -125,7 +129,10 @@ class Continuity(msgspec.Struct, frozen=True, array_like=True, gc=False):
     previous: _Count = 0
     """The run that had its spool before."""
     missed_nothing: bool = False
-    """Whether the source has shown that no message was lost between that run and this one."""
+    """Whether no message was lost between that run and this one.
+
+    A DDS source has shown that. For MQTT, it counts only with the assumption `TRUSTED_SESSION`.
+    """
     since_boot_ms: _Count | None = None
     """If the machine has booted since that run, its uptime when this one began."""
     at_shutdown: bool | None = None
@@ -186,6 +193,8 @@ class Page(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     ring: RingStatus | None = None
     kept: tuple[KeptInterval, ...] = ()
     windows: tuple[WindowStatus, ...] = ()
+    assumptions: tuple[_Name, ...] = ()
+    """Names from the module `assumptions`. Page 0 has them."""
 
 
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=0):

@@ -10,7 +10,12 @@ from msgspec.structs import replace
 from orderwire.kernel import NS_PER_MS
 from orderwire.kernel.names import overlap
 from orderwire.persistence.bridged import is_unmarked_lower_bound
+from orderwire.persistence.status.assumptions import TRUSTED_SESSION, UNREPORTED
 from orderwire.persistence.status.records import (
+    AWAY,
+    DISCONNECTED,
+    SERVER_QUEUE,
+    SESSION_LOST,
     Drop,
     Heartbeat,
     Identity,
@@ -30,6 +35,8 @@ BOOT_MS = 300_000
 _CLOCK_STEP_MS = 60_000
 _DELAYED_MS = 10_000
 _ANONYMOUS = Identity("")
+_SERVER_LOSSES = (SERVER_QUEUE, SESSION_LOST, "lost")
+"""Drops with these reasons disprove the trust in an MQTT server for their time."""
 
 
 class Run(msgspec.Struct):
@@ -118,8 +125,45 @@ class Run(msgspec.Struct):
         """Return its unfinished windows and the latest finished ones."""
         return [window for page in self.pages.values() for window in page.windows]
 
+    @property
+    def assumptions(self) -> tuple[str, ...]:
+        """The names of what it relies on without evidence."""
+        if self.identity.kind != "mqtt":
+            return ()
+        return self.pages[0].assumptions or (UNREPORTED,)
+
+    @property
+    def trusts_stop(self) -> bool:
+        """Whether the stop before it is harmless by the operator's word, and nothing disagrees."""
+        if not (self.heartbeat.continuity.missed_nothing and TRUSTED_SESSION in self.assumptions):
+            return False
+        return all(loss.start_ns > self.heartbeat.started_ns for loss in self._server_losses())
+
+    def trusted_outages(self) -> list[Drop]:
+        """Return the ended disconnections that are harmless in the same way."""
+        if TRUSTED_SESSION not in self.assumptions:
+            return []
+        losses = self._server_losses()
+        return [
+            drop
+            for drop in self._reported_drops()
+            if drop.reason == AWAY and not drop.ongoing
+            if not any(it.start_ns <= drop.end_ns and drop.start_ns <= it.end_ns for it in losses)
+        ]
+
+    def _server_losses(self) -> list[Drop]:
+        return [drop for drop in self._reported_drops() if drop.reason in _SERVER_LOSSES]
+
     def drops(self) -> list[Drop]:
-        """Return its drops by start time. No sample is in two of them."""
+        """Return its drops by start time, except `trusted_outages`. No sample is in two of them."""
+        trusted = set(self.trusted_outages())
+        return [
+            replace(drop, reason=DISCONNECTED) if drop.reason == AWAY else drop
+            for drop in self._reported_drops()
+            if drop not in trusted
+        ]
+
+    def _reported_drops(self) -> list[Drop]:
         listed = [drop for page in self.pages.values() for drop in page.drops]
         listed.sort(key=lambda drop: (drop.before, -(drop.count or 0)))
         counted: dict[tuple[str, str, int], int] = {}
@@ -152,7 +196,7 @@ class Uncovered(NamedTuple):
     reason: str
     """`killed`, `stopped`, `status_missing`, or `running` for the time since the last heartbeat."""
     excuse: str | None = None
-    """Why nothing was to be recorded: `shutdown` or `retired`."""
+    """Why it is no failure: `shutdown`, `retired` or `TRUSTED_SESSION`."""
 
 
 class Source:
@@ -269,7 +313,10 @@ def _between(run: Run, successor: Run, reason: str) -> list[Uncovered]:
     whole, continuity = Uncovered(run, start_ns, end_ns, reason), successor.heartbeat.continuity
     if reason != "stopped" or continuity.previous != run.id:
         return [whole]
-    if continuity.missed_nothing:
+    if successor.trusts_stop:
+        return [whole._replace(excuse=TRUSTED_SESSION)]
+    # An MQTT bridge of release 0.6.0 claims this for any short backlog, which proves nothing.
+    if continuity.missed_nothing and successor.identity.kind != "mqtt":
         return []
     # In a container, the boot is all that shows a shutdown.
     if continuity.since_boot_ms is None or run.heartbeat.continuity.at_shutdown is False:

@@ -11,7 +11,7 @@ from orderwire.pipeline.account.amendments.backfills import with_backfills
 from orderwire.pipeline.account.evidence import Evidence, announced_streams
 from orderwire.pipeline.account.kept import kept_patterns
 from orderwire.pipeline.account.publishers import refined
-from orderwire.pipeline.account.report import Coverage, Gap, GapReport
+from orderwire.pipeline.account.report import Assumption, Coverage, Gap, GapReport
 from orderwire.pipeline.account.sources import SourceAccount
 from orderwire.pipeline.account.spans import NO_TIME, Numbers, Series, Span, has_expired, joined
 from orderwire.pipeline.account.topics import Ingested, TopicAccount
@@ -31,10 +31,12 @@ def derive(evidence: Evidence) -> GapReport:
     gaps = [hole.gap() for topic in topics.values() for hole in topic.holes]
     ingested = [each for topic in topics.values() for each in topic.ingested]
     since_ms = {name: topic.since_ms for name, topic in topics.items()}
+    assumptions: list[Assumption] = []
     for source in evidence.sources:
         account = SourceAccount(source, evidence, since_ms)
         gaps += account.gaps()
         ingested += account.covered()
+        assumptions += account.assumptions()
     # A start-up precedes its writer's first row, so it explains no jump and no duplicate.
     startups = [gap for gap in gaps if gap.state == "startup"]
     gaps = [gap for gap in gaps if gap.state != "startup"]
@@ -46,7 +48,8 @@ def derive(evidence: Evidence) -> GapReport:
         gaps, ingested = with_backfills(gaps, ingested, evidence)
     gaps = in_order(gap for gap in gaps + startups if _is_relevant(gap, evidence))
     ingested = [each for each in ingested if not evidence.excludes(each.topic)]
-    return GapReport(gaps=tuple(gaps), coverage=_coverage(ingested, gaps, evidence.sources))
+    coverage = _coverage(ingested, gaps, evidence.sources)
+    return GapReport(gaps=tuple(gaps), coverage=coverage, assumptions=tuple(assumptions))
 
 
 def _is_relevant(gap: Gap, evidence: Evidence) -> bool:

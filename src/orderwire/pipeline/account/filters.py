@@ -65,7 +65,13 @@ def select(
         if has_source(gap.source) or (not gap.source and is_covered(gap.topic))
         if not is_backfilled(gap)
     ]
-    return replace(report, gaps=tuple(gaps), coverage=tuple(coverage))
+    assumptions = tuple(
+        each
+        for each in report.assumptions
+        if has_source(each.source) and has_topic(each.source, each.topic)
+        if each.overlaps(start_ns, end_ns)
+    )
+    return replace(report, gaps=tuple(gaps), coverage=tuple(coverage), assumptions=assumptions)
 
 
 def spellings(pattern: str) -> set[str]:

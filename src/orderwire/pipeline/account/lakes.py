@@ -109,6 +109,7 @@ def combined(reports: Sequence[GapReport]) -> GapReport:
         coverage=tuple(sorted(coverage, key=lambda each: (each.source, each.topic, each.table))),
         as_of_ns=min((each.as_of_ns for each in reports if each.as_of_ns), default=None),
         warnings=tuple(dict.fromkeys(each for report in reports for each in report.warnings)),
+        assumptions=tuple(dict.fromkeys(each for report in reports for each in report.assumptions)),
     )
 
 

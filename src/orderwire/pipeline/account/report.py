@@ -77,6 +77,25 @@ class Gap(msgspec.Struct, frozen=True, kw_only=True):
         return (start_ns is None or start_ns <= end) and (end_ns is None or start <= end_ns)
 
 
+class Assumption(msgspec.Struct, frozen=True, kw_only=True):
+    """A condition that the account cannot check. If it is false, an interval may hide a loss."""
+
+    source: str
+    topic: str
+    start_ns: int
+    end_ns: int
+    reason: str
+    """A name, such as `trusted_session` or `mqtt_3`."""
+    text: str
+    """The condition as a sentence."""
+
+    def overlaps(self, start_ns: int | None, end_ns: int | None) -> bool:
+        """Return whether it has a time in this interval, whose ends may be open."""
+        is_earlier = start_ns is not None and self.end_ns < start_ns
+        is_later = end_ns is not None and end_ns < self.start_ns
+        return not (is_earlier or is_later)
+
+
 class Coverage(msgspec.Struct, frozen=True, kw_only=True):
     """One source's topic in one table: `announced = rows + dead_letters + lost + pending`."""
 
@@ -111,6 +130,8 @@ class GapReport(msgspec.Struct, frozen=True, kw_only=True):
     """When the least recent of the selected ingests last read the status records."""
     warnings: tuple[str, ...] = ()
     """What the account cannot show, such as a table whose ingest may not read status records."""
+    assumptions: tuple[Assumption, ...] = ()
+    """What the absence of further gaps rests on."""
 
     @property
     def has_losses(self) -> bool:

@@ -7,11 +7,12 @@ from msgspec.structs import replace
 from orderwire.kernel import NS_PER_MS, NS_PER_S
 from orderwire.kernel.names import overlap
 from orderwire.persistence.names import kafka_name
+from orderwire.persistence.status.assumptions import TRUSTED_SESSION, describe
 from orderwire.persistence.status.records import Drop
 from orderwire.persistence.status.runs import Run, Source, Uncovered
 from orderwire.pipeline.account.evidence import Evidence, shown_topic
 from orderwire.pipeline.account.kept import unrequested
-from orderwire.pipeline.account.report import AFTER_ACCOUNT, Gap
+from orderwire.pipeline.account.report import AFTER_ACCOUNT, Assumption, Gap
 from orderwire.pipeline.account.spans import has_expired
 from orderwire.pipeline.account.topics import Ingested
 
@@ -49,10 +50,37 @@ class SourceAccount:
                 if not drop.stream or drop.count is None:
                     yield from self._of_drop(run, drop)
         for interval in self._source.uncovered():
-            yield from self._of_interval(interval)
+            if interval.excuse != TRUSTED_SESSION:
+                yield from self._of_interval(interval)
         for each in unrequested(self._source):
             for gap in self._gaps([each.topic], each.start_ns, each.end_ns, None, "not_requested"):
                 yield replace(gap, state="overwritten" if each.is_overwritten else "kept")
+
+    def assumptions(self) -> Iterator[Assumption]:
+        """Yield what its runs rely on, and the times that only the operator's word excuses."""
+        for run in self._source.runs:
+            for name in run.assumptions:
+                if name != TRUSTED_SESSION:
+                    yield from self._assumed(run, run.heartbeat.started_ns, run.covered_ns, name)
+            for outage in run.trusted_outages():
+                yield from self._assumed(run, outage.start_ns, outage.end_ns, TRUSTED_SESSION)
+        for stop in self._source.uncovered():
+            if stop.excuse == TRUSTED_SESSION and stop.end_ns is not None:
+                yield from self._assumed(stop.run, stop.start_ns, stop.end_ns, TRUSTED_SESSION)
+
+    def _assumed(self, run: Run, start_ns: int, end_ns: int, name: str) -> Iterator[Assumption]:
+        if has_expired(end_ns // NS_PER_MS, self._evidence.expired_ms):
+            return
+        for gap in self._gaps(_topics_of(run), start_ns, end_ns, None, name):
+            if not self._evidence.excludes(gap.topic):
+                yield Assumption(
+                    source=gap.source,
+                    topic=gap.topic,
+                    start_ns=start_ns,
+                    end_ns=end_ns,
+                    reason=name,
+                    text=describe(name),
+                )
 
     def _of_drop(self, run: Run, drop: Drop) -> Iterator[Gap]:
         start_ns, end_ns = sorted((drop.start_ns, drop.end_ns))

@@ -104,6 +104,10 @@ class RunStatus:
         self._set_entries("kept", kept, PAGES_MAX - 1)
         self._set_entries("windows", windows, PAGES_MAX - 2)
 
+    def set_assumptions(self, names: tuple[str, ...]) -> None:
+        """Replace what the run relies on without evidence."""
+        self._set_page(replace(self._pages[0], assumptions=names))
+
     def _set_entries(self, field: str, entries: Sequence[object], number: int) -> None:
         while entries or number in self._pages:
             content = {field: tuple(entries[:PAGE_ENTRIES])}

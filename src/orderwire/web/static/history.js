@@ -109,7 +109,7 @@ export function historyChart({ column, names, series, interval_ms, start, end, z
 /** Return the milliseconds of a date or a time without a zone, in UTC. */
 export const parseUtc = (text) => Date.parse(/[T ]\d\d:\d\d/.test(text) ? `${text.replace(" ", "T").replace(/Z$/, "")}Z` : text);
 
-export function gapList({ has_account, warnings, gaps, total: found }) {
+export function gapList({ has_account, warnings, assumptions, gaps, total: found }) {
   const note = (...text) => h("p", { class: "note" }, text);
   const time = (open) => (ms) => (ms == null ? open : utc(ms).slice(0, 19));
   const columns = [
@@ -123,6 +123,7 @@ export function gapList({ has_account, warnings, gaps, total: found }) {
     found > 0 && grid(columns, gaps),
     found > gaps.length && note(`The newest ${count(gaps.length)} of ${count(found)} gaps. `, h("code", {}, "orderwire lake gaps"), " lists all."),
     !found && note(has_account ? "No gaps are known in this range." : "The lake has no account of this table, so its gaps are unknown."),
+    assumptions.map((text) => note(`Assumed: ${text}`)),
     warnings.map((text) => note(text)),
   ];
 }

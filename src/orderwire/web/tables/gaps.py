@@ -40,6 +40,7 @@ def read_gaps(table: Table, view: View) -> Row:
     return {
         "has_account": bool(report.coverage or report.gaps),
         "warnings": report.warnings,
+        "assumptions": sorted({each.text for each in chosen.assumptions}),
         "total": len(newest),
         "gaps": list(map(_row, newest[:LISTED_MAX])),
         "shades": _shades(newest, view),
