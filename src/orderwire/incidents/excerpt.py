@@ -28,7 +28,7 @@ from orderwire.pipeline.source.status_follower import StatusFollower
 
 END_WAIT_S = 60
 """A window that ends within this time is awaited. Of a later one, the rest is a gap."""
-STATUS_WAIT_S = 15
+STATUS_WAIT_S = 35
 """How long after the window's end a connected source may take to log a status that covers it."""
 _POLL_S = 0.2
 

@@ -1,7 +1,12 @@
-"""Reads a source's requests from the log. The robot only makes outgoing connections."""
+"""Reads a source's requests from the log. The robot only makes outgoing connections.
+
+It polls the topic's end offset. A waiting consumer would cost more on a metered link, because
+librdkafka keeps looking for the coordinator of a group that an enrolled robot may not use.
+"""
 
 import asyncio
 import logging
+import math
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
@@ -9,6 +14,7 @@ from orderwire.persistence.records import PARTITION
 from orderwire.persistence.requests import decode_request, requests_topic
 from orderwire.recorder.ring.ledger import RequestPosition, Window
 from orderwire.recorder.ring.recorder import Ring
+from orderwire.recorder.status.run import RunStatus
 from orderwire.recorder.upload.brokers import REQUEST_S, Brokers, is_denied, kafka
 from orderwire.recorder.upload.worker import Worker
 
@@ -16,6 +22,10 @@ _LOG = logging.getLogger(__name__)
 
 CHECK_S = 3.0
 """Interval between two queries for the end of the topic. A consumer exists only for new records."""
+IDLE_CHECK_S = 15.0
+"""The same once the bridge has recorded nothing for this long."""
+RECREATED_S = 600.0
+"""A topic that was recreated with as many records as before is noticed within this time."""
 READ_MAX = 16
 """Requests per check."""
 _POLL_S = 0.02
@@ -32,14 +42,19 @@ class Requests:
     def __init__(
         self,
         ring: Ring,
-        source: str,
+        status: RunStatus,
         brokers: Brokers,
         describe_topic: Callable[[str], Awaitable[Any]],
         end_offsets: Callable[[str, Iterable[int]], Awaitable[dict[int, int]]],
     ) -> None:
-        self._ring, self._topic, self._brokers = ring, requests_topic(source), brokers
+        self._ring, self._topic, self._brokers = ring, requests_topic(status.source), brokers
+        self._status = status
         self._describe_topic, self._end_offsets = describe_topic, end_offsets
         self._has_warned = False
+        self._loop = asyncio.get_running_loop()
+        self._caught_up_at = -math.inf
+        """When the topic's id and end last showed that all requests were read."""
+        self._caught_up_end = 0
 
     async def follow(self, is_verified: asyncio.Event) -> None:
         """Give new requests to the ring while the log is the spool's, until cancelled."""
@@ -49,6 +64,7 @@ class Requests:
                 if not self._ring.is_busy:
                     await self._check()
             except kafka().KafkaException as failure:  # also until the first request creates it
+                self._caught_up_at = -math.inf
                 if is_denied(failure.args[0]) and not self._has_warned:
                     self._has_warned = True
                     _LOG.warning(
@@ -56,14 +72,34 @@ class Requests:
                         "for an enrolled robot, that command grants it",
                         self._topic,
                     )
+            await self._pause()
+
+    async def _pause(self) -> None:
+        """An outage or a new sample ends the long pause of an idle bridge."""
+        until = self._loop.time() + IDLE_CHECK_S
+        disconnections = self._brokers.disconnections
+        while self._loop.time() < until:
             await asyncio.sleep(CHECK_S)
+            if self._brokers.disconnections != disconnections:
+                self._caught_up_at = -math.inf
+                return
+            if self._status.idle_s < IDLE_CHECK_S:
+                return
+
+    async def _end(self) -> int:
+        return (await self._end_offsets(self._topic, [PARTITION]))[PARTITION]
 
     async def _check(self) -> None:
+        is_known = self._loop.time() < self._caught_up_at + RECREATED_S
+        if is_known and await self._end() == self._caught_up_end:
+            return
+        self._caught_up_at = -math.inf
         topic_id = str((await self._describe_topic(self._topic)).topic_id)
-        end = (await self._end_offsets(self._topic, [PARTITION]))[PARTITION]
+        end = await self._end()
         position = self._ring.position
         start = position.offset if position.topic_id == topic_id and position.offset <= end else 0
         if start >= end:
+            self._caught_up_at, self._caught_up_end = self._loop.time(), end
             return
         for message in await self._read(start):
             self._ring.position = RequestPosition(topic_id, message.offset() + 1)

@@ -146,7 +146,7 @@ class SpoolAppender(Appender):
         await self.ring.open()
         if role is not None:
             queries = self._describe_topic, self._end_offsets
-            requests = Requests(self.ring, self._status.source, self._brokers, *queries)
+            requests = Requests(self.ring, self._status, self._brokers, *queries)
             self._spawn(requests.follow(self._is_verified))
 
     def upload_window(self, backlog: Backlog) -> None:
@@ -496,7 +496,7 @@ class SpoolAppender(Appender):
         self._is_behind = False
         more, now = super()._step(), self._loop.time()
         # Acknowledgements count only once they are known to be from the right cluster.
-        for backlog in list(self._pending) if self._is_verified.is_set() else ():
+        for backlog in list(self._pending) if self._log.is_confirmed else ():
             self._accept(backlog)
             more |= self._feed(backlog)
             self._is_behind |= backlog.can_send
@@ -680,7 +680,8 @@ class SpoolAppender(Appender):
 
     async def _watch(self) -> None:
         while True:
-            await self._log.probe(lambda: self._admin)
+            waiting_since = self._progress_at if self._pending else None
+            await self._log.check(lambda: self._admin, waiting_since)
             self._narrow_searches()
             samples = sum(each.end - each.acknowledged for each in self._pending)
             self._pacing.observe(samples, self._disk.store.used_bytes, is_behind=self._is_behind)

@@ -3,6 +3,10 @@
 An address can lead to another cluster, for example after a configuration mistake. Uploading there
 would remove the samples from the spool without their reaching the intended log. The spool therefore
 records its cluster's id, and adopts another one only while it holds no samples.
+
+A probe takes about 300 bytes of a metered link, so it needs a cause: a client's error, or an
+overdue acknowledgement of samples or of a status. Only a new connection can lead to another
+cluster, so acknowledgements that follow a disconnection wait for a probe.
 """
 
 import asyncio
@@ -17,6 +21,9 @@ from orderwire.recorder.upload.brokers import REQUEST_S, Brokers
 _LOG = logging.getLogger(__name__)
 
 PROBE_S = 1.0
+"""Interval between probes while there is a cause."""
+ROUTINE_S = 120.0
+"""The same without a cause."""
 RESPONSE_TIMEOUT_S = 5.0
 """The log is unreachable after this long without a response; after `PROBE_S` with an error."""
 _POLL_S, _OUTAGE_POLL_S = 0.005, 0.05
@@ -50,10 +57,32 @@ class LogWatch:
         self._loop = asyncio.get_running_loop()
         self._cluster: str | None = None
         """The id of the cluster that this process last accepted."""
+        self._routine_at = 0.0
+        self._doubts = self._disconnections = 0
+        """The counts of `Brokers` at the last response to a probe."""
 
-    async def probe(self, admin: Callable[[], Any]) -> None:
-        """Wait for one response. `admin` returns the present admin client."""
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether the cluster was verified after the last disconnection."""
+        return self.is_verified.is_set() and self._disconnections == self._brokers.disconnections
+
+    async def check(self, admin: Callable[[], Any], waiting_since: float | None) -> None:
+        """Probe the log if there is a cause, and wait for its response.
+
+        `admin` returns the present admin client. `waiting_since` is the event-loop time since
+        which samples have waited without any acknowledgement.
+        """
+        admin().poll(0)
+        now = self._loop.time()
+        is_overdue = waiting_since is not None and now > waiting_since + 2 * PROBE_S
+        has_cause = is_overdue or self._doubts != self._brokers.doubts or not self.is_confirmed
+        if has_cause or now >= self._routine_at:
+            await self._probe(admin)
+            self._routine_at = now + ROUTINE_S
+
+    async def _probe(self, admin: Callable[[], Any]) -> None:
         cluster = await self._cluster_id(admin)
+        self._doubts, self._disconnections = self._brokers.doubts, self._brokers.disconnections
         had_outage, self.outage = self.outage, ""
         if cluster != self._cluster:
             self.is_verified.clear()

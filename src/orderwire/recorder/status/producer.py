@@ -18,10 +18,10 @@ _ROUND_TRIP_MAX_NS = 2 * NS_PER_S
 _CONFIG = {
     "acks": "all",
     "allow.auto.create.topics": False,
-    "compression.type": "lz4",
+    "compression.type": "zstd",
     "enable.metrics.push": False,
     "error_cb": lambda error: None,  # the clients that carry samples report outages
-    "linger.ms": 1,
+    "linger.ms": 5,  # the pages and the heartbeat share one request
     "max.in.flight": 1,  # compaction keeps the last record, so a retry must not reorder
     "message.timeout.ms": 15_000,
     "topic.metadata.propagation.max.ms": 0,

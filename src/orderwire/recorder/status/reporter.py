@@ -25,6 +25,10 @@ if TYPE_CHECKING:
 INTERVAL_S = 2.5
 IDLE_S = 10.0
 """Intervals between heartbeats while the status changes, and while it does not."""
+STEADY_REPORTS = 4
+"""After this many changes in a row, the interval doubles unless the log is unreachable."""
+LONG_IDLE_FACTOR = 3
+"""Lengthens `IDLE_S` from the second interval on. A heartbeat takes 500 bytes of the link."""
 SPOOL_S = 1.0
 """A status that the log has not acknowledged by then goes to the spool."""
 STOP_S = 3.0
@@ -80,17 +84,23 @@ class StatusReporter:
         await asyncio.wait(tasks)
 
     async def _keep_reporting(self) -> None:
-        due_at = 0.0
+        due_at, changes = 0.0, 0
         while True:
             began = self._loop.time()
             self.run.logged_serial = self._delivery.serial
+            pause_s = INTERVAL_S
             if self.run.update():
                 due_at = began
-                await self._report(2 * INTERVAL_S, SPOOL_S)
+                changes += 1
+                if changes > STEADY_REPORTS and not self._appender.is_cut_off:
+                    pause_s *= 2
+                await self._report(pause_s + INTERVAL_S, SPOOL_S)
             elif began >= due_at:
-                due_at = began + IDLE_S - INTERVAL_S / 2
-                await self._report(IDLE_S, SPOOL_S)
-            await asyncio.sleep(began + INTERVAL_S - self._loop.time())
+                idle_s = IDLE_S if changes else LONG_IDLE_FACTOR * IDLE_S
+                due_at = began + idle_s - INTERVAL_S / 2
+                changes = 0
+                await self._report(idle_s, SPOOL_S)
+            await asyncio.sleep(began + pause_s - self._loop.time())
 
     async def _deliver(self) -> None:
         """Earlier runs go first, because readers order runs as the log does."""
@@ -115,6 +125,7 @@ class StatusReporter:
         began, pause_s = self._loop.time(), _POLL_MIN_S
         while delivery.serial < snapshot.heartbeat.serial and not delivery.is_refused:
             if self._loop.time() >= began + (doubt_s if self._appender.is_cut_off else wait_s):
+                self._brokers.doubts += 1
                 await self._in_spool(Journal.save, snapshot)
                 return
             await asyncio.sleep(pause_s)

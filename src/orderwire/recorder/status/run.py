@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from orderwire.kernel import NS_PER_MS
+from orderwire.kernel import NS_PER_MS, NS_PER_S
 from orderwire.persistence.status.records import (
     PAGES_MAX,
     Backlog,
@@ -53,7 +53,7 @@ class RunStatus:
         self, participant: str, role: BridgeRole | None, spool: Path | None, wall: WallTime
     ) -> None:
         self.now_ns = wall.clock.monotonic_ns
-        self.started_ns = self.now_ns()
+        self.started_ns = self._changed_ns = self.now_ns()
         self.drops = DropLog()
         self.streams = StreamTable(self.drops, is_bridge=role is not None)
         self.accounted_ns: Callable[[], int] = self.now_ns
@@ -90,6 +90,11 @@ class RunStatus:
     def monotonic_ns(self, record_ns: int) -> int:
         """Convert a record time."""
         return record_ns - self._present_origin_ns()
+
+    @property
+    def idle_s(self) -> float:
+        """The time since `update` last found a change."""
+        return (self.now_ns() - self._changed_ns) / NS_PER_S
 
     @property
     def next_serial(self) -> int:
@@ -133,10 +138,15 @@ class RunStatus:
         for index, drops in self.drops.slots.take_changes():
             number = 2 * index + 2
             pages[number] = Page(self.id, serial, number, drops=drops)
-        if self.continuity != self._reported_continuity:
-            self._reported_continuity = self.continuity
-            return True
-        return totals != self._totals or any(page.serial == serial for page in pages.values())
+        has_changed = (
+            self.continuity != self._reported_continuity
+            or totals != self._totals
+            or any(page.serial == serial for page in pages.values())
+        )
+        self._reported_continuity = self.continuity
+        if has_changed:
+            self._changed_ns = self.now_ns()
+        return has_changed
 
     def snapshot(
         self,

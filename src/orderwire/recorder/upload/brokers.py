@@ -79,6 +79,10 @@ class Brokers:
         """The participant's TLS files, including those in `broker_config`."""
         self.rejection: Any = None
         """The last error, if it was a failed login."""
+        self.doubts = 0
+        """Counts the clients' errors and overdue responses."""
+        self.disconnections = 0
+        """Counts how often a client has lost its connections to all brokers."""
         self._problem = ""
         self._warned: set[int] = set()
 
@@ -169,6 +173,9 @@ class Brokers:
 
     def report(self, error: Any) -> None:
         """Log a temporary `KafkaError`, once per kind and outage."""
+        self.doubts += 1
+        if error.name() == "_ALL_BROKERS_DOWN":
+            self.disconnections += 1
         if error.name() not in ("_ALL_BROKERS_DOWN", "_UNKNOWN_PARTITION"):
             self._problem = error.str()
             if "certificate verify failed" in self._problem:
