@@ -33,6 +33,10 @@ SLICE_S = 0.02
 """Discovery pauses after this time, so that running publishers are read while a robot starts."""
 BATCH_S = 0.002
 """Pause after taking samples, so that a fast topic is read in batches."""
+RECORDING_BATCH_S = 0.02
+"""A recording bridge's pause. A round costs as much CPU time as several samples."""
+URGENT_S = 3.0
+"""How long the pause stays short after `Incoming.urgent_at`."""
 QUIET_S, CATCH_UP_S = 0.25, 1.0
 """A stopping bridge reads until no sample has come for `QUIET_S`, or for at most `CATCH_UP_S`."""
 HELD_SAMPLES_MAX = 4_096
@@ -221,13 +225,20 @@ class DdsAdapter(Adapter):
                     await asyncio.wait([draining], timeout=MATCH_S)
                     self._discover(node, incoming, outgoing)
             elif taken or incoming.is_trimming:
-                await asyncio.sleep(0 if taken >= _BUSY_SAMPLES else min(BATCH_S, self._merge_s))
+                await asyncio.sleep(self._pause_s(taken, inbound, incoming))
             else:
                 until = min(incoming.merge.due_s or check_at, incoming.lookups.due_s, check_at)
                 await loop.run_in_executor(waiter, node.ready, max(0, until - time.monotonic()))
         if self._draining is not None:
             await self._draining
         await loop.create_future()
+
+    def _pause_s(self, taken: int, inbound: Inbound, incoming: Incoming) -> float:
+        """Return how long to wait after a round that has taken this many samples."""
+        if taken >= _BUSY_SAMPLES:
+            return 0
+        can_wait = inbound.persistent and time.monotonic() > incoming.urgent_at + URGENT_S
+        return min(RECORDING_BATCH_S if can_wait else BATCH_S, self._merge_s)
 
     def _drain(self, inbound: Inbound) -> asyncio.Task[None] | None:
         """Return the task that writes the backlog, if there is one. Raises that task's errors."""
@@ -259,6 +270,7 @@ class DdsAdapter(Adapter):
         node.receiver.yield_if_busy()
         ready = node.ready(0)
         if not node.discovery.isdisjoint(ready):
+            incoming.urgent_at = time.monotonic()
             self._discover(node, incoming, outgoing)
         return incoming.take_ready(ready, time.monotonic())
 

@@ -12,7 +12,7 @@ from orderwire.bridges.dds.endpoints import INFINITE_NS, ORIGINS, BuiltinReader
 from orderwire.bridges.dds.endpoints import TYPE_HASH as TYPE_HASH
 from orderwire.bridges.dds.endpoints import Endpoint as Endpoint
 from orderwire.bridges.dds.endpoints import Profile as Profile
-from orderwire.bridges.dds.receiver import ANY_STATE, TRAILER, Receiver, Taken
+from orderwire.bridges.dds.receiver import ANY_STATE, TRAILER, Receiver
 from orderwire.bridges.dds.sertypes import Sertypes
 from orderwire.bridges.dds.settings import configuration as configuration
 
@@ -63,6 +63,8 @@ class Node:
         self._with_gil = ctypes.PyDLL(library._name, handle=library._handle)
         self._with_gil.ddsi_serdata_unref.argtypes = [ctypes.c_void_p]
         self._with_gil.ddsi_serdata_unref.restype = None
+        self.take_labelled = self.receiver.taker(self._with_gil)
+        """Returns a reader's samples with their sequence numbers."""
         self.peers: set[int] = set()
         """The present participants that are not bridges. `participants` updates it."""
         self._take, self.write = _clayer.ddspy_take, _clayer.ddspy_write
@@ -123,10 +125,6 @@ class Node:
         if not isinstance(taken, list):
             return []
         return [(data[: -TRAILER.size] if info.valid_data else data, info) for data, info in taken]
-
-    def take_labelled(self, reader: int) -> list[Taken]:
-        """Return a reader's samples with their sequence numbers."""
-        return self.receiver.take(self._with_gil, reader)
 
     def matched_writers(self, reader: int) -> list[int]:
         """Return their handles. The package's method fails if another writer matches meanwhile."""

@@ -8,6 +8,8 @@ cdef enum:
     PREFIX_AT = 8
     ENTITY_AT = 12
     SLOT_PAIRS = 32749
+    TAKE_MAX = 8192
+    ANY_STATE = 127
 
 cdef struct Fragment:
     uint8_t *message
@@ -39,6 +41,7 @@ cdef struct Info:
     uint64_t instance, writer
     uint32_t ranks[5]
 
+ctypedef int (*Take)(int, Serdata **, uint32_t, Info *, uint32_t) noexcept nogil
 ctypedef void (*Free)(Serdata *) noexcept nogil
 ctypedef Serdata *(*FromSer)(void *, int, Fragment *, size_t) noexcept nogil
 
@@ -94,6 +97,11 @@ cdef inline Serdata *_from_ser(
 
 cdef inline size_t _from_ser_address() noexcept:
     return <size_t>&_from_ser
+
+cdef inline int _take(size_t take_at, int reader, size_t serdata_at, size_t infos_at) noexcept:
+    cdef Take take = <Take>take_at
+    cdef int count = take(reader, <Serdata **>serdata_at, TAKE_MAX, <Info *>infos_at, ANY_STATE)
+    return count if count > 0 else 0
 
 cdef inline list _unpack(size_t serdata_at, size_t infos_at, size_t count, size_t free_at):
     cdef Serdata *serdata

@@ -18,6 +18,11 @@ def from_ser_address() -> int:
     return int(_from_ser_address())  # type: ignore[name-defined]  # noqa: F821
 
 
-def unpack(serdata_at: int, infos_at: int, count: int, free_at: int) -> Any:
-    """Do what `Receiver._unpack` does, given the addresses of its arrays and of `free`."""
+def take(
+    receiver: Any, take_at: int, free_at: int, serdata_at: int, infos_at: int, reader: int
+) -> Any:
+    """Do what `Receiver._take` does, given the addresses of its functions and arrays."""
+    count = _take(take_at, reader, serdata_at, infos_at)  # type: ignore[name-defined]  # noqa: F821
+    if receiver.layout_problem:
+        raise OSError(receiver.layout_problem)
     return _unpack(serdata_at, infos_at, count, free_at)  # type: ignore[name-defined]  # noqa: F821

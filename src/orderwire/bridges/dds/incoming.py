@@ -86,6 +86,8 @@ class Incoming:
         self.lookups = Lookups(node, naming, report, is_recording=inbound.persistent)
         self.is_trimming = False
         """Whether `trim` has more readers to delete."""
+        self.urgent_at = 0.0
+        """When a pause could last have lost samples: a discovery, lifespan or crowded reader."""
         self.has_found = False
         """Whether a selected topic has had a DDS writer or reader."""
         self._graph = NodeGraph(self._role, self._has_rows, report)
@@ -199,18 +201,21 @@ class Incoming:
         return all(each.waits or each.left_at is not None for each in self._sources.values())
 
     def take_ready(self, ready: Iterable[int], now_s: float) -> int:
-        """Take from these readers, oldest first: a new one may lack a writer's first samples."""
-        readers = sorted(filter(None, map(self._readers.by_id.get, ready)), key=_NUMBER)
-        return sum(self.take(each.id, now_s) for each in readers)
+        """Move these readers' samples to the merge, and return how many there were.
 
-    def take(self, reader_id: int, now_s: float) -> int:
-        """Move a reader's samples to the merge, and return how many there were."""
-        profile = self._readers.by_id[reader_id].profile
-        samples = self._node.take_labelled(reader_id)
-        if profile.keyed and profile.exclusive:
-            samples = self._in_write_order(samples, profile.topic)
-        self._accept(samples, reader_id, now_s)
-        return len(samples)
+        The oldest reader comes first, because a new one may lack a writer's first samples.
+        """
+        readers = sorted(filter(None, map(self._readers.by_id.get, ready)), key=_NUMBER)
+        taken = 0
+        for reader in readers:
+            samples = self._node.take_labelled(reader.id)
+            if reader.profile.keyed and reader.profile.exclusive:
+                samples = self._in_write_order(samples, reader.profile.topic)
+            if len(samples) >= reader.crowded_samples:
+                self.urgent_at = now_s
+            self._accept(samples, reader.id, now_s)
+            taken += len(samples)
+        return taken
 
     def _accept(self, samples: list[Taken], reader_id: int, now_s: float) -> None:
         sources, add = self._sources, self.merge.add
@@ -355,6 +360,7 @@ class Incoming:
         """
         for handle, source in list(self._sources.items()):
             if source.endpoint.has_lifespan and not self._is_own_bridge(source.endpoint):
+                self.urgent_at = now_s
                 self._count_expired(source, now_s)
             if source.start_ends_at is not None and source.left_at is None:
                 self._losses.check_start(source, math.inf if linger_s == math.inf else now_s)
@@ -401,7 +407,7 @@ class Incoming:
         if writer is None:
             return
         if source.arrived > writer.accounted:
-            self.take(source.reader_id, now_s)
+            self.take_ready([source.reader_id], now_s)
         if source.arrived > writer.accounted and not source.early:
             source.reader.not_taken += source.arrived - writer.accounted
             writer.accounted = source.arrived
@@ -412,7 +418,7 @@ class Incoming:
         source.is_accounted, profile = True, source.endpoint.profile
         if source.endpoint.bridge and not source.sequence:
             return
-        self.take(source.reader_id, now_s)
+        self.take_ready([source.reader_id], now_s)
         never_matched = bool(source.early)
         self._accept(source.early, source.reader_id, now_s)
         writer = self._node.receiver.writer(source.writer)

@@ -19,8 +19,10 @@ _LARGE_TYPES = re.compile("Image|PointCloud|OccupancyGrid|Costmap|Octomap")
 class Reader:
     """Serves the writers with one profile. Others may match it too."""
 
-    def __init__(self, entity: Any, profile: Profile, number: int) -> None:
+    def __init__(self, entity: Any, profile: Profile, number: int, samples_max: int) -> None:
         self.entity, self.profile = entity, profile
+        self.crowded_samples = samples_max // 8
+        """A reader that collects this many between two rounds needs more frequent rounds."""
         self.number = number
         """Higher for a newer reader."""
         self.id: int = entity._ref
@@ -124,7 +126,7 @@ class Readers:
         limit = READER_LARGE_SAMPLES_MAX if is_large else READER_SAMPLES_MAX
         if not profile.reliable:  # it also receives what the topic's reliable reader holds
             limit *= 2
-        reader = Reader(self._node.reader(profile, limit), profile, next(self._numbers))
+        reader = Reader(self._node.reader(profile, limit), profile, next(self._numbers), limit)
         self._by_topic.setdefault(profile.topic, {})[profile] = reader
         self.by_id[reader.id] = reader
         self._idle[reader] = None

@@ -1,7 +1,7 @@
 """Recovers what Cyclone DDS does not tell a reader: sequence numbers, byte order and key hashes.
 
 They are only in the RTPS packet. Cyclone passes that packet to a type's `from_ser` operation, in
-its receive thread. The replacement here appends a trailer to the sample, which `take` removes.
+its receive thread. The replacement here appends a trailer to the sample, which `_take` removes.
 The layouts are those of `VERSION` on 64-bit little-endian systems; `fast_path.pxd` repeats them.
 
 That thread holds the remote writer's lock while it waits for the GIL. A function of the package's
@@ -18,6 +18,7 @@ import zlib
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable
 from ctypes import c_int, c_int64, c_size_t, c_void_p
+from functools import partial
 from typing import Any, TypeAlias
 
 from orderwire.bridges.dds import fast_path
@@ -36,7 +37,7 @@ OPERATIONS = 17
 CONTEXT = 4
 """Further pointers in a copy of it, for the fast path."""
 TAKE_MAX = 8_192
-"""Samples per call of `take`."""
+"""Samples per call of `_take`."""
 ANY_STATE = 127
 TRAILER = struct.Struct("=16s24pqqq")
 
@@ -68,6 +69,10 @@ _GUID = struct.Struct("=4I")
 _SLOT_PAIRS = 32_749
 """Size of the table in which the fast path finds a writer. Two writers can have one index."""
 _DESERIALISE = c_void_p, c_void_p, c_int, c_void_p, c_size_t
+_OTHER_LAYOUT = (
+    f"cyclonedds has an unknown memory layout; install cyclonedds {VERSION} from its "
+    f"wheel, or build it against Cyclone DDS {VERSION} (see docs/guides/install.md)"
+)
 _EMPTY_KEY = ctypes.create_string_buffer(b"\0\1\0\0", 8)
 
 
@@ -159,7 +164,7 @@ class Receiver:
         self._slots = (c_void_p * (2 * _SLOT_PAIRS))()
         self._serdata = (c_void_p * TAKE_MAX)()
         self._infos = ctypes.create_string_buffer(_INFO.size * TAKE_MAX)
-        self._has_other_layout = False
+        self.layout_problem = ""
         self._memory = memoryview((ctypes.c_char * sys.maxsize).from_address(0)).cast("B")
         """The address space. `struct` reads it several times faster than ctypes."""
         self._thread = threading.local()
@@ -199,7 +204,7 @@ class Receiver:
                 return None
             data, length = _BUFFER.unpack_from(memory, serdata + _DATA_AT)
             if length != size + TRAILER.size:
-                self._has_other_layout = True
+                self.layout_problem = _OTHER_LAYOUT
                 return serdata
             packet, submessage, payload, key_at = _FRAGMENT.unpack_from(memory, fragment)
             packet += _PACKET_AT
@@ -287,27 +292,23 @@ class Receiver:
                 self._arrived = False
                 time.sleep(YIELD_S)
 
-    def take(self, library: Any, reader: int) -> list[Taken]:
-        """Remove a reader's samples, and return those with data. Raises OSError.
+    def taker(self, library: Any) -> Callable[[int], list[Taken]]:
+        """Return a function that removes a reader's samples, and returns those with data.
 
-        `library` is a `ctypes.PyDLL`, because releasing the GIL for each sample is slow.
+        That function raises OSError. `library` is a `ctypes.PyDLL`, because releasing the GIL for
+        each sample is slow.
         """
-        count = max(0, library.dds_takecdr(reader, self._serdata, TAKE_MAX, self._infos, ANY_STATE))
-        if self._has_other_layout:
-            raise OSError(
-                f"cyclonedds has an unknown memory layout; install cyclonedds {VERSION} from its "
-                f"wheel, or build it against Cyclone DDS {VERSION} (see docs/guides/install.md)"
-            )
-        free = library.ddsi_serdata_unref
+        functions = library.dds_takecdr, library.ddsi_serdata_unref
         if not fast_path.IS_AVAILABLE:
-            return self._unpack(count, free)
+            return partial(self._take, *functions)
+        addresses = [c_size_t.from_buffer(each).value for each in functions]
         arrays = ctypes.addressof(self._serdata), ctypes.addressof(self._infos)
-        free_at = c_size_t.from_buffer(free).value
-        taken: list[Taken] = fast_path.unpack(*arrays, count, free_at)
-        return taken
+        return partial(fast_path.take, self, *addresses, *arrays)
 
-    def _unpack(self, count: int, free: Any) -> list[Taken]:
-        """Copy and free the samples that have been taken."""
+    def _take(self, take: Any, free: Any, reader: int) -> list[Taken]:
+        count = max(0, take(reader, self._serdata, TAKE_MAX, self._infos, ANY_STATE))
+        if self.layout_problem:
+            raise OSError(self.layout_problem)
         memory = self._memory
         read_buffer, read_label, label_size = _BUFFER.unpack_from, TRAILER.unpack_from, TRAILER.size
         pointers: list[Any] = self._serdata[:count]
