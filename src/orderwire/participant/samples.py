@@ -32,6 +32,14 @@ TOMBSTONE = b"0"
 """The `Sample.meta` of a Kafka record with a null value."""
 
 
+class Cursor(msgspec.Struct, gc=False):
+    """A sample's position in its reader's journal. A tuple would cause garbage collections."""
+
+    page: Any
+    run_index: int
+    sequence: int
+
+
 class Sample(msgspec.Struct, frozen=True, gc=False):
     """A received message. Times are nanoseconds since the Unix epoch."""
 
@@ -74,7 +82,7 @@ class Sample(msgspec.Struct, frozen=True, gc=False):
     incarnation: int = 0
     """Internal: identifies the writer's member in this ordering domain; 0 if it is unknown."""
     cursor: Any = None
-    """Internal: the token, or the journal page, run index and sequence number that yield it."""
+    """Internal: the token, or the `Cursor` that yields it."""
 
     def _compared(self) -> tuple[Any, ...]:
         """Return the fields without `incarnation` and `cursor`, which applications cannot know."""
@@ -101,10 +109,10 @@ class Sample(msgspec.Struct, frozen=True, gc=False):
         Store it with a snapshot of your state. A reader of the same topic or pattern with
         `start=token` continues with the next sample, in any process. It is computed on each use.
         """
-        if isinstance(self.cursor, tuple):
-            page, index, sequence = self.cursor
-            return str(page.token(index, sequence, self.stamp))
-        return self.cursor if isinstance(self.cursor, str) else None
+        cursor = self.cursor
+        if isinstance(cursor, Cursor):
+            return str(cursor.page.token(cursor.run_index, cursor.sequence, self.stamp))
+        return cursor if isinstance(cursor, str) else None
 
     @property
     def tombstone(self) -> bool:

@@ -46,6 +46,8 @@ class Fetcher:
         self._partitions = partitions
         self._report = report
         self._batch_records = batch_records
+        self.is_consecutive = False
+        """Whether `are_consecutive` is known to hold for the batch that was last taken."""
         self._batches: deque[Batch] = deque()
         """Messages that wait for the search, oldest first. `take` returns them before new ones."""
         self._searched: list[Key] = []
@@ -63,6 +65,7 @@ class Fetcher:
 
         `others`: whether the consumer has also been assigned partitions that are not merged.
         """
+        self.is_consecutive = False
         if self._search is not None:
             if not self._search.done():
                 return {}
@@ -74,6 +77,7 @@ class Fetcher:
         if messages and len(self._partitions) == 1 and not others:
             ((key, partition),) = self._partitions.items()
             if are_consecutive(messages, partition.fetched):
+                self.is_consecutive = True
                 return {key: messages}
         batch = _by_partition(messages)
         if not self._ranges_with_gaps(batch):

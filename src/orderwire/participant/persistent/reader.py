@@ -12,9 +12,10 @@ from orderwire.kernel.errors import TopicRecreatedError
 from orderwire.kernel.patterns import Pattern
 from orderwire.participant.control import PERSISTENT
 from orderwire.participant.persistent.meta import decode_meta, decode_run
+from orderwire.participant.persistent.runs import add_to_journal
 from orderwire.participant.persistent.tail import Tail
 from orderwire.participant.reader import Reader
-from orderwire.participant.samples import MemberChange, Sample
+from orderwire.participant.samples import Cursor, MemberChange, Sample
 from orderwire.participant.subscriber.callbacks import placeholder
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.persistence.merge import ENTRY_BYTES, Checkpoint, Entry, Merge
@@ -146,7 +147,7 @@ class PersistentReader(Reader):
             and merge.advance(run[0], run[1], run[3], 0, len(samples), samples[0].stamp)
         ):
             copies = list(map(replace, samples))  # other local readers share the samples
-            self._set_cursors(copies, run[0], run[1])
+            add_to_journal(journal, copies, run[0], run[1])
             Reader.put(self, copies)
             return
         for shared in samples:
@@ -167,7 +168,7 @@ class PersistentReader(Reader):
                 stream, sequence, causes, offset, 1, sample.stamp
             ):
                 index = journal.add(stream, sequence, sequence)
-                force_setattr(sample, "cursor", (journal.page, index, sequence))
+                force_setattr(sample, "cursor", Cursor(journal.page, index, sequence))
                 self.counters.delivered += 1
                 self._bytes_in += len(sample.data)
                 queue.append(sample)
@@ -195,12 +196,6 @@ class PersistentReader(Reader):
             elif issued is not None:
                 issued.append(entry)
 
-    def _set_cursors(self, samples: Sequence[Sample], stream: int, first: int) -> None:
-        """Add consecutive samples to the journal."""
-        page, index = self._journal.page, self._journal.add(stream, first, first + len(samples) - 1)
-        for sequence, sample in enumerate(samples, first):
-            force_setattr(sample, "cursor", (page, index, sequence))
-
     def _add_to_journal(self, entries: list[Entry]) -> None:
         page, add = self._journal.page, self._journal.add
         for entry in entries:
@@ -209,10 +204,11 @@ class PersistentReader(Reader):
                 continue
             sequence = entry.sequence
             if entry.preceding:
-                self._set_cursors(entry.preceding, entry.stream, sequence - len(entry.preceding))
+                first = sequence - len(entry.preceding)
+                add_to_journal(self._journal, entry.preceding, entry.stream, first)
             index = add(entry.stream, sequence, sequence)
             if entry.sample is not None:
-                force_setattr(entry.sample, "cursor", (page, index, sequence))
+                force_setattr(entry.sample, "cursor", Cursor(page, index, sequence))
 
     def _add_hole(self, entry: Entry) -> None:
         """Add a hole to the journal, and replace it with what the application gets."""

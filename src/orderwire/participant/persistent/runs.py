@@ -5,11 +5,14 @@ and the first of each run, goes through `decoding`, which makes all decisions.
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
+from msgspec.structs import force_setattr
+
 from orderwire.participant.persistent.decoding import Schemas
-from orderwire.participant.samples import Sample
+from orderwire.participant.samples import Cursor, Sample
+from orderwire.persistence.journal import Journal
 from orderwire.persistence.merge import Entry, Merge
 from orderwire.persistence.records import (
     HEADER,
@@ -104,6 +107,14 @@ def decode_runs(
         else:
             pause = 0
     return entries + decode(messages[at:])
+
+
+def add_to_journal(journal: Journal, samples: Sequence[Sample], stream: int, first: int) -> None:
+    """Add consecutive samples of a stream, and set their cursors."""
+    page = journal.page
+    index = journal.add(stream, first, first + len(samples) - 1)
+    for sequence, sample in enumerate(samples, first):
+        force_setattr(sample, "cursor", Cursor(page, index, sequence))
 
 
 def _begins_run(entry: Entry, merge: Merge) -> bool:

@@ -294,7 +294,7 @@ class Tail:
         if (
             epochs.anchored
             and fetched == epochs.horizon
-            and are_consecutive(messages, fetched)
+            and (self._fetcher.is_consecutive or are_consecutive(messages, fetched))
             and first.leader_epoch() == last.leader_epoch()
         ):
             epochs.check(last.offset(), _epoch_of(last), fetched)
