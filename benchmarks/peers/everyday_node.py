@@ -20,6 +20,8 @@ SETTLE_S = 0.5
 FOREVER_S = 600
 TURN_BYTES = 2 << 20
 """An asyncio publisher yields to its loop after 100 messages, or fewer that hold this much."""
+RECORD_HEADER = b'[1,4611686018427387904,%d,"log","log","pub",%d,[],"",-1,-1,0]'
+"""Orderwire's header in the `log-` cases, given a record's sequence number and timestamp."""
 
 
 @dataclass
@@ -316,6 +318,7 @@ async def ours_log(case):
 
 
 def kafka_log(case):
+    """Write and fetch the same records. Unlike Orderwire, the consumer parses no header."""
     import confluent_kafka as k
 
     config, data = {"bootstrap.servers": BROKER}, bytes(case.size)
@@ -323,8 +326,9 @@ def kafka_log(case):
     producer.produce("log", data, partition=0)
     producer.flush()
     start = time.perf_counter()
-    for _ in range(case.count):
-        producer.produce("log", data, partition=0)
+    for sequence in range(1, case.count + 1):
+        headers = [("orderwire", RECORD_HEADER % (sequence, time.time_ns()))]
+        producer.produce("log", data, None, 0, None, None, 0, headers)  # faster without keywords
     producer.flush()
     if case.kind == "write":
         result(case.count / (time.perf_counter() - start))
@@ -334,6 +338,7 @@ def kafka_log(case):
     count = Count(case)
     while True:
         for message in consumer.consume(100, 1):
+            message.headers()
             count(message.value())
 
 

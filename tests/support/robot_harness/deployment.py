@@ -32,16 +32,21 @@ def lake_gaps(lake):
     return orderwire("lake", "gaps", "--lake", lake, "--json")
 
 
+def _remove_setting(file, key):
+    file.write_text(re.sub(f"(?m)^{key} =.*", "", file.read_text()))
+
+
 class Deployment:
     """Use it in the robot's network namespace. The services end with `stack`."""
 
-    def __init__(self, stack, folder, *, limits_upload=True):
+    def __init__(self, stack, folder, *, limits_upload=True, ingests=True):
         (folder / "keys").mkdir(parents=True)
         _, credentials, await_ready = commands("Run the server permanently", folder)
         enrol, _ = commands("Add a robot", folder)
         if not limits_upload:
-            settings = folder / "bridge.toml"
-            settings.write_text(re.sub("(?m)^upload-kbit.*", "", settings.read_text()))
+            _remove_setting(folder / "bridge.toml", "upload-kbit")
+        if not ingests:
+            _remove_setting(folder / "up.toml", "ingest")
         run(credentials)
         self.server = Unit(stack, folder, "up")
         run(await_ready)
@@ -49,7 +54,7 @@ class Deployment:
         self.bridge = Unit(stack, folder, "bridge")
         resource.prlimit(self.bridge.process.pid, resource.RLIMIT_DATA, (BRIDGE_BYTES_MAX,) * 2)
         self.lake = self.server.state / "lake"
-        self._login = folder / "admin.properties"
+        self.login = folder / "admin.properties"
         self._until(lambda: Scrape(SERVER_METRICS)("fleet_source_up", source=ROBOT), "no status")
         time.sleep(START_S)  # until then, a missed sample postpones the start of the account
 
@@ -84,7 +89,7 @@ class Deployment:
 
     def record(self, file, start_ns, end_ns):
         window = "--start", start_ns // 10**6, "--end", end_ns // 10**6
-        access = "--address", BROKER, "--client-config", self._login
+        access = "--address", BROKER, "--client-config", self.login
         return orderwire("record", file, "--robot", ROBOT, *window, *access)
 
     def _until(self, condition, what, seconds=WAIT_S):

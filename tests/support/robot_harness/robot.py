@@ -50,13 +50,17 @@ class Robot:
         output, _ = tool.communicate(timeout=WAIT_S)
         assert "listed" in output.splitlines(), output
 
-    def stop(self):
-        """End all publishing. The base stays idle, because an empty domain counts as a gap."""
+    def halt(self):
+        """End all publishing."""
         self._command("halt", list(self.processes))
+
+    def stop(self):
+        """Halt, and end the nodes. The base stays, because an empty domain counts as a gap."""
+        self.halt()
         self._end(*(name for name in self.processes if name != "base"))
 
     def shut_down(self):
-        self._end("base")
+        self._end(*self.processes)
 
     def _cruise(self, seconds):
         end_s = time.monotonic() + seconds
