@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 import time
 from contextlib import asynccontextmanager
 
@@ -323,7 +324,7 @@ def test_a_kill_during_a_slow_upload_neither_loses_nor_repeats_a_frame(stack, tm
     options += ["--prefix=r5", "--keep=camera", "--upload-on=alarm", "--before=100", "--after=0"]
     options += ["--partitions=2"]
     bridge = Bridge(stack, tmp_path, *options, "--upload-kbit=400").wait_for("connected to")
-    server.publish("camera", lines=[f"{n:<10000}" for n in range(200)])
+    server.publish("camera", lines=[f"{n} {os.urandom(5_000).hex()}" for n in range(200)])
     until(lambda: bridge.count("in", "kept") == 200, seconds=WAIT_S)
     server.publish("alarm", "-m", "1")
     source_when(log, "r5", lambda it: any(0 < w.waiting < 200 for w in it.runs[-1].windows()))
@@ -331,7 +332,7 @@ def test_a_kill_during_a_slow_upload_neither_loses_nor_repeats_a_frame(stack, tm
     Bridge(stack, tmp_path, *options)
     source_when(log, "r5", is_uploaded)
     records = consume(log, "r5.camera", 0) + consume(log, "r5.camera", 1)
-    assert sorted(int(each.value()) for each in records) == list(range(200))
+    assert sorted(int(each.value().split()[0]) for each in records) == list(range(200))
 
 
 @pytest.mark.parametrize(

@@ -33,6 +33,8 @@ cdef class Stream:
     cdef public object may_overtake, timeline, timestamps
     cdef public int64_t record_bytes_max, written, ordered, acknowledged, doubtful, produced, stamp
     cdef public bint compacted, failure_raised, has_inline_schema, is_background
+    cdef public double compression_ratio
+    cdef public int64_t estimated_at
     cdef public list errors
     cdef public dict offsets
     cdef readonly Buffer buffer
@@ -49,6 +51,9 @@ cdef class Stream:
 
     @cython.locals(record=Record, samples=list, causes=list)
     cpdef unreleased(self, after, count)
+
+    @cython.locals(record=Record, largest=object)
+    cpdef largest_payload(self)
 
     cdef _route(self, Py_ssize_t at, Record record)
 

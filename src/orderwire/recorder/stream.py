@@ -144,6 +144,10 @@ class Stream:
         self.compacted = False
         self.is_background = False
         """Whether its upload gets only the part of the link that other streams leave."""
+        self.compression_ratio = 1.0
+        """The share of a large record that is expected to remain after compression."""
+        self.estimated_at = -1
+        """The value of `produced` at that estimate."""
         self.may_overtake: Callable[[Cause], bool] = lambda cause: False
         """Whether a record could reach this Kafka topic before that cause does."""
         self.prepared = asyncio.Event()
@@ -248,6 +252,14 @@ class Stream:
             self._routes += routes
             self.sizes.extend(sizes)
             self.buffer.change(len(sizes), sum(sizes))
+
+    def largest_payload(self) -> bytes:
+        """Return the largest one among the oldest queued samples."""
+        largest = b""
+        for record in self._records[:STEP_RECORDS_MAX]:
+            if len(record.data) > len(largest):
+                largest = record.data
+        return largest
 
     def end_after(self, sequence: int, reason: str) -> None:
         """Append the samples up to this one, and then fail."""

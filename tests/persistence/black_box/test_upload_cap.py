@@ -19,6 +19,8 @@ FRAME = 6_000_000
 
 
 class FakeStream:
+    compression_ratio = 1
+
     def __init__(self, size, count, is_background, wire_ratio):
         self.size, self.is_background, self.wire_ratio = size, is_background, wire_ratio
         self.sizes = deque([size] * count)

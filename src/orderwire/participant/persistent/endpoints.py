@@ -129,10 +129,10 @@ class PersistentEndpoints:
 
         self._require_brokers(f"the spool {settings.directory}")
         run = RunStatus(self._name, self.role, settings.directory, self._wall)
-        spool = SpoolAppender(self.brokers, self._wall, settings, live_count, run)
+        spool = SpoolAppender(self.brokers, self._wall, settings, live_count, run, self.role)
         self._appender = self.spool = spool
         self._status = StatusReporter(run, self.brokers, spool)
-        await spool.start(self.role)
+        await spool.start()
         await self._status.use_spool(spool.disk)
 
     def start_status(self, subject: str) -> RunStatus:

@@ -65,6 +65,9 @@ class Uploader(Protocol):
     def upload_window(self, backlog: Backlog) -> None:
         """Upload a backlog, or continue with its further samples."""
 
+    def hurry(self) -> None:
+        """Upload the present samples and the next ones without waiting for a batch."""
+
 
 class KeptTopic:
     """A topic with one schema, as `Ring.write` takes it."""
@@ -225,6 +228,7 @@ class Ring(Storage):
         """Queue a new window, or the later end of a known one."""
         self._windows[window.id] = replace(window)
         self.unfinished.add(window.id)
+        self._appender.hurry()
         if is_urgent:
             self._checkpoint_at = 0.0
             self.wake()
@@ -286,6 +290,8 @@ class Ring(Storage):
         if has_checkpoint:
             await self._checkpoint(now)
             self.checkpointed_at = began
+            if windows:  # their triggers have waited for this
+                self._appender.hurry()
             self.on_checkpoint(self._is_closing)
 
     async def _append(self, entries: list[Entry], now: Moment) -> None:

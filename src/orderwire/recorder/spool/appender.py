@@ -1,6 +1,7 @@
 """The appender of a participant that has a spool.
 
 A sample goes to disk only if the log does not acknowledge it promptly, or if a caller waits for it.
+A bridge's samples wait for their batch, so nearly all of them do.
 Each stream has its own window of samples in flight, so that no backlog starves another.
 
 Writers need only one of the log and the disk. If the log is unreachable or refuses a topic, the
@@ -25,10 +26,14 @@ from orderwire.recorder.earlier_boots import end_ns, move_out_of_future
 from orderwire.recorder.ring.recorder import FOLDER, Ring
 from orderwire.recorder.ring.requests import Requests
 from orderwire.recorder.spool.backlog import Backlog
+from orderwire.recorder.spool.batches import INTERVAL_S, LINGER_PROPERTIES, Batches
+from orderwire.recorder.spool.compression import CODEC_PROPERTIES
 from orderwire.recorder.spool.disk import Disk
 from orderwire.recorder.spool.losses import Losses
 from orderwire.recorder.spool.pacing import Pacing
 from orderwire.recorder.spool.searches import Searches, skip_idle_ranges
+from orderwire.recorder.spool.sockets import MARKER_PROPERTY
+from orderwire.recorder.spool.state import Chunk
 from orderwire.recorder.spool.storage import Storage
 from orderwire.recorder.spool.uplink import WATCH_S, SizeClass, Uplink
 from orderwire.recorder.spool.watch import PROBE_S, LogWatch
@@ -78,14 +83,19 @@ class SpoolAppender(Appender):
         settings: SpoolSettings,
         live_count: Callable[[], int],
         status: RunStatus,
+        role: BridgeRole | None,
     ) -> None:
         """`live_count` returns a number that changes while samples are sent or delivered live."""
-        self._uplink = Uplink(brokers.socket_timeout_s)
+        self._role = role
+        batch_s = 0 if role is None or brokers.sets(*LINGER_PROPERTIES) else INTERVAL_S
+        compresses = role is not None and not brokers.sets(*CODEC_PROPERTIES)
+        self._batches = Batches(batch_s)
+        self._uplink = Uplink(brokers.socket_timeout_s, batch_s, compresses=compresses)
         super().__init__(brokers, wall, self._uplink.classes[0].config)
         self._settings = settings
         self.incoming = Buffer(BUFFER_SAMPLES_MAX, BUFFER_BYTES_MAX, self._start_timer)
         """Counts the samples that neither the disk nor the log has confirmed."""
-        self._disk = Disk(settings, self.incoming, self.window_bytes)
+        self._disk = Disk(settings, self.incoming, self.window_bytes, self._held, self._offer)
         self.ring: Ring | None = None
         self._log = LogWatch(
             brokers, self._disk, holds_samples=self._holds_samples, replaced=self._leave_cluster
@@ -118,8 +128,9 @@ class SpoolAppender(Appender):
         self._warned: set[str] = set()
         """The topics that were logged as full since the spool was last empty."""
 
-    async def start(self, role: BridgeRole | None = None) -> None:
+    async def start(self) -> None:
         """Take over the spool, and begin to upload what it has. Raises OSError."""
+        role = self._role
         if role is not None and role.upload_bytes_per_s:
             self._uplink.limit(role.upload_bytes_per_s)
         for found in await self._disk.open():
@@ -159,6 +170,14 @@ class SpoolAppender(Appender):
         self._collect()
         self._pending[backlog] = None
         self._start_timer()
+
+    def hurry(self) -> None:
+        """Upload the present samples and the next ones without waiting for a batch."""
+        self._batches.hurry(self._loop.time())
+
+    def _close_batch(self) -> None:
+        self._collect()
+        self._batches.send(self._pending)
 
     def _storage(self, backlog: Backlog) -> Storage:
         return self.ring if self.ring is not None and backlog.source.is_background else self._disk
@@ -284,6 +303,7 @@ class SpoolAppender(Appender):
                     self._store_all()
                     await self._disk.sync()
                     if unstored():
+                        self._close_batch()
                         self._step()
                         await asyncio.sleep(POLL_S if self._is_verified.is_set() else LINGER_S)
         except TimeoutError:
@@ -293,16 +313,14 @@ class SpoolAppender(Appender):
     def _store_all(self) -> None:
         self._collect()
         for stream in self.incoming.active:
-            backlog = self._backlogs[stream]
-            if self._is_verified.is_set():
-                self._feed(backlog)  # saves reading them back
-            self._disk.to_store[backlog] = None
+            self._disk.to_store[self._backlogs[stream]] = None
 
     async def flush(self, streams: Iterable[Stream], timeout_s: float | None) -> None:
         """Wait until the log has the samples written so far. Raises `PersistenceError`."""
         streams = list(streams)
         targets = [(each, each.end) for each in map(self._backlogs.get, streams) if each]
         refusals: dict[str, None] = {}
+        self._close_batch()
 
         def done() -> bool:
             while targets:
@@ -338,7 +356,7 @@ class SpoolAppender(Appender):
 
     async def settle(self, timeout_s: float | None) -> None:
         """Wait until all is uploaded, the log is unavailable or refuses, or the timeout expires."""
-        self._collect()
+        self._close_batch()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self._until(lambda: all(map(self._can_wait, self._pending)))
@@ -494,12 +512,27 @@ class SpoolAppender(Appender):
             return False
         self._collect()
         self._is_behind = False
-        more, now = super()._step(), self._loop.time()
+        now, batches = self._loop.time(), self._batches
+        spare_bytes, window = self._disk.spare_bytes, self.window_bytes()
+        batches.select(self._pending, now, spare_bytes=spare_bytes, window_bytes=window)
+        unacknowledged = self.buffer.samples
+        self._poll()
+        if self.buffer.samples < unacknowledged:
+            self._brokers.recovered()
+        more = False
         # Acknowledgements count only once they are known to be from the right cluster.
-        for backlog in list(self._pending) if self._log.is_confirmed else ():
-            self._accept(backlog)
-            more |= self._feed(backlog)
-            self._is_behind |= backlog.can_send
+        if self._log.is_confirmed:
+            for backlog in batches.in_transit:
+                self._accept(backlog)
+            for backlog in batches.due:
+                self._feed(backlog)
+                self._is_behind |= backlog.can_send
+        for backlog in batches.due:
+            upload = backlog.upload
+            if upload is not None and upload.sizes and upload.producer is not None:
+                more |= self._advance(upload)
+        for backlog in list(batches.in_transit):
+            batches.update(backlog)
         if now >= self._age_at:
             self._age(now)
         return more
@@ -512,8 +545,9 @@ class SpoolAppender(Appender):
         if stream.produced == stream.ordered or not self._is_verified.is_set():
             return False
         size_class, producer = self._uplink.class_for(stream), stream.producer
-        if producer.config != size_class.config:
-            stream.attach(self._producer(producer.limit, producer.client_id, size_class.config))
+        config = self._uplink.config_for(stream, size_class)
+        if producer.config != config:
+            stream.attach(self._producer(producer.limit, producer.client_id, config))
         more = self._uplink.produce(stream, size_class, self._loop.time())
         self._is_behind |= stream.produced < stream.ordered
         return more
@@ -548,23 +582,34 @@ class SpoolAppender(Appender):
             for loss in chain.from_iterable(complete):
                 self._losses.add(backlog.source, loss)
         if backlog.acknowledged >= backlog.end:
-            del self._pending[backlog]
+            self._pending.pop(backlog, None)
 
-    def _feed(self, backlog: Backlog) -> bool:
+    def _feed(self, backlog: Backlog) -> None:
         """Fill a stream's window from memory, or request that from the disk."""
         window = self.window_bytes()
         if not backlog.can_send:
-            return False
+            return
         if backlog.sent < backlog.source.acknowledged:
             pauses = self._pacing.pauses(backlog, self._loop.time())
             if not pauses and backlog.sent_bytes <= window // 2:
                 self._storage(backlog).to_load[backlog] = None
                 self._storage(backlog).wake()
-            return False
-        chunks = backlog.cut(backlog.sent, window - backlog.sent_bytes, window)
-        for chunk in chunks:
+            return
+        for chunk in backlog.cut(backlog.sent, window - backlog.sent_bytes, window):
             backlog.send(chunk)
-        return bool(chunks)
+
+    def _held(self) -> Iterable[Backlog]:
+        return filter(self._batches.holds, map(self._backlogs.__getitem__, self.incoming.active))
+
+    def _offer(self, backlog: Backlog, chunks: list[Chunk]) -> None:
+        """Fill a stream's window with samples that go to the disk, to save reading them back."""
+        self._pending[backlog] = None
+        if not self._is_verified.is_set() or backlog.sent < backlog.source.acknowledged:
+            return
+        window = self.window_bytes()
+        for chunk in chunks:
+            if backlog.can_send and backlog.sent < chunk.last and backlog.sent_bytes < window:
+                backlog.send(chunk)
 
     def window_bytes(self) -> int:
         """Return how much of one stream may be in flight."""
@@ -723,7 +768,7 @@ class SpoolAppender(Appender):
             for upload in size_class.flights:
                 self.fail(upload, reason)
             for producer in self._producers:
-                if producer.config == size_class.config:
+                if producer.config[MARKER_PROPERTY] == size_class.marker:
                     producer.stopped = True
                     producer.client.purge(blocking=False)
             size_class.disconnect()

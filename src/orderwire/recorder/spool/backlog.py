@@ -174,6 +174,12 @@ class Backlog:
         return self.source.acknowledged if self.source.failure else self.source.written
 
     @property
+    def unproduced(self) -> int:
+        """The number of samples that a producer has yet to be given."""
+        queued = 0 if self.upload is None else self.upload.ordered - self.upload.produced
+        return max(0, self.end - self.sent) + queued
+
+    @property
     def oldest_stored_ns(self) -> int:
         """`oldest_stamp` as a record time."""
         return self.source.timeline.record_ns(self.acknowledged + 1, self.oldest_stamp)

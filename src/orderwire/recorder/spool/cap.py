@@ -36,6 +36,8 @@ class Bucket:
         """The whole cap, and a moving average of the part that was offered to this bucket."""
         self.may_catch_up = False
         """Whether the bucket holds the bytes of `CATCH_UP_S` instead of `BURST_S`."""
+        self.batch_s = 0.0
+        """The interval at which its records come. It also holds the bytes of this time."""
         self.reserved = 0.0
         """The estimated bytes of the records that were started since the last `pay`."""
         self._served: dict[Hashable, float] = {}
@@ -49,7 +51,8 @@ class Bucket:
     @property
     def space(self) -> float:
         """The bytes that would fill it."""
-        capacity = self._cap_per_s * (CATCH_UP_S if self.may_catch_up else BURST_S)
+        burst_s = CATCH_UP_S if self.may_catch_up else BURST_S
+        capacity = self._cap_per_s * (burst_s + self.batch_s)
         return max(capacity - self._credit, 0)
 
     @property

@@ -42,9 +42,18 @@ class Disk(Storage):
     """Works in rounds: one commit for all backlogs, and then their reads."""
 
     def __init__(
-        self, settings: SpoolSettings, memory: Buffer, window_bytes: Callable[[], int]
+        self,
+        settings: SpoolSettings,
+        memory: Buffer,
+        window_bytes: Callable[[], int],
+        held: Callable[[], Iterable[Backlog]],
+        on_store: Callable[[Backlog, list[Chunk]], None],
     ) -> None:
-        """`memory` counts the samples that may yet have to be stored."""
+        """`memory` counts the samples that may yet have to be stored.
+
+        `held` returns the backlogs that wait for a batch, which join any commit of samples.
+        `on_store` is given the samples that are about to leave memory.
+        """
         super().__init__(window_bytes)
         self.store = Store(settings.directory, settings.bytes_max)
         self.sync_s = settings.sync_ms / 1_000
@@ -55,6 +64,7 @@ class Disk(Storage):
         self.topic_bytes: Counter[str] = Counter()
         """The size of the unacknowledged samples on disk, by topic. `stored_bytes` is their sum."""
         self._memory = memory
+        self._held, self._on_store = held, on_store
         self._free_bytes = self.stored_bytes = 0
         self._task: asyncio.Task[None] | None = None
         self._retry_at = self._store_at = self._load_at = self._saved_at = 0.0
@@ -110,6 +120,11 @@ class Disk(Storage):
             return True
         unstored = len(stream.sizes) * stream.sizes[-1] if stream.sizes else 0
         return allowed > self.topic_bytes[stream.topic] + min(unstored, memory)
+
+    @property
+    def spare_bytes(self) -> int:
+        """How much may wait for a batch without coming near the spool's limit."""
+        return self._free_bytes // 4 - self._memory.size
 
     @property
     def is_exhausted(self) -> bool:
@@ -183,12 +198,15 @@ class Disk(Storage):
             size = min(size, self.store.free_bytes)
         batch: dict[Backlog, list[Chunk]] = {backlog: [] for backlog in self.to_update}
         self.to_update.clear()
+        if self.to_store:
+            self.to_store |= dict.fromkeys(self._held())
         for backlog in list(self.to_store):
             if size <= 0:
                 break
             del self.to_store[backlog]
             if chunks := backlog.cut(backlog.source.acknowledged, size, self._window_bytes()):
                 batch[backlog], backlog.is_on_disk = chunks, True
+                self._on_store(backlog, chunks)
                 size -= sum(sum(each.sizes) for each in chunks)
                 if chunks[-1].last < backlog.source.ordered:
                     self.to_store[backlog] = None  # after the others

@@ -16,13 +16,14 @@ other systems neither pace connections nor detect stalled ones here.
 import math
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from itertools import accumulate, islice
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from orderwire.persistence.durability import SMALL_RECORD_BYTES_MAX
 from orderwire.recorder.spool.cap import BACKGROUND_SHARE, Bucket, Cap
+from orderwire.recorder.spool.compression import LARGE_RECORDS, SMALL_RECORDS, expected_ratio
 from orderwire.recorder.spool.sockets import (
     IS_LINUX,
     MARKER_PROPERTY,
@@ -64,6 +65,8 @@ _BROKER_STALL_S = 3 * QUEUE_S
 _CAPPED_WAIT_S = 1.0
 """Under a cap, the buckets divide the rate. A longer wait may be for a link that is slower."""
 _COMPRESSION_MAX = 100
+_BATCH_LINGER_MS = 10
+"""Time for the appender to pass a whole batch to a producer."""
 
 
 class _Flight(NamedTuple):
@@ -75,9 +78,10 @@ class _Flight(NamedTuple):
 
 
 class _RecentBytes:
-    """A sum over the last `QUEUE_S`."""
+    """A sum over the last `span_s`."""
 
-    def __init__(self) -> None:
+    def __init__(self, span_s: float) -> None:
+        self._span_s = span_s
         self._terms: deque[tuple[float, int]] = deque()
         self._total = 0
 
@@ -87,15 +91,20 @@ class _RecentBytes:
         self._total += size
 
     def total(self, now: float) -> int:
-        while self._terms and self._terms[0][0] < now - QUEUE_S:
+        while self._terms and self._terms[0][0] < now - self._span_s:
             self._total -= self._terms.popleft()[1]
         return self._total
+
+    def per_s(self, now: float) -> float:
+        return self.total(now) / self._span_s
 
 
 class SizeClass:
     """The class of small records, in which every stream gets a share at any time."""
 
-    def __init__(self) -> None:
+    def __init__(self, batch_s: float = 0.0) -> None:
+        """`batch_s`: the interval at which its records come, by which it remembers longer."""
+        self.batch_s = batch_s
         self.marker = new_marker()
         """Identifies the sockets of its producers, which librdkafka does not expose."""
         self.config: dict[str, Any] = {MARKER_PROPERTY: self.marker}
@@ -106,11 +115,11 @@ class SizeClass:
         self.progress_at = 0.0
         """When it last made progress. Waiting for the cap counts as progress."""
         self._flight_bytes = 0
-        self._acknowledged = _RecentBytes()
+        self._acknowledged = _RecentBytes(QUEUE_S + batch_s)
         self.bucket: Bucket | None = None
         """Its part of the cap, if there is one."""
         self.usage = Usage(0, [], False)
-        self.transmitted = _RecentBytes()
+        self.transmitted = _RecentBytes(QUEUE_S + batch_s)
         self.wire_ratio = 1.0
         """The recent bytes sent per byte of the records' sizes, which are upper bounds. It is
         computed at each reading of the sockets, when both numbers cover the same time."""
@@ -201,7 +210,7 @@ class LargeClass(SizeClass):
         self._first_stall_timeout_s = self._stall_timeout_s = silence_s
         self._active_at = self._sending_at = self._idle_at = self._measured_from = 0.0
         self._measured_bytes = 0
-        self._delivered = _RecentBytes()
+        self._delivered = _RecentBytes(QUEUE_S)
         self._counters: dict[int, int] = {}
         self._previous_counters: dict[int, int] = {}
         self._round_trip_s = 0.0
@@ -309,7 +318,7 @@ class LargeClass(SizeClass):
             self._limit_sockets(now)
 
     def _limit_sockets(self, now: float) -> None:
-        rate = self._delivered.total(now) / QUEUE_S
+        rate = self._delivered.per_s(now)
         is_slow = rate < _SLOW_BYTES_PER_S
         size = max(int(rate * (2 * self._round_trip_s + self._socket_queue_s)), _SOCKET_BYTES_MIN)
         if self._is_limited or (is_slow and self._may_fill_queue(now)):
@@ -327,7 +336,8 @@ class LargeClass(SizeClass):
             return
         rate = self._measured_bytes / elapsed_s
         for stream in self.flights:
-            if stream.sizes and (size := stream.sizes[0]) > rate * REQUEST_MAX_S:
+            size = int(stream.sizes[0] * stream.compression_ratio) if stream.sizes else 0
+            if size > rate * REQUEST_MAX_S:
                 problem = (
                     f"a sample of {stream.topic!r} with {size} bytes cannot arrive at the present "
                     f"{rate / 125:.0f} kbit/s, because a request may take at most "
@@ -387,10 +397,16 @@ class BackgroundClass(LargeClass):
 class Uplink:
     """Decides which records go to which producers, and when."""
 
-    def __init__(self, silence_s: float) -> None:
-        """See `LargeClass`."""
+    def __init__(self, silence_s: float, batch_s: float = 0.0, *, compresses: bool = False) -> None:
+        """See `LargeClass` and `SizeClass`."""
+        self._compresses = compresses
+        small = SizeClass(batch_s)
+        if compresses:
+            small.config |= SMALL_RECORDS
+        if batch_s:
+            small.config["linger.ms"] = _BATCH_LINGER_MS
         large = [LargeClass(silence_s) for _ in CLASS_BYTES_MAX]
-        self._ordinary = [SizeClass(), *large]
+        self._ordinary = [small, *large]
         self._background = BackgroundClass(silence_s)
         self.large = [*large, self._background]
         self.classes = [*self._ordinary, self._background]
@@ -404,6 +420,7 @@ class Uplink:
         self._background.bucket = self._cap.background
         for size_class, bucket in zip(self._ordinary, self._cap.ordinary, strict=True):
             size_class.bucket = bucket
+            bucket.batch_s = size_class.batch_s
         for large in self.large:
             large.config["enable.sparse.connections"] = False  # connect before the first record
 
@@ -428,6 +445,17 @@ class Uplink:
                 return size_class
         largest = max(islice(stream.sizes, STEP_RECORDS_MAX))
         return self.classes[bisect_left(CLASS_BYTES_MAX, largest)]
+
+    def config_for(self, stream: Stream, size_class: SizeClass) -> Mapping[str, Any]:
+        """Return the properties of a stream's next producer. It keeps one like its class."""
+        if not (self._compresses and isinstance(size_class, LargeClass)):
+            return size_class.config
+        if stream not in size_class.flights and stream.estimated_at != stream.produced:
+            stream.estimated_at = stream.produced
+            stream.compression_ratio = expected_ratio(stream.largest_payload())
+        if stream.compression_ratio < 1:
+            return size_class.config | LARGE_RECORDS
+        return size_class.config
 
     def produce(self, stream: Stream, size_class: SizeClass, now: float) -> bool:
         """As `Stream.produce`, within the allowance of the stream's class."""
@@ -482,7 +510,7 @@ class Uplink:
             overhead, has_request = usages[None].sent_bytes, bool(self._background.flights)
             self._cap.refill(now - since, overhead, has_background_request=has_request)
         others_wait = any(each.waits_for_link(since, now) for each in self._ordinary)
-        rate = sum(each.transmitted.total(now) for each in self.classes) / QUEUE_S
+        rate = sum(each.transmitted.per_s(now) for each in self.classes)
         self._background.yield_to_others(rate, now, others_wait=others_wait)
         paces = {each.marker: each.pace() for each in self.classes}
         for marker, connection in marked_sockets(paces):

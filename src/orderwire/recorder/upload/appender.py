@@ -47,6 +47,9 @@ CERTIFICATES_S = 1.0
 _SHRUNK_CHECKS = 10
 """One broker may report an outdated partition count, but not this often in a row."""
 
+_OVERRIDABLE = ("compression.level",)
+"""The properties of a producer's own configuration that `broker_config` overrides."""
+
 _COMPACTED = (
     "it is compacted, and a key that moves leaves its old value behind, which reappears once the "
     "key's tombstone has expired"
@@ -95,6 +98,8 @@ class _Producer:
         """Why no other producer would succeed either."""
         self.disconnected = asyncio.Event()
         """Set when the client has lost its connections to all brokers."""
+        overridable = {name: config[name] for name in _OVERRIDABLE if name in config}
+        fixed = {name: config[name] for name in config if name not in _OVERRIDABLE}
         self.client = brokers.client(
             kafka().Producer,
             {
@@ -103,6 +108,7 @@ class _Producer:
                 "batch.size": min(limit, RECORD_BYTES_DEFAULT) // 2,
                 "error_cb": partial(_report, brokers, self.disconnected),
                 **brokers.quiet,
+                **overridable,
             }
             | ({} if client_id is None else {"client.id": client_id}),
             {
@@ -110,7 +116,7 @@ class _Producer:
                 "enable.gapless.guarantee": True,
                 "acks": "all",
                 "message.timeout.ms": 0,
-                **config,
+                **fixed,
             },
         )
 

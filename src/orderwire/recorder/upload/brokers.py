@@ -111,6 +111,10 @@ class Brokers:
         asked = self._config.keys() & {"debug", "log_level"}
         return {} if asked else {"logger": logging.Logger("librdkafka", logging.CRITICAL + 1)}
 
+    def sets(self, *properties: str) -> bool:
+        """Return whether `broker_config` has any of these."""
+        return not self._config.keys().isdisjoint(properties)
+
     def certificate_expiry(self) -> float | None:
         """Return the Unix time at which the first of `certificates` stops being valid, if any."""
         self.refresh_certificates()
