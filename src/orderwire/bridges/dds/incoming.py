@@ -43,7 +43,7 @@ from orderwire.persistence.bridged import DDS, VIA
 from orderwire.persistence.node_graph import GRAPH_HEADER
 from orderwire.persistence.records import TYPE_HASH_HEADER
 
-_NUMBER = DDS.number_header
+_SAMPLE_HEADER = DDS.number_header
 TIMESTAMP = DDS.time_header
 """Header with the source timestamp, in decimal nanoseconds since the Unix epoch."""
 FORGET_S = 5.0
@@ -318,7 +318,7 @@ class Incoming:
                     if type_header := source.definition.header:
                         headers[TYPE_HASH_HEADER] = type_header
                     if is_logged:
-                        headers[_NUMBER] = source.number_format % sequence
+                        headers[_SAMPLE_HEADER] = source.number_format % sequence
                         graph = self._graph.header(source.endpoint.guid)
                         if source.graph_schedule.is_due(graph, timestamp, len(data)):
                             headers[GRAPH_HEADER] = graph
