@@ -483,7 +483,7 @@ def test_old_commands_are_not_sent_and_a_stalled_server_is_reported(stack, log, 
     assert running.stop() == 0
 
 
-def test_joining_again_repeats_no_incoming_message(log, server, bridge):
+def test_a_failed_position_does_not_disconnect_the_source(log, server, bridge):
     administer(log.address, "create_topics", NewTopic("replaced", 1, 1))
     produce(log.address, "replaced", [{"value": b"1"}])
     options = "--in=steady", "--out=replaced", "--position=steady", *persistently(log)
@@ -493,16 +493,17 @@ def test_joining_again_repeats_no_incoming_message(log, server, bridge):
     administer(log.address, "create_topics", NewTopic("replaced", 1, 1))
     sent = []
 
-    def has_rejoined():
+    def has_failed():
         sent.extend(lines := [f"{len(sent) + n}" for n in range(20)])
         server.publish("steady", lines=lines)
-        return running.log.count("connected to") > 1
+        return "--out topics are read again" in running.log
 
-    until(has_rejoined)
+    until(has_failed)
     until(lambda: running.count("in") >= len(sent))
     assert running.stop() == 1
     assert "1 gaps of unknown size" in running.log
     assert values(log, "steady") == sent
+    assert running.log.count("connected to") == 1
 
 
 def test_a_sample_that_expires_on_its_way_to_the_bridge_gives_status_1(server, bridge, ana):

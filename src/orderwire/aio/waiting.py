@@ -18,3 +18,14 @@ async def first_of(*waits: Coroutine[Any, Any, Any]) -> None:
             task.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def all_of(*waits: Coroutine[Any, Any, Any]) -> None:
+    """Wait for all coroutines. The first exception cancels the others, and is propagated."""
+    tasks = [asyncio.ensure_future(wait) for wait in waits]
+    try:
+        await asyncio.gather(*tasks)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)

@@ -56,7 +56,8 @@ class Adapter(ABC):
     async def run(self, inbound: Inbound) -> None:
         """Stay connected, and write arriving messages to `inbound`, until cancelled.
 
-        If the participant has to join again, this is cancelled and called with a new `inbound`.
+        If a bridge that does not store first has to join again, this is cancelled and called with
+        a new `inbound`.
         """
 
     @abstractmethod

@@ -22,6 +22,7 @@ from orderwire.kernel import NS_PER_S, BufferFullError, LocalProtocolError, Mess
 from orderwire.kernel.intervals import Interval, difference, union
 from orderwire.kernel.patterns import Patterns
 from orderwire.participant import Participant, Topic
+from orderwire.participant.store_first import Recorder
 from orderwire.persistence.bridged import latched_writer, publisher_of
 from orderwire.persistence.durability import Persistent
 from orderwire.persistence.names import shared_name, split_key
@@ -77,7 +78,7 @@ class BlackBox:
 
     def __init__(
         self,
-        participant: Participant,
+        participant: Participant | Recorder,
         triggers: Triggers,
         report: Report,
         state: TriggerState | None = None,

@@ -11,6 +11,7 @@ import contextlib
 import time
 from collections import deque
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
@@ -35,6 +36,7 @@ from orderwire.kernel.patterns import Pattern
 from orderwire.participant import Order, Participant, Topic, Writer
 from orderwire.participant.control import TOPICS_MAX
 from orderwire.participant.persistent.writer import PREPARE_S, PersistentWriter
+from orderwire.participant.store_first import Recorder
 from orderwire.participant.transient.writer import TransientWriter
 from orderwire.participant.writer import RETRY_PAUSE_S
 from orderwire.persistence.bridged import is_latched_by_publisher
@@ -148,7 +150,7 @@ class Inbound:
 
     def __init__(
         self,
-        participant: Participant,
+        participant: Participant | Recorder,
         order: Order,
         durability: Durability | None,
         report: Report,
@@ -194,6 +196,8 @@ class Inbound:
         self._log_accepts = False
         """Whether any message has been stored, so that a refusal is specific to its topic."""
         self._flushing = asyncio.Lock()
+        if isinstance(participant, Recorder):
+            participant.on_move = partial(self._move_writers, participant)
 
     def full_name(self, name: str) -> str:
         """Return a topic's name with the prefix."""
@@ -467,6 +471,20 @@ class Inbound:
         self._open[channel] = None
         return channel.writer
 
+    def _move_writers(self, recorder: Recorder) -> None:
+        """Replace all writers, because live delivery has begun or ended."""
+        for channel in list(self._open):
+            if channel.appends is not None and isinstance(channel.writer, PersistentWriter):
+                try:
+                    channel.writer.check_appends()
+                except PersistenceError as error:  # a new writer would hide it
+                    self._fail(channel.appends, error)
+        writers = recorder.reopen([each.writer for each in self._open if each.writer is not None])
+        for channel, writer in zip(self._open, writers, strict=True):
+            channel.writer = writer
+            if channel.appends is not None:
+                channel.appends.writer = writer
+
     def close(self, channel: Channel) -> None:
         """Release all that a topic has, and discard its last values. A write opens it again.
 
@@ -507,7 +525,8 @@ class Inbound:
         """Write the backlog's present messages. An adapter may keep adding others."""
         end = self._dequeued + len(self.backlog)
         yield_at = time.monotonic() + DRAIN_SLICE_S
-        what = "incoming messages wait for a slow reader, the log or the CPU"
+        reader = "" if isinstance(self.participant, Recorder) else "a slow reader, "
+        what = f"incoming messages wait for {reader}the log or the CPU"
         with self._report.waiting(what, receives=not self.source_waits):
             while self._dequeued < end:
                 if self._write(*self.backlog[0]):
@@ -526,7 +545,7 @@ class Inbound:
                     await self._confirm(channel.appends)
                     channel.unchecked_bytes = 0
                 else:
-                    with contextlib.suppress(ClosedError):  # after a failed append
+                    with contextlib.suppress(ClosedError):  # after a failed append, or a move
                         await writer.drain()
 
     def _dequeue(self) -> None:
@@ -633,7 +652,7 @@ class Inbound:
 
     def drop_pending(self) -> None:
         """Count `pending` as dropped, when the bridge stops or joins again."""
-        text = "messages were still waiting for slow readers or the log"
+        text = "messages were still waiting to be written"
         if self.source_waits:  # it may deliver them again, so the status leaves their time unknown
             self._report.drop("in", "stopped", text, self.pending)
             return

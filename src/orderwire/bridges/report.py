@@ -51,6 +51,8 @@ class Report:
         self.dropped: Counter[tuple[Direction, str]] = Counter()
         """Messages that the bridge had received and could not pass on, by direction and reason."""
         self.recording = Recording()
+        self.stores_first = False
+        """Whether the bridge receives even while it is not connected to `orderwire`."""
         self._incompatible = self._gaps = 0
         self._stalls: Counter[str] = Counter()
         self._connected: dict[str, bool] = {"orderwire": False}
@@ -176,7 +178,7 @@ class Report:
         """Record the state of `orderwire` or of the other system, and when a connection failed."""
         self._connections[side] += connected and not self._connected.get(side)
         self._connected[side] = connected
-        if side == "orderwire":  # each participant is a run of its own
+        if side == "orderwire":
             return
         if connected:
             self.recording.connected()
@@ -241,7 +243,8 @@ class Report:
         """Return the metrics."""
         events = [({"direction": way, "event": name}, n) for (way, name), n in self.events.items()]
         drops = [({"direction": way, "reason": why}, n) for (way, why), n in self.dropped.items()]
-        is_receiving = all(self._connected.values()) and not self._interruptions()
+        needed = self._connected | {"orderwire": True} if self.stores_first else self._connected
+        is_receiving = all(needed.values()) and not self._interruptions()
         return [
             gauge("bridge_receiving", "Whether it is able to receive.", is_receiving),
             counter("bridge_messages", "Messages by direction and event.", events),

@@ -10,13 +10,14 @@ from typing import NamedTuple
 import click
 import msgspec
 
+from orderwire.aio.waiting import first_of
 from orderwire.bags.files import HEAD_BYTES, is_bag_content, is_bag_name
 from orderwire.bags.layout import Channel
 from orderwire.bags.playback import McapBag, RosBag, open_bag
 from orderwire.cli.options.joining import Joining, joins_group
 from orderwire.cli.output import EXIT_FAILED, EXIT_GOOD, emit_json, escape_controls, progress
 from orderwire.cli.pubsub import joined, wait_for_readers
-from orderwire.cli.running import first_of, run_until_stopped
+from orderwire.cli.running import run_until_stopped
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.mcap_files import LastValueKeys, topic_name, topic_of
 from orderwire.cli.shell.names import WILDCARDS_HELP, reader_pattern

@@ -12,14 +12,21 @@ is logged, because messages may then expire early or late.
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
-from typing import Protocol
+from typing import Protocol, cast
 
 import msgspec
 
 from orderwire.aio.net.clock import AdjustedClock
 from orderwire.aio.pubsub.endpoint import Endpoint
 from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant, ProcessId, parsed
-from orderwire.ordering.clock_sync import POLL_NS, ClockSync, Outgoing, PeerClock, Reading
+from orderwire.ordering.clock_sync import (
+    LEAD_REFUSED_NS,
+    POLL_NS,
+    ClockSync,
+    Outgoing,
+    PeerClock,
+    Reading,
+)
 from orderwire.participant.samples import Sample
 from orderwire.recorder.wall_time import PeerWall, WallTime
 
@@ -62,9 +69,16 @@ class Clocks:
         *,
         trusted: bool = False,
         clock_id: int | None = None,
+        wall_time: WallTime | None = None,
     ) -> None:
-        self.clock = AdjustedClock(endpoint.clock)
-        self.wall_time = WallTime(self.clock, self._peer_walls, trusted=trusted)
+        """`wall_time` is one that is already in use. Its clock continues without going back."""
+        self.wall_time = wall_time or WallTime(AdjustedClock(endpoint.clock), tuple, trusted=False)
+        self.wall_time.use_peers(self._peer_walls, trusted=trusted)
+        self.clock = cast(AdjustedClock, self.wall_time.clock)
+        lead_ns = max(0, self.clock.origin_ns - endpoint.clock.origin_ns)
+        self.clock.origin_ns = endpoint.clock.origin_ns + lead_ns
+        self.clock.adjustment_ns = lead_ns
+        self.wall_time.follow_group()
         self.has_synced = False
         """Whether any peer's reading has arrived."""
         self.on_settled: Callable[[], None] | None = None
@@ -74,7 +88,8 @@ class Clocks:
         self.on_refused: Callable[[ProcessId], None] = lambda peer: None
         self._endpoint = endpoint
         self._names = names
-        self._sync = ClockSync(anchored=trusted, clock_id=clock_id)
+        self._sync = ClockSync(anchored=trusted and lead_ns <= LEAD_REFUSED_NS, clock_id=clock_id)
+        self._sync.adjustment_ns = lead_ns
         self._users: list[ClockUser] = []
         self._lifetimes_ns: set[int] = set()
         self._peers: dict[ProcessId, _Reported] = {}

@@ -65,7 +65,7 @@ from orderwire.participant.routing.outlet import Outlet
 from orderwire.participant.routing.route_table import Route, Routes
 from orderwire.participant.routing.senders import Former, Senders
 from orderwire.participant.routing.skips import Skips
-from orderwire.participant.samples import Counters, Written
+from orderwire.participant.samples import Counters, Sample, Written
 from orderwire.participant.topic_domain import TopicDomain
 from orderwire.participant.transient.reader import TransientReader
 from orderwire.persistence.samples import Envelope
@@ -224,10 +224,13 @@ class Domain(TopicDomain):
             self._postponed.bursts,
             self._holding,
             self._route_by_name,
-            partial(observe, self.past) if self.causal else None,
+            self._observe if self.causal else None,
         )
         self._bursts.lone_sender = self._lone_sender
         self.channel.on_pdu = self._lone_receiver.on_pdu
+
+    def _observe(self, samples: Sequence[Sample]) -> None:
+        observe(self.past, samples)  # a `Recorder` replaces `past`
 
     @property
     def predicted(self) -> int:
@@ -724,8 +727,10 @@ class Domain(TopicDomain):
         return Source(self.members[member], self.incarnation_of(member))
 
     def _skipped_by(self, source: ProcessId, topic: int, total: int, stamp: int) -> None:
-        samples = self._skip_totals.update(source, self.channel.session_of(source), topic, total)
         route = self._routes.get(source, {}).get(topic)
+        if route is None and topic not in self.matching.table.declared.get(source, ()):
+            return  # this datagram has overtaken the declaration, and the stream repeats it
+        samples = self._skip_totals.update(source, self.channel.session_of(source), topic, total)
         if not samples or route is None:
             return
         if self._mark_gap(source, self._source(source), {topic: route}, samples, stamp):

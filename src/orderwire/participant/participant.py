@@ -77,6 +77,7 @@ from orderwire.participant.transient.writer import TransientWriter
 from orderwire.participant.writer import Writer
 from orderwire.persistence.durability import Persistent, TransientLocal, spool_settings
 from orderwire.recorder.upload.brokers import Brokers
+from orderwire.recorder.wall_time import WallTime
 
 _LOG = logging.getLogger(__name__)
 
@@ -250,6 +251,9 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
         self._recorders = Recorders(trace, record)
         self._impairment = impairment
         self._clock = clock
+        self._wall_time: WallTime | None = None
+        self._on_failed: Callable[[], None] = lambda: None
+        """A `Recorder` sets these two."""
         self._settings = settings
         self._endpoint: Endpoint | None = None
         self._matching: Matching | None = None
@@ -314,7 +318,7 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
                 self._drops = DropWatch(self._on_drop, domains.__iter__, self._readers)
                 outputs.callback(self._drops.close)
             stack.push(lambda *_: setattr(self, "_closed", True))
-            if self._spool_settings is not None:
+            if self._spool_settings is not None and not self._persistent.stores_first:
                 await self._persistent.open_spool(self._spool_settings, self._live_count)
             if isinstance(self._members, Discovering) and self._members.awaited():
                 # So that the first write reaches the readers that are already running.
@@ -412,7 +416,9 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
             self._members.names,
             trusted=self._clock is None and (self._members.on_one_machine or is_synchronised()),
             clock_id=origin_ns if self._clock is None else None,
+            wall_time=self._wall_time,
         )
+        self._group_clock = clocks.clock
         self._persistent.use_wall_time(clocks.wall_time)
         self._transfers.catch_up = clocks.catch_up
         if isinstance(self._members, Discovering):
@@ -471,7 +477,8 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
             self._control.advertise(discovering, self._discovery.interest_only, self._settle, stack)
         stack.push_async_callback(lambda: domains.close(self._linger_s))
         stack.callback(self._clocks.close)
-        stack.push_async_callback(lambda: self._persistent.close(self._linger_s))
+        if not self._persistent.stores_first:
+            stack.push_async_callback(lambda: self._persistent.close(self._linger_s))
         self._recorders.flush_periodically(self._flush_traces, stack)
         return domains
 
@@ -888,6 +895,7 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
         if self._endpoint is not None and not self._closed:
             for peer in self._endpoint.peers:
                 self._lost(peer)
+        self._on_failed()
         for writer in list(self._writers):
             writer.lose(why)
         for reader in list(self._readers):

@@ -125,6 +125,11 @@ class TopicDomain(ABC):
         `lifetime_ns` replaces the order's. Raises LocalProtocolError.
         """
 
+    def count_unread(self, outlet: Outlet, samples: int) -> None:
+        """Count a write that has no destination, in place of `write_envelopes`."""
+        self._counters.unread += 1
+        outlet.samples += samples
+
     @abstractmethod
     async def drain(self, outlet: Outlet | None = None) -> None:
         """Wait for space in the send buffers."""

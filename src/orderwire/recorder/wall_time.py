@@ -49,6 +49,10 @@ class WallTime:
         """The origin of a trusted peer, which stays valid after that peer has left."""
         self._reported_ns = 0
 
+    def use_peers(self, peers: Callable[[], Sequence[PeerWall]], *, trusted: bool) -> None:
+        """Replace these arguments of the constructor, for another membership."""
+        self._trusted, self._peers = trusted, peers
+
     def follow_group(self) -> None:
         """Call this after the group time has moved."""
         if abs(self.clock.origin_ns - self.group_origin_ns) > STEP_MIN_NS:

@@ -67,7 +67,7 @@ def test_samples_that_the_network_loses_are_reported(stack, host, bridge, log):
     assert drop.start_ns < lost_ns < drop.end_ns
 
 
-def test_a_bridge_that_joins_again_keeps_receiving(dds, bridge, log):
+def test_a_bridge_whose_position_fails_keeps_receiving(dds, bridge, log):
     administer(log, "create_topics", NewTopic("fleet.r1.goal", 1, 1))
     produce(log, "fleet.r1.goal", [{"value": cdr("dock")}])
     talker, goals = dds.writer("rt/pose"), dds.reader("rt/goal")
@@ -76,15 +76,15 @@ def test_a_bridge_that_joins_again_keeps_receiving(dds, bridge, log):
     matched(talker)
     sent = []
 
-    def has_rejoined():
+    def has_failed():
         sent.append(f"{len(sent):07}")
         talker.write(dds.types.String(sent[-1]))
-        return running.log.count("connected to DDS") > 1
+        return "--out topics are read again" in running.log
 
     # The position's reader fails when its topic is recreated.
     administer(log, "delete_topics", "fleet.r1.goal")
     administer(log, "create_topics", NewTopic("fleet.r1.goal", 1, 1))
-    until(has_rejoined)
+    until(has_failed)
     produce(log, "fleet.r1.goal", [{"value": cdr("leave")}])
     assert take(goals, 1)[0].data == "leave"
     running.stop()

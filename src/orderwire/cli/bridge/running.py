@@ -109,6 +109,11 @@ def _report_risks(report: Report, joining: Joining, flow: Flow) -> None:
     """Fail /readyz if the bridge keeps less than its options suggest, unless they accept that."""
     if not flow.has_input or not _has_log(joining):
         return
+    if flow.durability == "persistent" and isinstance(joining.chosen_order(), SelectiveTotal):
+        report.warn(
+            "with a total order, a message is recorded only once the group has ordered it, so a "
+            "slow member or an outage of the group stops the recording; omit --order to avoid that"
+        )
     if flow.durability is None:
         report.set_problem(
             "log",

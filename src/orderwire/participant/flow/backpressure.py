@@ -24,6 +24,8 @@ REPORT_PAUSE_S = 0.05
 WARNING_PAUSE_S = 60.0
 ABSENCE_S = 60.0
 """For this long after a member became unreachable, a flush reports what it has missed."""
+_BLOCK_ADVICE = 'To wait for it instead, use Topic(slow_member="block")'
+_LOGGED_ADVICE = "They are still logged, and a persistent reader gets them from the log"
 
 
 @dataclass
@@ -225,6 +227,7 @@ class Backpressure:
                 state.flushed.pop(outlet, None)
             elif not outlet.writers:
                 self.matched(member, outlet)
+        self._forget_closed(member, state)
 
     def _replace_namesakes(self, member: ProcessId) -> None:
         """End the absence of a member that has restarted under another id."""
@@ -248,7 +251,8 @@ class Backpressure:
             del state.flushed[outlet]
             missed = outlet.samples - state.absent_from.pop(outlet)
             self.skipped += missed
-            if not outlet.audience.durable >> member & 1:  # else the history reveals the gap
+            history_reveals_gap = outlet.history and outlet.audience.durable >> member & 1
+            if not history_reveals_gap:
                 state.totals[outlet] += missed
                 self._report(member, outlet)
 
@@ -256,6 +260,8 @@ class Backpressure:
         """Report all gaps that are still open."""
         for member, outlet in list(self._unreported):
             self._report(member, outlet)
+        for member, state in self._members.items():
+            self._forget_closed(member, state)
 
     def _of(self, member: ProcessId) -> _Skipped:
         session, state = self._channel.session_of(member), self._members.get(member)
@@ -280,9 +286,10 @@ class Backpressure:
             state.warn_at = self._loop.time() + WARNING_PAUSE_S
             _LOG.warning(
                 "member %s is too slow for topic %r; dropping messages for it (counted as unsent). "
-                'To wait for it instead, use Topic(slow_member="block")',
+                "%s",
                 self._names[member],
                 outlet.name,
+                _LOGGED_ADVICE if outlet.durability == PERSISTENT else _BLOCK_ADVICE,
             )
 
     def _report(self, member: ProcessId, outlet: Outlet) -> None:
@@ -294,6 +301,8 @@ class Backpressure:
                 self._channel.on_skipped if member == self._me else self._channel.report_skipped
             )
             report(member, outlet.number, total, stamp)
+
+    def _forget_closed(self, member: ProcessId, state: _Skipped) -> None:
         for closed in [each for each in state.totals if not each.writers]:
             if closed not in state.absent_from and (member, closed) not in self._unreported:
                 del state.totals[closed]

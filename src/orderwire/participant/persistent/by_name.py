@@ -29,13 +29,14 @@ DECLARED_MAX = TOPICS_MAX // 4
 _CACHED_KEYS = 512
 
 
-def _name_in(pattern: Pattern, key: bytes | None) -> str:
+def _name_in(pattern: Pattern, permit: Callable[[str], None], key: bytes | None) -> str:
     name, _ = split_key(key)
     if not (name and pattern.matches(name)):
         raise LocalProtocolError(
             f"key={key!r} is not a topic that matches {pattern.text!r}; a writer of a "
             "pattern needs the sample's topic as key="
         )
+    permit(name)
     return name
 
 
@@ -47,12 +48,13 @@ class ByName:
     ) -> None:
         """`permit` raises if this participant may not write a topic."""
         self._domain, self._matching, self._topic = domain, domain.matching, topic
-        self._stream, self._permit, self._pattern = stream, permit, Pattern(topic.name)
+        self._stream, self._pattern = stream, Pattern(topic.name)
         coalescer = domain.coalescer
         self._send = domain.write_envelopes if coalescer is None else coalescer.write_many
-        self._name_in = lru_cache(_CACHED_KEYS)(partial(_name_in, self._pattern))
+        self._name_in = lru_cache(_CACHED_KEYS)(partial(_name_in, self._pattern, permit))
         self._outlets: OrderedDict[str, Outlet] = OrderedDict()
-        self._wanted: PatternIndex[None] = PatternIndex()
+        self._wanted: PatternIndex[None] | None = None
+        """The patterns of the readers that do not replay the log, if there are any."""
         self._changes = -1
         self.latest: Outlet | None = None
         """The outlet of the last attempt to send."""
@@ -69,21 +71,36 @@ class ByName:
         """The number of known readers that match some topic of the pattern."""
         return sum(is_compatible(each, self._domain.key, PERSISTENT) for each in self._readers())
 
+    def wanted_name(self, envelopes: Sequence[Envelope]) -> str:
+        """Return the samples' topic if it has live readers, else "". Raises LocalProtocolError."""
+        name = self._name_in(envelopes[0].key)
+        if len(envelopes) > 1 and any(split_key(each.key)[0] != name for each in envelopes):
+            raise LocalProtocolError(
+                f"a batch for {self._pattern.text!r} names several topics; write one per topic"
+            )
+        if self._changes != self._matching.changes:
+            self._index_readers()
+        if (outlet := self._outlets.get(name)) is None:
+            return name if self._wanted and list(self._wanted.matching(name)) else ""
+        self._outlets.move_to_end(name)
+        if outlet.destinations or self._wanted:
+            return name
+        self._domain.count_unread(outlet, len(envelopes))  # an unreachable reader misses them
+        return ""
+
+    def _index_readers(self) -> None:
+        self._changes, self._wanted = self._matching.changes, None
+        if patterns := {each.pattern for each in self._readers() if each.durability != PERSISTENT}:
+            self._wanted = PatternIndex()
+            for pattern in patterns:
+                self._wanted.add(pattern, None)
+
     def send(
-        self, _: Outlet, envelopes: Sequence[Envelope], lifetime_ns: int | None
+        self, name: str, envelopes: Sequence[Envelope], lifetime_ns: int | None
     ) -> list[tuple[Written, int]]:
         """As `TopicDomain.write_envelopes`, for samples that the stream takes next."""
-        name = self._name_of(envelopes)
-        if self._changes != self._matching.changes:
-            self._changes, self._wanted = self._matching.changes, PatternIndex()
-            for each in {it.pattern for it in self._readers() if it.durability != PERSISTENT}:
-                self._wanted.add(each, None)
-        if name in self._outlets:  # also counts what an unreachable reader misses
-            self._outlets.move_to_end(name)
-        elif self._wanted and list(self._wanted.matching(name)):
+        if name not in self._outlets:
             self._declare(name)
-        else:
-            return []
         self.latest = outlet = self._outlets[name]
         live = [
             Envelope(each.data, split_key(each.key)[1], each.headers, self._meta(count))
@@ -92,15 +109,6 @@ class ByName:
         sent = self._send(outlet, live, lifetime_ns)
         self.audience |= outlet.audience.ever_live & ~outlet.audience.replaying
         return sent
-
-    def _name_of(self, envelopes: Sequence[Envelope]) -> str:
-        name = self._name_in(envelopes[0].key)
-        if len(envelopes) > 1 and any(split_key(each.key)[0] != name for each in envelopes):
-            raise LocalProtocolError(
-                f"a batch for {self._pattern.text!r} names several topics; write one per topic"
-            )
-        self._permit(name)
-        return name
 
     def _meta(self, count: int) -> bytes | None:
         """Make a reader's later samples follow this one in the log."""

@@ -93,9 +93,12 @@ class PersistentEndpoints:
         """The same appender, if it has a spool."""
         self.role: BridgeRole | None = None
         """Set before the participant is opened, if it is a recording bridge."""
+        self.stores_first = False
+        """Whether a `Recorder` opens and closes this, so that it outlasts the participant."""
+        self._carried_over: dict[int, History] = {}
         self._status: StatusReporter | None = None
-        self._continued: set[TopicDomain] = set()
-        self._streams: dict[tuple[TopicDomain, str, Persistent, Schema | None], Stream] = {}
+        self._continued: set[str] = set()
+        self._streams: dict[tuple[str, str, Persistent, Schema | None], Stream] = {}
         self._wall: WallTime
         self._keepers: dict[int, Keeper] = {}
         self._own: set[int] = set()
@@ -174,13 +177,21 @@ class PersistentEndpoints:
             assert self._appender is not None
             writer = PersistentWriter(domain, topic, self._appender, stream, keeper_of, by_name)
         else:
-            if domain not in self._continued:  # new samples follow the spooled ones across topics
-                self._continued.add(domain)
+            if domain.key not in self._continued:  # new samples follow all spooled ones
+                self._continued.add(domain.key)
                 for cause in self.spool.inherited():
                     domain.past.add(*cause)
             writer = SpoolWriter(domain, topic, self.spool, stream, keeper_of, by_name)
         writer.next_stream = next_stream
+        if self.stores_first:
+            writer.store_first()
         return writer
+
+    def carry_over(self, writer: PersistentWriter) -> None:
+        """Keep the last values of a writer that is about to close, for its stream's next one."""
+        keeper = writer._keeper
+        keeper.is_carried_over = True
+        self._carried_over[keeper.history.id] = keeper.history
 
     def _stream_of(
         self, domain: TopicDomain, topic: Topic, process: int, transfers: Transfers
@@ -193,7 +204,7 @@ class PersistentEndpoints:
         if "*" in name:
             schema_name = None if topic.schema is None else topic.schema.name
             name = shared_name(name, topic.durability.kafka_topic or "", schema_name)
-        key = domain, topic.name, topic.durability, topic.schema
+        key = domain.key, topic.name, topic.durability, topic.schema
         stream = self._streams.get(key)
         if (
             stream is not None
@@ -222,6 +233,7 @@ class PersistentEndpoints:
                 domain.streams.append(traced.progress)
         depth = topic.durability.history_depth
         history = History(stream.id, topic.name, depth, persistent=True, first=stream.written + 1)
+        history = self._carried_over.pop(stream.id, history)
 
         def keeper_of(outlet: Outlet) -> Keeper:
             if outlet.writers == 1:

@@ -10,7 +10,8 @@ cdef Py_ssize_t _REPEATED
 
 @cython.final
 cdef class Sender:
-    cdef object _backlog, _ranks, _send_live, _clock, _monotonic_ns
+    cdef object _backlog, _ranks, _send_live, _clock, _monotonic_ns, _by_name, _count_unread
+    cdef public bint stores_first
     cdef readonly Coalescer coalescer
     cdef OutletState _outlet
     cdef Stream _stream
@@ -18,7 +19,7 @@ cdef class Sender:
     cdef PastBase _past
     cdef tuple _causes
     cdef bytes _encoded_causes
-    cdef bint _agreed, _keeps
+    cdef bint _agreed, _keeps, _has_warned
     cdef int64_t _overhead, _version
 
     @cython.locals(stream=Stream, coalescer=Coalescer, outlet=OutletState, record=Record, size=int64_t)
@@ -26,6 +27,8 @@ cdef class Sender:
 
     @cython.locals(stream=Stream, sizes=list, at=Py_ssize_t, count=Py_ssize_t, place=Py_ssize_t)
     cpdef send(self, envelopes, lifetime_ns)
+
+    cdef _deliver(self, envelopes, lifetime_ns)
 
     @cython.locals(stream=Stream, past=PastBase)
     cdef _begin(self)

@@ -1,5 +1,6 @@
 """The per-sample part of a persistent write: number it, send it live, and keep it for the log."""
 
+import logging
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -17,6 +18,8 @@ from orderwire.persistence.past import REPEATED
 from orderwire.persistence.records import HEADER, SCHEMA_HEADER, Cause, encode_header
 from orderwire.persistence.samples import FIXED, TAG, Envelope, Kept, decode_headers, encode_headers
 from orderwire.recorder.stream import Record, Stream
+
+_LOG = logging.getLogger(__name__)
 
 _FRAMING_BYTES = 256
 """Upper bound of Kafka's batch and record framing, and of the numbers in the header."""
@@ -39,13 +42,15 @@ class Sender:
         """`backlog` describes a full buffer. With `by_name`, the writer keeps no last values."""
         self._outlet, self._stream, self._backlog = outlet, stream, backlog
         self._history, self._ranks = keeper.history, keeper.ranks
-        self._keeps = True
+        self._by_name, self._keeps = by_name, by_name is None
+        self.stores_first = False
+        """Whether `send` also keeps the samples that live delivery refuses."""
+        self._has_warned = False
+        self._count_unread = domain.count_unread
         coalescer = domain.coalescer
         self._send_live: Callable[..., list[tuple[Written, int]]] = (
             domain.write_envelopes if coalescer is None else coalescer.write_many
         )
-        if by_name is not None:
-            self._send_live, self._keeps = by_name.send, False
         self._clock, self._monotonic_ns = domain.clock, domain.clock.monotonic_ns
         self._agreed = domain.tells_changes
         """With total order, a sample gets its causes and is queued when it is delivered."""
@@ -98,7 +103,7 @@ class Sender:
         stream = self._stream
         self._begin()
         sizes = self._label(envelopes)
-        sent = self._send_live(self._outlet, envelopes, lifetime_ns)
+        sent = self._deliver(envelopes, lifetime_ns)
         causes, at = self._causes, 0
         messages: Any = sent or ((None, len(sizes)),)
         for written, count in messages:
@@ -114,6 +119,32 @@ class Sender:
                 causes, at = (), at + 1
         self._finish()
         return sent
+
+    def _deliver(
+        self, envelopes: Sequence[Envelope], lifetime_ns: int | None
+    ) -> list[tuple[Written, int]]:
+        """Send samples to their live readers. Without any, nothing is encoded."""
+        by_name, name = self._by_name, ""
+        if by_name is not None:
+            name = by_name.wanted_name(envelopes)
+            if not name:
+                return []
+        elif self.stores_first and not self._outlet.destinations:
+            self._count_unread(self._outlet, len(envelopes))
+            return []
+        try:
+            if by_name is not None:
+                return by_name.send(name, envelopes, lifetime_ns)
+            return self._send_live(self._outlet, envelopes, lifetime_ns)
+        except LocalProtocolError as error:
+            if not self.stores_first:
+                raise
+            if not self._has_warned:
+                self._has_warned = True
+                _LOG.warning(
+                    "samples of %r are logged, but not sent live: %s", self._stream.topic, error
+                )
+            return []
 
     def _begin(self) -> None:
         """Check that the stream accepts samples, and find the causes of the next one."""

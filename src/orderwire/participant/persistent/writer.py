@@ -85,12 +85,21 @@ class PersistentWriter(Writer):
     def _use(self, stream: Stream, keeper_of: Callable[[Outlet], Keeper]) -> None:
         self._stream, self._keeper = stream, keeper_of(self._outlet)
         domain, appender = self._topic_domain, self._appender
-        sender = Sender(
+        self._sender = sender = Sender(
             domain, self._outlet, stream, self._keeper, lambda: appender.backlog, self._by_name
         )
         self._send = sender.send  # type: ignore[method-assign]
         if sender.coalescer is not None:
             self._send_one = sender.send_one
+
+    def store_first(self) -> None:
+        """Internal: let no failure of live delivery refuse or delay a write."""
+        self._sender.stores_first = True
+        self._send_one = None
+
+    def check_appends(self) -> None:
+        """Internal: raise PersistenceError if an append has failed."""
+        self._stream.check()
 
     @property
     def _is_in_doubt(self) -> bool:
@@ -183,9 +192,13 @@ class PersistentWriter(Writer):
 
     async def drain(self) -> None:
         """Also wait for space in the log buffer."""
-        await super().drain()
+        await self._drain_live()
         while self._stream.buffer.full:
             await self._appender.drain()
+            await self._drain_live()
+
+    async def _drain_live(self) -> None:
+        if not self._sender.stores_first:
             await super().drain()
 
     async def flush(

@@ -30,11 +30,13 @@ class Keeper:
         """Served readers whose member is unreachable."""
         self._early = self._readers()
         """Readers that existed before the outlet and have not been served."""
-        self._adopters = domain.matching.adopters(outlet.name)
+        self._adopters = set() if history.end else domain.matching.adopters(outlet.name)
         """Members that are sent every sample live, although their readers are created later.
 
         They create those readers before they confirm the topic. Any later one needs the history.
         """
+        self.is_carried_over = False
+        """Whether another writer continues the history."""
         self._announcing = False
         transfers.repairers[history.id] = self._repair
         outlet.on_change = self._serve
@@ -78,7 +80,9 @@ class Keeper:
             self._served.clear()
             self.history.on_next_add = None
             del self._transfers.repairers[self.history.id]
-            self._domain.histories.pop(self.history.id).clear()
+            del self._domain.histories[self.history.id]
+            if not self.is_carried_over:
+                self.history.clear()
 
     def _readers(self) -> set[tuple[ProcessId, int]]:
         return {

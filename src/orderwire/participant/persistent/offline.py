@@ -1,0 +1,52 @@
+"""The ordering domain of a recording bridge's writers while it has no participant."""
+
+from collections.abc import Sequence
+from typing import Any
+
+from orderwire.aio.net.clock import GroupClock
+from orderwire.kernel import ProcessId
+from orderwire.participant.matching import Matching
+from orderwire.participant.qos import Order
+from orderwire.participant.routing.outlet import Outlet
+from orderwire.participant.samples import Written
+from orderwire.participant.topic_domain import TopicDomain
+from orderwire.participant.transient.transfers import Transfers
+from orderwire.persistence.samples import Envelope
+
+
+class OfflineDomain(TopicDomain):
+    """Has no sockets, no other members and no readers."""
+
+    def __init__(self, order: Order, name: str, clock: GroupClock) -> None:
+        me = ProcessId(0)
+        matching = Matching(me, [name], "", _send_nothing)
+        super().__init__(order, me, [name], clock, matching)
+        self.transfers = Transfers(me, matching, _send_nothing)
+
+    def write_envelopes(
+        self, outlet: Outlet, envelopes: Sequence[Envelope], lifetime_ns: int | None = None
+    ) -> list[tuple[Written, int]]:
+        """Send no message."""
+        return []
+
+    async def drain(self, outlet: Outlet | None = None) -> None:
+        """Return at once."""
+
+    async def sent(self) -> None:
+        """Return at once."""
+
+    def trace(self, *_: Any, **__: Any) -> None:
+        """Do nothing."""
+
+    def trace_gone(self, member: ProcessId) -> None:
+        """Do nothing."""
+
+    def flush_trace(self) -> None:
+        """Do nothing."""
+
+    async def close(self, linger_s: float) -> None:
+        """Do nothing."""
+
+
+def _send_nothing(member: ProcessId, data: bytes) -> None:
+    """There is no member to send control messages to."""
