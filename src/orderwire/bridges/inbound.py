@@ -345,14 +345,23 @@ class Inbound:
         key = None if channel.shared is None else channel.name.encode()
         return Shortcut(channel.name, channel.shared or channel, key, headers)
 
-    def write_directly(self, shortcut: Shortcut, data: bytes) -> bool:
-        """Do the common case of `write`. Return False if the message needs `write` instead."""
+    def write_directly(
+        self, shortcut: Shortcut, data: bytes, own_headers: dict[str, bytes] | None = None
+    ) -> bool:
+        """Do the common case of `write`. Return False if the message needs `write` instead.
+
+        `own_headers` precede those of the shortcut. They must be valid and short.
+        """
         name, channel, key, headers = shortcut
         appends: Any = channel.appends
         if appends is None or channel.refusal or self.backlog:
             return False
-        if len(data) > _SMALL_BYTES_MAX or name in self._large:
+        if len(data) > _SMALL_BYTES_MAX or name in self._large or name in self._latched:
             return False
+        if self._black_box is not None and self._black_box.is_pinning:
+            return False
+        if own_headers is not None:
+            headers = own_headers | headers
         try:
             appends.writer.write_checked(data, key, headers)
         except OrderwireError:

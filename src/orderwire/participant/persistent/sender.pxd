@@ -6,7 +6,7 @@ from orderwire.recorder.stream cimport Record, Stream
 from orderwire.participant.transient.history cimport History
 from orderwire.persistence.past cimport PastBase
 
-cdef Py_ssize_t _REPEATED
+cdef Py_ssize_t _REPEATED, _CAUSE_BYTES
 
 @cython.final
 cdef class Sender:
@@ -20,7 +20,7 @@ cdef class Sender:
     cdef tuple _causes
     cdef bytes _encoded_causes
     cdef bint _agreed, _keeps, _has_warned
-    cdef int64_t _overhead, _version
+    cdef int64_t _overhead, _version, _causes_bytes
 
     @cython.locals(stream=Stream, coalescer=Coalescer, outlet=OutletState, record=Record, size=int64_t)
     cpdef send_one(self, bytes data, bytes key, bytes headers, lifetime_ns)
@@ -36,11 +36,17 @@ cdef class Sender:
     @cython.locals(stream=Stream, past=PastBase)
     cdef _finish(self)
 
-    @cython.locals(stream=Stream, causes=bytes, sizes=list)
-    cdef list _label(self, envelopes)
+    @cython.locals(sizes=list, causes_bytes=int64_t)
+    cdef list _sizes(self, envelopes)
+
+    @cython.locals(stream=Stream, causes=bytes, count=Py_ssize_t)
+    cdef _label(self, envelopes)
 
     @cython.locals(origin_ns=int64_t, elapsed_ns=int64_t)
     cdef int64_t _now(self) except? -1
 
     @cython.locals(stream=Stream, limit=int64_t, size=int64_t)
-    cdef int64_t _size(self, data, key, headers, bytes causes) except -1
+    cdef int64_t _size(self, data, key, headers, int64_t causes_bytes) except -1
+
+@cython.locals(size=int64_t, character_bytes=int64_t)
+cdef int64_t _json_bytes_max(tuple causes) except -1

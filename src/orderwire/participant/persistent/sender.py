@@ -23,6 +23,8 @@ _LOG = logging.getLogger(__name__)
 
 _FRAMING_BYTES = 256
 """Upper bound of Kafka's batch and record framing, and of the numbers in the header."""
+_CAUSE_BYTES = 66
+"""Upper bound of a cause's JSON without its topic."""
 _REPEATED = REPEATED
 _pack = FIXED.pack
 
@@ -59,6 +61,9 @@ class Sender:
         self._past = domain.past if ordered and not self._agreed else None
         self._causes: tuple[Cause, ...] = ()
         self._encoded_causes = b""
+        """Empty with `by_name`, which builds the metadata of live samples itself."""
+        self._causes_bytes = 0
+        """The most that the causes add to a record."""
         self._version = -1
         """The version of the past for which these causes are valid."""
         self._overhead = (
@@ -75,7 +80,7 @@ class Sender:
         record = Record.__new__(Record)
         record.data, record.key, record.envelope = data, key, None
         record.headers = None if headers is None else decode_headers(headers)
-        size = self._size(data, key, record.headers, self._encoded_causes)
+        size = self._size(data, key, record.headers, self._causes_bytes)
         record.stream, record.sequence, record.previous = (
             stream.id,
             stream.written + 1,
@@ -102,7 +107,9 @@ class Sender:
         """See `Writer._send`."""
         stream = self._stream
         self._begin()
-        sizes = self._label(envelopes)
+        sizes = self._sizes(envelopes)
+        if self._keeps:
+            self._label(envelopes)
         sent = self._deliver(envelopes, lifetime_ns)
         causes, at = self._causes, 0
         messages: Any = sent or ((None, len(sizes)),)
@@ -151,7 +158,9 @@ class Sender:
         stream, past = self._stream, self._past
         if past is not None and past.version != self._version:
             self._causes = past.causes(stream.id)
-            self._encoded_causes = encode_causes(self._causes) if self._causes else b""
+            self._causes_bytes = _json_bytes_max(self._causes)
+            if self._keeps:
+                self._encoded_causes = encode_causes(self._causes) if self._causes else b""
         if stream.failure:
             stream.check()
         if stream.buffer.full:
@@ -166,18 +175,23 @@ class Sender:
             past.add(stream.id, stream.written, stream.topic, stream.stamp)
             self._version = past.version if len(self._causes) <= _REPEATED else -1
 
-    def _label(self, envelopes: Sequence[Envelope]) -> list[int]:
-        """Check that the log accepts these samples, number them, and return their sizes."""
-        stream, causes = self._stream, self._encoded_causes
+    def _sizes(self, envelopes: Sequence[Envelope]) -> list[int]:
+        """Check that the log accepts these samples, and return their sizes."""
         sizes: list[int] = []
-        previous = stream.stamp
         for envelope in envelopes:
-            sizes.append(self._size(envelope.data, envelope.key, envelope.headers, causes))
-            if len(sizes) == 2:
-                previous, causes = self._now(), b""
-            meta = _pack(TAG, stream.id, stream.written + len(sizes), previous) + causes
-            force_setattr(envelope, "meta", meta)
+            causes_bytes = 0 if sizes else self._causes_bytes
+            sizes.append(self._size(envelope.data, envelope.key, envelope.headers, causes_bytes))
         return sizes
+
+    def _label(self, envelopes: Sequence[Envelope]) -> None:
+        """Give samples the metadata for live readers and the history."""
+        stream, causes = self._stream, self._encoded_causes
+        previous = stream.stamp
+        for count, envelope in enumerate(envelopes, 1):
+            if count == 2:
+                previous, causes = self._now(), b""
+            meta = _pack(TAG, stream.id, stream.written + count, previous) + causes
+            force_setattr(envelope, "meta", meta)
 
     def _now(self) -> Any:
         origin_ns, elapsed_ns = self._clock.origin_ns, self._monotonic_ns()
@@ -188,11 +202,11 @@ class Sender:
         data: bytes,
         key: bytes | None,
         headers: dict[str, bytes] | None,
-        causes: bytes,
+        causes_bytes: int,
     ) -> int:
         """Return the most that a sample's record can take. Raises if the log would refuse it."""
         stream = self._stream
-        size = self._overhead + 3 * len(causes)  # JSON needs up to three times MessagePack's bytes
+        size = self._overhead + causes_bytes
         size += len(data) + (0 if key is None else len(key))
         if headers:
             if HEADER in headers or SCHEMA_HEADER in headers or "\0" in "".join(headers):
@@ -211,3 +225,12 @@ class Sender:
                 "(max.message.bytes); split it, or raise that and Persistent(record_bytes_max=)"
             )
         return size
+
+
+def _json_bytes_max(causes: tuple[Cause, ...]) -> int:
+    size = 0
+    for cause in causes:
+        topic = cause.topic
+        character_bytes = 2 if topic.isascii() else 4  # an escape, or UTF-8
+        size += _CAUSE_BYTES + character_bytes * len(topic)
+    return size
