@@ -52,6 +52,7 @@ MODULES = (
     "orderwire.participant.process.visits",
     "orderwire.participant.transient.history",
     "orderwire.persistence.past",
+    "orderwire.recorder.series",
     "orderwire.recorder.stream",
 )
 """A `.pxd` file beside a module declares its C types."""

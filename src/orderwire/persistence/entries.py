@@ -1,7 +1,7 @@
 """What a `Merge` works on: samples, the partitions that they come from, and reading positions."""
 
 from collections import deque
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
 import msgspec
@@ -9,7 +9,7 @@ import msgspec
 from orderwire.kernel import NS_PER_S
 from orderwire.persistence.epochs import Epochs
 from orderwire.persistence.marks import with_lost_causes
-from orderwire.persistence.records import Cause, Spread
+from orderwire.persistence.records import Cause, Spread, series_of
 
 
 class MergeLimits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -187,3 +187,18 @@ class Held(msgspec.Struct):
     size: int = 0
     skipped: int | None = None
     """Offset of the first record that did not fit."""
+
+
+def waits_in_series(entry: Entry, partition: Partition, waiting: Iterable[Held]) -> bool:
+    """Return whether an earlier record of an entry's series may not have been released."""
+    series = series_of(entry.stream, entry.causes)
+    if series is None:
+        return False
+    if entry.offset > partition.position:  # earlier records are being fetched again
+        return True
+    for held in waiting:
+        first = held.entries[0]
+        is_earlier = first.offset < entry.offset and held.partition is partition
+        if is_earlier and series_of(first.stream, first.causes) == series:
+            return True
+    return False

@@ -2,6 +2,7 @@
 
 A sample is released when it is the next of its stream and its causes have been released. The log
 has every sample, so anything that does not fit in memory is discarded and fetched again.
+A record of a series (see `series_of`) also waits for the earlier ones of that series.
 
 A stream that is spread over partitions also waits at gaps: see `spread`. Later records of its
 topic then wait too and follow by timestamp, so that a key's older value does not arrive last.
@@ -18,11 +19,11 @@ from orderwire.kernel import NS_PER_S
 from orderwire.persistence.enrolled import covering_alias
 from orderwire.persistence.entries import Checkpoint as Checkpoint
 from orderwire.persistence.entries import Entry as Entry
-from orderwire.persistence.entries import Held
+from orderwire.persistence.entries import Held, waits_in_series
 from orderwire.persistence.entries import MergeLimits as MergeLimits
 from orderwire.persistence.entries import Partition as Partition
 from orderwire.persistence.marks import LOST_CAUSE, LOST_CAUSES_MAX
-from orderwire.persistence.records import Cause, in_record_time
+from orderwire.persistence.records import Cause, in_record_time, series_of
 from orderwire.persistence.spread import SpreadStream
 from orderwire.persistence.tokens import Token
 
@@ -358,12 +359,13 @@ class Merge:
         out: list[Entry] = []
         self._out, self._count, self._size = out, count, size
         self._release_held()
+        rescans = bool(self._held) and any(each.rescans for each in self.partitions)
         self._scan()
         if self._settling and all(p.scanned >= end for p, end in self._settling[1].items()):
             for state, acknowledged in self._settling[0].items():
                 state.settle(acknowledged, self._settling[1])
             self._settling = None
-        if self._waiting:
+        if self._waiting or rescans:
             self._release_held()
         if self._verdict and all(p.scanned >= end for p, end in self._verdict[1].items()):
             for partition, end in self._verdict[0].items():
@@ -651,6 +653,8 @@ class Merge:
         if entry.stream > 0 and self.delivered.get(entry.stream, 0) < entry.sequence - 1:
             self._count_gap(partition, entry)
         self.delivered[entry.stream] = entry.sequence - 1
+        if self._held and waits_in_series(entry, partition, self._held.values()):
+            return False
         causes = entry.causes
         if causes and entry.correction_ns:
             causes = in_record_time(causes, entry.stamp, entry.correction_ns)
@@ -819,6 +823,7 @@ class Merge:
                     while (
                         entries
                         and entries[0].causes is causes
+                        and series_of(entries[0].stream, causes) is None
                         and entries[0].sequence == self.delivered[entries[0].stream] + 1
                         and self._has_capacity()
                     ):

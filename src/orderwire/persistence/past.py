@@ -1,7 +1,6 @@
 """The causal past of a participant: a vector clock with one entry per stream."""
 
 from collections.abc import Callable, Iterable
-from typing import Any
 
 from orderwire.persistence.merge import Entry
 from orderwire.persistence.records import Cause
@@ -10,6 +9,19 @@ STREAMS_MAX = 1_024
 """Beyond this, the stream that has been idle for longest is forgotten."""
 REPEATED = 4
 """Recent entries that a record carries even if unchanged, for readers that start in mid-stream."""
+_new_tuple = tuple.__new__
+
+
+class _Latest:
+    """The last sample of one stream."""
+
+    stream: int
+    sequence: int
+    version: int
+    topic: str
+    stamp: int
+    cause: Cause | None
+    """Built on demand, and shared by the records that list it."""
 
 
 class PastBase:
@@ -17,9 +29,9 @@ class PastBase:
 
     def __init__(self, repeated: int) -> None:
         self._repeated = repeated
-        self._entries: dict[int, list[Any]] = {}
-        """Stream → sequence, version, topic and timestamp, in order of version."""
-        self._newest: list[Any] | None = None
+        self._entries: dict[int, _Latest] = {}
+        """By stream, in order of version."""
+        self._newest: _Latest | None = None
         self._included: tuple[Cause, ...] = ()
         self.version = 0
         self.on_first: list[Callable[[], None]] = []
@@ -28,21 +40,23 @@ class PastBase:
     def add(self, stream: int, sequence: int, topic: str, stamp: int) -> None:
         """Include a sample and the earlier ones of its stream."""
         entries = self._entries
-        if (known := entries.get(stream)) is not None:
-            if known[0] >= sequence:
-                return
-            if known is self._newest:
-                self.version += 1
-                known[0], known[1], known[2], known[3] = sequence, self.version, topic, stamp
-                return
-            del entries[stream]
-        elif not entries:
-            for notify in self.on_first:
-                notify()
-        elif len(entries) >= STREAMS_MAX:
-            del entries[next(iter(entries))]
+        latest = entries.get(stream)
+        if latest is None:
+            if not entries:
+                for notify in self.on_first:
+                    notify()
+            elif len(entries) >= STREAMS_MAX:
+                del entries[next(iter(entries))]
+            latest = entries[stream] = _Latest.__new__(_Latest)
+            latest.stream = stream
+        elif latest.sequence >= sequence:
+            return
+        elif latest is not self._newest:
+            entries[stream] = entries.pop(stream)
         self.version += 1
-        entries[stream] = self._newest = [sequence, self.version, topic, stamp]
+        latest.sequence, latest.topic, latest.stamp = sequence, topic, stamp
+        latest.version, latest.cause = self.version, None
+        self._newest = latest
 
     def update(self, causes: tuple[Cause, ...]) -> None:
         """Include the causes of a sample, so that the order survives topics a reader skips."""
@@ -67,14 +81,19 @@ class PastBase:
         """Return the entries that changed since this stream's last sample, or since a version."""
         entries = self._entries
         own = entries.get(stream)
-        since = since if own is None else own[1]
+        since = since if own is None else own.version
         causes: list[Cause] = []
-        for other, (sequence, version, topic, stamp) in reversed(entries.items()):
-            if version <= since and len(causes) >= self._repeated:
+        for latest in reversed(entries.values()):
+            if latest.version <= since and len(causes) >= self._repeated:
                 break
-            if other != stream:
-                causes.append(Cause(other, sequence, topic, stamp))
-        return tuple(reversed(causes))
+            if latest is own:
+                continue
+            if latest.cause is None:
+                fields = latest.stream, latest.sequence, latest.topic, latest.stamp
+                latest.cause = _new_tuple(Cause, fields)
+            causes.append(latest.cause)
+        causes.reverse()
+        return tuple(causes)
 
 
 class Past(PastBase):

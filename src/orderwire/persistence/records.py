@@ -62,7 +62,10 @@ class RecordHeader(msgspec.Struct, array_like=True, gc=False):
     stamp: _Signed
     """The record time: the live sample's group time, plus any correction (`correction_of`)."""
     causes: tuple[Cause, ...] = ()
-    """Predecessors, in addition to the earlier records of the stream and their causes."""
+    """Predecessors, in addition to the earlier records of the stream and their causes.
+
+    The last one may be a `series_marker`.
+    """
     run: str = ""
     """The trace's `run_id`; empty if the writer was not traced."""
     process: int = -1
@@ -145,6 +148,28 @@ def correction_of(header: bytes | None) -> int:
         return _decode_correction(header[header.rfind(b"{") : -1]).correction_ns
     except UNREADABLE:
         return 0
+
+
+def series_marker(stream: int, topic: str, began_ns: int) -> Cause:
+    """Return the last cause of a record in a series.
+
+    It names the first sample of the record's own stream, so it delays no reader of any release.
+    """
+    return Cause(stream, 1, topic, began_ns)
+
+
+def series_of(stream: int, causes: tuple[Cause, ...]) -> int | None:
+    """Return the time that identifies a record's series in its partition, if it is in one.
+
+    A series consists of records of one bridge's pattern in one partition. Both their offsets and
+    their record times increase in the order of their writes. Each follows all earlier ones without
+    listing them as causes.
+    """
+    if not causes:
+        return None
+    last = causes[-1]
+    is_marker = last.stream == stream and last.sequence == 1 and "*" in last.topic
+    return last.stamp if is_marker else None
 
 
 def in_record_time(causes: tuple[Cause, ...], stamp: int, correction_ns: int) -> tuple[Cause, ...]:

@@ -8,7 +8,7 @@ cdef int64_t _NS_PER_MS
 cdef class Record:
     cdef object data, key, headers, causes, rank, envelope, stream
     cdef bytes encoded_causes
-    cdef int64_t sequence, number, stamp, place, previous, correction_ns
+    cdef int64_t sequence, number, stamp, place, previous, correction_ns, timestamp_ms
 
     cdef meta(self)
     cpdef kept(self)
@@ -35,7 +35,7 @@ cdef class Stream:
     cdef public bint compacted, failure_raised, has_inline_schema, is_background
     cdef public double compression_ratio
     cdef public int64_t estimated_at
-    cdef public list errors
+    cdef public list errors, outbox
     cdef public dict offsets
     cdef readonly Buffer buffer
     cdef list _records, _routes
@@ -43,7 +43,9 @@ cdef class Stream:
     cdef set _with_schema
     cdef int64_t _released, _encoded, _routed_in_flight
     cdef double _idle_at, _schema_due
-    cdef object _checksum, _traced, _schema_reference
+    cdef object _checksum, _traced, _schema_reference, _on_report, _wide, _causes
+    cdef str _start, _names, _trace, _causes_json
+    cdef bint _is_traced
 
     cpdef reserve(self, int64_t size)
     cpdef add(self, kept, causes)
@@ -57,8 +59,17 @@ cdef class Stream:
 
     cdef _route(self, Py_ssize_t at, Record record)
 
-    @cython.locals(before=int64_t, last=int64_t, sequence=int64_t, stamp=int64_t, headers=list,
+    @cython.locals(before=int64_t, last=int64_t, sequence=int64_t, stamp=int64_t, outbox=list,
                    correction_ns=int64_t, corrected_through=int64_t, timestamp=int64_t,
                    offset_ms=int64_t, earliest_ms=int64_t, latest_ms=int64_t,
-                   record=Record, is_traced=bint, start=str, names=str, trace=str, causes_json=str)
+                   record=Record, rank=int64_t, now=double)
     cpdef bint produce(self, int64_t count_max) except -1
+
+    cdef bint is_gapless(self, double now) noexcept
+    cdef _prepare_emitting(self)
+
+    @cython.locals(headers=list)
+    cdef bint emit(self, Record record, int64_t count, causes, route, double now) except -1
+
+    @cython.locals(stamp=int64_t)
+    cdef _encode_header(self, Record record, causes, route)

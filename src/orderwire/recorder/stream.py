@@ -71,6 +71,8 @@ class Record:
     rank: int
     correction_ns: int
     """Record time minus `stamp`. Set when the record is produced."""
+    timestamp_ms: int
+    """The Kafka timestamp, which is set at the same time."""
     envelope: Envelope | None
     """If there is none, the remaining attributes are the fields of the metadata."""
     stream: int
@@ -186,6 +188,16 @@ class Stream:
         self._idle_at = self._schema_due = 0.0
         self._checksum = 0
         self._traced = (0, 0, 0)
+        self.outbox: list[tuple[int, int, int, int, Stream, Record]] | None = None
+        """If set, `produce` adds its records here, and an `Interleaver` emits them. An item has
+        three numbers that sort it by the time of its write, and the `count` for `emit`."""
+        self._on_report = self._report
+        self._is_traced = False
+        self._start = self._names = self._trace = ""
+        self._wide: SpreadHeader | None = None
+        self._causes: tuple[Cause, ...] = ()
+        self._causes_json = "[]"
+        """These parts of the last header are reused for the next."""
 
     @property
     def in_flight(self) -> int:
@@ -287,8 +299,7 @@ class Stream:
     def produce(self, count_max: int) -> bool:
         """Pass records to the producer; return whether more can be passed at once."""
         now, before = time.monotonic(), self.produced
-        is_known = now < self._idle_at or self.router is not None
-        if not is_known:
+        if self.router is None and not self.is_gapless(now):
             count_max = min(count_max, 1 - self.in_flight)
         last = min(before + count_max, self.ordered)
         if self.ending is not None:
@@ -304,20 +315,18 @@ class Stream:
         if adjustment is None:
             return False
         offset_ms, earliest_ms, latest_ms = adjustment
-        produce, log = self.producer.client.produce, self.kafka_topic
-        report: Any = self._report
-        is_traced = bool(self.header.run)
-        partition, route, wide = PARTITION, None, None
-        start, names, trace = constant_parts(self.header)
-        previous_causes: tuple[Cause, ...] = ()
-        causes_json = "[]"
+        self._prepare_emitting()
+        outbox, route = self.outbox, None
+        stamp, rank = record.stamp, 0
         for sequence in range(before + 1, last + 1):
             record = self._records[sequence - self._released - 1]
             if record.sequence > corrected_through:
                 return True
-            if sequence > self._encoded or not is_traced:  # else the trace has its checksum
+            if sequence > self._encoded or not self._is_traced:  # else the trace has its checksum
                 record.correction_ns = correction_ns
-            causes, stamp = record.causes, record.stamp + record.correction_ns
+            timestamp = (record.stamp + correction_ns) // _NS_PER_MS + offset_ms
+            record.timestamp_ms = min(max(timestamp, earliest_ms), latest_ms)
+            causes = record.causes
             if self.compacted and record.key is None:
                 self.end_after(sequence - 1, "a compacted topic requires key=")
                 break
@@ -329,47 +338,77 @@ class Stream:
                 if route.logged:  # by the previous producer
                     self.produced = sequence
                     continue
-                partition, causes = route.partition, route.causes
-                if self._partitions_idle_at.get(partition, 0.0) < 0:
+                causes = route.causes
+                if self._partitions_idle_at.get(route.partition, 0.0) < 0:
                     break
-                report = partial(self._report_route, route)
-            if route is not None and route.spread is not None:
-                wide = wide or self._spread_header(route)
-                wide.sequence, wide.stamp, wide.number = record.sequence, stamp, record.number
-                wide.causes, wide.place, wide.spread = causes, record.place, route.spread
-                header = encode_header(wide)
-            else:
-                if causes is not previous_causes:
-                    previous_causes, causes_json = causes, encode_header(causes).decode()
-                header = (
-                    f"{start}{record.sequence}{names}{stamp},{causes_json}{trace}"
-                    f"{record.number},{record.place}]"
-                ).encode()
-            if record.correction_ns:
-                header = with_correction(header, record.correction_ns)
-            headers = [(HEADER, header)]
-            if schema := self._schema_reference:
-                if self.has_inline_schema and self._has_schema(sequence, now):
-                    schema = self.schema_header
-                headers.append((SCHEMA_HEADER, schema))
-            if record.headers:
-                headers += record.headers.items()
-            if sequence > self._encoded:
-                self._encoded = sequence
-                if is_traced:
-                    self._checksum += record_checksum(record.key, record.data, headers)
-            timestamp = (record.stamp + correction_ns) // _NS_PER_MS + offset_ms
-            timestamp = min(max(timestamp, earliest_ms), latest_ms)
-            try:  # keyword arguments would double the cost
-                produce(log, record.data, record.key, partition, report, None, timestamp, headers)
-            except BufferError:
+            if outbox is not None:
+                # Sorting must keep the stream's order, even if its clock has stepped back.
+                stamp, rank = max(stamp, record.stamp), max(rank, record.rank)
+                outbox.append((stamp, rank, len(outbox), sequence, self, record))
+            elif not self.emit(record, sequence, causes, route, now):
                 break
             self.produced = sequence
-            if route is not None:
-                self._routed_in_flight += 1
-                if self._partitions_idle_at.get(partition, 0.0) <= now:
-                    self._partitions_idle_at[partition] = -1.0
         return self.produced - before == STEP_RECORDS_MAX
+
+    def is_gapless(self, now: float) -> bool:
+        """Return whether the broker knows the producer, so that it accepts no batch out of turn."""
+        return now < self._idle_at
+
+    def _prepare_emitting(self) -> None:
+        self._is_traced = bool(self.header.run)
+        self._start, self._names, self._trace = constant_parts(self.header)
+        self._wide = None
+
+    def emit(
+        self, record: Record, count: int, causes: tuple[Cause, ...], route: Route | None, now: float
+    ) -> bool:
+        """Give the producer record number `count`, which `produce` has selected.
+
+        Returns False if the producer's queue is full. Raises KafkaException.
+        """
+        headers = [(HEADER, self._encode_header(record, causes, route))]
+        if schema := self._schema_reference:
+            if self.has_inline_schema and self._has_schema(count, now):
+                schema = self.schema_header
+            headers.append((SCHEMA_HEADER, schema))
+        if record.headers:
+            headers += record.headers.items()
+        if count > self._encoded:
+            self._encoded = count
+            if self._is_traced:
+                self._checksum += record_checksum(record.key, record.data, headers)
+        partition = PARTITION if route is None else route.partition
+        report = self._on_report if route is None else partial(self._report_route, route)
+        log, timestamp = self.kafka_topic, record.timestamp_ms
+        try:  # keyword arguments would double the cost
+            self.producer.client.produce(
+                log, record.data, record.key, partition, report, None, timestamp, headers
+            )
+        except BufferError:
+            return False
+        if route is not None:
+            self._routed_in_flight += 1
+            if self._partitions_idle_at.get(partition, 0.0) <= now:
+                self._partitions_idle_at[partition] = -1.0
+        return True
+
+    def _encode_header(
+        self, record: Record, causes: tuple[Cause, ...], route: Route | None
+    ) -> bytes:
+        stamp = record.stamp + record.correction_ns
+        if route is not None and route.spread is not None:
+            wide = self._wide = self._wide or self._spread_header(route)
+            wide.sequence, wide.stamp, wide.number = record.sequence, stamp, record.number
+            wide.causes, wide.place, wide.spread = causes, record.place, route.spread
+            header = encode_header(wide)
+        else:
+            if causes is not self._causes:
+                self._causes, self._causes_json = causes, encode_header(causes).decode()
+            header = (
+                f"{self._start}{record.sequence}{self._names}{stamp},{self._causes_json}"
+                f"{self._trace}{record.number},{record.place}]"
+            ).encode()
+        return with_correction(header, record.correction_ns) if record.correction_ns else header
 
     def _spread_header(self, route: Route) -> SpreadHeader:
         return SpreadHeader(**asdict(self.header) | {"version": 2, "spread": route.spread})

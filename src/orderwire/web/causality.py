@@ -12,11 +12,12 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 
 from orderwire.kernel import NS_PER_MS, LocalProtocolError
-from orderwire.persistence.records import Cause, RecordHeader
+from orderwire.persistence.past import REPEATED
+from orderwire.persistence.records import Cause, RecordHeader, series_of
 from orderwire.web.log import Log, Partition, opened
 from orderwire.web.messages import Selection, read_record
 from orderwire.web.polling import Row
-from orderwire.web.rows import SchemaOf, record_row, sample_header
+from orderwire.web.rows import SchemaOf, listed_causes, record_row, sample_header
 
 SHOWN_MAX = 12
 """Causes, and effects, in one diagram. The nearest in time are chosen."""
@@ -41,17 +42,24 @@ class _Event(NamedTuple):
     causes: tuple[Cause, ...] = ()
     record: Any = None
     """None if the log does not have it, or the user may not read it."""
+    series: int | None = None
 
 
 def _event(header: RecordHeader, record: Any) -> _Event:
     sample = Cause(header.stream, header.sequence, header.topic, header.stamp)
-    return _Event(sample, header.causes, record)
+    return _Event(sample, listed_causes(header), record, series_of(header.stream, header.causes))
 
 
 def _depends(event: _Event, on: Cause) -> bool:
     if event.sample.stream == on.stream:
         return event.sample.sequence > on.sequence
     return any(each.stream == on.stream and each.sequence >= on.sequence for each in event.causes)
+
+
+def _follows(event: _Event, other: _Event) -> bool:
+    if event.series is not None and event.series == other.series:
+        return event.sample.stamp > other.sample.stamp
+    return _depends(event, other.sample)
 
 
 class _Neighbours:
@@ -74,10 +82,13 @@ class _Neighbours:
         """Records after the focus that were not all read."""
 
     def _events(self, ranges: Mapping[Partition, range], stream: int) -> Iterable[_Event]:
-        """Yield the samples whose header mentions a stream."""
-        mention = b"%d," % stream
+        """Yield the samples whose header mentions a stream, or the series of the focus."""
+        mention, series = b"%d," % stream, self._focus.series
         for record in self._log.read(ranges):
-            if (header := sample_header(record, mention)) is not None:
+            header = sample_header(record, mention)
+            if header is None and series is not None:
+                header = sample_header(record, b",%d]" % series)
+            if header is not None:
                 yield _event(header, record)
 
     def _from(self, time_ms: int, topic: str | None = None) -> dict[Partition, range]:
@@ -106,7 +117,7 @@ class _Neighbours:
 
         In a batch, only the first sample lists causes.
         """
-        sample, causes, record = self._focus
+        sample, causes, record, series = self._focus
         unread = {
             key: range(self._bounds[key].start, later.start)
             for key, later in self._from(self._time_ms + 1, record.topic()).items()
@@ -114,8 +125,10 @@ class _Neighbours:
         own = record.topic(), record.partition()
         unread[own] = range(self._bounds[own].start, record.offset())
         previous: list[_Event] = []
-        listed_at, span = sample.sequence if causes else 0, 16
-        while sample.sequence > 1 and span <= NEARBY_RECORDS and not (previous and causes):
+        implied: list[Cause] = []
+        listed_at = sample.sequence if causes or series is not None else 0
+        span = 16 if series is None else PROBE_RECORDS
+        while sample.sequence > 1 and span <= NEARBY_RECORDS and not (previous and listed_at):
             windows = {key: offsets[-span:] for key, offsets in unread.items()}
             unread, span = {key: offsets[:-span] for key, offsets in unread.items()}, 8 * span
             for event in self._events(windows, sample.stream):
@@ -124,7 +137,9 @@ class _Neighbours:
                     previous = [event]
                 if stream == sample.stream and event.causes and listed_at < sequence < sample[1]:
                     listed_at, causes = sequence, event.causes
-        return previous, causes
+                if stream != sample.stream and event.series and _follows(self._focus, event):
+                    implied.append(event.sample)
+        return previous, _with_implied(causes, implied, previous)
 
     def find_effects(self, seconds: float) -> None:
         """Fill `effects`."""
@@ -149,7 +164,7 @@ class _Neighbours:
         new: dict[int, _Event] = {}
         for event in self._events(ranges, self._focus.sample.stream):
             known = self.effects.get(stream := event.sample.stream)
-            if (known is None or _depends(known, event.sample)) and _depends(event, self._focus[0]):
+            if (known is None or _depends(known, event.sample)) and _follows(event, self._focus):
                 new[stream] = self.effects[stream] = event
         return list(new.values())
 
@@ -178,6 +193,19 @@ class _Neighbours:
                 part = part[:half] if earlier or not half else part[half + PROBE_RECORDS :]
 
 
+def _with_implied(
+    listed: tuple[Cause, ...], implied: list[Cause], previous: list[_Event]
+) -> tuple[Cause, ...]:
+    """Add the earlier samples of a series that a record outside it would have listed."""
+    latest = {each.stream: each for each in sorted(implied)}
+    newest_first = sorted(latest.values(), key=lambda each: -each.stamp)
+    causes = {each.stream: each for each in listed}
+    for count, cause in enumerate(newest_first):
+        if count < REPEATED or not previous or cause.stamp > previous[0].sample.stamp:
+            causes.setdefault(cause.stream, cause)
+    return tuple(causes.values())
+
+
 def _edges(events: list[_Event], focus: int) -> list[tuple[int, int]]:
     """Return the dependencies between events in causal order that no others imply."""
     pasts: list[set[int]] = []
@@ -185,7 +213,7 @@ def _edges(events: list[_Event], focus: int) -> list[tuple[int, int]]:
     for later, event in enumerate(events):
         past: set[int] = set()
         for earlier in reversed(range(later)):
-            known = focus in (earlier, later) or _depends(event, events[earlier].sample)
+            known = focus in (earlier, later) or _follows(event, events[earlier])
             if known and earlier not in past:
                 past |= {earlier, *pasts[earlier]}
                 edges.append((earlier, later))
@@ -197,7 +225,7 @@ def _ordered(events: Iterable[_Event]) -> list[_Event]:
     """Sort by time, but no event before one that it depends on."""
     waiting, done = sorted(events, key=lambda each: (each.sample.stamp, each.sample.sequence)), []
     while waiting:
-        ready = (e for e in waiting if not any(_depends(e, other.sample) for other in waiting))
+        ready = (e for e in waiting if not any(_follows(e, other) for other in waiting))
         done.append(event := next(ready, waiting[0]))
         waiting = [each for each in waiting if each is not event]
     return done

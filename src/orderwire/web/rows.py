@@ -14,10 +14,12 @@ from orderwire.kernel.parsing import UNREADABLE
 from orderwire.persistence.names import parse_shared, split_key
 from orderwire.persistence.records import (
     HEADER,
+    Cause,
     RecordHeader,
     correction_of,
     decode_header,
     in_record_time,
+    series_of,
 )
 from orderwire.schemas import Schema, SchemaError, jsonable
 from orderwire.web.polling import Row
@@ -130,8 +132,16 @@ def sample_header(record: Any, containing: bytes = b"") -> RecordHeader | None:
         return None
     header = decode_header(headers[0][1])
     if header and (correction_ns := correction_of(headers[0][1])):
-        header.causes = in_record_time(header.causes, header.stamp, correction_ns)
+        listed = listed_causes(header)
+        marker = header.causes[len(listed) :]
+        header.causes = in_record_time(listed, header.stamp, correction_ns) + marker
     return header if header and header.belongs(record.topic(), record.partition()) else None
+
+
+def listed_causes(header: RecordHeader) -> tuple[Cause, ...]:
+    """Return a header's causes without the marker of a series."""
+    is_in_series = series_of(header.stream, header.causes) is not None
+    return header.causes[:-1] if is_in_series else header.causes
 
 
 def shared_topic_of(record: Any) -> str:
@@ -151,17 +161,20 @@ def record_row(record: Any, schema_of: SchemaOf) -> Row:
         "sample": None,
     }
     if (header := sample_header(record)) is not None:
+        causes = listed_causes(header)
         row["sample"] = {
             "topic": shared_topic_of(record) or header.topic,
             "writer": header.source[:FIELD_BYTES_MAX],
             "stream": f"{header.stream:x}",
             "sequence": header.sequence,
-            "cause_count": len(header.causes),
+            "cause_count": len(causes),
             "causes": [
                 {"topic": each.topic, "sequence": each.sequence, "time_ms": each.stamp // NS_PER_MS}
-                for each in header.causes[-CAUSES_MAX:]
+                for each in causes[-CAUSES_MAX:]
             ],
         }
+        if len(causes) < len(header.causes):
+            row["sample"]["in_series"] = True
     return row
 
 

@@ -6,9 +6,11 @@ import time
 from types import SimpleNamespace
 
 import pytest
+from broker_harness.persistent_topics import produce
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 from google.protobuf.api_pb2 import Method
+from order_harness.series import SimulatedBridge
 from web_harness.console import console
 
 from orderwire import DeltaCausal, Fifo, Persistent, Topic
@@ -16,6 +18,7 @@ from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.persistence.records import HEADER, Cause, RecordHeader, encode_header
 from orderwire.sync import Participant
 from orderwire.web import messages
+from orderwire.web.causality import Search, read_causality
 from orderwire.web.messages import Selection, read_page
 
 pytestmark = pytest.mark.network
@@ -163,6 +166,25 @@ def test_causes_and_effects_cross_topics(system):
         "ana",
     ]
     assert "plain Kafka record" in system.api.get("messages/causality", topic="wide", at=0)["error"]
+
+
+def test_a_bridges_series_has_the_diagram_of_its_full_causes(tmp_path):
+    def diagram_of(headers, folder):
+        records = [
+            {"headers": {HEADER: encode_header(each)}, "timestamp": each.stamp // 10**6}
+            for each in headers
+        ]
+        with BrokerProcess.start(folder, tied=True) as broker:
+            produce(broker.address, "log", records)
+            settings = {"bootstrap.servers": broker.address}
+            found = read_causality(settings, Search(topic="log", at=200), lambda *_: None)
+        events = [(each["stream"], each["sequence"]) for each in found["events"]]
+        return events, found["focus"], found["edges"]
+
+    bridge = SimulatedBridge(random.Random(1), fault_ratio=0)
+    full = bridge.with_all_causes()
+    assert bridge.log[200] != full[200]
+    assert diagram_of(bridge.log, tmp_path / "a") == diagram_of(full, tmp_path / "b")
 
 
 def test_a_stream_is_traced_across_its_partitions(system):

@@ -4,12 +4,15 @@ import asyncio
 import os
 
 import pytest
-from broker_harness.persistent_topics import WAIT_S, asynchronous, consume, numbers
+from broker_harness.persistent_topics import WAIT_S, asynchronous, consume, data, numbers
 from discovered import until
 from spool_harness.recording import Log, recording
 
+from orderwire import Fifo, Participant
 from orderwire.broker.wire.compression import Compression
+from orderwire.persistence.records import decode_header
 from orderwire.recorder.spool import appender, batches
+from orderwire.schemas import Schema
 
 MAP = bytes(range(100)) * 3_000
 
@@ -34,7 +37,7 @@ async def write_slowly(bridge, payloads):
         await asyncio.sleep(0.02)
 
 
-@pytest.mark.parametrize("reason", ["flush", "stop", "trigger", "size"])
+@pytest.mark.parametrize("reason", ["trigger", "flush", "stop", "size"])
 @asynchronous
 async def test_stored_messages_wait_for_one_zstd_batch(log, name, tmp_path, hourly, reason):
     async with recording(log, name, tmp_path) as bridge:
@@ -106,3 +109,19 @@ async def test_the_cap_counts_compressed_bytes(log, name, tmp_path):
         for payload in [bytes(10_000)] * 300 + [MAP] * 10:
             bridge.write("a", payload)
         await bridge.uploaded()
+
+
+@asynchronous
+async def test_types_share_a_batch_without_causes_and_replay_in_order(log, name, tmp_path, hourly):
+    schemas = [Schema(f"Type{number}", "cdr") for number in range(5)]
+    async with recording(log, name, tmp_path) as bridge:
+        for batch in range(5), range(5, 25):
+            for number in batch:
+                bridge.write(f"t{number % 5}", b"%d" % number, schemas[number % 5])
+            await bridge.participant.flush(WAIT_S)
+    for record in consume(log.address, name)[10:]:
+        header = decode_header(record.headers()[0][1])
+        assert {each.stream for each in header.causes} == {header.stream}
+    async with Participant("late", brokers=log.address) as late:
+        reader = late.reader(f"{name}/**", order=Fifo(), start="earliest")
+        assert await data(reader, 25) == numbers(25)

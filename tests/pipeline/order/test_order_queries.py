@@ -20,6 +20,7 @@ from broker_harness.persistent_topics import (
 from confluent_kafka.admin import AdminClient
 from loopback import free_members
 from order_harness import merged_replay
+from order_harness.series import SimulatedBridge
 from order_harness.traffic import HOUR, Traffic, in_order
 from pyspark.sql import functions as F
 from view_cluster import QUICK
@@ -187,6 +188,27 @@ def test_past_and_future_equal_a_search(spark, servers):
     assert causal_past(rows, rows.where("_stream is null")).isEmpty()
     with pytest.raises(OptionError, match=r"_causes.*includeOrder"):
         replay_order(rows.drop("_causes"))
+
+
+@pytest.mark.ci_cases
+@pytest.mark.spark
+@pytest.mark.parametrize("option", ["includeOrder", "includeHeaders"])
+def test_some_types_of_a_bridge_keep_their_order_without_causes(spark, servers, option, caplog):
+    name = uuid.uuid4().hex
+    bridge = SimulatedBridge(Random(1), name, fault_ratio=0.02)
+    records = [
+        {"value": b"%d.%d" % (h.stream, h.sequence), "headers": {HEADER: encode_header(h)}}
+        for h in bridge.log
+        if h.stream <= 3
+    ]
+    produce(servers, name, records)
+    rows = read(spark, servers, name, option).localCheckpoint()
+    written = [b"%d.%d" % each for each in bridge.written if each[0] <= 3]
+    selected = F.col("value") == written[120]
+    assert set(values(causal_past(rows, selected))) == set(written[:120])
+    assert set(values(causal_future(rows, selected))) == set(written[121:])
+    assert values(replay_order(rows)) == written
+    assert not caplog.messages
 
 
 @pytest.mark.spark

@@ -202,11 +202,27 @@ def _matching_row(frame: DataFrame, row: Row) -> DataFrame:
     return frame
 
 
+def _edge(origin: str, target: str) -> str:
+    """Return SQL for an edge. Each end is SQL for a stream and a number."""
+    fields = "stream: long, sequence: long, to: long, reached: long"
+    return f"cast(struct({origin}, {target}) as struct<{fields}>)"
+
+
 def _edges(records: DataFrame, sign: int) -> DataFrame:
-    """Return an edge from each record to each of its causes; the reverse for a negative sign."""
-    pairs = records.select("stream", "sequence", "stamp", F.explode("causes").alias("cause"))
+    """Return an edge from each record to each of its causes; the reverse for a negative sign.
+
+    A series counts as a stream whose numbers are record times. A record has an edge to the moment
+    before it in that stream, and one from its own moment.
+    """
+    listed = records.select("stream", "sequence", "stamp", F.explode("causes").alias("cause"))
+    own, series = "stream, sequence", "cause.stream"
+    ordinary = _edge(own, "cause.stream, cause.sequence")
+    to_series = _edge(own, f"{series}, stamp - 1")
+    from_series = _edge(f"{series}, stamp", own)
+    chosen = f"if({series} < 0, array({to_series}, {from_series}), array({ordinary}))"
+    pairs = listed.selectExpr("stamp", f"inline({chosen})")
     record = F.col("stream"), sign * F.col("sequence")
-    cause = F.col("cause.stream"), sign * F.col("cause.sequence")
+    cause = F.col("to"), sign * F.col("reached")
     origin = record if sign > 0 else cause
     target = cause if sign > 0 else record
     edges = pairs.select(*origin, *target, "stamp")

@@ -51,7 +51,10 @@ def with_record(rows: DataFrame) -> DataFrame:
 
     cases = []
     if has_columns:
-        causes = "transform(_causes, c -> struct(c.stream as stream, c.sequence as sequence))"
+        fields = "c.stream", "c.sequence", "c.topic", "c.stamp_ns"
+        if "stamp_ns:" not in types["_causes"]:
+            fields = "c.stream", "c.sequence", "''", "0L"
+        causes = f"transform(_causes, c -> {_cause(topic, '_stream', fields)})"
         own = _order_struct("_stream", "_sequence", "_stream_topic", "_source", "_stamp_ns", causes)
         cases.append(f"when _causes is not null then {own}")
     if headers in types:
@@ -98,18 +101,31 @@ def _order_struct(*values: str) -> str:
     return f"struct({', '.join(fields)})"
 
 
+def _cause(log: str, own_stream: str, fields: Sequence[str]) -> str:
+    """Return SQL for a cause with these fields. It follows `series_of`.
+
+    A series becomes a stream that has a negative id and no rows.
+    """
+    stream, sequence, topic, stamp = fields
+    is_marker = f"{stream} = {own_stream} and {sequence} = 1 and contains({topic}, '*')"
+    pattern = f"substring_index({topic}, ' ', 1)"
+    series = f"-1 - shiftrightunsigned(xxhash64({log}, {pattern}, {stamp}), 2)"
+    return f"struct(if({is_marker}, {series}, {stream}) as stream, {sequence} as sequence)"
+
+
 def _from_header(topic: str, partition: str) -> str:
     """Return the SQL case of a valid header. It follows `RecordHeader.belongs`."""
     version, stream, sequence, name, log, source, stamp, causes = (
         f"get({_HEADER}, {at})" for at in range(8)
     )
     stream, sequence, stamp = (f"try_cast({each} as long)" for each in (stream, sequence, stamp))
-    cause = "try_cast(get(c, 0) as long) as stream, try_cast(get(c, 1) as long) as sequence"
+    cited, number, cited_stamp = (f"try_cast(get(c, {at}) as long)" for at in (0, 1, 3))
+    cause = _cause(topic, stream, (cited, number, "get(c, 2)", cited_stamp))
     parsed = f"from_json({causes}, 'array<array<string>>')"
-    typed = f"transform({parsed}, c -> struct({cause}))"
-    valid = f"filter({typed}, c -> c.stream > 0 and c.sequence > 0)"
+    valid = f"filter({parsed}, c -> {cited} > 0 and {number} > 0)"
+    typed = f"transform({valid}, c -> {cause})"
     fields = _order_struct(
-        stream, sequence, name, source, stamp, f"coalesce({valid}, {_NO_CAUSES})"
+        stream, sequence, name, source, stamp, f"coalesce({typed}, {_NO_CAUSES})"
     )
     return (
         f"when ({version} = '2' or {version} = '1' and {partition} = {PARTITION}) "

@@ -13,6 +13,7 @@ A kill loses the samples that neither has confirmed.
 import asyncio
 import contextlib
 import logging
+import time
 from collections.abc import Callable, Iterable
 from itertools import chain
 from typing import Any
@@ -25,6 +26,7 @@ from orderwire.persistence.records import Cause
 from orderwire.recorder.earlier_boots import end_ns, move_out_of_future
 from orderwire.recorder.ring.recorder import FOLDER, Ring
 from orderwire.recorder.ring.requests import Requests
+from orderwire.recorder.series import Interleaver
 from orderwire.recorder.spool.backlog import Backlog
 from orderwire.recorder.spool.batches import INTERVAL_S, LINGER_PROPERTIES, Batches
 from orderwire.recorder.spool.compression import CODEC_PROPERTIES
@@ -90,6 +92,7 @@ class SpoolAppender(Appender):
         batch_s = 0 if role is None or brokers.sets(*LINGER_PROPERTIES) else INTERVAL_S
         compresses = role is not None and not brokers.sets(*CODEC_PROPERTIES)
         self._batches = Batches(batch_s)
+        self._interleaver = Interleaver()
         self._uplink = Uplink(brokers.socket_timeout_s, batch_s, compresses=compresses)
         super().__init__(brokers, wall, self._uplink.classes[0].config)
         self._settings = settings
@@ -235,6 +238,8 @@ class SpoolAppender(Appender):
             earlier += [each for each in self._newest.values() if each.covers(source)]
         backlog.previous = {each: each.source.ordered for each in earlier}
         self._backlogs[source] = self._newest[key] = backlog
+        if self._role is not None:  # only a bridge's streams are known to share one causal past
+            self._interleaver.add(source, backlog.acknowledged, is_inherited=backlog.is_inherited)
         self._status.streams.add(source, backlog, self._status.now_ns())
         self._spawn(self._upload(backlog))
 
@@ -531,6 +536,8 @@ class SpoolAppender(Appender):
             upload = backlog.upload
             if upload is not None and upload.sizes and upload.producer is not None:
                 more |= self._advance(upload)
+        for upload, error in self._interleaver.produce(time.monotonic()):
+            self._handle_produce_error(upload, error)
         for backlog in list(batches.in_transit):
             batches.update(backlog)
         if now >= self._age_at:
@@ -574,6 +581,7 @@ class SpoolAppender(Appender):
 
     def _accept(self, backlog: Backlog) -> None:
         if complete := backlog.advance():
+            self._interleaver.acknowledge(backlog.source.id, backlog.acknowledged)
             self._progress_at = self._loop.time()
             self._refusals.pop(backlog.source.kafka_topic, None)
             self._too_slow.pop(backlog.source.id, None)
@@ -693,6 +701,7 @@ class SpoolAppender(Appender):
             await self._storage(backlog).sync()
         if backlog.acknowledged >= backlog.end:
             self._refusals.pop(name, None)
+        self._interleaver.adopt(upload)
         backlog.start(upload, logged)
         self._pending[backlog] = None
         self._start_timer()

@@ -40,6 +40,8 @@ CLASS_BYTES_MAX = SMALL_RECORD_BYTES_MAX, 256 << 10
 QUEUE_S = 1.5
 """A class has in flight what was acknowledged in this time, plus `FLIGHT_BYTES_MIN`."""
 FLIGHT_BYTES_MIN = 8 << 10
+BATCH_FLIGHT_BYTES_MIN = 48 << 10
+"""The same for batches, which take a fraction of that on the link."""
 REQUEST_MAX_S = 300.0
 """librdkafka ends a request after this long at the latest, even if it is progressing."""
 ESTIMATE_S = 20.0
@@ -161,7 +163,8 @@ class SizeClass:
 
     def allowance(self, stream: Stream, size: int, now: float) -> int:
         """Return how many bytes a stream may add, if its next record has this size."""
-        budget = FLIGHT_BYTES_MIN + self._acknowledged.total(now)
+        least = BATCH_FLIGHT_BYTES_MIN if self.batch_s else FLIGHT_BYTES_MIN
+        budget = least + self._acknowledged.total(now)
         own = sum(each.size for each in self.flights.get(stream, ()))
         share = budget // (len(self.flights) + 1)
         return max(budget - self._flight_bytes, share - own, 0 if own else size)

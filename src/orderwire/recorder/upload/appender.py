@@ -442,18 +442,21 @@ class Appender:
         try:
             more = self._may_produce(stream) and self._produce(stream)
         except kafka().KafkaException as failure:
-            producer = stream.producer
-            if _is_new_partition(stream, failure.args[0]):
-                producer.stopped = True  # its successor requests the topic's metadata again
-            elif _is_deleted(stream, failure.args[0]):
-                producer.stopped = True
-                if not stream.in_flight:
-                    self._recreate_topic(stream)
-            elif failure.args[0].name() != "_FATAL":  # which the next poll reports
-                stream.end_after(stream.produced, failure.args[0].str())
+            self._handle_produce_error(stream, failure.args[0])
         if stream.ending is not None and stream.acknowledged >= stream.ending[0]:
             self.fail(stream, stream.ending[1])
         return more
+
+    def _handle_produce_error(self, stream: Stream, error: Any) -> None:
+        producer = stream.producer
+        if _is_new_partition(stream, error):
+            producer.stopped = True  # its successor requests the topic's metadata again
+        elif _is_deleted(stream, error):
+            producer.stopped = True
+            if not stream.in_flight:
+                self._recreate_topic(stream)
+        elif error.name() != "_FATAL":  # which the next poll reports
+            stream.end_after(stream.produced, error.str())
 
     def _may_produce(self, stream: Stream) -> bool:
         guard = self._guards.get(stream.id)

@@ -42,6 +42,7 @@ const field = (name, ...content) => [h("dt", {}, name), h("dd", {}, content)];
 function order(sample, where) {
   const more = sample.cause_count - sample.causes.length;
   const causes = sample.causes.map((each) => h("li", {}, `${each.topic} #${count(each.sequence)} `, h("small", {}, utc(each.time_ms))));
+  if (sample.in_series) causes.unshift(h("li", {}, "this bridge's earlier samples in the log"));
   return [
     field("Sequence", h("span", {}, `${count(sample.sequence)} `, h("small", {}, `in stream ${sample.stream}`))),
     field("Causes",
