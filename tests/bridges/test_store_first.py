@@ -99,11 +99,17 @@ def test_a_slow_reader_is_skipped_and_learns_what_it_missed(stack, plant, layout
     assert fast == list(range(COUNT))
 
     taken = [take_through(each, COUNT // 3) for each in slow]  # which frees buffer space
-    plant.publish(1)
-    for each, samples in zip(slow, taken, strict=True):
-        samples += take_through(each, COUNT)
-        assert len(samples) < COUNT
-        assert sum(1 + sample.dropped_before for sample in samples) == plant.published
+
+    def has_reported_all():
+        """A reader of last values reports a gap only once it has tried to repair it."""
+        plant.publish(1)
+        for each, samples in zip(slow, taken, strict=True):
+            samples += take_through(each, plant.published - 1)
+        totals = {sum(1 + sample.dropped_before for sample in samples) for samples in taken}
+        return totals == {plant.published}
+
+    until(has_reported_all)
+    assert all(any(sample.dropped_before for sample in samples) for samples in taken)
     plant.stop_and_check()
 
 
