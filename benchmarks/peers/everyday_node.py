@@ -40,6 +40,8 @@ class Case:
     typed: bool = False
     blocking: bool = False
     request: bool = False
+    parses: bool = False
+    """Like Orderwire, the Kafka consumer parses each record's header. Otherwise it only gets it."""
 
 
 PINGS = {"kind": "rtt", "count": 3_000}
@@ -73,6 +75,9 @@ CASES = {
     "encrypted-1k": Case("Encrypted `Unordered`, 1 KiB", "plain", **KIB),
     "log-write": Case("`Persistent()` write", "kafka", 200_000, "write"),
     "log-replay": Case("`Persistent()` replay", "kafka", 200_000, "replay"),
+    "log-replay-parsed": Case(
+        "The same, if the peer parses the headers", "kafka", 200_000, "replay", parses=True
+    ),
     "rtt-plain": Case("`Unordered`", "zmq", **PINGS),
     "rtt-causal": Case("`DeltaCausal`", "zenoh", **PINGS),
     "rtt-blocking": Case("Blocking API", "zenoh", blocking=True, **PINGS),
@@ -318,8 +323,9 @@ async def ours_log(case):
 
 
 def kafka_log(case):
-    """Write and fetch the same records. Unlike Orderwire, the consumer parses no header."""
+    """Write and fetch the same records."""
     import confluent_kafka as k
+    import msgspec
 
     config, data = {"bootstrap.servers": BROKER}, bytes(case.size)
     producer = k.Producer(config | {"enable.idempotence": True, "queue.buffering.max.messages": 0})
@@ -336,9 +342,12 @@ def kafka_log(case):
     consumer = k.Consumer(config | {"group.id": "replay", "fetch.queue.backoff.ms": 10})
     consumer.assign([k.TopicPartition("log", 0, 1)])
     count = Count(case)
+    parse = msgspec.json.Decoder().decode if case.parses else None
     while True:
         for message in consumer.consume(100, 1):
-            message.headers()
+            headers = message.headers()
+            if parse:
+                parse(headers[0][1])
             count(message.value())
 
 

@@ -150,7 +150,8 @@ class WriterBase:
         if self._coalescer is not None:
             written = self._coalescer.write(self._state, data, key, headers, None, lifetime_ns)
         elif self._send_one is not None:
-            written = self._send_one(bytes(data), key, headers, lifetime_ns)
+            payload = data if type(data) is bytes else bytes(data)
+            written = self._send_one(payload, key, headers, lifetime_ns)
         else:
             sent = self._send([_envelope(data, key, headers)], lifetime_ns)
             written = sent[0][0] if sent else None

@@ -10,7 +10,7 @@ cdef Py_ssize_t _REPEATED, _CAUSE_BYTES
 
 @cython.final
 cdef class Sender:
-    cdef object _backlog, _ranks, _send_live, _clock, _monotonic_ns, _by_name, _count_unread
+    cdef object _backlog, _ranks, _send_live, _clock, _monotonic_ns, _by_name, _counters
     cdef public bint stores_first
     cdef readonly Coalescer coalescer
     cdef OutletState _outlet
@@ -29,6 +29,7 @@ cdef class Sender:
     cpdef send(self, envelopes, lifetime_ns)
 
     cdef _deliver(self, envelopes, lifetime_ns)
+    cdef _count_unread(self, int64_t samples)
 
     @cython.locals(stream=Stream, past=PastBase)
     cdef _begin(self)

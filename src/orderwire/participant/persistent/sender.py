@@ -48,7 +48,7 @@ class Sender:
         self.stores_first = False
         """Whether `send` also keeps the samples that live delivery refuses."""
         self._has_warned = False
-        self._count_unread = domain.count_unread
+        self._counters = domain._counters
         coalescer = domain.coalescer
         self._send_live: Callable[..., list[tuple[Written, int]]] = (
             domain.write_envelopes if coalescer is None else coalescer.write_many
@@ -87,8 +87,11 @@ class Sender:
             stream.stamp,
         )
         record.causes, record.encoded_causes = self._causes, self._encoded_causes
-        meta = record.meta() if outlet.destinations else None
-        written = coalescer.write(outlet, data, key, headers, meta, lifetime_ns)
+        written = None
+        if outlet.destinations:
+            written = coalescer.write(outlet, data, key, headers, record.meta(), lifetime_ns)
+        else:
+            self._count_unread(1)
         if written is None:
             record.number, record.stamp = -1, self._now()
         else:
@@ -137,7 +140,7 @@ class Sender:
             if not name:
                 return []
         elif self.stores_first and not self._outlet.destinations:
-            self._count_unread(self._outlet, len(envelopes))
+            self._count_unread(len(envelopes))
             return []
         try:
             if by_name is not None:
@@ -152,6 +155,11 @@ class Sender:
                     "samples of %r are logged, but not sent live: %s", self._stream.topic, error
                 )
             return []
+
+    def _count_unread(self, samples: int) -> None:
+        """Do what `TopicDomain.count_unread` does, without leaving compiled code."""
+        self._counters.unread += 1
+        self._outlet.samples += samples
 
     def _begin(self) -> None:
         """Check that the stream accepts samples, and find the causes of the next one."""
