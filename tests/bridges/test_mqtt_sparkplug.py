@@ -41,7 +41,8 @@ class Node:
     [
         ([n % 256 for n in range(1, 600)], 0),
         ([1, 2, 5, 6], 2),
-        ([*range(1, 255), 1], 2),
+        ([*range(1, 255), 1], 1),  # or only an NBIRTH is lost
+        ([*range(1, 254), 0], 2),
         ([1, 3, 2, 4], 0),
         ([1, 1, 2], 0),
         ([1, None, 3], 0),
@@ -94,6 +95,18 @@ def test_a_lost_birth_and_a_message_after_its_timeout_count_once():
     sent = sessions(50, 20)
     assert Node().receive(sent[:52] + sent[53:]) == 1
     assert Node().receive(delayed(sent, {6: 30}), step_s=0.1) == 1
+
+
+@pytest.mark.parametrize(("birth", "bound"), [(0, 4), (1, 1)])
+def test_a_missed_birth_does_not_inflate_the_lower_bound(birth, bound):
+    node = Node()
+    node.send("NBIRTH", birth)
+    for number in range(birth + 1, 229):
+        node.send("NDATA", number)
+    node.sequences.check(
+        Message(0, 0, False, False, "spBv1.0/hall/NDATA/edge", payload(seq=birth + 4)), 60
+    )
+    assert node.lost() == bound
 
 
 def test_a_rebirth_and_an_old_retained_birth_are_no_loss():

@@ -81,8 +81,8 @@ class Sequences:
         self._checked: dict[str, bool] = {}
         self._nodes: dict[str, _Followed] = {}
         self._unsettled: set[str] = set()
-        self._wrapped: dict[str, tuple[float, float]] = {}
-        """The times of two messages with one `seq`. An NBIRTH may still come between them."""
+        self._wrapped: dict[str, tuple[float, float, int]] = {}
+        """The times of two messages with one `seq`, and the loss unless an NBIRTH comes between."""
         self._unborn: dict[str, float] = {}
         """The nodes whose first message was no NBIRTH, and until when that may still arrive."""
 
@@ -109,7 +109,7 @@ class Sequences:
         if topic["kind"] == "NBIRTH":
             self._wrapped.pop(name, None)
         elif followed.counts and not may_be_old and node.has_wrapped(number, sent_ms):
-            self._wrapped.setdefault(name, (previous_s, now_s))
+            self._wrapped.setdefault(name, (previous_s, now_s, node.fewest_lost_in_wrap))
         followed.counts = is_next or topic["kind"] == "NBIRTH"
         if may_be_old or number is None:
             node.forget()
@@ -158,10 +158,10 @@ class Sequences:
                 self._count_lost(name, len(lost), min(each.previous_s for each in lost))
             if node.is_settled:
                 self._unsettled.remove(name)
-        for name, (previous_s, arrived_s) in list(self._wrapped.items()):
+        for name, (previous_s, arrived_s, count) in list(self._wrapped.items()):
             if arrived_s + REORDER_S <= now_s:
                 del self._wrapped[name]
-                self._count_lost(name, MODULUS - 1, previous_s)
+                self._count_lost(name, count, previous_s)
         for name in [name for name, until_s in self._unborn.items() if until_s <= now_s]:
             del self._unborn[name]
             self._report.warn(

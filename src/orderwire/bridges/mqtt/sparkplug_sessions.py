@@ -55,6 +55,8 @@ class Session:
     high: int | None = None
     born_ms: int = 0
     newest_ms: int = 0
+    starts_at_zero: bool = True
+    """False if its NBIRTH had another number. The node's next one may then have any."""
     closes_s: float = math.inf
     ended_ms: int | None = None
     """If none of its messages came before the next NBIRTH, the time of that birth."""
@@ -139,20 +141,19 @@ class Session:
         return taken[::-1]
 
     def expire(self, now_s: float) -> list[Numbered]:
-        """Return, for each message that is now lost, the one that skipped it."""
+        """Return, for each message that is certainly lost, the one that skipped it."""
         due = {at: by for at, by in self.awaited.items() if by.arrived_s + REORDER_S <= now_s}
-        # A first DBIRTH shows that its NBIRTH is lost, and that the numbers have started again.
-        restarts = {
-            id(by): at
-            for at, by in due.items()
-            if (by.kind, by.number, at % MODULUS) == ("DBIRTH", 1, 0)
-        }
+        # If a jump includes the number of an NBIRTH, the numbers before it may never have existed.
+        births = {id(by): at for at, by in due.items() if self._may_be_birth(at)}
         lost, self.lost = self.lost, []
         for position, by in due.items():
             del self.awaited[position]
-            if restarts.get(id(by), position) == position:
+            if position >= births.get(id(by), position):
                 lost.append(by)
         return lost
+
+    def _may_be_birth(self, position: int) -> bool:
+        return position % MODULUS == 0 or not self.starts_at_zero
 
 
 def _may_follow(step: _Step, birth: Numbered) -> bool:
@@ -185,6 +186,13 @@ class Node:
         newest_ms = self.sessions[-1].newest_ms
         return self.is_settled and number == self.last and 0 < newest_ms < sent_ms
 
+    @property
+    def fewest_lost_in_wrap(self) -> int:
+        """The lower bound after `has_wrapped`. A new session may have reached the same number."""
+        if not self.sessions[-1].starts_at_zero:
+            return 1
+        return self.last or MODULUS - 1
+
     def forget(self) -> None:
         """Accept any number as the next one."""
         if self.last is not None:
@@ -202,7 +210,8 @@ class Node:
     def _start(self, birth: Numbered) -> Order | None:
         earlier = self.sessions[-1]
         taken, earlier.closes_s = earlier.take_back(birth), birth.arrived_s + REORDER_S
-        self.sessions.append(session := Session(birth.number, birth.sent_ms, birth.sent_ms))
+        session = Session(birth.number, birth.sent_ms, birth.sent_ms, birth.number == 0)
+        self.sessions.append(session)
         for message in taken:
             self._session_of(message).add(message)
         if earlier.high is None:
