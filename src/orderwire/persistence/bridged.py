@@ -25,6 +25,9 @@ NUMBER_PATTERN = rf"^[0-9a-f]{{{PUBLISHER_DIGITS}}}:[0-9]{{1,18}}$"
 """The valid values of a `time_header` and a `number_header`. Their integers fit 63 bits."""
 RETAINED = ""
 """Stands in for the publisher of retained messages."""
+REPLAYED, SUPERSEDED = b"1", b"superseded"
+"""The values of a `replay_header`. A superseded value was recorded before its topic's latest one,
+and may come from a server that has crashed, so it replaces no current value."""
 _EXPIRING = "rosout"
 """ROS 2's log is transient-local, but its messages have a lifespan of seconds."""
 _WRITER_BYTES_MAX = 64
@@ -45,6 +48,8 @@ class System(msgspec.Struct, frozen=True, kw_only=True):
     """Has the publisher's id, a colon, and the publisher's decimal sequence number."""
     retain_header: str = ""
     """Is `1` in a retained message."""
+    replay_header: str = ""
+    """Marks a retained value that the server has replayed. It is older than its record."""
     key_latches: bool = False
     """Whether a numbered record with a key is latched. The key ends with the publisher's id."""
     empty_deletes: bool = False
@@ -74,6 +79,7 @@ MQTT = System(
     title="MQTT",
     bridges=("mqtt",),
     retain_header="mqtt-retain",
+    replay_header="mqtt-replayed",
     empty_deletes=True,
     unmarked_lower_bounds=("lost",),
 )
@@ -89,6 +95,19 @@ def time_headers() -> list[str]:
 def number_headers() -> list[str]:
     """Return the names of the headers with a publisher and its number, the preferred one first."""
     return [system.number_header for system in SYSTEMS if system.number_header]
+
+
+def replay_headers() -> list[str]:
+    """Return the names of the headers that mark a replayed value."""
+    return [system.replay_header for system in SYSTEMS if system.replay_header]
+
+
+def replay_mark(headers: Headers) -> bytes | None:
+    """Return `REPLAYED` or `SUPERSEDED`, or `None` for a live message."""
+    for name in replay_headers():
+        if (mark := headers.get(name)) in (REPLAYED, SUPERSEDED):
+            return mark
+    return None
 
 
 def tombstone_pattern() -> str:
@@ -136,6 +155,11 @@ def latched_writer(topic: str, key: bytes | None, headers: Headers) -> str | Non
 def records_retained(bridge_kind: str) -> bool:
     """Return whether the latched messages of this kind of bridge are retained ones."""
     return any(bridge_kind in system.bridges for system in SYSTEMS if system.retain_header)
+
+
+def records_unnumbered(bridge_kind: str) -> bool:
+    """Return whether this kind of bridge has no numbers to show that it has missed nothing."""
+    return any(bridge_kind in system.bridges for system in SYSTEMS if not system.number_header)
 
 
 def is_unmarked_lower_bound(bridge_kind: str, reason: str) -> bool:

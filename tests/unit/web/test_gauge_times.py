@@ -1,6 +1,7 @@
 """The values of --gauge, the ages of values under wrong clocks, and the state file."""
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -9,6 +10,7 @@ from orderwire.web.gauges import state
 from orderwire.web.gauges.latest import IDLE_MS_MAX, Latest
 from orderwire.web.gauges.selection import Selection
 from orderwire.web.gauges.state import Pass, Reading
+from orderwire.web.rows import Content
 
 NOW, MINUTE, DAY = 1_800_000_000_000, 60_000, 86_400_000
 FIXTURE = Path(__file__).with_name("fixtures") / "gauges_v1.json"
@@ -34,6 +36,21 @@ def test_a_gauge_selects_fields(gauge, topic, paths):
 def test_a_wrong_gauge_is_named(gauge):
     with pytest.raises(LocalProtocolError, match=r"--gauge '"):
         Selection([gauge])
+
+
+@pytest.mark.parametrize(("mark", "value"), [(b"1", 143), (b"superseded", 144)])
+def test_a_replayed_value_does_not_make_a_device_look_alive(mark, value):
+    latest = Latest(Selection(["t=n"]), 1, [Reading("t", "n", 144, 0, NOW, NOW, NOW)])
+    content = Content(None, b'{"n": 143}', [("mqtt-replayed", mark)], None)
+    record = SimpleNamespace(
+        offset=lambda: 0,
+        partition=lambda: 0,
+        timestamp=lambda: (1, NOW + DAY),
+        value=lambda: content.value,
+        headers=lambda: content.headers,
+    )
+    latest.update("t", [record], lambda _: content, Pass(NOW + DAY, NOW + DAY, NOW, True), 0)
+    assert (latest.readings["t", "n"].value, latest.readings["t", "n"].time_ms) == (value, NOW)
 
 
 def ages(*arrivals, live=True):

@@ -16,8 +16,11 @@ import pyarrow.compute as pc
 from orderwire.persistence.bridged import (
     NUMBER_PATTERN,
     PUBLISHER_DIGITS,
+    REPLAYED,
+    SUPERSEDED,
     TIME_PATTERN,
     number_headers,
+    replay_headers,
     time_headers,
 )
 from orderwire.pipeline.typed.kinds import DATE, TIME, Kind
@@ -65,17 +68,31 @@ def source_columns(
         record.append(_integers(records["_log_time_ns"]) // 1_000)
     record.append(_scaled(timestamps_ms, _MILLISECOND))
     numbers = (sourced and sourced.numbers) or _publisher_numbers(records)
-    times = row_times(payload, _publisher_times(records), record)
+    # A replayed value was published at an unknown time before its record.
+    is_replayed = has_replay_mark(records, [REPLAYED, SUPERSEDED])
+    received = [np.where(is_replayed, MISSING, each) for each in record]
+    times = row_times(payload, _publisher_times(records), received)
     if has_time_fields(kind) and not sourced:
         stated = stated_times(records["value"], fields, kind, _first_usable(record), notes)
         times = pc.coalesce(pa.array(stated, TIME.type, mask=stated < 0), times)
     return [times, *numbers]
 
 
+def has_replay_mark(records: pa.RecordBatch, marks: Sequence[bytes]) -> np.ndarray:
+    """Return for each record whether it is a replayed value with one of these marks."""
+    is_marked = np.zeros(len(records), bool)
+    if records["headers"].null_count == len(records):
+        return is_marked
+    for name in replay_headers():
+        rows, values = header_arrays(records, name)
+        is_marked[rows.filter(pc.is_in(values, pa.array(marks))).to_numpy()] = True
+    return is_marked
+
+
 def row_days(times: pa.Array, timestamps_ms: pa.Array, kind: Kind) -> pa.Array:
     """Return `DATE`: the day of `_time` if the user has named time fields, or else the record's."""
     if has_time_fields(kind):
-        timestamps_ms = pc.divide(times.cast(pa.int64()), _MILLISECOND)
+        timestamps_ms = pc.coalesce(pc.divide(times.cast(pa.int64()), _MILLISECOND), timestamps_ms)
     known = pc.and_(pc.greater_equal(timestamps_ms, 0), pc.less(timestamps_ms, _YEAR_10000_MS))
     days = pc.divide(pc.if_else(known, timestamps_ms, None), _DAY_MS)
     return days.cast(pa.int32()).cast(DATE.type)

@@ -4,11 +4,14 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
+from msgspec.structs import replace
+
 from orderwire.aio.monitoring.families import Family, counter, gauge
+from orderwire.persistence.bridged import SUPERSEDED, replay_mark
 from orderwire.web.gauges.selection import Field, Selection
 from orderwire.web.gauges.state import Pass, Reading
 from orderwire.web.numbers import number_at
-from orderwire.web.rows import Content
+from orderwire.web.rows import Content, headers_of
 
 _LOG = logging.getLogger(__name__)
 
@@ -53,7 +56,7 @@ class Latest:
                 for field in wanted:
                     self.readings.pop((topic, field.path), None)
                 return
-            if _may_have(payload, wanted):
+            if _may_have(payload, wanted) and _mark_of(record) != SUPERSEDED:
                 parsed = content_of(record).parsed()
                 for field in tuple(wanted):
                     if (value := number_at(parsed, field.steps)) is not None:
@@ -73,6 +76,9 @@ class Latest:
             and previous.timestamp_ms > timestamp_ms
         ):
             return  # one pass reads the partitions in any order
+        if previous is not None and _mark_of(record):  # it does not show that the device is alive
+            self.readings[topic, field] = replace(previous, value=value)
+            return
         time_ms = current.time_of(timestamp_ms, previous)
         self.readings[topic, field] = Reading(
             topic, field, value, partition, timestamp_ms, current.now_ms, time_ms
@@ -106,6 +112,10 @@ class Latest:
             gauge("field_series_max", "The limit on those pairs.", self._series_max),
             counter("field_refused_values", "Values left out at that limit.", self._refused),
         ]
+
+
+def _mark_of(record: Any) -> bytes | None:
+    return replay_mark(dict(headers_of(record)))
 
 
 def _may_have(value: bytes, fields: Iterable[Field]) -> bool:

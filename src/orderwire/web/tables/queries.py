@@ -17,6 +17,7 @@ from orderwire.pipeline.lake import Lake
 from orderwire.web.polling import Row
 from orderwire.web.tables.schema import (
     device_columns,
+    live_conditions,
     numeric_columns,
     text_literal,
     time_columns,
@@ -50,6 +51,7 @@ class Table:
         schema = pa.schema(delta.schema().to_arrow())
         self._numbers, self.groupings = numeric_columns(schema), device_columns(schema)
         self._times = time_columns(schema)
+        self._live = live_conditions(schema)
         if not self._times:
             raise LocalProtocolError(
                 f"table {name} has no column of type timestamp, so it has no history to draw"
@@ -134,7 +136,7 @@ class Table:
             columns = ", ".join([f"{time.micros} AS micros", *selected])
             where = " AND ".join([*lacking, time.within(start_ms, end_ms), *conditions])
             scans.append(f"SELECT {columns} FROM t WHERE {where}")
-            lacking.append(f"{time.sql} IS NULL")
+            lacking += [f"{time.sql} IS NULL", *self._live]
         return f"({' UNION ALL '.join(scans)})"
 
     def _run(self, query: str) -> pa.Table:

@@ -9,6 +9,8 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
+from orderwire.persistence.bridged import REPLAYED, SUPERSEDED, replay_headers
+from orderwire.pipeline.source.arrow import HEADERS_TYPE
 from orderwire.web.numbers import path_of
 
 _TOPIC_COLUMNS = ("_topic_name", "_topic")
@@ -69,6 +71,19 @@ def time_columns(schema: pa.Schema) -> list[Time]:
     own = [name for name in ("__time", "_time") if name in stamps][:1]
     names = own + [name for name in _RECORD_TIMES if name in integers][:1] or stamps[:1]
     return [Time(name, schema.field(name).type) for name in names]
+
+
+def live_conditions(schema: pa.Schema) -> list[str]:
+    """Return the conditions that leave out replayed values, which are older than their records."""
+    if "_headers" not in schema.names or schema.field("_headers").type != HEADERS_TYPE:
+        return []
+    headers = [
+        f"named_struct('key', {text_literal(name)}, 'value', X'{mark.hex()}')"
+        for name in replay_headers()
+        for mark in (REPLAYED, SUPERSEDED)
+    ]
+    column = "CAST(_headers AS ARRAY<STRUCT<key VARCHAR, value BYTEA>>)"  # the literals' types
+    return [f"array_has({column}, {header}) IS NOT TRUE" for header in headers]
 
 
 def numeric_columns(schema: pa.Schema) -> dict[str, str]:

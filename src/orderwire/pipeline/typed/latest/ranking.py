@@ -14,6 +14,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from orderwire.kernel import NS_PER_MS
+from orderwire.persistence.bridged import SUPERSEDED
 from orderwire.persistence.past import STREAMS_MAX
 from orderwire.persistence.records import HEADER
 from orderwire.pipeline.order.columns import order_columns
@@ -23,6 +24,7 @@ from orderwire.pipeline.typed.kinds import RECORD_METADATA
 from orderwire.pipeline.typed.latest.merging import delivery_order
 from orderwire.pipeline.typed.latest.state import INDEX, RANK, WINDOW, KeyOrder
 from orderwire.pipeline.typed.name_columns import header_arrays
+from orderwire.pipeline.typed.source_columns import has_replay_mark
 from orderwire.pipeline.typed.task import RECORD
 from orderwire.trace.locations import Location
 from orderwire.verify.kernels.columns import I64, integers, whole
@@ -161,7 +163,10 @@ def _records(rows: pa.Table, identity: pa.Array, numbers: I64) -> pa.Table:
         for name, value in plain.items()
     }
     columns |= {name: rows[f"_{name}"] for name in ("key", "causes", *_POSITION)}
-    at, headers = header_arrays(pa.record_batch({"headers": whole(rows, "_headers")}), HEADER)
+    records = pa.record_batch({"headers": whole(rows, "_headers")})
+    # Like a dead letter, a superseded value has no effect on its key.
+    columns["key"] = pc.if_else(has_replay_mark(records, [SUPERSEDED]), None, columns["key"])
+    at, headers = header_arrays(records, HEADER)
     columns["spread"] = np.isin(np.arange(len(rows)), at.filter(pc.starts_with(headers, "[2")))
     columns["spread"] &= persistent.to_numpy()
     columns |= {"identity": identity, "row": numbers, "open": np.ones(len(rows), bool)}

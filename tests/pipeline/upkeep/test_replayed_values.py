@@ -1,0 +1,35 @@
+"""A retained value that an MQTT server has replayed is no new reading in a table."""
+
+import pytest
+from deltalake import DeltaTable
+
+from orderwire.web.tables.queries import Table
+from orderwire.web.tables.view import View
+
+pytestmark = pytest.mark.extended
+
+REPLAYED, SUPERSEDED = [("mqtt-replayed", b"1")], [("mqtt-replayed", b"superseded")]
+
+
+def test_it_has_only_its_own_time_and_is_not_charted_at_that_of_its_record(devices):
+    devices.send({"meter": {"n": 144}})
+    devices.send({"meter": {"n": 143}}, headers=SUPERSEDED)
+    devices.send({"a": {"n": 1}, "b": {"n": 2, "at": "2025-01-01T00:00:00Z"}}, headers=REPLAYED)
+    devices.ingest(time_field="at", partition_by=["_date"])
+    rows = {row["n"]: row for row in devices.lake.read_arrow("t").to_pylist()}
+    assert {n for n, row in rows.items() if row["_time"] is None} == {1, 143}
+    assert rows[2]["_time"].year == 2025
+    assert all(row["_date"] for row in rows.values())
+
+    table = Table(devices.lake, "t", DeltaTable(devices.lake.path("t")))
+    history = table.history(View(lake="", table="t", column=["n"]))
+    assert history["rows"] == 2
+
+
+@pytest.mark.parametrize("rows_max", [1, None])
+def test_only_a_superseded_value_leaves_an_upserted_row(devices, rows_max):
+    devices.send({"meter": {"n": 144}, "valve": {"n": 1}})
+    devices.send({"meter": {"n": 143}}, headers=SUPERSEDED)
+    devices.send({"valve": {"n": 2}}, headers=REPLAYED)
+    devices.ingest(rows_max, upsert=True)
+    assert devices.column("n") == [2, 144]
