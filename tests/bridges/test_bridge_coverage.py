@@ -43,6 +43,9 @@ class Status:
         for side in "orderwire", "source":
             self.report.set_connected(side, True)
 
+    def set_assumptions(self, names):
+        self.assumptions = names
+
     def listed(self, *fields):
         entries = (self.drops.slots[slot] for slot in range(len(self.drops.slots)))
         return [tuple(getattr(each, name) for name in ("reason", *fields)) for each in entries]
@@ -119,30 +122,34 @@ def test_version_1_of_the_last_run_shows_a_boot_and_a_new_name(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("ids", "has_session", "has_qos_0", "missed_nothing", "reasons"),
+    ("ids", "has_loss", "assumption"),
     [
-        ([], True, False, True, []),
-        ([65_534, 65_535, 1], True, False, True, []),
-        ([5, 6, 1, 9], True, False, True, []),
-        ([], False, False, False, []),
-        ([1], True, True, False, []),
-        (range(1, 101), True, False, False, []),
-        ([1, 2, 9], True, False, False, [("server_queue",)]),
+        ([65_534, 65_535, 1], False, "packet_ids"),
+        ([5, 6, 1, 9], False, "reused_packet_ids"),
+        ([1, 2, 9], True, "packet_ids"),
+        ([9_000, 8_000], True, "packet_ids"),
     ],
 )
-def test_only_an_uncut_mqtt_backlog_excuses_a_stop(
-    tmp_path, ids, has_session, has_qos_0, missed_nothing, reasons
-):
+@pytest.mark.parametrize("retain", [False, True])
+def test_a_jump_of_packet_ids_is_an_overflow(ids, retain, has_loss, assumption):
+    status = Status()
+    ServerQueue(status.report, 100).add([Message(mid, 1, retain, False) for mid in ids])
+    assert status.listed() == [("server_queue",)] * has_loss
+    assert status.assumptions == (assumption,)
+
+
+@pytest.mark.parametrize(
+    ("repeated", "new", "has_loss"),
+    [([], 8, False), ([6, 7, 8], 9, False), ([], 1, False), ([7], 9, True), ([], 5, True)],
+)
+def test_packet_ids_must_continue_after_a_trusted_stop(tmp_path, repeated, new, has_loss):
     Status(tmp_path).report.recording.hand_over()
+    (tmp_path / "mqtt-packet-id.json").write_text('{"version":1,"last_id":7}')
     status = Status(tmp_path)
-    queue = ServerQueue(status.report, 100)
-    queue.connect(has_session=has_session, is_version_5=True)
-    queue.add([Message(mid, 1, False, False, "t", b"") for mid in ids], len(ids))
-    for _ in range(3):
-        queue.check(0)
-    if has_qos_0:
-        queue.add_unqueued()
-    assert (status.continuity.missed_nothing, status.listed()) == (missed_nothing, reasons)
+    queue = ServerQueue(status.report, 100, is_trusted=True)
+    queue.load(tmp_path)
+    queue.add([Message(mid, 1, False, mid != new) for mid in (*repeated, new)])
+    assert status.listed() == [("server_queue",)] * has_loss
 
 
 @pytest.mark.parametrize(
@@ -170,7 +177,8 @@ def test_only_unbroken_dds_numbers_excuse_a_stop(tmp_path, next_numbers, missed_
     ("later", "expected"),
     [
         ([("NDATA", 302)], [("lost", 44, True)]),
-        ([("NDATA", 257)], [("lost", 255, True)]),
+        ([("NDATA", 257)], [("lost", 1, True)]),  # or only an NBIRTH is lost
+        ([("NDATA", 2), ("NDATA", 258)], [("lost", 2, True)]),
         ([("NDATA", 1)], []),
         ([("NDEATH", 0), ("NBIRTH", 256)], [("node_death", None, False)]),
         ([("NBIRTH", 256)], []),
@@ -195,8 +203,9 @@ def test_restarts_of_an_mqtt_bridge_with_an_overflow_and_a_shutdown(stack, tmp_p
 
     def start(state="running"):
         options = f"--url={server.url}", f"--brokers={log}", "--in=t", "--durability=persistent"
+        options += "--prefix=plant", "--mqtt-trust-session"
         env = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "SYSTEM_STATE": state}
-        bridge = Bridge(stack, tmp_path, "mqtt", *options, "--prefix=plant", env=env)
+        bridge = Bridge(stack, tmp_path, "mqtt", *options, env=env)
         return bridge.wait_for("connected to")
 
     assert start().stop() == 0
@@ -210,9 +219,9 @@ def test_restarts_of_an_mqtt_bridge_with_an_overflow_and_a_shutdown(stack, tmp_p
     server.publish("t", "-m", "reveals the overflow")
     assert bridge.wait_for("has dropped messages").stop() == 1
     source = source_when(log, "plant", lambda source: states(source) == ["stopped"] * 3)
-    _, second, third = source.runs
+    first, second, third = source.runs
     intervals = [(each.run.id, each.excuse) for each in source.uncovered()]
-    assert intervals == [(second.id, None), (third.id, "shutdown")]
+    assert intervals == [(first.id, "trusted_session"), (second.id, None), (third.id, "shutdown")]
 
 
 def test_messages_that_an_adapter_holds_are_not_covered_until_they_are_stored():

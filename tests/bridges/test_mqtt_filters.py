@@ -1,5 +1,9 @@
 """The MQTT bridge subscribes to what `--in` selects, and writes each publication once."""
 
+import json
+import re
+from pathlib import Path
+
 import pytest
 from bridge_harness.mqtt_server import MockServer, bridged, eventually
 from broker_harness.persistent_topics import asynchronous
@@ -7,6 +11,26 @@ from broker_harness.persistent_topics import asynchronous
 from orderwire.bridges.mqtt.connection import Protocol
 
 CROSSING = ["plant/#", "+/status", "plant/+/temp"]
+
+
+@asynchronous
+async def test_the_plant_guides_patterns_pass_the_default_acl_of_emqx():
+    guide = (Path(__file__).parents[2] / "docs/guides/plant.md").read_text()
+    patterns = json.loads(re.search("(?m)^in = (.*)", guide)[1])
+    topics = ["a", "a/b", "/a", "a/", "a/b/c/d"]
+    server = MockServer()
+    server.denied_filters = "$SYS/#", "#", "+/#"
+    async with bridged(server, Protocol.V5, patterns) as (_, written):
+        for topic in topics:
+            server.send(topic, topic.encode())
+        await eventually(lambda: len(written) >= len(topics))
+    assert [each.decode() for each in written] == topics
+
+    with pytest.raises(ExceptionGroup) as raised:
+        async with bridged(server, Protocol.V5, ["#"]):
+            pass
+    assert raised.group_contains(OSError, match=r"'#' refused.*ACL.*--in '\+/\+/#' --in '\+'")
+    await eventually(lambda: not server.clients)
 
 
 @pytest.mark.default_cases("*-1")

@@ -41,13 +41,16 @@ def test_a_value_is_saved_only_once_it_is_stored(tmp_path):
 
 
 def test_the_file_does_not_grow_with_the_changes(tmp_path, monkeypatch):
-    monkeypatch.setattr(retained, "_SPARE_PAIRS", 8)
+    monkeypatch.setattr(retained, "CHANGES_KEPT", 4)
     values = loaded(path := tmp_path / "values")
     for number in range(100):
         values.add(value(b"%d" % number))
         values.save(math.inf)
     assert path.stat().st_size < 200
     assert value(b"99") in loaded(path)
+    for each in values, loaded(path):
+        superseded = [n for n in range(101) if each.is_superseded(value(b"%d" % n))]
+        assert superseded == [95, 96, 97, 98]
 
 
 def test_a_replay_has_one_message_per_topic_and_filter():

@@ -14,13 +14,12 @@ from msgspec.structs import replace
 
 from orderwire.bridges.handover import Handover
 from orderwire.kernel import NS_PER_S
-from orderwire.persistence.status.records import Drop
+from orderwire.persistence.status.records import AWAY, DISCONNECTED, Drop
 from orderwire.recorder.status.run import RunStatus
 
 START_S = 10.0
 """A run that connects within this time starts then. A later connection ends an outage."""
 _DELAY_S = 0.1
-DISCONNECTED = "disconnected"
 
 
 class Recording:
@@ -38,7 +37,8 @@ class Recording:
         self.interrupted_s = -math.inf
         """When the latest interruption began."""
         self.is_resumable = True
-        """False once the source has sent a message that it would not keep during a stop."""
+        """False if the end of the run may have lost messages in flight."""
+        self._disconnection_reason = DISCONNECTED
         self._handover: Handover | None = None
         self._outages: dict[str, Drop] = {}
         """The ongoing interruptions by reason."""
@@ -73,9 +73,15 @@ class Recording:
         return self._handover is not None and self._handover.can_resume and self.is_resumable
 
     def set_missed_nothing(self, is_shown: bool) -> None:
-        """Record whether the source has shown that, or withdraw it."""
+        """Record whether the source has shown that or is trusted with it, or withdraw it."""
         if (run := self._run) is not None:
             run.continuity = replace(run.continuity, missed_nothing=is_shown and self.can_resume)
+
+    def assume(self, names: tuple[str, ...], *, source_keeps_messages: bool) -> None:
+        """Record what the run relies on, and whether that covers its further disconnections."""
+        self._disconnection_reason = AWAY if source_keeps_messages else DISCONNECTED
+        if self._run is not None:
+            self._run.set_assumptions(names)
 
     def set_at_shutdown(self, at_shutdown: bool | None) -> None:
         """Record why the run stops; see `Continuity`."""
@@ -133,11 +139,12 @@ class Recording:
             self._run.started_ns = self._run.now_ns()
         self._has_connected = True
         self.resume(DISCONNECTED)
+        self.resume(AWAY)
 
     def disconnected(self, since_s: float) -> None:
         """Record that the source's messages may not have arrived since then."""
         if self._has_connected:
-            self.interrupt(DISCONNECTED, since_s)
+            self.interrupt(self._disconnection_reason, since_s)
 
     def postpone_start(self) -> None:
         """Record that a starting run has missed uncounted messages until now."""

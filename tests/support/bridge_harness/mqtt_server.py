@@ -60,6 +60,7 @@ class MockServer:
         self.copies, self.identifiers = copies, identifiers
         self.echoes, self.levels_max = echoes, levels_max
         self.respond = lambda payload: 0
+        self.denied_filters = ()
         self.clients, self.accepted, self.connections = [], [], 0
 
     def send(self, topic, payload, qos=1, origin=None):
@@ -98,6 +99,7 @@ class MockServer:
             mid = fields.take(2)
             label = fields.take(fields.number()) if client.is_v5 else b""
             is_allowed = (topic_filter := fields.text()).count("/") < self.levels_max
+            is_allowed &= topic_filter not in self.denied_filters
             if is_allowed:
                 client.filters[topic_filter] = label
             write(packet(0x90, mid + none + bytes([fields.rest[0] & 3 if is_allowed else 0x80])))

@@ -32,6 +32,7 @@ from orderwire.bridges.mqtt.packets import Message
 from orderwire.bridges.mqtt.properties import (
     KEY,
     PUBLISHER,
+    REPLAY,
     RETAIN,
     TOPIC,
     headers_of,
@@ -92,6 +93,7 @@ class MqttAdapter(Adapter):
         max_age_s: float = 0,
         destination: str = "",
         queue_size: int = QUEUE_DEFAULT,
+        trusts_session: bool = False,
     ) -> None:
         """`protocols` are tried in order. `origin` names the server for loop prevention.
 
@@ -99,6 +101,7 @@ class MqttAdapter(Adapter):
         client id, instead of `server`. Unless `max_age_s` is 0, older samples are not published.
         `destination` identifies where messages are logged; a new one gets all retained values.
         `queue_size` is the number of messages that the server keeps for a client; 0 is no limit.
+        `trusts_session` is the operator's word that it keeps all while the bridge is away.
         """
         import paho.mqtt.client  # noqa: F401 (a missing extra fails before joining)
 
@@ -116,7 +119,9 @@ class MqttAdapter(Adapter):
         self._subscription = Subscription(
             topics_in, self.report, lasts=bool(server.session_s), restore=self._restore
         )
-        self._retained = Retained(self.report, f"{self._address} {destination}", self._write_extra)
+        self._retained = Retained(
+            self.report, f"{self._address} {destination}", self._write_fetched
+        )
         self._sequences = Sequences(self.report, self._subscription.receives_all)
         self._served_until_ns = time.monotonic_ns()
         """Earlier samples predate this bridge, or reached it before it joined again."""
@@ -134,6 +139,8 @@ class MqttAdapter(Adapter):
         """What the next round acknowledges on the current connection."""
         self._pacer = Pacer(0)
         self._queue_size = queue_size
+        self._trusts_session = trusts_session
+        self._is_finishing = False
         self._queue = ServerQueue(self.report, queue_size)
         self._batch_timer: asyncio.TimerHandle | None = None
         self._arrived, self._settled = asyncio.Event(), asyncio.Event()
@@ -150,19 +157,24 @@ class MqttAdapter(Adapter):
         self._routes.clear()
         self._shortcuts.clear()
         self._retained.forget()
-        self._queue = ServerQueue(self.report, self._queue_size)
+        self._retained.may_be_outdated = not self.report.recording.can_resume
+        self._queue = ServerQueue(self.report, self._queue_size, is_trusted=self._trusts_session)
         if (spool := inbound.participant.spool) is not None:
             self._sequences.load(spool.directory)
+            self._queue.load(spool.directory)
             self._pacer = Pacer(spool.sync_ms / 1_000)
         if not self.topics_out and (drops := inbound.participant._drops) is not None:
             drops.pause_s = _WATCH_S  # without readers, its reports are only logged
         work = self._stay_connected(), self._acknowledge(), self._watch()
         tasks = [*map(asyncio.ensure_future, work)]
         try:
-            await asyncio.gather(*tasks)
+            # Unlike `gather`, a cancelled `wait` leaves the connection open for `_finish`.
+            failed, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
+            failed.pop().result()
         finally:
             self.report.recording.end()
             self._served_until_ns = time.monotonic_ns()
+            await self._finish()
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
@@ -170,6 +182,17 @@ class MqttAdapter(Adapter):
             self._sequences.expire(math.inf)
             if spool is not None:
                 self._sequences.save(spool.directory)
+                self._queue.save(spool.directory)
+
+    async def _finish(self) -> None:
+        """Receive the QoS 0 messages in flight. If that fails, the stop cannot be excused."""
+        connection = self._connection
+        is_complete = False
+        is_needed = self._server.session_s and (self._trusts_session or self._queue.has_qos_0)
+        if is_needed and self._stopping and self._is_serving and connection is not None:
+            self._is_finishing = True
+            is_complete = await connection.finish()
+        self.report.recording.is_resumable = is_complete or not self._queue.has_qos_0
 
     async def _watch(self) -> None:
         """Report the messages that do not arrive."""
@@ -177,7 +200,7 @@ class MqttAdapter(Adapter):
         while True:
             await asyncio.sleep(_WATCH_S)
             self._sequences.expire(time.monotonic())
-            self._queue.check(len(self._owed))
+            self._queue.mark_time()
             self._retained.values.save(self.report.recording.stored_s)
             if self.topics_in and self._is_serving and not self._has_received:
                 quiet_s += _WATCH_S
@@ -194,6 +217,9 @@ class MqttAdapter(Adapter):
             try:
                 await self._connect_and_serve()
             except OSError as error:
+                if self._is_finishing:
+                    return
+                self._retained.may_be_outdated = True
                 text = f"MQTT server {self._address}: {error}"
                 final = RefusedError | UnsupportedError | ssl.SSLCertVerificationError
                 if isinstance(error, final) and not self._has_connected:
@@ -216,11 +242,9 @@ class MqttAdapter(Adapter):
         connection, lasts = await self._resume(), bool(self._server.session_s)
         if not connection.session_present:
             self._owed.clear()
-            if self._has_connected and lasts and self.topics_in:
-                text = "the MQTT server has lost the session and the messages in it"
-                self.report.gap(text, "disconnected")
-        is_version_5 = connection.protocol is Protocol.V5
-        self._queue.connect(has_session=connection.session_present, is_version_5=is_version_5)
+            self._retained.may_be_outdated = True
+            had_session = self._has_connected and lasts and bool(self.topics_in)
+            self._queue.start_session(was_expected=had_session)
         if not (self._subscribed and connection.session_present):
             self._subscribed = False  # the connection may end after some of the filters
             await self._subscription.establish(connection, self._retained.expect_replay)
@@ -246,7 +270,7 @@ class MqttAdapter(Adapter):
     def _work_of(self, connection: Connection) -> list[Coroutine[Any, Any, None]]:
         """Return the tasks that last as long as a connection at most."""
         subscription, has_values = self._subscription, asyncio.Event()
-        work = [self._start_serving(connection, has_values)]
+        work = [self._start_serving(connection, has_values), self._queue.drain(connection)]
         if filters := subscription.retaining:
             replay = partial(subscription.request_replay, connection)
             work += [self._retained.complete(connection, self._server, filters, replay, has_values)]
@@ -300,6 +324,7 @@ class MqttAdapter(Adapter):
             acknowledged = self._publisher.acknowledged
             connection = Connection(server, protocol, None, acknowledged, on_read=self._receive)
             self._connection = connection
+            self._queue.use(protocol)
             try:
                 await connection.open()
                 break
@@ -329,7 +354,7 @@ class MqttAdapter(Adapter):
         self._due = []
         self._publisher.disconnect()
         self._retained.end_replay()
-        self._queue.disconnect()
+        self._queue.disconnect(since_s or time.monotonic())
         self.report.set_connected("mqtt", False, since_s)
 
     # From MQTT to Orderwire.
@@ -361,9 +386,8 @@ class MqttAdapter(Adapter):
                 due.append(message)
                 size += len(message.payload)
             elif not message.retain:
-                self._queue.add_unqueued()
-        if not leaves_to_session:
-            self._queue.add(due, len(owed) + len(due))
+                self._queue.add_qos_0()
+        self._queue.add(messages)
         now_s = time.monotonic()
         if inbound.persistent and not self._publisher.unacknowledged:
             connection.read_pause_s = self._pacer.read_pause_s(len(messages), now_s)
@@ -386,32 +410,47 @@ class MqttAdapter(Adapter):
             return
         if message.subscriptions:
             is_replayed = self._retained.is_replayed(message)
-        if not (is_replayed or message.qos):
-            self._queue.add_unqueued()
         if is_replayed and message in self._retained.values:
             self.report.events["in", "unchanged"] += 1
-        else:
-            self._write(message, connection)
+            return
+        if (
+            (is_replayed and not self._retained.seems_complete)
+            or connection.protocol is Protocol.V311  # which sets the flag only in a replay
+            or self._queue.has_received(message)
+        ):
+            self._write(message, connection, self._retained.mark_of(message))
+            return
+        if not message.qos:
+            self._queue.add_qos_0()
+        self._write(message, connection)
 
     def _restore(self, message: Message) -> None:
         """Write a message that was taken for a copy."""
         self.report.events["in", "duplicate"] -= 1
         self._write_extra(message)
 
-    def _write_extra(self, message: Message) -> None:
+    def _write_fetched(self, message: Message) -> None:
+        """Write a retained value that a second connection has read."""
+        self._write_extra(message, self._retained.mark_of(message))
+
+    def _write_extra(self, message: Message, mark: bytes | None = None) -> None:
         """Write a message that needs no acknowledgement."""
         assert self._connection is not None
-        self._write(message, self._connection)
+        self._write(message, self._connection, mark)
         if self._inbound.backlog:
             self._arrived.set()
 
-    def _write(self, message: Message, connection: Connection) -> None:
+    def _write(self, message: Message, connection: Connection, mark: bytes | None = None) -> None:
+        """`mark` is the header `REPLAY` of a message that is not live."""
         topic = message.topic
         if message.problem:
             text = f"dropping malformed messages of {topic!r}: {message.problem}"
             self.report.lose(self._inbound.full_name(topic_name(topic)), "invalid", text)
         elif route := self._routes[topic] if topic in self._routes else self._route(topic):
-            self._forward(message, connection, *route)
+            channel, headers = route
+            if mark is not None:
+                headers = headers | {REPLAY: mark}
+            self._forward(message, connection, channel, headers)
             # Plain MQTT 3.1.1 clears the retain flag of live messages.
             if message.retain or connection.protocol is Protocol.V311:
                 self._retained.add(message)
@@ -489,8 +528,7 @@ class MqttAdapter(Adapter):
     def _check_batch(self) -> None:
         """Start a round of acknowledgements, unless further messages may share its sync."""
         loop, timer = asyncio.get_running_loop(), self._batch_timer
-        is_urgent = self._stopping or self._queue.is_draining
-        delay_s = 0 if is_urgent else self._pacer.delay_s(time.monotonic())
+        delay_s = 0 if self._stopping else self._pacer.delay_s(time.monotonic())
         if timer is not None:
             if delay_s and timer.when() <= loop.time() + delay_s + _TIMER_SLACK_S:
                 return

@@ -262,7 +262,7 @@ class Connection:
             ) from None
         for reason in reasons:
             if reason.is_failure:
-                raise RefusedError(f"subscription to {topic_filter!r} refused: {reason}")
+                raise RefusedError(_refusal(topic_filter, str(reason)))
         return int(min((reason.value for reason in reasons), default=1))
 
     def unsubscribe_nowait(self, filters: list[str]) -> int:
@@ -361,6 +361,18 @@ class Connection:
         """Wait until the socket has taken all queued packets."""
         while self._descriptor >= 0 and (self._held or self.client.want_write()):
             await asyncio.sleep(0.005)
+
+    async def finish(self) -> bool:
+        """Disconnect, and receive until the server closes. Return False if that fails.
+
+        `close` discards the messages in flight, and a server does not repeat those with QoS 0.
+        """
+        if await self.ping() is None or self.closed.done():
+            return False
+        # paho would close the socket at once if it were given the packet's type.
+        self.client._packet_queue(0, bytes([_DISCONNECT << 4, 0]), 0, 0)
+        await asyncio.wait([self.closed], timeout=PING_S)
+        return self.closed.done() and not self._partial
 
     def close(self) -> None:
         """Send what the socket takes at once, including a DISCONNECT, and close it."""
@@ -499,6 +511,13 @@ class Connection:
             self._descriptor = -1
         if self._timer is not None:
             self._timer.cancel()
+
+
+def _refusal(topic_filter: str, reason: str) -> str:
+    text = f"subscription to {topic_filter!r} refused: {reason}; allow it in the server's ACL, or "
+    if topic_filter in ("#", "+/#"):
+        return text + "give --in '+/+/#' --in '+', which select the same topics"
+    return text + "give --in patterns that this client may read"
 
 
 def _receive(stream: socket.socket) -> bytes:

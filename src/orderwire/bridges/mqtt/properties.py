@@ -18,6 +18,8 @@ TOPIC = "mqtt-topic"
 """Header with the MQTT name of a topic whose name had to be shortened."""
 RETAIN = MQTT.retain_header
 """Header with a message's retain flag, `1` or `0`."""
+REPLAY = MQTT.replay_header
+"""Header of a retained value that the server has replayed. It travels on as a user property."""
 _BINARY = ".base64"
 """Ends the name of a user property whose value is not text."""
 _RESPONSE_TOPIC = "mqtt-response-topic"

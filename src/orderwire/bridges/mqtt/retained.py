@@ -5,6 +5,10 @@ the message. A crash or a lost file therefore repeats values instead of hiding t
 cover the server, the log, the prefix and the Kafka topic, so a change of those logs all values
 again.
 
+Any other replayed value is written with a mark, because its age is unknown. It may be a reading
+that the bridge has missed, so it is never dropped. But a server that has crashed replays the values
+of its last save. If that is possible and the topic has had the value before, it is `SUPERSEDED`.
+
 A replay at QoS 1 passes through the session's queue, which drops the excess. A new MQTT 5 session
 therefore subscribes at QoS 0 first. After a resumed session or a long replay, a `Snapshot` reads
 the values on a second connection. If the server does not allow that, only the replay at QoS 1
@@ -18,7 +22,7 @@ import logging
 import secrets
 import time
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -29,6 +33,8 @@ from orderwire.bridges.mqtt.packets import Message
 from orderwire.bridges.mqtt.sessions import CLIENT_ID_MAX
 from orderwire.bridges.report import Report
 from orderwire.kernel.files import make_directories, write_atomically
+from orderwire.persistence.bridged import REPLAYED, SUPERSEDED
+from orderwire.persistence.status.records import SERVER_QUEUE
 
 _LOG = logging.getLogger(__name__)
 
@@ -37,6 +43,10 @@ HEADER = b"orderwire-ret-1\n"
 """The file continues with pairs of digests, of a topic and of its value. The last pair counts."""
 TOPICS_MAX = 200_000
 """Beyond this, the topic that has been unchanged for longest is forgotten."""
+CHANGES_KEPT = 65_536
+"""At least this many of the latest changes are remembered, across all topics."""
+START_S = 0.1
+"""How long a server may take from a subscription to a short replay."""
 QUIET_S = 2.0
 """A replay has ended once no value has arrived for this long."""
 REPLAY_ROUNDS_MAX = 60
@@ -44,7 +54,6 @@ QUEUE_MIN, QUEUE_DEFAULT = 100, 1_000
 """The default queue per client in Mosquitto 1, and in Mosquitto 2 and EMQX."""
 _DIGEST_BYTES = 8
 _PAIR_BYTES = 2 * _DIGEST_BYTES
-_SPARE_PAIRS = 4_096
 
 
 def _digest(data: bytes) -> bytes:
@@ -59,6 +68,8 @@ class Values:
         self._scope = scope
         self._values: dict[bytes, bytes] = {}
         """From a topic's digest to its value's digest, in the order of their last changes."""
+        self._replaced = bytearray()
+        """The pairs that changes have replaced, oldest first."""
         self._unsaved: deque[tuple[float, bytes]] = deque()
         """The pairs that the file lacks, each with the time of its write. Oldest first."""
         self._path: Path | None = None
@@ -74,11 +85,22 @@ class Values:
         topic, value = self._digests(message)
         return self._values.get(topic) == value
 
+    def is_superseded(self, message: Message) -> bool:
+        """Return whether the topic has had this value, and now has another."""
+        topic, value = self._digests(message)
+        return self._values.get(topic, value) != value and topic + value in self._replaced
+
+    def _change(self, topic: bytes, value: bytes) -> None:
+        if (replaced := self._values.get(topic)) is not None:
+            self._replaced += topic + replaced
+            del self._replaced[: -CHANGES_KEPT * _PAIR_BYTES]
+        _put(self._values, topic, value)
+
     def add(self, message: Message) -> None:
         """Record a message that has just been written."""
         topic, value = self._digests(message)
         if self._values.get(topic) != value:
-            _put(self._values, topic, value)
+            self._change(topic, value)
             if self._path is not None:
                 self._unsaved.append((time.monotonic(), topic + value))
 
@@ -87,8 +109,12 @@ class Values:
         if path == self._path:
             return
         self._path = path
+        self._pairs = 0
+        self._values.clear()
+        self._replaced.clear()
         try:
-            self._values, self._pairs = self._read(path), 0
+            for topic, value in _pairs_of(_read(path)):
+                self._change(topic, value)
         except OSError as error:
             self._fail(error)
 
@@ -105,28 +131,25 @@ class Values:
         try:
             if not self._pairs:  # the file may be missing, or end within a pair
                 make_directories(self._path.parent)
-                self._rewrite(self._path, self._read(self._path))
+                self._compact(self._path)
             with self._path.open("ab") as file:
                 file.write(b"".join(pairs))
             self._pairs += len(pairs)
-            if self._pairs > 2 * len(self._values) + _SPARE_PAIRS:
-                self._rewrite(self._path, self._read(self._path))
+            if self._pairs > 2 * (len(self._values) + CHANGES_KEPT):
+                self._compact(self._path)
         except OSError as error:
             self._fail(error)
 
-    def _read(self, path: Path) -> dict[bytes, bytes]:
+    def _compact(self, path: Path) -> None:
+        """Keep the latest changes, and each topic's value before them."""
+        data = _read(path)
+        start = max(0, len(data) - CHANGES_KEPT * _PAIR_BYTES)
         values: dict[bytes, bytes] = {}
-        data = path.read_bytes() if path.exists() else b""
-        if data.startswith(HEADER):
-            for at in range(len(HEADER), len(data) - _PAIR_BYTES + 1, _PAIR_BYTES):
-                middle = at + _DIGEST_BYTES
-                _put(values, data[at:middle], data[middle : at + _PAIR_BYTES])
-        return values
-
-    def _rewrite(self, path: Path, values: dict[bytes, bytes]) -> None:
-        pairs = b"".join(topic + value for topic, value in values.items())
+        for topic, value in _pairs_of(data[:start]):
+            _put(values, topic, value)
+        pairs = b"".join(topic + value for topic, value in values.items()) + data[start:]
         write_atomically(path, HEADER + pairs, sync=False)
-        self._pairs = len(values)
+        self._pairs = len(pairs) // _PAIR_BYTES
 
     def _fail(self, error: OSError) -> None:
         assert self._path is not None
@@ -135,6 +158,19 @@ class Values:
             self._path.unlink()  # an outdated value could hide a change
         self._path = None
         self._unsaved.clear()
+
+
+def _read(path: Path) -> bytes:
+    """Return the file's complete pairs."""
+    content = path.read_bytes() if path.exists() else b""
+    data = content[len(HEADER) :] if content.startswith(HEADER) else b""
+    return data[: len(data) - len(data) % _PAIR_BYTES]
+
+
+def _pairs_of(data: bytes) -> Iterator[tuple[bytes, bytes]]:
+    for at in range(0, len(data), _PAIR_BYTES):
+        middle = at + _DIGEST_BYTES
+        yield data[at:middle], data[middle : at + _PAIR_BYTES]
 
 
 def _put(values: dict[bytes, bytes], topic: bytes, value: bytes) -> None:
@@ -153,12 +189,14 @@ class Replay:
     Attributes:
         count (int): The messages so far.
         queued (int): Those that have passed through the server's limited queue.
+        seems_complete (bool): Whether it was short and has paused. Only long ones come in batches.
     """
 
     def __init__(self, filters: Sequence[str], qos: int) -> None:
         self._filters, self._qos = filters, qos
         self._arrived: Counter[str] = Counter()
         self.count = self.queued = 0
+        self.seems_complete = False
 
     def takes(self, message: Message) -> bool:
         """Return whether a message with the retain flag belongs to the replay."""
@@ -172,6 +210,13 @@ class Replay:
         self.count += 1
         self.queued += bool(message.qos)
         return True
+
+    async def wait_for_pause(self, connection: Connection) -> None:
+        """Wait for the values that the server sends at once."""
+        while self.count < QUEUE_MIN and not self.seems_complete:
+            before = self.count
+            await asyncio.sleep(START_S)
+            self.seems_complete = await connection.catch_up() and self.count == before
 
     async def wait(self, connection: Connection) -> None:
         """Wait until the server has finished. Some send their retained messages gradually."""
@@ -237,7 +282,12 @@ class Snapshot:
 
 
 class Retained:
-    """Decides which retained messages to write, and fetches those that the session lacks."""
+    """Decides which retained messages to write, and fetches those that the session lacks.
+
+    Attributes:
+        may_be_outdated (bool): The caller sets it after any sign that the server may have crashed:
+            a failed connection, a missing session, or a previous run without an orderly stop.
+    """
 
     def __init__(self, report: Report, scope: str, write: Callable[[Message], None]) -> None:
         """`write` takes the values that do not come from the main connection."""
@@ -246,6 +296,7 @@ class Retained:
         self._replay: Replay | None = None
         self._snapshot: Snapshot | None = None
         self._snapshots_work = True
+        self.may_be_outdated = False
 
     def forget(self) -> None:
         """Call for a new participant, which has none of the last values."""
@@ -263,6 +314,16 @@ class Retained:
     def is_replayed(self, message: Message) -> bool:
         """Count a message with the retain flag, and return whether a subscription has caused it."""
         return self._replay is not None and self._replay.takes(message)
+
+    @property
+    def seems_complete(self) -> bool:
+        """Whether a changed value that `is_replayed` is more likely its topic's first live one."""
+        return self._replay is None or self._replay.seems_complete
+
+    def mark_of(self, message: Message) -> bytes:
+        """Return the header value for a replayed message."""
+        is_superseded = self.may_be_outdated and self.values.is_superseded(message)
+        return SUPERSEDED if is_superseded else REPLAYED
 
     def add(self, message: Message) -> None:
         """Record the value that a topic now has on the server."""
@@ -286,6 +347,7 @@ class Retained:
             await asyncio.sleep(QUIET_S)
         replay = self._replay
         if replay is not None and replay.queued < QUEUE_MIN:
+            await replay.wait_for_pause(connection)
             started.set()
             await replay.wait(connection)
         count = 0
@@ -295,6 +357,7 @@ class Retained:
                 replay = self.expect_replay(filters, 1)
                 await subscribe()
                 await connection.catch_up()
+                await replay.wait_for_pause(connection)
             started.set()
             if replay is not None:
                 await replay.wait(connection)
@@ -328,7 +391,7 @@ class Retained:
             f"that drops the excess, and a second client cannot read them; {advice}"
         )
         if unchecked >= QUEUE_DEFAULT:
-            self._report.gap(text, "server_queue")
+            self._report.gap(text, SERVER_QUEUE)
         elif unchecked >= QUEUE_MIN:
             self._report.warn(text)
         elif count >= QUEUE_DEFAULT:  # Mosquitto 2.0.16 and later also limit QoS 0

@@ -120,8 +120,14 @@ def _tls_context(ca: Path | None, cert: Path | None, key: Path | None) -> ssl.SS
     default=QUEUE_DEFAULT,
     show_default=True,
     metavar="N",
-    help="Messages that the server queues for the bridge, in Mosquitto max_queued_messages; 0 is "
-    "no limit. A restart with a shorter backlog is no gap.",
+    help="Messages that the server queues for the bridge, in Mosquitto max_queued_messages. It "
+    "determines how far back the gap of an overflow reaches.",
+)
+@click.option(
+    "--mqtt-trust-session",
+    is_flag=True,
+    help="Vouch that the server keeps every message while the bridge is stopped or disconnected. "
+    "`lake gaps` then lists such a time as an assumption instead of a gap.",
 )
 @click.option(
     "--retain",
@@ -159,6 +165,7 @@ def command(
     retain: tuple[str, ...] = (),
     max_age_ms: int = 0,
     mqtt_queue: int = QUEUE_DEFAULT,
+    mqtt_trust_session: bool = False,
 ) -> None:
     """Exchange topics with an MQTT server.
 
@@ -178,6 +185,8 @@ def command(
         raise click.UsageError("--retain has no effect without --out")
     if max_age_ms and not flow.patterns_out:
         raise click.UsageError("--max-age-ms has no effect without --out")
+    if mqtt_trust_session and flow.durability != "persistent":
+        raise click.UsageError("--mqtt-trust-session has no effect without --durability persistent")
     if username and password and not secure and not is_loopback(host):
         progress("warning: the MQTT password is sent unencrypted; use mqtts://")
     tls = _tls_context(mqtt_ca, mqtt_cert, mqtt_key) if secure else None
@@ -211,6 +220,7 @@ def command(
             max_age_s=max_age_ms / 1_000,
             destination=f"{joining.brokers or joining.address} {flow.prefix} {flow.kafka_topic}",
             queue_size=mqtt_queue,
+            trusts_session=mqtt_trust_session,
         )
 
     gc.set_threshold(_YOUNG_OBJECTS)

@@ -16,7 +16,7 @@ UNREPORTED = "unreported"
 _NO_OVERFLOW = "The MQTT server's queue did not overflow; the bridge cannot notice that"
 _TEXTS = {
     TRUSTED_SESSION: "The MQTT server kept every message while the bridge was stopped or "
-    "disconnected, as the setting mqtt-trust-session states.",
+    "disconnected, as the setting --mqtt-trust-session states.",
     PACKET_IDS: "The MQTT server skips a packet id for each message that it drops, as Mosquitto "
     "does; otherwise the bridge cannot notice an overflow of its queue.",
     REUSED_PACKET_IDS: f"{_NO_OVERFLOW}, because the server reuses packet ids.",

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from orderwire.kernel import NS_PER_MS
 from orderwire.kernel.names import overlap
-from orderwire.persistence.bridged import is_unmarked_lower_bound
+from orderwire.persistence.bridged import is_unmarked_lower_bound, records_unnumbered
 from orderwire.persistence.status.assumptions import TRUSTED_SESSION, UNREPORTED
 from orderwire.persistence.status.records import (
     AWAY,
@@ -128,7 +128,7 @@ class Run(msgspec.Struct):
     @property
     def assumptions(self) -> tuple[str, ...]:
         """The names of what it relies on without evidence."""
-        if self.identity.kind != "mqtt":
+        if not records_unnumbered(self.identity.kind):
             return ()
         return self.pages[0].assumptions or (UNREPORTED,)
 
@@ -316,7 +316,7 @@ def _between(run: Run, successor: Run, reason: str) -> list[Uncovered]:
     if successor.trusts_stop:
         return [whole._replace(excuse=TRUSTED_SESSION)]
     # An MQTT bridge of release 0.6.0 claims this for any short backlog, which proves nothing.
-    if continuity.missed_nothing and successor.identity.kind != "mqtt":
+    if continuity.missed_nothing and not records_unnumbered(successor.identity.kind):
         return []
     # In a container, the boot is all that shows a shutdown.
     if continuity.since_boot_ms is None or run.heartbeat.continuity.at_shutdown is False:
