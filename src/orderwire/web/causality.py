@@ -12,6 +12,7 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 
 from orderwire.kernel import NS_PER_MS, LocalProtocolError
+from orderwire.persistence.names import parse_shared
 from orderwire.persistence.past import REPEATED
 from orderwire.persistence.records import Cause, RecordHeader, series_of
 from orderwire.web.log import Log, Partition, opened
@@ -100,8 +101,10 @@ class _Neighbours:
     def find(self, cause: Cause) -> _Event:
         """Return a cause with its record, if there is one."""
         time_ms = cause.stamp // NS_PER_MS
+        shared = parse_shared(cause.topic)
+        kafka_topic = shared[1] if shared else self._log.stored_as(cause.topic)
         for margin_ms in (0, CLOCK_MARGIN_MS):
-            unread, span = self._from(time_ms - margin_ms, self._log.stored_as(cause.topic)), 16
+            unread, span = self._from(time_ms - margin_ms, kafka_topic), 16
             while span <= NEARBY_RECORDS and any(unread.values()):
                 windows = {key: offsets[:span] for key, offsets in unread.items()}
                 unread, span = {key: offsets[span:] for key, offsets in unread.items()}, 8 * span
