@@ -13,6 +13,8 @@ def believed(record: StatusRecord, source: str | None, enrolled: Container[str])
     if isinstance(record, Heartbeat):
         if source is None and record.source in enrolled:
             return replace(record, source=f"{record.source} (unverified)")
+        if source in enrolled and record.continuity.renamed_from:
+            return replace(record, continuity=replace(record.continuity, renamed_from=()))
         return record
     if source is None or source not in enrolled:
         return record

@@ -116,7 +116,8 @@ class StatusFold(msgspec.Struct):
         A run in the common topic never joins a stable source, even if it has the same name.
         """
         names = list(self.topics if kafka_topics is None else kafka_topics)
-        renamed = renamings(run for name in names for run in self.topics[name].runs.values())
+        stable = filter(source_of, names)
+        renamed = renamings(run for name in stable for run in self.topics[name].runs.values())
         sources = []
         for name in names:
             sources += self.topics[name].sources(name, self.retired, renamed)

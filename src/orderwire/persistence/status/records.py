@@ -141,6 +141,8 @@ class Continuity(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The last run under each former name of the source."""
     rejoined: bool = False
     """Whether the same process had the previous run, so that its latched samples still apply."""
+    missed_nothing_since_boot: bool = False
+    """Whether its publishers have shown that they sent nothing before it could receive."""
 
 
 class KeptInterval(msgspec.Struct, frozen=True, array_like=True, gc=False):

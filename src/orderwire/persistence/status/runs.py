@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from orderwire.kernel import NS_PER_MS
 from orderwire.kernel.names import overlap
 from orderwire.persistence.bridged import is_unmarked_lower_bound, records_unnumbered
+from orderwire.persistence.enrolled import owner_of
 from orderwire.persistence.status.assumptions import TRUSTED_SESSION, UNREPORTED
 from orderwire.persistence.status.records import (
     AWAY,
@@ -31,7 +32,13 @@ MISSED_HEARTBEATS = 2
 REPLACED_RUNS_KEPT = 2
 """A source's latest replaced runs are not yet `past`, because they may only have been offline."""
 BOOT_MS = 300_000
-"""A bridge that starts later after a boot has left the time since that boot unknown."""
+"""If a bridge starts later after a boot, publishers may have come and gone without a trace."""
+SHUTDOWN_MAX_MS = 4 * 86_400_000
+"""A shutdown excuses a long weekend. Nothing shows whether the machine boots without its bridge."""
+SHUTDOWN, LONG_SHUTDOWN = "shutdown", "long_shutdown"
+"""The excuse of that time, and the reason of the time after it."""
+_ON_BOARD = ("ros2", "dds")
+"""The kinds of bridge whose publishers stop with its machine. The clients of a server do not."""
 _CLOCK_STEP_MS = 60_000
 _DELAYED_MS = 10_000
 _ANONYMOUS = Identity("")
@@ -104,9 +111,37 @@ class Run(msgspec.Struct):
         return self.heartbeat.state == "running" and now_ms <= deadline_ms
 
     @property
-    def is_switched_off(self) -> bool:
-        """Whether it has stopped in order, together with its machine."""
-        return self.heartbeat.state == "stopped" and self.heartbeat.continuity.at_shutdown is True
+    def has_shut_down(self) -> bool:
+        """Whether it has stopped in order, together with its machine and its publishers."""
+        if self.heartbeat.state != "stopped" or self.identity.kind not in _ON_BOARD:
+            return False
+        return self.heartbeat.continuity.at_shutdown is True
+
+    def is_switched_off(self, now_ms: int) -> bool:
+        """Return whether a shutdown still excuses it, at this time of the brokers' clock."""
+        return self.has_shut_down and now_ms <= self.logged_ms + SHUTDOWN_MAX_MS
+
+    @property
+    def started_ms(self) -> int:
+        """The latest time of the brokers' clock at which it can have started."""
+        return self.logged_ms - (self.heartbeat.time_ns - self.heartbeat.started_ns) // NS_PER_MS
+
+    @property
+    def is_enrolled(self) -> bool:
+        """Whether it writes to a Kafka topic that is reserved for an enrolled source."""
+        kafka_topics = {self.identity.kafka_topic, *(each.kafka_topic for each in self.streams())}
+        return any(map(owner_of, kafka_topics))
+
+    def may_be_renamed_at(self, started_ms: int) -> bool:
+        """Return whether a run that started then, under another name, can be its successor.
+
+        A copy of its spool makes the same claim, so it must have stopped before. An enrolled
+        source ends only when the operator retires it.
+        """
+        if self.heartbeat.state != "stopped" or not self.is_whole or self.is_enrolled:
+            return False
+        stopped_ms = self.heartbeat.time_ns // NS_PER_MS - _clock_offset_ms(self)
+        return min(stopped_ms, self.logged_ms) <= started_ms
 
     def streams(self) -> list[StreamStatus]:
         """Return its own and its inherited streams, as it has reported them."""
@@ -194,7 +229,7 @@ class Uncovered(NamedTuple):
     end_ns: int | None
     """`None` while the run has no successor."""
     reason: str
-    """`killed`, `stopped`, `status_missing`, or `running` for the time since the last heartbeat."""
+    """`killed`, `stopped`, `long_shutdown`, `status_missing`, or `running` since a heartbeat."""
     excuse: str | None = None
     """Why it is no failure: `shutdown`, `retired` or `TRUSTED_SESSION`."""
 
@@ -211,7 +246,7 @@ class Source:
         renamed: Mapping[int, Run] | None = None,
     ) -> None:
         """`retired_ms` is on the brokers' clock. `renamed` is the result of `renamings`."""
-        self._retired_ms, self._renamed = retired_ms, renamed or {}
+        self._retired_ms = retired_ms
         self.name = name
         self.is_stable = is_stable
         """Whether it has its own Kafka topic. Otherwise ACLs do not protect its name."""
@@ -219,6 +254,11 @@ class Source:
         """In the order of their last heartbeats by the brokers' clock, whatever their own shows."""
         self.successors = _successors(self.runs)
         """By run id, the run that has replaced it."""
+        self._renamed = {
+            run.id: renamed[run.id]
+            for run in self.current
+            if renamed and run.id in renamed and run.may_be_renamed_at(renamed[run.id].started_ms)
+        }
 
     @property
     def current(self) -> list[Run]:
@@ -240,7 +280,7 @@ class Source:
         if self._retired_ms is None or run.logged_ms > self._retired_ms:
             return False
         successor = self.successors.get(run.id)
-        return successor is None or _started_ms(successor) > self._retired_ms
+        return successor is None or successor.started_ms > self._retired_ms
 
     def streams(self) -> dict[int, StreamStatus]:
         """Return each stream's state across all runs, by id.
@@ -269,8 +309,11 @@ class Source:
                 streams[stream.id] = stream
         return streams
 
-    def uncovered(self) -> list[Uncovered]:
-        """Return the intervals after its runs. A stopped application has none: it has no input."""
+    def uncovered(self, now_ms: int = 0) -> list[Uncovered]:
+        """Return the intervals after its runs. A stopped application has none: it has no input.
+
+        `now_ms`, on the brokers' clock, decides whether the last shutdown's excuse has expired.
+        """
         intervals = []
         for run in self.runs:
             successor = self.successors.get(run.id) or self._renamed.get(run.id)
@@ -287,8 +330,7 @@ class Source:
             if self._is_retired(run):
                 intervals.append(self._until_retirement(run, reason))
             elif successor is None:
-                excuse = "shutdown" if reason == "stopped" and run.is_switched_off else None
-                intervals.append(Uncovered(run, run.covered_ns, None, reason, excuse))
+                intervals += _after(run, reason, now_ms)
             else:
                 intervals += _between(run, successor, reason)
         return intervals
@@ -301,10 +343,32 @@ class Source:
 
 
 def renamings(runs: Iterable[Run]) -> dict[int, Run]:
-    """Map the last run under each former name to the earliest of these that continues it."""
-    continuing = [run for run in runs if run.heartbeat.continuity.renamed_from]
+    """Map the last run under each former name to the earliest of these that claims it."""
+    claiming = (run for run in runs if run.heartbeat.continuity.renamed_from)
+    continuing = [run for run in claiming if not run.is_enrolled]
     continuing.sort(key=lambda run: run.logged_ms, reverse=True)
     return {former: run for run in continuing for former in run.heartbeat.continuity.renamed_from}
+
+
+def _after(run: Run, reason: str, now_ms: int) -> list[Uncovered]:
+    """Describe the time after a run that has no successor."""
+    whole = Uncovered(run, run.covered_ns, None, reason)
+    if reason != "stopped" or not run.has_shut_down:
+        return [whole]
+    if run.is_switched_off(now_ms):
+        return [whole._replace(excuse=SHUTDOWN)]
+    return _shutdown(whole)
+
+
+def _shutdown(off: Uncovered) -> list[Uncovered]:
+    """Excuse the first `SHUTDOWN_MAX_MS` of an interval."""
+    expiry_ns = _clamped(off.start_ns + SHUTDOWN_MAX_MS * NS_PER_MS)
+    if off.end_ns is not None and off.end_ns <= expiry_ns:
+        return [off._replace(excuse=SHUTDOWN)]
+    return [
+        off._replace(end_ns=expiry_ns, excuse=SHUTDOWN),
+        off._replace(start_ns=expiry_ns, reason=LONG_SHUTDOWN),
+    ]
 
 
 def _between(run: Run, successor: Run, reason: str) -> list[Uncovered]:
@@ -318,13 +382,15 @@ def _between(run: Run, successor: Run, reason: str) -> list[Uncovered]:
     # An MQTT bridge of release 0.6.0 claims this for any short backlog, which proves nothing.
     if continuity.missed_nothing and not records_unnumbered(successor.identity.kind):
         return []
+    if run.identity.kind not in _ON_BOARD:
+        return [whole]
     # In a container, the boot is all that shows a shutdown.
     if continuity.since_boot_ms is None or run.heartbeat.continuity.at_shutdown is False:
         return [whole]
-    if continuity.since_boot_ms <= BOOT_MS:
-        return [whole._replace(excuse="shutdown")]
+    if continuity.missed_nothing_since_boot and continuity.since_boot_ms <= BOOT_MS:
+        return _shutdown(whole)
     booted_ns = max(start_ns, end_ns - continuity.since_boot_ms * NS_PER_MS)
-    return [whole._replace(end_ns=booted_ns, excuse="shutdown"), whole._replace(start_ns=booted_ns)]
+    return [*_shutdown(whole._replace(end_ns=booted_ns)), whole._replace(start_ns=booted_ns)]
 
 
 def _downtime(run: Run, successor: Run) -> tuple[int, int]:
@@ -389,9 +455,4 @@ def _starts_after(later: Run, earlier: Run) -> bool:
     """Each run's clock may be wrong, so the brokers' clock decides if the two disagree."""
     if later.heartbeat.started_ns >= earlier.heartbeat.time_ns:
         return True
-    return _started_ms(later) > earlier.logged_ms
-
-
-def _started_ms(run: Run) -> int:
-    """Return the latest time of the brokers' clock at which a run can have started."""
-    return run.logged_ms - (run.heartbeat.time_ns - run.heartbeat.started_ns) // NS_PER_MS
+    return later.started_ms > earlier.logged_ms

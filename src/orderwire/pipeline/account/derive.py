@@ -23,7 +23,7 @@ def derive(evidence: Evidence) -> GapReport:
     series, announced = defaultdict(list), defaultdict(list)
     for each in evidence.arrived:
         series[each.kafka_topic].append(each)
-    for stream in announced_streams(evidence.sources).values():
+    for stream in announced_streams(evidence.sources):
         announced[stream.status.kafka_topic].append(stream)
     topics = {
         name: TopicAccount(name, evidence, series[name], announced[name]) for name in evidence.logs

@@ -1,10 +1,12 @@
 """What gaps are derived from."""
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from operator import itemgetter
 from typing import NamedTuple
 
+from orderwire.persistence.enrolled import owner_of
 from orderwire.persistence.names import parse_shared
 from orderwire.persistence.status.records import Drop, StreamStatus
 from orderwire.persistence.status.runs import Source
@@ -103,31 +105,45 @@ class Announced(NamedTuple):
     """Whether no run can append to it any more."""
 
 
-def announced_streams(sources: Iterable[Source]) -> dict[int, Announced]:
-    """Return the streams by id. A source that ACLs can protect overrides one that they cannot."""
-    found = {}
-    for source in sorted(sources, key=lambda each: each.is_stable):
-        drops, covered, active = defaultdict(list), {}, set()
-        for run in source.runs:
-            for drop in run.drops():
-                drops[drop.stream].append(drop)
-            successor = source.successors.get(run.id)
-            is_replaced = successor is not None and successor.confirmed_ns is not None
-            for stream in run.streams():
-                if not stream.inherited:
-                    covered[stream.id] = run.covered_ns
-                if run.heartbeat.state != "stopped" and not is_replaced:
-                    active.add(stream.id)
-        for stream in source.streams().values():
-            found[stream.id] = Announced(
-                source.name,
-                stream,
-                drops[stream.id],
-                began_ns=stream.first_ns if stream.id in covered else None,
-                covered_ns=covered.get(stream.id, stream.last_ns),
-                is_finished=stream.id not in active and stream.held <= stream.acknowledged,
-            )
-    return found
+def announced_streams(sources: Iterable[Source]) -> list[Announced]:
+    """Return each stream once, although a copied spool makes several sources list it.
+
+    The owner of its Kafka topic is believed first, and then a source that ACLs can protect. Among
+    those, the stream's writer is preferred, unless it was retired or renamed.
+    """
+    ranked = []
+    for source in sources:
+        continues = source.is_stable and not source.has_ended
+        for each in _announced_by(source):
+            is_owner = source.is_stable and owner_of(each.status.kafka_topic) == source.name
+            is_writer = continues and each.began_ns is not None
+            ranked.append(((is_owner, source.is_stable, is_writer, each.status.acknowledged), each))
+    ranked.sort(key=itemgetter(0))
+    found = {(each.status.kafka_topic, each.status.id): each for _, each in ranked}
+    return list(found.values())
+
+
+def _announced_by(source: Source) -> Iterator[Announced]:
+    drops, covered, active = defaultdict(list), {}, set()
+    for run in source.runs:
+        for drop in run.drops():
+            drops[drop.stream].append(drop)
+        successor = source.successors.get(run.id)
+        is_replaced = successor is not None and successor.confirmed_ns is not None
+        for stream in run.streams():
+            if not stream.inherited:
+                covered[stream.id] = run.covered_ns
+            if run.heartbeat.state != "stopped" and not is_replaced:
+                active.add(stream.id)
+    for stream in source.streams().values():
+        yield Announced(
+            source.name,
+            stream,
+            drops[stream.id],
+            began_ns=stream.first_ns if stream.id in covered else None,
+            covered_ns=covered.get(stream.id, stream.last_ns),
+            is_finished=stream.id not in active and stream.held <= stream.acknowledged,
+        )
 
 
 def shown_topic(stream_topic: str) -> str:

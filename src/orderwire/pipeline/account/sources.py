@@ -30,6 +30,7 @@ class SourceAccount:
     ) -> None:
         """`since_ms` has the `TopicAccount.since_ms` of each Kafka topic."""
         self._source, self._evidence, self._since_ms = source, evidence, since_ms
+        self._now_ms = evidence.read_ms + evidence.clock_offset_ms
         self._written = {
             (shown_topic(stream.topic), stream.kafka_topic)
             for run in source.runs
@@ -49,7 +50,7 @@ class SourceAccount:
             for drop in run.drops():
                 if not drop.stream or drop.count is None:
                     yield from self._of_drop(run, drop)
-        for interval in self._source.uncovered():
+        for interval in self._source.uncovered(self._now_ms):
             if interval.excuse != TRUSTED_SESSION:
                 yield from self._of_interval(interval)
         for each in unrequested(self._source):
@@ -95,7 +96,7 @@ class SourceAccount:
     def _of_interval(self, interval: Uncovered) -> Iterator[Gap]:
         run, start_ns, end_ns, reason, excuse = interval
         if reason == "running":
-            if not run.is_online(self._evidence.read_ms + self._evidence.clock_offset_ms):
+            if not run.is_online(self._now_ms):
                 reason = "offline"
             elif not run.is_whole and run.heartbeat.time_ns - start_ns > _PAGES_NS:
                 reason = "status_missing"

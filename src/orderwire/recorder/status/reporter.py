@@ -25,10 +25,10 @@ if TYPE_CHECKING:
 INTERVAL_S = 2.5
 IDLE_S = 10.0
 """Intervals between heartbeats while the status changes, and while it does not."""
-STEADY_REPORTS = 4
-"""After this many changes in a row, the interval doubles unless the log is unreachable."""
+STEADY_CHANGES = 4
+"""After this many changes in a row, progress alone is reported only every `IDLE_S`."""
 LONG_IDLE_FACTOR = 3
-"""Lengthens `IDLE_S` from the second interval on. A heartbeat takes 500 bytes of the link."""
+"""Lengthens `IDLE_S` after one interval without a change. A heartbeat takes about 500 bytes."""
 SPOOL_S = 1.0
 """A status that the log has not acknowledged by then goes to the spool."""
 STOP_S = 3.0
@@ -88,19 +88,20 @@ class StatusReporter:
         while True:
             began = self._loop.time()
             self.run.logged_serial = self._delivery.serial
-            pause_s = INTERVAL_S
+            interval_s = None
             if self.run.update():
-                due_at = began
                 changes += 1
-                if changes > STEADY_REPORTS and not self._appender.is_cut_off:
-                    pause_s *= 2
-                await self._report(pause_s + INTERVAL_S, SPOOL_S)
-            elif began >= due_at:
-                idle_s = IDLE_S if changes else LONG_IDLE_FACTOR * IDLE_S
-                due_at = began + idle_s - INTERVAL_S / 2
+                if changes <= STEADY_CHANGES:
+                    interval_s = 2 * INTERVAL_S if changes < STEADY_CHANGES else IDLE_S
+                elif began >= due_at or self.run.has_events or self._appender.is_cut_off:
+                    interval_s = IDLE_S
+            elif changes or began >= due_at:
+                interval_s = IDLE_S if changes else LONG_IDLE_FACTOR * IDLE_S
                 changes = 0
-                await self._report(idle_s, SPOOL_S)
-            await asyncio.sleep(began + pause_s - self._loop.time())
+            if interval_s is not None:
+                due_at = began + interval_s - INTERVAL_S / 2
+                await self._report(interval_s, SPOOL_S)
+            await asyncio.sleep(began + INTERVAL_S - self._loop.time())
 
     async def _deliver(self) -> None:
         """Earlier runs go first, because readers order runs as the log does."""

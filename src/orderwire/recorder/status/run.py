@@ -97,6 +97,13 @@ class RunStatus:
         return (self.now_ns() - self._changed_ns) / NS_PER_S
 
     @property
+    def has_events(self) -> bool:
+        """Whether drops, windows or the continuity have changed since the last snapshot."""
+        changed = (page for page in self._pages.values() if page.serial > self._serial)
+        has_entries = any(page.drops or page.windows for page in changed)
+        return has_entries or self.continuity != self._reported_continuity
+
+    @property
     def next_serial(self) -> int:
         """That of the first heartbeat that will include the present changes."""
         return self._serial + 1
@@ -143,7 +150,6 @@ class RunStatus:
             or totals != self._totals
             or any(page.serial == serial for page in pages.values())
         )
-        self._reported_continuity = self.continuity
         if has_changed:
             self._changed_ns = self.now_ns()
         return has_changed
@@ -157,6 +163,7 @@ class RunStatus:
     ) -> Snapshot:
         """Return the status as of `update`. Without `interval_s`, it is the run's last."""
         self._serial += 1
+        self._reported_continuity = self.continuity
         totals, accounted_ns, now_ns = self._totals, self.accounted_ns(), self.now_ns()
         if totals.oldest_unannounced_ns is not None:
             accounted_ns = min(accounted_ns, totals.oldest_unannounced_ns - NS_PER_MS)

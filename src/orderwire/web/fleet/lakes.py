@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Any
 
 from orderwire.aio.launch.service import ORDERWIRE
-from orderwire.aio.monitoring.families import Family, gauge
+from orderwire.aio.monitoring.families import Family, Labels, gauge
 from orderwire.web.polling import Row, Snapshot
 
 PAUSE_MIN_S, PAUSE_MAX_S = 60.0, 900.0
@@ -98,17 +98,34 @@ def source_rows(location: str, report: Any) -> list[Row]:
             row["lost_samples"] += gap["count"]
         elif gap["state"] in ("unknown", "duplicate") and gap["end"]:
             row[f"{gap['state']}_intervals"] += 1
-    return [row | {"problem": any(map(row.get, _METRICS))} for row in rows.values()]
+    paused = _paused(report["gaps"])
+    return [
+        row | {"problem": any(map(row.get, _METRICS)), "paused": source in paused}
+        for source, row in rows.items()
+    ]
+
+
+def _paused(gaps: list[Any]) -> set[str]:
+    """Return the sources whose present absence the operator has explained."""
+    absences = [gap for gap in gaps if gap["state"] == "unknown" and not gap["end"]]
+    unexplained = {gap["source"] for gap in absences if not gap["explanation"]}
+    return {gap["source"] for gap in absences} - unexplained
 
 
 def lake_families(snapshot: Snapshot | None) -> list[Family]:
-    """Return the metrics. Only the sources with an unexplained gap have series."""
+    """Return the metrics. Only the sources with an unexplained gap or a pause have series."""
     if snapshot is None or not (lakes := snapshot.summary["lakes"]):
         return []
     readable = [({"lake": each["lake"]}, each["readable"]) for each in lakes]
     families = [gauge("lake_readable", "Whether the lake's gaps could be read.", readable)]
     rows = [row for row in snapshot.tables["sources"] if row["problem"]]
     for name, text in _METRICS.items():
-        values = [({"lake": row["lake"], "source": row["source"]}, row[name]) for row in rows]
+        values = [(_labels(row), row[name]) for row in rows]
         families.append(gauge(f"lake_unexplained_{name}", text, values))
+    paused = [(_labels(row), 1) for row in snapshot.tables["sources"] if row["paused"]]
+    families.append(gauge("lake_source_paused", "1 while its absence has an explanation.", paused))
     return families
+
+
+def _labels(row: Row) -> Labels:
+    return {"lake": row["lake"], "source": row["source"]}

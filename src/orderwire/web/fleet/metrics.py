@@ -6,7 +6,7 @@ from orderwire.aio.monitoring.families import Family, Labels, counter, gauge
 from orderwire.web.polling import Row, Snapshot
 
 _SOURCE_METRICS = (
-    (gauge, "source_switched_off", "switched_off", "Whether it has stopped with its machine."),
+    (gauge, "source_switched_off", "switched_off", "Whether a recent shutdown excuses it."),
     (gauge, "status_age_seconds", "status_age_s", "Time since its last status was logged."),
     (gauge, "last_record_age_seconds", "record_age_s", "Time since its last announced sample."),
     (gauge, "samples_per_second", "rate", "Its rate, while it is online."),

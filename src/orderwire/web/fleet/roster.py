@@ -51,14 +51,14 @@ class Roster:
 
     def rows(self, now_ms: int) -> list[Row]:
         """Return the sources, those with a problem first. A renamed one has only its new name."""
-        renamed = {
-            run for own in self._summaries.values() for each in own for run in each.renamed_from
-        }
+        sources = [each for own in self._summaries.values() for each in own]
+        claims = [claim for each in sources for claim in each.renamed_ms.items()]
+        renamed_ms = dict(sorted(claims, reverse=True))  # the earliest claim of each run
         rows = [
             summary.row(now_ms, is_readable=topic not in self._unreadable)
             for topic, summaries in self._summaries.items()
             for summary in summaries
-            if not summary.current_runs <= renamed
+            if not summary.is_renamed(renamed_ms)
         ]
         rows.sort(key=_urgency)
         return rows

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from operator import itemgetter
 
 from orderwire.kernel import NS_PER_MS, NS_PER_S
-from orderwire.persistence.status.runs import Run, Source, renamings
+from orderwire.persistence.status.runs import LONG_SHUTDOWN, Run, Source, renamings
 from orderwire.web.polling import Row
 
 LOSSES_MAX = 100
@@ -30,6 +30,8 @@ class Totals:
     """The latest first."""
     kinds: frozenset[str] = frozenset()
     last_record_ms: int | None = None
+    renamed_ms: Mapping[int, int] = field(default_factory=dict)
+    """For the last run under each former name, when the first run that claims it started."""
 
     def including(self, source: Source, run_ids: Container[int]) -> "Totals":
         """Add these runs. A stream counts with the last of the source's runs that lists it."""
@@ -52,6 +54,9 @@ class Totals:
         ]
         if self.last_record_ms is not None:
             record_times.append(self.last_record_ms)
+        claims = renamings(runs).items() if source.is_stable else ()
+        renamed_ms = {**{former: run.started_ms for former, run in claims}, **self.renamed_ms}
+        still_claimed = renamed_ms.keys() & renamings(source.runs).keys()
         return Totals(
             written=self.written + sum(run.heartbeat.written for run in runs),
             announced=self.announced + sum(lasts.values()) - sum(open_streams.values()),
@@ -61,6 +66,7 @@ class Totals:
             losses=heapq.nlargest(LOSSES_MAX, [*self.losses, *losses], key=itemgetter("end_ms")),
             kinds=self.kinds.union(run.identity.kind for run in runs),
             last_record_ms=max(record_times, default=None),
+            renamed_ms={former: renamed_ms[former] for former in still_claimed},
         )
 
 
@@ -71,13 +77,12 @@ class SourceSummary:
         """`past` has the runs that `source` no longer holds."""
         self._current = source.current
         self._latest = source.runs[-1]
-        self.current_runs = {run.id for run in self._current}
-        self.renamed_from = renamings(self._current).keys()
         self._disconnected = {
             run.id for run in self._current if any(drop.ongoing for drop in run.drops())
         }
         totals = past.including(source, {run.id for run in source.runs})
         self.losses = totals.losses
+        self.renamed_ms = totals.renamed_ms
         self.startups = [row for run in self._current for row in _startups(source.name, run)]
         self.kept = [row for run in self._current for row in _kept(source.name, run)]
         self.windows = [row for run in self._current for row in _windows(source.name, run)]
@@ -91,7 +96,6 @@ class SourceSummary:
             "written": max(totals.announced, totals.written),
             "backlog": sum(run.heartbeat.backlog.samples for run in self._current),
             "backlog_bytes": sum(run.heartbeat.backlog.size_bytes for run in self._current),
-            "switched_off": all(run.is_switched_off for run in self._current),
             "lost": totals.reasons.total(),
             "reasons": dict(+totals.reasons),
             "unknown_gaps": totals.unknown_gaps,
@@ -99,6 +103,13 @@ class SourceSummary:
             "clock_offset_ms": self._latest.heartbeat.clock_offset_ms,
             "certificate_expiry_ms": self._certificate_expiry_ms(),
         }
+
+    def is_renamed(self, renamed_ms: Mapping[int, int]) -> bool:
+        """Return whether other sources continue all its runs. See `Totals.renamed_ms`."""
+        return all(
+            run.id in renamed_ms and run.may_be_renamed_at(renamed_ms[run.id])
+            for run in self._current
+        )
 
     def row(self, now_ms: int, *, is_readable: bool = True) -> Row:
         """Return its row at this time of the brokers' clock."""
@@ -115,6 +126,7 @@ class SourceSummary:
         left_s = None if expiry_ms is None else (expiry_ms - now_ms) / 1_000
         return fixed | {
             "state": state,
+            "switched_off": all(run.is_switched_off(now_ms) for run in self._current),
             "problem": state not in ("online", "finished"),
             "status_age_s": _age_s(self._latest.logged_ms, now_ms),
             "record_age_s": None if last_record_ms is None else _age_s(last_record_ms, now_ms),
@@ -251,12 +263,17 @@ def _losses(source: Source) -> Iterator[tuple[Run, Row]]:
         if (
             interval.end_ns is not None
             and not interval.excuse
+            and interval.reason != LONG_SHUTDOWN  # only a lake knows whether it was planned
             and interval.run.id in source.successors
         ):
             run, successor = interval.run, source.successors[interval.run.id]
             while run.identity.kind and not successor.identity.kind:  # it only uploaded the spool
                 successor = source.successors[successor.id]
             start_ms = _log_ms(run, run.covered_ns)
+            end_ms = max(start_ms, _log_ms(successor, successor.heartbeat.started_ns))
+            if successor.heartbeat.continuity.since_boot_ms is not None:  # a part may be excused
+                duration_ms = (interval.end_ns - interval.start_ns) // NS_PER_MS
+                start_ms = max(start_ms, end_ms - duration_ms)
             yield (
                 run,
                 {
@@ -266,6 +283,6 @@ def _losses(source: Source) -> Iterator[tuple[Run, Row]]:
                     "count": None,
                     "is_lower_bound": False,
                     "start_ms": start_ms,
-                    "end_ms": max(start_ms, _log_ms(successor, successor.heartbeat.started_ns)),
+                    "end_ms": end_ms,
                 },
             )

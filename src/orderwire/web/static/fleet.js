@@ -68,7 +68,7 @@ function lakeGaps(source) {
       ["Lost samples", "lost_samples", failures, "number"],
       ["Unknown intervals", "unknown_intervals", failures, "number"],
       ["Intervals with duplicates", "duplicate_intervals", failures, "number"],
-      ["Explained gaps", "explained", count, "number"],
+      ["Explained gaps", "explained", (n, row) => [count(n), row.paused && line("paused now")], "number"],
     ],
   });
 }
