@@ -2,9 +2,13 @@
 # Adapt the times to the outages that your spools are sized for. `max by` merges the equal series
 # of a deployment's hosts.
 #
-# A robot that is shut down raises no alert. A bridge in a container cannot distinguish a shutdown
-# from any other stop, so SourceStopped waits longer than a night. Shorten that time for a site
-# that records around the clock.
+# A robot that is shut down raises no alert for four days. For a longer pause, run `orderwire lake
+# explain` with an --end in the future. A bridge in a container cannot distinguish a shutdown from
+# any other stop, so SourceStopped waits longer than a night. Shorten its times for a site that
+# records around the clock.
+#
+# A counter is compared with its last value of an hour ago or earlier, so that an outage of the
+# metrics neither repeats nor hides an alert. A new series counts from 0, unless its loss is old.
 groups:
   - name: orderwire-fleet
     rules:
@@ -22,11 +26,13 @@ groups:
           summary: "Check the power, uplink and bridge of {{ $labels.source }}."
       - alert: SourceStopped
         expr: >
-          max by (source) (orderwire_fleet_source_state{state="stopped"})
-            unless on (source) orderwire_fleet_source_switched_off == 1
-        for: 18h
+          max by (source) (orderwire_fleet_status_age_seconds) > 18 * 3600
+            and on (source) orderwire_fleet_source_state{state="stopped"}
+            unless on (source) (orderwire_fleet_source_switched_off == 1 and orderwire_fleet_status_age_seconds <= 4 * 86400)
+            unless on (source) orderwire_lake_source_paused
+        for: 30m
         annotations:
-          summary: "Start the bridge of {{ $labels.source }}, or retire it."
+          summary: "Start the bridge of {{ $labels.source }}, explain its pause, or retire it."
       - alert: SourceWithoutData
         expr: >
           max by (source) (
@@ -36,21 +42,32 @@ groups:
         annotations:
           summary: "{{ $labels.source }} is online, but receives nothing from its sensors."
       - alert: SpoolBehind
+        # For a stopped source, the backlog's age at the stop counts.
         expr: >
           max by (source) (orderwire_fleet_backlog_age_seconds) > 3600
-            unless on (source) orderwire_fleet_source_state{state="stopped"}
+            unless on (source) (orderwire_fleet_source_state{state="stopped"}
+              and on (source) orderwire_fleet_backlog_age_seconds - orderwire_fleet_status_age_seconds <= 3600)
         for: 5m
         annotations:
           summary: "Restore the uplink of {{ $labels.source }} before its spool is full."
+      - alert: BacklogStranded
+        expr: max by (source) (orderwire_fleet_backlog_samples > 0 and orderwire_fleet_status_age_seconds > 4 * 86400)
+        annotations:
+          summary: "{{ $value }} samples exist only on {{ $labels.source }}. Switch it on, so that it uploads them."
       - alert: SamplesLost
-        # The second line covers a source that already has losses when it first appears.
         expr: >
-          max by (source) (delta(orderwire_fleet_lost_samples_total[1h]) > 0
-            or (orderwire_fleet_lost_samples_total > 0 unless orderwire_fleet_lost_samples_total offset 1h))
+          max by (source) (last_over_time(orderwire_fleet_lost_samples_total[1h])) > (
+            max by (source) (last_over_time(orderwire_fleet_lost_samples_total[1d] offset 1h))
+              or 0 * max by (source) (orderwire_fleet_lost_samples_total
+                unless time() - orderwire_fleet_last_loss_timestamp_seconds > 86400))
         annotations:
           summary: "{{ $labels.source }} has dropped samples. The Fleet page lists them."
       - alert: RecordingInterrupted
-        expr: max by (source) (delta(orderwire_fleet_unknown_gaps_total[1h])) > 0
+        expr: >
+          max by (source) (last_over_time(orderwire_fleet_unknown_gaps_total[1h])) > (
+            max by (source) (last_over_time(orderwire_fleet_unknown_gaps_total[1d] offset 1h))
+              or 0 * max by (source) (orderwire_fleet_unknown_gaps_total
+                unless time() - orderwire_fleet_last_loss_timestamp_seconds > 86400))
         for: 5m
         annotations:
           summary: "{{ $labels.source }} was unable to receive. The Fleet page lists the cause."
@@ -80,6 +97,12 @@ groups:
         for: 5m
         annotations:
           summary: "Restart the ingest into {{ $labels.ingest }} before its records expire."
+      - alert: DeadLetters
+        expr: >
+          increase(orderwire_ingest_dead_letters_total[1h]) > 0 or (orderwire_ingest_dead_letters_total > 0
+            unless orderwire_ingest_dead_letters_total == last_over_time(orderwire_ingest_dead_letters_total[1d] offset 1h))
+        annotations:
+          summary: "Some records could not be decoded. The table {{ $labels.table }}_dead_letters has them, with the reasons."
       - alert: IngestBehind
         expr: max by (ingest) (orderwire_fleet_ingest_lag_seconds > 900 and orderwire_fleet_ingest_lag_records > 0)
         for: 5m

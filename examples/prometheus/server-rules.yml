@@ -1,4 +1,6 @@
 # Alerts on any Orderwire process that runs with --http HOST:PORT.
+# `increase` misses a counter's first value, and a change during an outage of the metrics. Such rules
+# therefore also compare the counter with its last earlier value.
 groups:
   - name: orderwire-servers
     rules:
@@ -47,7 +49,9 @@ groups:
         annotations:
           summary: "Renew {{ $labels.file }}."
       - alert: CompactionFails
-        expr: increase(orderwire_compaction_failures_total[1h]) > 0
+        expr: >
+          increase(orderwire_compaction_failures_total[1h]) > 0 or (orderwire_compaction_failures_total > 0
+            unless orderwire_compaction_failures_total == last_over_time(orderwire_compaction_failures_total[1d] offset 1h))
         annotations:
           summary: "Compacted topics keep growing. Read the broker's log."
       - alert: CorruptPartitions
@@ -81,6 +85,8 @@ groups:
         annotations:
           summary: "Check the network and slow readers."
       - alert: BridgeDrops
-        expr: increase(orderwire_bridge_dropped_messages_total[10m]) > 0
+        expr: >
+          increase(orderwire_bridge_dropped_messages_total[10m]) > 0 or (orderwire_bridge_dropped_messages_total > 0
+            unless orderwire_bridge_dropped_messages_total == last_over_time(orderwire_bridge_dropped_messages_total[1d] offset 10m))
         annotations:
           summary: "A bridge has dropped messages. Read its log."
