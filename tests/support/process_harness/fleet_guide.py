@@ -12,9 +12,9 @@ from snippets import ROOT, section, snippets
 WAIT_S = 150
 
 
-def commands(heading, folder):
+def commands(heading, folder, server="127.0.0.1"):
     """Save the files under a heading in `folder`, and return its shell blocks."""
-    text = section("docs/guides/fleets.md", heading).replace("10.0.0.1", "127.0.0.1")
+    text = section("docs/guides/fleets.md", heading).replace("10.0.0.1", server)
     text = text.replace("/var/backups/orderwire", str(folder.parent))
     text = text.replace("/etc/prometheus", str(folder))
     blocks = snippets(relocated(text, folder))
