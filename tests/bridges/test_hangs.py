@@ -177,3 +177,5 @@ def test_systemd_applies_the_limits_to_the_bridge(tmp_path):
     assert "limits.conf:" not in done.stderr  # a complaint names the file and its line
     settings = {line.strip() for line in done.stdout.splitlines()}
     assert {f"MemoryMax: {2 << 30}", "MemorySwapMax: 0", "WatchdogSec: 1min"} <= settings
+    assert "OOMPolicy: continue" in settings
+    assert not [each for each in settings if "network-online.target" in each]

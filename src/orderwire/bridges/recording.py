@@ -88,6 +88,11 @@ class Recording:
         if (run := self._run) is not None:
             run.continuity = replace(run.continuity, at_shutdown=at_shutdown)
 
+    def set_missed_nothing_since_boot(self, is_shown: bool) -> None:
+        """Record whether the publishers have shown that, in the first run after a boot."""
+        if (run := self._run) is not None and run.continuity.since_boot_ms is not None:
+            run.continuity = replace(run.continuity, missed_nothing_since_boot=is_shown)
+
     def had_started(self, time_s: float) -> bool:
         """Return whether a time lies within the run, and not in the downtime before it."""
         if self._run is None or not self._has_connected:

@@ -191,6 +191,11 @@ def charted_series(console, lake, **changes):
     return Api(console).get("tables/history", **view)["charts"][0][0]
 
 
+def oom_adjustment(pid):
+    with open(f"/proc/{pid}/oom_score_adj") as file:
+        return int(file.read())
+
+
 @AS_ROOT
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("killed", [False, pytest.param(True, marks=pytest.mark.release)])
@@ -236,8 +241,11 @@ def test_the_plants_two_services(tmp_path, monkeypatch, killed):
         wait(up, lambda: alerts <= prometheus.firing())
 
         children = psutil.Process(up.process.pid).children(recursive=True)
+        pid = re.search(r"ingest runs \(pid (\d+)", up.journal.read_text())[1]
+        ingest = psutil.Process(int(pid))
+        for each in ingest, *ingest.children():
+            assert oom_adjustment(each.pid) > oom_adjustment(up.process.pid)
         if killed:
-            pid = re.search(r"ingest runs \(pid (\d+)", up.journal.read_text())[1]
             os.kill(int(pid), signal.SIGKILL)
             wait(up, lambda: get(ports["9100"], "/readyz")[1].startswith("ingest: "))
             plant.publish("zigbee2mqtt/pump", lines=['{"temperature": 30}'])

@@ -36,6 +36,8 @@ BACKOFF_MAX_S = 30.0
 """The longest pause before a restart. A service that ran for this long resets the backoff."""
 LOG_BYTES_MAX = 16 << 20
 LOG_CHECK_S = 1.0
+INGEST_OOM_SCORE = 800
+"""Out of memory, Linux kills an ingest or its JVM first. Their records stay in the log."""
 
 
 def rotate(log: Path) -> None:
@@ -130,6 +132,9 @@ class Service:
         self._process = process = await spawn_async(
             launch.command, self._log, pass_fds=(self._lock,), **launch.streams
         )
+        if self._arguments[0] == "ingest":
+            with suppress(OSError):
+                Path(f"/proc/{process.pid}/oom_score_adj").write_text(str(INGEST_OOM_SCORE))
         assert process.stdout is not None
         try:
             async with asyncio.timeout(START_S):

@@ -13,12 +13,13 @@ from concurrent.futures import ThreadPoolExecutor
 from orderwire.bridges.adapter import Adapter, Selection
 from orderwire.bridges.dds.cyclone import MATCH_S, Node
 from orderwire.bridges.dds.incoming import TIMESTAMP, Incoming
+from orderwire.bridges.dds.interfaces import Interfaces
 from orderwire.bridges.dds.known_topics import KnownTopics, default_directory
 from orderwire.bridges.dds.naming import Naming
 from orderwire.bridges.dds.origins import SCHEME, Origins
 from orderwire.bridges.dds.outgoing import Outgoing
 from orderwire.bridges.dds.peers import report_peers
-from orderwire.bridges.dds.progress import SAVE_S, Progress
+from orderwire.bridges.dds.progress import SAVE_S, Progress, Writers
 from orderwire.bridges.dds.receiver import Receiver
 from orderwire.bridges.inbound import Inbound
 from orderwire.participant import Sample
@@ -80,6 +81,7 @@ class DdsAdapter(Adapter):
         self._progress = Progress(self.report)
         self._receiver.on_forget = self._progress.forget
         self._known = KnownTopics(self.report)
+        self._interfaces = Interfaces()
         self._max_age_s = max_age_s
         self.holds_writers = not max_age_s
         self._held: deque[Sample] = deque()
@@ -111,10 +113,12 @@ class DdsAdapter(Adapter):
         waiter, spool = ThreadPoolExecutor(1, "orderwire-dds"), member.spool
         save_s = SAVE_S if spool is None else max(SAVE_S, spool.sync_ms / 1_000)
         saving = asyncio.create_task(
-            self._progress.keep_saving(self._incoming.writers, inbound.flush, save_s)
+            self._progress.keep_saving(self._writers, inbound.flush, save_s)
         )
         try:
-            await self._serve(self._node, inbound, self._incoming, self._outgoing, waiter)
+            while True:
+                await self._serve(self._node, inbound, self._incoming, self._outgoing, waiter)
+                self._add_interface(inbound, self._incoming, self._outgoing)
         finally:
             if not saving.cancel():
                 saving.exception()  # `Inbound.keep_flushing` raises it too
@@ -126,8 +130,23 @@ class DdsAdapter(Adapter):
             self._node.interrupt()
             waiter.shutdown()
             self._node.resume()
-            if self._stopping or spool is None or not inbound.persistent:
+            keeps_readers = spool is not None and inbound.persistent and not self._stopping
+            if not keeps_readers or self._interfaces.better():
                 self.close()
+
+    def _writers(self) -> Writers:
+        return {} if self._incoming is None else self._incoming.writers()
+
+    def _add_interface(self, inbound: Inbound, incoming: Incoming, outgoing: Outgoing) -> None:
+        """Leave the domain and join it again, because Cyclone cannot add an interface."""
+        self._take(self._node, incoming, outgoing)
+        incoming.release(math.inf)
+        if self.topics_out or not inbound.persistent:  # their last values need a new participant
+            raise ConnectionError("DDS has a new network interface")
+        if incoming.has_found:
+            self.report.set_connected("dds", False)
+        self.close()
+        self._connect(inbound)
 
     def _connect(self, inbound: Inbound) -> None:
         member = inbound.participant
@@ -147,7 +166,9 @@ class DdsAdapter(Adapter):
             origins,
             self._receiver,
             key_hashes=not self._may_write_keys,
+            interfaces=self._interfaces,
         )
+        self._progress.boot.joined()
         self._incoming = Incoming(
             node,
             inbound,
@@ -205,6 +226,7 @@ class DdsAdapter(Adapter):
         outgoing: Outgoing,
         waiter: ThreadPoolExecutor,
     ) -> None:
+        """Read the domain. Return only if a better network interface has appeared."""
         inbound.source_waits = False
         loop, check_at = asyncio.get_running_loop(), time.monotonic() + CHECK_S
         while not self._stopping:
@@ -218,6 +240,9 @@ class DdsAdapter(Adapter):
                 incoming.check(now, self._merge_s)
                 outgoing.check(now)
                 check_at = now + CHECK_S
+                if name := self._interfaces.better():
+                    _LOG.info("joining DDS again, to include the new interface %s", name)
+                    return
             elif incoming.is_trimming:
                 incoming.trim()
             if (draining := self._drain(inbound)) and incoming.can_pause:

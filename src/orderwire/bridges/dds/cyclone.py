@@ -12,6 +12,7 @@ from orderwire.bridges.dds.endpoints import INFINITE_NS, ORIGINS, BuiltinReader
 from orderwire.bridges.dds.endpoints import TYPE_HASH as TYPE_HASH
 from orderwire.bridges.dds.endpoints import Endpoint as Endpoint
 from orderwire.bridges.dds.endpoints import Profile as Profile
+from orderwire.bridges.dds.interfaces import Interfaces
 from orderwire.bridges.dds.receiver import ANY_STATE, TRAILER, Receiver
 from orderwire.bridges.dds.sertypes import Sertypes
 from orderwire.bridges.dds.settings import configuration as configuration
@@ -50,8 +51,9 @@ class Node:
         receiver: Receiver | None = None,
         *,
         key_hashes: bool = True,
+        interfaces: Interfaces | None = None,
     ) -> None:
-        """See `configuration` for `key_hashes`."""
+        """See `configuration` for `key_hashes` and `interfaces`."""
         from cyclonedds import _clayer
         from cyclonedds.domain import DomainParticipant
         from cyclonedds.internal import load_cyclonedds
@@ -68,7 +70,7 @@ class Node:
         self.peers: set[int] = set()
         """The present participants that are not bridges. `participants` updates it."""
         self._take, self.write = _clayer.ddspy_take, _clayer.ddspy_write
-        settings = configuration(key_hashes=key_hashes)
+        settings = configuration(key_hashes=key_hashes, interfaces=interfaces)
         self._domain = library.dds_create_domain(domain_id, settings.encode())
         if self._domain < 0:
             raise OSError(

@@ -182,6 +182,7 @@ class Incoming:
             source.is_of_starting_node = True
             source.start_ends_at = source.found_at + DISCOVERY_S
         self._sources[endpoint.handle] = source
+        self._losses.add_writer(source)
         if not definition.is_known:
             self.lookups.add(source)
 

@@ -37,6 +37,11 @@ class Losses:
         self.checked_s = deque([time.monotonic()], maxlen=2)
         """The last checks. It takes two to find that a sample has expired."""
 
+    def add_writer(self, source: Source) -> None:
+        """Consider a writer that the bridge has begun to read."""
+        if not self._progress.has_seen(source.endpoint.guid):
+            self._progress.boot.add_writer(source)
+
     def count_skipped(self, source: Source, sample: Taken) -> None:
         """Account for the writer's samples between the last one that was forwarded and this one."""
         _, _, timestamp, (source.writer, _, sequence, arrived, source.missing) = sample
@@ -62,10 +67,11 @@ class Losses:
         profile, created_s = endpoint.profile, source.created_s(timestamp)
         is_new = recording.had_started(created_s)
         is_in_run = self._is_recording and (is_new or source.was_found_late)
+        found_s, received_s = source.found_at - created_s, time.monotonic() - created_s
+        is_brief = is_discovery_delay(profile.topic, first - 1, found_s, received_s)
+        is_startup = source.is_of_starting_node and is_brief
         if first > 1 and is_in_run and not self._progress.knows(endpoint.guid):
-            found_s, received_s = source.found_at - created_s, time.monotonic() - created_s
-            is_brief = is_discovery_delay(profile.topic, first - 1, found_s, received_s)
-            if source.is_of_starting_node and is_brief:
+            if is_startup:
                 reason, text = STARTUP, _STARTUP_NOTE
             else:
                 reason = "earlier"
@@ -78,6 +84,8 @@ class Losses:
             since_s = max(created_s, recording.unread_since_s)
             self._report.miss(name, reason, text, first - 1 if is_exact else None, since_s)
             first = 1
+        if not self._progress.has_seen(endpoint.guid):
+            self._progress.boot.add_first_sample(source, first - 1, is_startup=is_startup)
         self._progress.first_sample(
             endpoint.guid,
             first,

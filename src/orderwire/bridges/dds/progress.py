@@ -14,6 +14,7 @@ from msgspec import field
 from msgspec.structs import replace
 
 from orderwire.aio.net.clock import GroupClock
+from orderwire.bridges.dds.boot import BootEvidence
 from orderwire.bridges.report import Report
 from orderwire.bridges.state_files import Checked, read_state, write_state
 from orderwire.kernel import NS_PER_S
@@ -70,6 +71,7 @@ class Progress:
 
     def __init__(self, report: Report) -> None:
         self._report = report
+        self.boot = BootEvidence(report.recording)
         self._path: Path | None = None
         self._seen: set[str] = set()
         self._stored: Writers = {}
@@ -111,6 +113,10 @@ class Progress:
     def knows(self, guid: str) -> bool:
         """Return whether this process or the previous one has followed a writer's numbers."""
         return guid in self._seen or bool(self._stored.get(guid, ("", 0))[1])
+
+    def has_seen(self, guid: str) -> bool:
+        """Return whether this process has received a sample of a writer."""
+        return guid in self._seen
 
     def forget(self, guid: str) -> None:
         """Record that the receiver no longer has a departed writer's numbers."""

@@ -6,6 +6,8 @@ import re
 from pathlib import Path
 from xml.sax.saxutils import quoteattr
 
+from orderwire.bridges.dds.interfaces import Interface, Interfaces
+
 _LOG = logging.getLogger(__name__)
 
 _LOCALHOST = "127.0.0.1"
@@ -15,6 +17,7 @@ _COMMENT = re.compile(r"<!--.*?-->|<\?.*?\?>", re.DOTALL)
 _SHARED_MEMORY = re.compile(
     r"<(SharedMemory|PubSubMessageExchange)\b(?:[^<>]*/>|.*?</\1\s*>)", re.DOTALL | re.IGNORECASE
 )
+_OWN_NETWORK = re.compile(r"<(Interfaces|NetworkInterface|Transport|UseIPv6)", re.IGNORECASE)
 _LOOPBACK = re.compile(
     r"""<NetworkInterface\b[^<>]*["'](lo|127\.0\.0\.1)["']|"""
     r"<NetworkInterfaceAddress>\s*(lo|localhost|127\.0\.0\.1)\s*<",
@@ -22,11 +25,12 @@ _LOOPBACK = re.compile(
 )
 
 
-def configuration(*, key_hashes: bool = True) -> str:
+def configuration(*, key_hashes: bool = True, interfaces: Interfaces | None = None) -> str:
     """Return Cyclone's settings: our own, ROS 2's discovery variables, then CYCLONEDDS_URI.
 
     Without `key_hashes`, Fast DDS ignores the deletion of a reader, and its writers keep waiting
     for that reader's acknowledgements. With them, all keyed samples are sent with one key's hash.
+    `interfaces` is used only if no setting selects an interface.
     """
     given = os.environ.get("CYCLONEDDS_URI", "")
     # Cyclone also accepts XML fragments that are not well-formed, so no XML parser is used.
@@ -46,7 +50,18 @@ def configuration(*, key_hashes: bool = True) -> str:
         *_discovery(has_loopback=bool(_LOOPBACK.search(expanded))),
         given,
     ]
+    if interfaces is not None and not _OWN_NETWORK.search("".join([*settings, expanded])):
+        settings.insert(0, _selection(interfaces.choose()))
     return ",".join(filter(None, settings))
+
+
+def _selection(interfaces: list[Interface]) -> str:
+    """Multicast works on Linux's loopback interface, although it lacks the flag."""
+    listed = ""
+    for each in interfaces:
+        multicast = "true" if each.is_loopback else "default"
+        listed += f'<NetworkInterface name={quoteattr(each.name)} multicast="{multicast}"/>'
+    return listed and f"<General><Interfaces>{listed}</Interfaces></General>"
 
 
 def _file_content(source: str) -> str:

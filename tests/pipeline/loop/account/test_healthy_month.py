@@ -37,6 +37,7 @@ from orderwire.web.polling import Snapshot
 pytestmark = pytest.mark.extended
 
 HOUR = 3_600
+BOOT = {"since_boot_ms": 30_000, "missed_nothing_since_boot": True}
 RULES = Path(__file__).parents[4] / "examples/prometheus/fleet-rules.yml"
 
 
@@ -173,7 +174,7 @@ def test_a_healthy_month_ends_with_status_0_and_no_alert(plant):
     fleet = Fleet(plant, 20)
     for day in range(30):
         for robot in fleet.robots:
-            robot.start(since_boot_ms=30_000)
+            robot.start(**BOOT)
         fleet.pass_hours(4)
         restarted = fleet.robots[day % len(fleet.robots)]
         restarted.stop(at_shutdown=False)
@@ -185,6 +186,8 @@ def test_a_healthy_month_ends_with_status_0_and_no_alert(plant):
             fleet.roster.fold.retire({retired.recorder.source: at(fleet.now) // 10**6})
         for robot in fleet.robots:
             robot.stop(at_shutdown=True)
+        if day == 0:  # the ingest learns the brokers' clock from its second reading
+            fleet.ingest(status=1)
         if day == 25:
             run("lake", "erase", f"--lake={plant.root}", f"--before={at(159 * HOUR) // 10**6}")
         if day % 10 == 9:
@@ -200,23 +203,25 @@ def test_a_healthy_month_ends_with_status_0_and_no_alert(plant):
 
 
 def test_each_fault_raises_its_alert(plant):
-    fleet = Fleet(plant, 5)
-    killed, stopped, lossy, explained, in_container = fleet.robots
+    fleet = Fleet(plant, 6)
+    killed, stopped, lossy, explained, in_container, paused = fleet.robots
     for robot in fleet.robots:
         robot.start()
     fleet.pass_hours(2)
     killed.is_running = False
     stopped.stop(at_shutdown=False)
+    paused.stop(at_shutdown=False)
     in_container.stop(at_shutdown=None)
     for robot in lossy, explained:
         robot.write(arrives=False)
     fleet.pass_hours(1)
     killed.start()
     fleet.pass_hours(15)
-    in_container.start(since_boot_ms=30_000)
+    in_container.start(**BOOT)
     fleet.pass_hours(1)
     fleet.ingest(status=1)
     explain(plant, explained.recorder.source, 0, 3 * HOUR, "a test")
+    explain(plant, paused.recorder.source, 0, 10**6 * HOUR, "a planned pause")
     fleet.ingest(status=1)
     fleet.pass_hours(3)
     fleet.assert_alerts(

@@ -25,17 +25,18 @@ def found(plant, **selection):
 
 UNKNOWN = [("unknown", None, "stopped", 1, 1_000)]
 SHUTDOWN = [("stopped", None, "shutdown", 1, 1_000)]
+BOOT = {"since_boot_ms": 20_000, "missed_nothing_since_boot": True}
 DOWNTIMES = {
     "nothing-shown": ({}, {}, UNKNOWN),
     "nothing-missed": ({}, {"missed_nothing": True}, []),
     "a-run-between": ({}, {"missed_nothing": True, "previous": 7}, UNKNOWN),
-    "shutdown": ({"at_shutdown": True}, {"since_boot_ms": 20_000}, SHUTDOWN),
-    "container": ({}, {"since_boot_ms": 20_000}, SHUTDOWN),
-    "stopped-earlier": ({"at_shutdown": False}, {"since_boot_ms": 20_000}, UNKNOWN),
+    "shutdown": ({"at_shutdown": True}, BOOT, SHUTDOWN),
+    "container": ({}, BOOT, SHUTDOWN),
+    "stopped-earlier": ({"at_shutdown": False}, BOOT, UNKNOWN),
     "no-boot": ({"at_shutdown": True}, {}, UNKNOWN),
     "started-late": (
         {"at_shutdown": True},
-        {"since_boot_ms": 600_000},
+        BOOT | {"since_boot_ms": 600_000},
         [("stopped", None, "shutdown", 1, 400), ("unknown", None, "stopped", 400, 1_000)],
     ),
     "power-cut": (
