@@ -22,7 +22,7 @@ from recorder import LOG, Site, until
 from orderwire import Fifo, Participant, Persistent, Topic
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline.source.status_follower import StatusFollower
-from orderwire.recorder.status.reporter import IDLE_S, INTERVAL_S, StatusReporter
+from orderwire.recorder.status.reporter import IDLE_S, INTERVAL_S, LONG_IDLE_FACTOR, StatusReporter
 
 TOPIC = Topic("bench", Fifo(), durability=Persistent())
 WITHOUT_STATUS = """
@@ -136,7 +136,7 @@ def main() -> None:
         {case: round(statistics.median(run[case] for run in found)) for case in found[0]}
         for found in runs.values()
     )
-    our_idle, their_idle = idle(IDLE_S * (1 if options.quick else 4))
+    our_idle, their_idle = idle(LONG_IDLE_FACTOR * IDLE_S * (1 if options.quick else 4))
     harness.report(
         "status",
         ours=ours | our_idle,

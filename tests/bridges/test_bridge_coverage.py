@@ -221,7 +221,8 @@ def test_restarts_of_an_mqtt_bridge_with_an_overflow_and_a_shutdown(stack, tmp_p
     source = source_when(log, "plant", lambda source: states(source) == ["stopped"] * 3)
     first, second, third = source.runs
     intervals = [(each.run.id, each.excuse) for each in source.uncovered()]
-    assert intervals == [(first.id, "trusted_session"), (second.id, None), (third.id, "shutdown")]
+    assert intervals == [(first.id, "trusted_session"), (second.id, None), (third.id, None)]
+    assert third.heartbeat.continuity.at_shutdown
 
 
 def test_messages_that_an_adapter_holds_are_not_covered_until_they_are_stored():

@@ -56,6 +56,8 @@ class System(msgspec.Struct, frozen=True, kw_only=True):
     """Whether an empty payload is a tombstone."""
     has_node_graph: bool = False
     """Whether its bridge logs a `node_graph`. That needs the time and number headers."""
+    is_on_board: bool = False
+    """Whether its publishers shut down with the bridge's machine. A server's clients do not."""
     unmarked_lower_bounds: tuple[str, ...] = ()
     """The drop reasons whose counts are lower bounds, although release 0.5.0 does not mark them."""
 
@@ -73,6 +75,7 @@ DDS = System(
     number_header="dds-sample",
     key_latches=True,
     has_node_graph=True,
+    is_on_board=True,
 )
 MQTT = System(
     name="mqtt",
@@ -155,6 +158,11 @@ def latched_writer(topic: str, key: bytes | None, headers: Headers) -> str | Non
 def records_retained(bridge_kind: str) -> bool:
     """Return whether the latched messages of this kind of bridge are retained ones."""
     return any(bridge_kind in system.bridges for system in SYSTEMS if system.retain_header)
+
+
+def records_on_board(bridge_kind: str) -> bool:
+    """Return whether the publishers of this kind of bridge shut down with its machine."""
+    return any(bridge_kind in system.bridges for system in SYSTEMS if system.is_on_board)
 
 
 def records_unnumbered(bridge_kind: str) -> bool:

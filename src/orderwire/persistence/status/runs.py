@@ -9,7 +9,11 @@ from msgspec.structs import replace
 
 from orderwire.kernel import NS_PER_MS
 from orderwire.kernel.names import overlap
-from orderwire.persistence.bridged import is_unmarked_lower_bound, records_unnumbered
+from orderwire.persistence.bridged import (
+    is_unmarked_lower_bound,
+    records_on_board,
+    records_unnumbered,
+)
 from orderwire.persistence.enrolled import owner_of
 from orderwire.persistence.status.assumptions import TRUSTED_SESSION, UNREPORTED
 from orderwire.persistence.status.records import (
@@ -37,8 +41,6 @@ SHUTDOWN_MAX_MS = 4 * 86_400_000
 """A shutdown excuses a long weekend. Nothing shows whether the machine boots without its bridge."""
 SHUTDOWN, LONG_SHUTDOWN = "shutdown", "long_shutdown"
 """The excuse of that time, and the reason of the time after it."""
-_ON_BOARD = ("ros2", "dds")
-"""The kinds of bridge whose publishers stop with its machine. The clients of a server do not."""
 _CLOCK_STEP_MS = 60_000
 _DELAYED_MS = 10_000
 _ANONYMOUS = Identity("")
@@ -113,7 +115,7 @@ class Run(msgspec.Struct):
     @property
     def has_shut_down(self) -> bool:
         """Whether it has stopped in order, together with its machine and its publishers."""
-        if self.heartbeat.state != "stopped" or self.identity.kind not in _ON_BOARD:
+        if self.heartbeat.state != "stopped" or not records_on_board(self.identity.kind):
             return False
         return self.heartbeat.continuity.at_shutdown is True
 
@@ -382,7 +384,7 @@ def _between(run: Run, successor: Run, reason: str) -> list[Uncovered]:
     # An MQTT bridge of release 0.6.0 claims this for any short backlog, which proves nothing.
     if continuity.missed_nothing and not records_unnumbered(successor.identity.kind):
         return []
-    if run.identity.kind not in _ON_BOARD:
+    if not records_on_board(run.identity.kind):
         return [whole]
     # In a container, the boot is all that shows a shutdown.
     if continuity.since_boot_ms is None or run.heartbeat.continuity.at_shutdown is False:
