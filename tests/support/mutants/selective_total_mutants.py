@@ -124,7 +124,7 @@ class HardSuspicion(TachikawaST):
 class FlowOnTseq(TachikawaST):
     """The window counts TSEQ, so that NULLs close it, as printed."""
 
-    def may_send(self, destinations: int = -1) -> bool:
+    def may_send(self) -> bool:
         if self._is_recovering():
             return False
         settings = self._settings

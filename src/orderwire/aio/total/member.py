@@ -269,7 +269,7 @@ class TotalMemberBase:
         """Submit queued messages as packs while the window is open."""
         core, limits = self.core, self.limits
         queue = self._queue  # No view is installed while the core takes a message.
-        while queue and core.may_send(queue[0][0]):
+        while queue and core.may_send_to(queue[0][0]):
             asked, payload, first = queue.popleft()
             size = len(payload)
             pack = [payload]

@@ -9,7 +9,7 @@ cdef class DataTransferBase:
     cdef public object me, epoch, unread, _settings, _response_timeouts, _pending, _view, _last_null
     cdef public object _tseq, _number, _advertised_ack, _advertised_unread, _suspected
     cdef public object _ack_at, _hb_at, _nak_at, _hb_ns, _null_repeated_at, _ctl_at
-    cdef public object _collection, _completed_by, _unindicated_views
+    cdef public object _collection, _completed_by, _unindicated_views, _considered
     cdef public list _pseq, _to, _buffers
     cdef public dict _sent, _awaited, _repeated_at
     cdef public bint _two_phases, _acknowledges_all, _confirmed, _stopped, _joining

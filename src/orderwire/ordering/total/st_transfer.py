@@ -72,6 +72,9 @@ class DataTransferBase:
         """TSEQs of SL by destination, ascending."""
         self._buffers = [settings.buffers] * size
         self._pending: deque[tuple[Multicast, int, Instant]] = deque()
+        self._considered = -1
+        """The mask of the members whose buffers `may_send` checks. It is no parameter, because
+        released subclasses override that method without one."""
         self._advertised_ack: tuple[int, ...] = ()
         """The ACK vector of this member's last PDU."""
         self.unread = 0
@@ -263,7 +266,7 @@ class DataTransferBase:
         self._send_pending(effects, now)
 
     def _send_pending(self, effects: Effects, now: Instant) -> None:
-        while self._pending and self.may_send(self._pending[0][0].destinations):
+        while self._pending and self.may_send_to(self._pending[0][0].destinations):
             command, number, stamp = self._pending.popleft()
             mask, payload = self._on_the_wire(command)
             if mask:  # Else all its destinations have departed.
@@ -273,11 +276,18 @@ class DataTransferBase:
         """Return the destinations and the payload that a message has on the channel."""
         return command.destinations & self._streams.members, command.payload
 
-    def may_send(self, destinations: int = -1) -> bool:
-        """Whether the window is open for a message to these members, by default to all."""
+    def may_send(self) -> bool:
+        """Whether the window is open. Subclasses add their conditions here."""
         if self._is_recovering() or len(self._sent) >= self._settings.window:
             return False
-        return not self.full_among(destinations)
+        return not self.full_among(self._considered)
+
+    def may_send_to(self, destinations: int) -> bool:
+        """Internal: `may_send`, ignoring the buffers of all other members."""
+        self._considered = destinations
+        is_open = self.may_send()
+        self._considered = -1
+        return is_open
 
     def full_among(self, destinations: int) -> list[int]:
         """Internal: return the destinations that have no buffer left for this member."""

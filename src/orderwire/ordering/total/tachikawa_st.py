@@ -332,9 +332,9 @@ class TachikawaST(DataTransfer):
         self._unindicated_views.append(Installed(view.number, view.members, joined, departed))
         self._indicate_views(effects)
 
-    def may_send(self, destinations: int = -1) -> bool:
+    def may_send(self) -> bool:
         """Whether the window is open. It stays closed until the current view is indicated."""
-        return not self._unindicated_views and super().may_send(destinations)
+        return not self._unindicated_views and super().may_send()
 
     def await_window(self, is_awaited: bool, now: Instant) -> None:
         """Set whether the runtime has messages that wait for `may_send`, which starts polling."""

@@ -373,11 +373,9 @@ class StCsn(TachikawaST):
             self._blank[number] = self._blank.get(number, 0) | 1 << self.me
         effects.append(Broadcast(Blank(self.epoch, numbers, attempt)))
 
-    def may_send(self, destinations: int = -1) -> bool:
+    def may_send(self) -> bool:
         """Whether the window is open, and no member lags by `future_max` CSNs or more."""
-        return (
-            super().may_send(destinations) and self._top - self._floor < self._settings.future_max
-        )
+        return super().may_send() and self._top - self._floor < self._settings.future_max
 
     def _forget_below(self, number: int) -> None:
         """Drop the state for responses about the CSNs below `number`."""
