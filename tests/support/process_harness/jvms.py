@@ -39,10 +39,17 @@ def set_environment() -> None:
     """Configure the JVMs that this process and its children start."""
     archive = ARCHIVES / "spark.jsa"
     shared = [f'"-XX:SharedArchiveFile={archive}"'] if archive.exists() else []
-    os.environ.setdefault("SPARK_SUBMIT_OPTS", " ".join([*_SPARK, *shared]))
+    os.environ.setdefault("SPARK_SUBMIT_OPTS", " ".join([*_SPARK, *shared, *_huge_pages()]))
     os.environ.setdefault("SPARK_LAUNCHER_OPTS", "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC")
     if (ARCHIVES / "java").exists():
         os.environ["PATH"] = os.pathsep.join(dict.fromkeys([str(ARCHIVES), *os.get_exec_path()]))
+
+
+def _huge_pages() -> list[str]:
+    """Request huge pages where the kernel gives them only on request. They save CPU time."""
+    mode = Path("/sys/kernel/mm/transparent_hugepage/enabled")
+    is_on_request = mode.exists() and "[madvise]" in mode.read_text()
+    return ["-XX:+UseTransparentHugePages"] if is_on_request else []
 
 
 def extra_class_path(jars: Iterable[str]) -> str:
