@@ -4,19 +4,35 @@ import asyncio
 import socket
 import uuid
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 
 import pytest
 from bridge_harness.processes import WAIT_S, Bridge, Mosquitto
 from broker_harness.persistent_topics import asynchronous, consume
 from broker_harness.status import drops, source_when
+from loopback import free_members
 from view_cluster import until
 
-from orderwire import Fifo, Overflow, Participant, Topic, TransientLocal, sync
+from orderwire import (
+    Fifo,
+    LocalProtocolError,
+    Overflow,
+    Participant,
+    Persistent,
+    Topic,
+    TransientLocal,
+    Volatile,
+    sync,
+)
 from orderwire.aio.discovery.host import DiscoveryHost, monotonic_now
 from orderwire.aio.discovery.transport import DiscoveryTransport
 from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.bridges.inbound import Inbound
+from orderwire.bridges.report import Report
 from orderwire.discovery.bootstrap import BootstrapServer
 from orderwire.discovery.settings import BootstrapSettings
+from orderwire.participant.domain import Domain
+from orderwire.participant.store_first import Recorder
 
 pytestmark = pytest.mark.extended
 COUNT, SIZE = 800, 50_000
@@ -175,3 +191,52 @@ async def test_recording_starts_while_the_discovery_server_is_frozen(plant, layo
         await asyncio.to_thread(plant.publish, 1)
         assert (await reader.read(WAIT_S)).data == b"10"
         await asyncio.to_thread(plant.stop_and_check)
+
+
+@asynccontextmanager
+async def recording(log, name):
+    """Yield a function that records a message, a reader that has had the first, and the bridge."""
+    members = free_members("bridge", "ana")
+    recorder = Recorder(Participant("bridge", members=members, brokers=log), Fifo())
+    inbound = Inbound(recorder, Fifo(), Persistent(kafka_topic=name), Report(), patterns=["**"])
+    write = partial(inbound.write, inbound.channel(name, Volatile()))
+    recorder.lend_to(bridge := Participant("bridge", members=members))
+    async with bridge, Participant("ana", members=members) as ana:
+        recorder.attach(bridge)
+        reader = ana.reader(name, order=Fifo(), durability=TransientLocal())
+        await bridge.matching.wait_until(bridge.matching.advertised, WAIT_S)
+        write(b"first")
+        await reader.read(WAIT_S)
+        try:
+            yield write, reader, bridge
+        finally:
+            await recorder.close()
+
+
+@asynchronous
+async def test_a_reader_of_last_values_learns_what_it_missed_while_unreachable(log):
+    async with recording(log, "absent") as (write, reader, bridge):
+        (outlet,) = (each for each in bridge.matching.outlets() if each.name == "absent")
+        await outlet.wait(1)
+        (stream,) = bridge._endpoint.connections._streams.values()
+        stream.abort()
+        await bridge.matching.wait_until(lambda: not outlet.destinations, WAIT_S)
+        write(b"missed")
+        await outlet.wait(1)
+        reported = 0
+        while not reported:
+            write(b"later")
+            reported = (await reader.read(WAIT_S)).dropped_before
+        assert reported == 1
+
+
+@asynchronous
+async def test_a_message_that_the_order_refuses_is_still_recorded(log, monkeypatch, caplog):
+    def refuse(*_):
+        raise LocalProtocolError("too many messages may be undelivered")
+
+    async with recording(log, "refused") as (write, _, _):
+        monkeypatch.setattr(Domain, "admit", refuse)
+        write(b"second")
+    assert [each.value() for each in consume(log, "refused")] == [b"first", b"second"]
+    assert "not sent live" in caplog.text
