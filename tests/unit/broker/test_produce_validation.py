@@ -97,3 +97,12 @@ def test_group_records_are_accepted_after_a_clock_step(step_ms):
     config = node.broker.log_config(Topic(GROUPS_TOPIC, bytes(16), 1))
     log = PartitionLog.open(MemoryStorage(), config, NOW_MS)
     assert isinstance(log.append(batch(at_ms=NOW_MS), 0, NOW_MS), Appended)
+
+
+def test_a_fetch_of_zstd_batches_is_limited_by_their_decompressed_size():
+    node = broker()
+    blank_map = [Record(bytes(8 << 20), timestamp=NOW_MS)]
+    packed = build_batch(blank_map, compression=Compression.ZSTD, leader_epoch=0)
+    for _ in range(6):
+        assert node.produce("t", packed).error_code == 0
+    assert len(node.fetch("t").records) == 4 * len(packed)

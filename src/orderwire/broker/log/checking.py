@@ -1,5 +1,6 @@
 """Verifies stored batches before they leave the log. [S004:9.2, 9.4]"""
 
+import math
 from struct import Struct
 from typing import NamedTuple
 
@@ -9,12 +10,23 @@ from orderwire.broker.log.epochs import EpochHistory
 from orderwire.broker.log.producers import ProducerTable
 from orderwire.broker.log.segment import LOG, Segment, segment_name
 from orderwire.broker.log.storage import LogDamaged, LogFile
-from orderwire.broker.wire.batch import CRC_FROM, HEADER_BYTES, LENGTH_OVERHEAD, MAGIC
+from orderwire.broker.wire.batch import (
+    COMPRESSION_MASK,
+    CRC_FROM,
+    HEADER_BYTES,
+    LENGTH_OVERHEAD,
+    MAGIC,
+)
+from orderwire.broker.wire.compression import Compression, zstd_size_bound
 
 PIECE_BYTES = 1 << 20
 """The size of one read, unless a single batch is larger."""
 IN_MEMORY_BYTES = 32 << 10
 """A read up to this size is returned as bytes, since a file slice would cost more."""
+FETCH_UNPACKED_BYTES = 32 << 20
+"""A client's read ends once its zstd batches may hold this much. Clients decompress a whole
+response at once, and one megabyte of a robot's maps can hold gigabytes."""
+_ZSTD = int(Compression.ZSTD)
 _HOLE_BYTES = 512
 """The size of a sector, which a disk writes atomically."""
 _LEAST = HEADER_BYTES - LENGTH_OVERHEAD
@@ -35,12 +47,22 @@ class Checked(NamedTuple):
     has_empty: bool = False
     """Whether compaction left an empty batch among them."""
     batches: int = 0
+    is_cut: bool = False
+    """Whether the limit on decompressed bytes has ended the check at `position`."""
 
 
-def checked(file: LogFile, position: int, end: int, offset: int, epochs: EpochHistory) -> Checked:
+def checked(
+    file: LogFile,
+    position: int,
+    end: int,
+    offset: int,
+    epochs: EpochHistory,
+    unpacked_bytes: float = math.inf,
+) -> Checked:
     """Check the whole batches between two positions. The first must begin at `offset`.
 
-    A truncated last batch is not checked, because readers drop it. Raises StorageError.
+    A truncated last batch is not checked, because readers drop it. The check ends early after zstd
+    batches that may hold `unpacked_bytes`. Raises StorageError.
     """
     unpack = _CHECKED.unpack_from
     epoch_now, epoch_until = epochs.at(offset), epochs.next_change(offset)
@@ -79,8 +101,13 @@ def checked(file: LogFile, position: int, end: int, offset: int, epochs: EpochHi
                     fault = f"at byte {position + at}: the batch at offset {offset} is corrupt"
                     return Checked(None, fault, position + at, offset)
                 offset += delta + 1
-                at = batch_end
                 batches += 1
+                if data[at + CRC_FROM + 1] & COMPRESSION_MASK == _ZSTD:
+                    unpacked_bytes -= zstd_size_bound(view[at + HEADER_BYTES : batch_end])
+                    if unpacked_bytes <= 0:
+                        cut = position + batch_end
+                        return Checked(None, None, cut, offset, has_empty, batches, is_cut=True)
+                at = batch_end
         if position + size >= end:
             whole = data if position == start else None
             return Checked(whole, None, position + at, offset, has_empty, batches)

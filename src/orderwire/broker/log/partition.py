@@ -5,6 +5,7 @@ from `store_start` may run in another. Corruption and disk faults raise StorageE
 write or sync that cannot be undone, the log refuses everything until it is reopened.
 """
 
+import math
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -14,7 +15,13 @@ from itertools import islice
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log.admission import Admitted, admit
 from orderwire.broker.log.arrival import store_arrival
-from orderwire.broker.log.checking import IN_MEMORY_BYTES, PIECE_BYTES, check_newest, checked
+from orderwire.broker.log.checking import (
+    FETCH_UNPACKED_BYTES,
+    IN_MEMORY_BYTES,
+    PIECE_BYTES,
+    check_newest,
+    checked,
+)
 from orderwire.broker.log.compaction_state import CompactionFile
 from orderwire.broker.log.cutting import (
     CUT,
@@ -495,7 +502,10 @@ class PartitionLog:
                 indexed if indexed > position else position + max_bytes,
                 position + header.size_bytes,
             )
-        found = checked(segment.file, position, end, header.base_offset, self.epochs)
+        unpacked = math.inf if for_replica else FETCH_UNPACKED_BYTES
+        found = checked(segment.file, position, end, header.base_offset, self.epochs, unpacked)
+        if found.is_cut:
+            end = found.position
         self.checked_batches += found.batches
         if found.fault is not None:
             raise LogDamaged(f"{segment_name(segment.base_offset, LOG)} {found.fault}")

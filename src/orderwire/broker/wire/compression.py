@@ -23,6 +23,9 @@ _LZ4_HEADER = bytes.fromhex("04224d18604082")
 """Magic, independent blocks without checksums, 64 KiB per block, and the header's checksum."""
 _LZ4_CHECKSUMMED = bytes.fromhex("04224d187040ad")
 _LENGTH = Struct(">I")
+_ZSTD_BLOCK_BYTES_MAX = 128 << 10
+_ZSTD_RUN = 1
+"""The type of a block that repeats one byte."""
 _OUTPUT_FULL = "write whole buffer"
 """Identifies cramjam's error for a full output buffer, as opposed to invalid input."""
 
@@ -82,6 +85,23 @@ def decompress(attributes: int, data: Buffer, limit: int | None = None) -> Buffe
     except cramjam.DecompressionError as error:
         raise RemoteProtocolError(f"cannot decompress {Compression(code).name}: {error}") from error
     raise RemoteProtocolError(f"compression codec {code} is unknown; expected 0 to 4")
+
+
+def zstd_size_bound(frame: Buffer) -> int:
+    """Return the most that a zstd frame decompresses to, from its headers. [RFC 8878, 3.1.1]"""
+    descriptor = int.from_bytes(frame[4:5])
+    is_single_segment = descriptor >> 5 & 1
+    window_bytes = 1 - is_single_segment
+    dictionary_bytes = (0, 1, 2, 4)[descriptor & 3]
+    content_size_bytes = (is_single_segment, 2, 4, 8)[descriptor >> 6]
+    at = 5 + window_bytes + dictionary_bytes + content_size_bytes
+    blocks = is_last = 0
+    while at < len(frame) and not is_last:
+        header = int.from_bytes(frame[at : at + 3], "little")
+        is_last, kind, size = header & 1, header >> 1 & 3, header >> 3
+        at += 3 + (1 if kind == _ZSTD_RUN else size)
+        blocks += 1
+    return blocks * _ZSTD_BLOCK_BYTES_MAX
 
 
 def _bounded(unpack: Callable[[Buffer, bytearray], int], data: Buffer, limit: int) -> bytes:
