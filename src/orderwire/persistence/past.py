@@ -3,12 +3,14 @@
 from collections.abc import Callable, Iterable
 
 from orderwire.persistence.merge import Entry
-from orderwire.persistence.records import Cause
+from orderwire.persistence.records import Cause, encode_header
 
 STREAMS_MAX = 1_024
 """Beyond this, the stream that has been idle for longest is forgotten."""
 REPEATED = 4
 """Recent entries that a record carries even if unchanged, for readers that start in mid-stream."""
+_NUMBERS_BYTES = 64
+"""The most that a cause's JSON takes besides its topic."""
 _new_tuple = tuple.__new__
 
 
@@ -22,6 +24,17 @@ class _Latest:
     stamp: int
     cause: Cause | None
     """Built on demand, and shared by the records that list it."""
+    json_bytes: int
+    """An upper bound, or 0 until it is needed."""
+    older: "_Latest | None"
+    newer: "_Latest | None"
+
+    def as_cause(self) -> Cause:
+        if self.cause is None:
+            self.cause = _new_tuple(Cause, (self.stream, self.sequence, self.topic, self.stamp))
+        if not self.json_bytes:
+            self.json_bytes = _NUMBERS_BYTES + len(encode_header(self.topic))
+        return self.cause
 
 
 class PastBase:
@@ -30,8 +43,11 @@ class PastBase:
     def __init__(self, repeated: int) -> None:
         self._repeated = repeated
         self._entries: dict[int, _Latest] = {}
-        """By stream, in order of version."""
+        self._oldest: _Latest | None = None
         self._newest: _Latest | None = None
+        """The ends of a linked list of the entries, in order of version."""
+        self.listed_bytes = 0
+        """The most that the last result of `causes` takes in a record's header."""
         self._included: tuple[Cause, ...] = ()
         self.version = 0
         self.on_first: list[Callable[[], None]] = []
@@ -46,17 +62,39 @@ class PastBase:
                 for notify in self.on_first:
                     notify()
             elif len(entries) >= STREAMS_MAX:
-                del entries[next(iter(entries))]
+                assert self._oldest is not None
+                self._unlink(entries.pop(self._oldest.stream))
             latest = entries[stream] = _Latest.__new__(_Latest)
-            latest.stream = stream
+            latest.stream, latest.topic, latest.json_bytes = stream, topic, 0
+            self._append(latest)
         elif latest.sequence >= sequence:
             return
         elif latest is not self._newest:
-            entries[stream] = entries.pop(stream)
+            self._unlink(latest)
+            self._append(latest)
+        if topic != latest.topic:
+            latest.topic, latest.json_bytes = topic, 0
         self.version += 1
-        latest.sequence, latest.topic, latest.stamp = sequence, topic, stamp
+        latest.sequence, latest.stamp = sequence, stamp
         latest.version, latest.cause = self.version, None
+
+    def _append(self, latest: _Latest) -> None:
+        latest.older, latest.newer = self._newest, None
+        if self._newest is None:
+            self._oldest = latest
+        else:
+            self._newest.newer = latest
         self._newest = latest
+
+    def _unlink(self, latest: _Latest) -> None:
+        if latest.older is None:
+            self._oldest = latest.newer
+        else:
+            latest.older.newer = latest.newer
+        if latest.newer is None:
+            self._newest = latest.older
+        else:
+            latest.newer.older = latest.older
 
     def update(self, causes: tuple[Cause, ...]) -> None:
         """Include the causes of a sample, so that the order survives topics a reader skips."""
@@ -83,15 +121,12 @@ class PastBase:
         own = entries.get(stream)
         since = since if own is None else own.version
         causes: list[Cause] = []
-        for latest in reversed(entries.values()):
-            if latest.version <= since and len(causes) >= self._repeated:
-                break
-            if latest is own:
-                continue
-            if latest.cause is None:
-                fields = latest.stream, latest.sequence, latest.topic, latest.stamp
-                latest.cause = _new_tuple(Cause, fields)
-            causes.append(latest.cause)
+        latest, self.listed_bytes = self._newest, 0
+        while latest is not None and (latest.version > since or len(causes) < self._repeated):
+            if latest is not own:
+                causes.append(latest.as_cause())
+                self.listed_bytes += latest.json_bytes
+            latest = latest.older
         causes.reverse()
         return tuple(causes)
 

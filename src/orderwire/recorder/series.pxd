@@ -20,7 +20,7 @@ cdef class _Progress:
     cdef str kafka_topic
     cdef _Series series
     cdef public int64_t logged
-    cdef int64_t attempted, produced, last_outside
+    cdef int64_t attempted, produced, last_outside, stretch
     cdef object producer
     cdef dict listed, overtaken
     cdef tuple marker
@@ -31,12 +31,18 @@ cdef class _Progress:
 cdef class Interleaver:
     cdef list _outbox
     cdef dict _streams, _series
+    cdef _Progress _last
+    cdef object _last_cause
+    cdef int64_t _stretch
 
     @cython.locals(stream=Stream, record=Record, progress=_Progress, count=int64_t, is_accepted=bint)
     cpdef produce(self, double now)
 
-    @cython.locals(series=_Series, causes=tuple, time_ns=int64_t, may_join=bint)
+    @cython.locals(series=_Series, causes=tuple, time_ns=int64_t, may_join=bint, continues=bint)
     cdef tuple _causes(self, _Progress own, Stream stream, Record record, double now)
+
+    @cython.locals(last=_Progress)
+    cdef bint _continues_stretch(self, _Progress own, Record record, producer) except -1
 
     @cython.locals(other=_Progress, overtaken=dict)
     cdef bint _follows_its_past(self, _Progress own, tuple causes, producer) except -1

@@ -55,6 +55,8 @@ class _Progress:
         self.overtaken: dict[int, int] = {}
         """Stream → the last cause that was not yet known to precede this stream's records."""
         self.marker: tuple[Cause, ...] = ()
+        self.stretch = -1
+        """The `Interleaver._stretch` of its last record in the series."""
 
     def precedes(self, sequence: int, producer: Any) -> bool:
         """Return whether a sample will be in the log before a producer's next record."""
@@ -68,6 +70,11 @@ class Interleaver:
         self._outbox: list[tuple[int, int, int, int, Stream, Record]] = []
         self._streams: dict[int, _Progress] = {}
         self._series: dict[tuple[str, str], _Series] = {}
+        self._last: _Progress | None = None
+        self._last_cause: Cause | None = None
+        """The stream of the previous record, if that has joined a series, and its newest cause."""
+        self._stretch = 0
+        """Numbers the stretches of consecutive writes that one producer has added to one series."""
 
     def add(self, source: Stream, logged: int, *, is_inherited: bool) -> None:
         """Track a stream if it shares one partition with others. The log has `logged` samples."""
@@ -109,7 +116,7 @@ class Interleaver:
             if is_accepted:
                 progress.producer, progress.produced = stream.producer, record.sequence
             else:
-                stream.produced = count - 1
+                stream.produced, self._last = count - 1, None
         return failures
 
     def _causes(
@@ -118,9 +125,12 @@ class Interleaver:
         """Return what a record has to list."""
         series, causes = own.series, record.causes
         time_ns = record.stamp + record.correction_ns
+        continues = self._continues_stretch(own, record, stream.producer)
+        if not continues:
+            self._stretch += 1
         may_join = (
             series is not None
-            and self._follows_its_past(own, causes, stream.producer)
+            and (continues or self._follows_its_past(own, causes, stream.producer))
             and len(series.members) > 1
             and len(causes) > 0
             and record.sequence > own.attempted > 0
@@ -132,14 +142,36 @@ class Interleaver:
         if series is not None and may_join:
             if time_ns < series.latest or series.began == _UNSET:
                 series.restart(time_ns)
+                self._stretch += 1
             series.latest = time_ns
             if not own.marker:
                 own.marker = (series_marker(stream.id, stream.topic, series.began),)
-            causes = self._unimplied(own, causes) + own.marker
+            self._last, self._last_cause = own, causes[-1]
+            if own.stretch == self._stretch:  # all its new causes are in this stretch
+                causes = own.marker
+            else:
+                causes = self._unimplied(own, causes) + own.marker
+            own.stretch = self._stretch
         else:
+            self._last = None
             own.last_outside = max(own.last_outside, record.sequence)
         own.attempted = max(own.attempted, record.sequence)
         return causes
+
+    def _continues_stretch(self, own: _Progress, record: Record, producer: Any) -> bool:
+        """Return whether a record's past is the previous record and that one's past.
+
+        This is the usual case, and takes no look at each cause.
+        """
+        last = self._last
+        if last is None or not record.causes or own.last_outside >= own.attempted:
+            return False
+        if last.series is not own.series or last.producer is not producer:
+            return False
+        newest = record.causes[-1]
+        if last is own:
+            return newest is self._last_cause and record.sequence == own.produced + 1
+        return self._streams.get(newest[0]) is last and newest[1] == last.produced
 
     def _follows_its_past(self, own: _Progress, causes: tuple[Cause, ...], producer: Any) -> bool:
         """Return whether a record's causes, and those of its predecessors, precede it."""

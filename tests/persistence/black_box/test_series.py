@@ -9,7 +9,7 @@ from orderwire.persistence import merge as merging
 from orderwire.persistence.merge import Entry, Merge, MergeLimits
 from orderwire.persistence.records import series_of
 
-SEEDS = range(15)
+SEEDS = range(20)
 
 
 def replay(log, random, *, reads=lambda topic: True):

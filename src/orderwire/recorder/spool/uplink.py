@@ -67,7 +67,7 @@ _BROKER_STALL_S = 3 * QUEUE_S
 _CAPPED_WAIT_S = 1.0
 """Under a cap, the buckets divide the rate. A longer wait may be for a link that is slower."""
 _COMPRESSION_MAX = 100
-_BATCH_LINGER_MS = 10
+_BATCH_LINGER_MS = 20
 """Time for the appender to pass a whole batch to a producer."""
 
 
