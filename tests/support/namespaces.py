@@ -12,12 +12,14 @@ import os
 import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
 from orderwire.chaos import namespaces
 
 INTERFACE = "eth0"
+_DELAY_LINE = Path(__file__).parents[2] / "benchmarks/peers/delay_line.py"
 _PROGRAMS = ("unshare", "nsenter", "setpriv", "ip", "tc", "nft", "ethtool")
 
 
@@ -106,3 +108,11 @@ def network(hosts):
     with contextlib.ExitStack() as stack:
         switch = namespaces.Switch(stack, AssertionError, INTERFACE)
         yield [Host(stack, switch, index) for index in range(hosts)]
+
+
+def delay(one, other, milliseconds):
+    """Delay each direction between the only two hosts of a network."""
+    for host in one, other:
+        one.switch.run(f"ip link set {host.port} nomaster")
+    line = one.start(*one.switch.prefix, sys.executable, _DELAY_LINE, milliseconds)
+    assert line.stdout.readline() == "ready\n"
