@@ -8,7 +8,14 @@ from bridge_harness.processes import program
 from click.testing import CliRunner
 from released import check_out
 
-from orderwire.chaos.edge.plan import COVERAGE_FAULTS, FAULTS, SILENT_FAULTS, WINDOW_FAULTS
+from orderwire.chaos.edge.plan import (
+    COVERAGE_FAULTS,
+    FAULTS,
+    MQTT_STOP_FAULTS,
+    SILENT_FAULTS,
+    VIEWER_FAULTS,
+    WINDOW_FAULTS,
+)
 from orderwire.chaos.pubsub.network import obstacle
 from orderwire.cli.main import main
 
@@ -16,7 +23,7 @@ pytestmark = [pytest.mark.serial, pytest.mark.network, pytest.mark.timeout(600)]
 
 SILENT = [f"--fault={kind}" for kind in SILENT_FAULTS]
 COVERAGE = [f"--fault={kind}" for kind in COVERAGE_FAULTS]
-OTHERS = SILENT_FAULTS + COVERAGE_FAULTS + WINDOW_FAULTS
+OTHERS = SILENT_FAULTS + COVERAGE_FAULTS + WINDOW_FAULTS + VIEWER_FAULTS + MQTT_STOP_FAULTS
 REPORTED = [f"--fault={kind}" for kind in FAULTS if kind not in OTHERS]
 
 
@@ -80,6 +87,25 @@ def valid_round(folder, *options):
         ),
         pytest.param(
             ["--fault=upgrade"], {"upgrade"}, ["unknown_gaps"], {"duplicates": 0}, id="an upgrade"
+        ),
+        pytest.param(
+            [
+                "--seed=45",
+                "--fault=holding-viewer",
+                "--fault=frozen-viewer",
+                "--fault=mqtt-trusted",
+            ],
+            {"holding-viewer", "frozen-viewer", "mqtt-trusted"},
+            ["missed_by_viewers", "trusted_stops"],
+            {"missing": 0, "unknown_gaps": 0},
+            id="slow viewers and a trusted MQTT server",
+        ),
+        pytest.param(
+            ["--fault=mqtt-acl"],
+            {"mqtt-acl"},
+            ["lost_by_mosquitto", "unknown_gaps"],
+            {"trusted_stops": 0},
+            id="an MQTT server that loses a stop's messages",
         ),
     ],
 )

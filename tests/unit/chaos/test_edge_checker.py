@@ -237,6 +237,82 @@ def test_a_return_may_cost_twice_the_backlog_and_a_megabyte(moved, broken):
     assert story.broken() == broken
 
 
+@pytest.mark.parametrize(
+    ("fault", "lost", "is_allowed"),
+    [
+        ("mqtt-acl", 10, True),
+        ("mqtt-acl", 8, False),
+        ("mqtt-acl", 13, False),
+        ("mqtt-trusted", 10, False),
+        ("restart-bridge", 10, False),
+    ],
+)
+def test_only_a_lossy_server_may_lose_messages_and_only_during_a_stop(fault, lost, is_allowed):
+    story = Round("plant")
+    story.add("fault", fault=fault)
+    story.restart(9.5)
+    story.add("status", 12.5, began=12.4, connected=1)
+    del story.rows[lost]
+    assert story.broken() == (set() if is_allowed else {"silent-loss", "needless-loss"})
+
+
+def with_slow_viewer(viewed, **fields):
+    story = Round("robot")
+    slow = {"began": 4.5, "viewer": "v", "reads_log": False, "is_frozen": False}
+    story.add("slow-viewer", 15, **slow | fields)
+    for number in viewed:
+        story.add("viewed", viewer="v", id=f"r odom {number}")
+    return story
+
+
+@pytest.mark.parametrize(("arrival", "broken"), [(10.9, set()), (11.1, {"viewer-cost"})])
+def test_a_slow_viewer_must_not_delay_the_recording(arrival, broken):
+    story = with_slow_viewer(range(20))
+    story.log({6: arrival})
+    assert story.broken() == broken
+
+
+def test_a_slow_viewer_must_not_cost_even_a_reported_image():
+    story = with_slow_viewer(range(20))
+    story.events[6]["topic"] = "camera/image"
+    del story.rows[6]
+    story.report(1)
+    story.log()
+    assert story.broken() == {"viewer-cost"}
+
+
+@pytest.mark.parametrize(
+    ("viewed", "counts", "reads_log", "is_allowed"),
+    [
+        ([3, 4, 5], {}, True, True),
+        ([3, 4, 16], {"v": 11}, False, True),
+        ([3, 4, 16], {}, False, False),
+        ([3, 4, 16], {"v": 10}, False, False),
+        ([3, 4, 16], {"v": 12}, False, False),
+        ([3, 4, 16], {"another": 11}, False, False),
+        ([3, 4, 16], {"v": 11}, True, False),
+        ([3, 4, 4, 5], {}, False, False),
+        ([4, 3], {}, False, False),
+    ],
+)
+def test_a_viewer_catches_up_or_learns_what_it_missed(viewed, counts, reads_log, is_allowed):
+    story = with_slow_viewer(viewed, reads_log=reads_log)
+    story.log()
+    for viewer, count in counts.items():
+        story.add("viewer-lost", viewer=viewer, count=count)
+    assert story.broken() == (set() if is_allowed else {"viewer-loss"})
+
+
+@pytest.mark.parametrize(
+    ("is_frozen", "began", "is_allowed"), [(True, 4, True), (True, 12, False), (False, 4, False)]
+)
+def test_only_a_long_freeze_may_exclude_a_viewer(is_frozen, began, is_allowed):
+    story = with_slow_viewer([3], is_frozen=is_frozen, began=began)
+    story.log()
+    story.add("viewer-excluded", viewer="v")
+    assert story.broken() == (set() if is_allowed else {"viewer-loss"})
+
+
 @pytest.mark.parametrize("module", [checker, gap_checker, history, matching])
 def test_the_checker_is_independent(module):
     tree = ast.parse(Path(module.__file__).read_text())

@@ -3,11 +3,12 @@
 import subprocess
 import sys
 import time
+from pathlib import Path
 from random import Random
 
 import pytest
 
-from orderwire.chaos.edge import damage, host_clock
+from orderwire.chaos.edge import damage, host_clock, mosquitto
 
 PROBE = """
 import sys, time
@@ -48,3 +49,9 @@ def test_a_running_command_follows_the_steps_of_its_clock(tmp_path, monkeypatch)
             *readings, state = map(float, run.stdout.readline().split())
             assert all(before <= each - error_s <= time.time() for each in readings)
             assert state == expected_state
+
+
+def test_the_trusted_server_has_the_settings_of_the_plant_guide():
+    guide = (Path(__file__).parents[3] / "docs/guides/plant.md").read_text()
+    block = guide.partition('conf.d/orderwire.conf"\n')[2].partition("```")[0]
+    assert set(block.splitlines()) == {f"{name} {value}" for name, value in mosquitto.GUIDE.items()}

@@ -2,14 +2,13 @@
 
 import math
 from collections import Counter
-from datetime import UTC, datetime
 from itertools import product
 from random import Random
 
 import pytest
 
 from orderwire.chaos.edge import gap_checker
-from orderwire.chaos.edge.gap_checker import Gap
+from orderwire.chaos.edge.gap_checker import TRUSTED, Gap
 from orderwire.chaos.edge.history import Row, Site
 from orderwire.chaos.edge.matching import Matching
 
@@ -104,6 +103,7 @@ MUTANTS = {
         {"new": Gap("p", "p/**", 5, 6, "unknown", None, "server_queue")},
         {"unknown"},
     ),
+    "trust without the setting": ({"new": RIGHT["kill"]._replace(state=TRUSTED)}, {"trust"}),
     "a new state": ({"new": RIGHT["hole"]._replace(state="late")}, {"format"}),
 }
 
@@ -149,64 +149,11 @@ def test_a_deleted_row_must_be_counted_even_within_an_unknown_gap():
     assert not broken(checked, [RIGHT["kill"], Gap("p", "p/odom", 58, 59, "lost", 1)])
 
 
-def error_line(clock_s, text="membership lost; joining again"):
-    """Return what a bridge logs when its own clock shows this time."""
-    return f"{datetime.fromtimestamp(clock_s, UTC):%Y-%m-%d %H:%M:%S},000 ERROR {text}\n"
-
-
-def disconnection(start, end):
-    """Return a poll for each second, of which only the last finds the bridge connected."""
-    return [event("status", at, began=at, connected=at == end) for at in range(start, end + 1)]
-
-
-def accepts_unknown(checked, start, end):
-    rules = broken(checked, [RIGHT["kill"]._replace(start=start, end=end)])
-    assert rules <= {"unknown"}
-    return not rules
-
-
-@pytest.mark.parametrize(
-    ("log", "is_rejoin"),
-    [
-        ("", False),
-        (error_line(20, "membership lost"), False),
-        (error_line(20), True),
-        (error_line(5, "another error") + error_line(20, "two\nlines; joining again"), True),
-    ],
-    ids=["no error", "another error", "rejoin", "two lines"],
-)
-def test_a_rejoin_is_a_downtime(log, is_rejoin):
-    checked = site((), *disconnection(20, 30), *killed(log=log))
-    assert accepts_unknown(checked, 19, 30) == is_rejoin
-
-
-def test_a_rejoin_excuses_no_other_disconnection():
-    polls = *disconnection(5, 8), *disconnection(20, 25), *disconnection(40, 45)
-    checked = site((), *polls, *killed(log=error_line(20)), *disconnection(80, 85))
-    assert accepts_unknown(checked, 20, 25)
-    assert not accepts_unknown(checked, 5, 8)
-    assert not accepts_unknown(checked, 40, 45)
-    assert not accepts_unknown(checked, 80, 85)  # of the next incarnation
-
-
-def test_a_rejoin_does_not_excuse_the_earlier_part_of_a_disconnection():
-    checked = site((), *disconnection(10, 35), *killed(log=error_line(30)))
-    assert accepts_unknown(checked, 30, 35)
-    assert not accepts_unknown(checked, 10, 35)
-
-
-def test_a_rejoin_lies_within_the_incarnation_that_logged_it():
-    checked = site((), *killed(log=error_line(80)), *disconnection(80, 85))
-    assert not accepts_unknown(checked, 80, 85)
-
-
-def test_a_rejoin_is_dated_by_the_clock_that_the_host_had_then():
-    """By the second wrong clock, the logged time would be that of the second disconnection."""
-    steps = event("clock", 10, error_s=7_200), event("clock", 50, error_s=7_180)
-    polls = *disconnection(20, 25), *disconnection(40, 45)
-    checked = site((), *steps, *polls, *killed(log=error_line(7_220)))
-    assert accepts_unknown(checked, 20, 25)
-    assert not accepts_unknown(checked, 40, 45)
+def test_a_failure_of_discovery_excuses_no_gap():
+    polls = [event("status", at, began=at, connected=at == 30) for at in range(20, 31)]
+    log = "1970-01-01 00:00:20,000 ERROR membership lost; joining again\n"
+    checked = site((), *polls, *killed(log=log))
+    assert broken(checked, [RIGHT["kill"]._replace(start=20, end=30)]) == {"unknown"}
 
 
 def test_a_gap_may_have_the_time_of_its_own_wrong_clock():
@@ -222,9 +169,38 @@ def test_a_removed_record_is_known_by_the_time_at_which_its_bridge_wrote_it():
     assert broken(checked, [Gap("p", "p/odom", 7_204, 7_205, "lost", 1)]) == {"missed", "false"}
 
 
-def test_an_mqtt_account_begins_at_the_bridge():
-    assert not broken(site({59}, *killed("mosquitto"), name="plant"), [])
-    assert broken(site({50}, *killed("mosquitto"), name="plant"), []) == {"missed"}
+def test_what_a_killed_mosquitto_has_forgotten_must_lie_in_a_gap():
+    checked = site({59}, *killed("mosquitto"), name="plant")
+    assert not broken(checked, [RIGHT["kill"]])
+    assert broken(checked, []) == {"missed"}
+    assert broken(checked, [RIGHT["kill"]._replace(start=61)]) == {"missed"}
+    earlier = site({56}, *killed("mosquitto"), name="plant")
+    assert broken(earlier, [RIGHT["kill"]._replace(start=55)]) == {"missed"}
+
+
+@pytest.mark.parametrize(
+    ("fault", "missing", "states", "rules"),
+    [
+        ("mqtt-acl", range(41, 50), ["unknown"], set()),
+        ("mqtt-acl", range(41, 50), [], {"missed", "trust"}),
+        ("mqtt-acl", (), [], {"trust"}),
+        ("mqtt-acl", (), [TRUSTED], {"trust"}),
+        ("mqtt-short-queue", range(45, 50), ["unknown"], set()),
+        ("mqtt-trusted", (), [TRUSTED], set()),
+        ("mqtt-trusted", (), [], {"trust"}),
+        ("mqtt-trusted", (), ["unknown", TRUSTED], {"trust"}),
+        ("mqtt-trusted", [45], [TRUSTED], {"missed"}),
+    ],
+)
+def test_an_mqtt_stop_is_unknown_unless_the_server_is_trusted(fault, missing, states, rules):
+    stop = [
+        event("fault", 39, fault=fault),
+        event("exited", 40.5, began=40, log=""),
+        event("mqtt-stop", 49, began=40.5),
+        event("status", 50, began=50, connected=1),
+    ]
+    gaps = [Gap("p", "p/**", 40, 50, state, None) for state in states]
+    assert broken(site(missing, *stop, name="plant"), gaps) == rules
 
 
 @pytest.mark.parametrize(

@@ -22,6 +22,8 @@ the rules. The values of `--fault` are:
 - `busy-fleet`: A bridge is stopped or killed during an outage, and a second robot writes 5 MB to
   their shared Kafka topic. This bridge has no `--position`, with which it would read that whole
   topic.
+- `holding-viewer`, `frozen-viewer`: A live reader with `Overflow.HOLD` stops taking samples, or is
+  suspended, while its site publishes 43 MB. Three in ten are persistent readers instead.
 - `delete-spool`: A bridge is stopped or killed during an outage, and its spool is deleted with its
   backlog. In half of the cases a status record has announced some of that backlog.
 - `remove-records`: A Kafka proxy acknowledges 10%, 50% or all of a site's samples without
@@ -35,6 +37,14 @@ the rules. The values of `--fault` are:
   bridge.
 - `restore-log`: The deployment goes back to a backup after the tables have got later records. Such
   rounds have no other fault, and run last and alone.
+- `mqtt-acl`, `mqtt-per-listener`: The plant's bridge stops in order for at least 5 s, as in all
+  `mqtt-` faults. Meanwhile Mosquitto restarts, and has an `acl_file` or `per_listener_settings`.
+- `mqtt-expiry`: The messages of the stop expire after 2 s.
+- `mqtt-unsaved`: Mosquitto is killed before it has saved them.
+- `mqtt-retained`: They are retained, and exceed `max_queued_bytes`.
+- `mqtt-short-queue`: The server queues far fewer than `--mqtt-queue`, as HiveMQ does by default.
+- `mqtt-trusted`: Mosquitto has the plant guide's settings, and the bridge `--mqtt-trust-session`.
+  The server restarts in order, and the messages of the stop have QoS 0.
 - `trigger`: A further robot keeps its camera in a ring of 2 MiB, and raises up to three alarms. A
   flood of frames then overwrites the ring.
 - `fetch`: `fleet fetch` requests half of a window of that robot, and then all of it. Three in ten

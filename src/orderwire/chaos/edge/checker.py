@@ -3,10 +3,10 @@
 The evidence consists of the devices' journals, the bridges' output, the log and the tables. A
 violation names one of these rules:
 
-- `silent-loss`: Each published message is in a table or in its bridge's counts. Mosquitto may
-  forget the 4 s before its kill. A DDS bridge whose saved counts are corrupt reports its restart as
-  a gap. A bridge need not count a deleted spool, removed or rolled-back records, or the overflow of
-  a short queue; the lake must report them.
+- `silent-loss`: Each published message is in a table or in its bridge's counts. A DDS bridge whose
+  saved counts are corrupt reports its restart as a gap. A bridge need not count a deleted spool,
+  removed or rolled-back records, the overflow of a short queue, the 4 s before a kill of Mosquitto,
+  or what a lossy server drops during a stop; the lake must report them.
 - `false-report`: No more are counted than are missing, except that a killed DDS bridge's last 4 s
   may be counted too.
 - `needless-loss`: Only images, oversized, deleted or removed messages, and DDS samples from around
@@ -27,6 +27,10 @@ violation names one of these rules:
   twice its transmission time plus 15 s.
 - `transfer`: A returning site's interface carries at most twice the bytes of its own records, plus
   1 MB.
+- `viewer-cost`: While a viewer is slow, each message is logged within 5 s, even an image.
+- `viewer-loss`: A viewer gets each logged message once and in order, or `on_drop` counts it, and
+  counts no more than it lacks. A viewer that reads the log lacks none. Only one that was frozen for
+  over 5 s may instead be excluded from its discovery domain, which its reader must raise.
 - `recovery`: After the faults, `/readyz` passes, the ingest is running, and the last messages and
   the dead letters arrive.
 """
@@ -41,7 +45,9 @@ from orderwire.chaos.edge.history import CLOCK_S, MOSQUITTO_SAVE_S, Event, Row, 
 BRIDGE_SAVE_S = 4.0
 """A DDS bridge that ends may lose, or its successor may count, the samples of this interval."""
 LATE_S = 5.0
-"""How long a small message may take beside a large one."""
+"""How long a small message may take beside a large one, and any message beside a slow viewer."""
+EXCLUSION_S = 5.0
+"""Half of the failure-detection timeout. A shorter suspension must not exclude a viewer."""
 TRANSFER_EXTRA_BYTES = 1_000_000
 _LARGE_BYTES = 100_000
 _SHOWN_MAX = 4
@@ -279,6 +285,54 @@ def transfer(site: Site) -> Iterator[str]:
             yield f"it transferred {each['bytes']} bytes to upload {own}"
 
 
+def viewer_cost(site: Site) -> Iterator[str]:
+    """A slow viewer neither delays the recording nor costs it a message."""
+    for slow in site.of["slow-viewer"]:
+        late = [
+            key
+            for key, sent in site.published.items()
+            if slow["began"] < sent["at"] < slow["at"]
+            and (key not in site.logged or site.logged[key]["at"] > sent["at"] + LATE_S)
+        ]
+        if late:
+            yield f"beside {slow['viewer']}, logged late or never are {_some(late)}"
+
+
+def viewer_loss(site: Site) -> Iterator[str]:
+    """A viewer catches up, or is notified of how many messages it has missed."""
+    for slow in site.of["slow-viewer"]:
+        name = slow["viewer"]
+        viewed = _viewed_numbers(site, name)
+        if any(numbers != sorted(set(numbers)) for numbers in viewed.values()):
+            yield f"{name} got messages twice or out of order"
+        if any(each["viewer"] == name for each in site.of["viewer-excluded"]):
+            if not slow["is_frozen"] or slow["at"] - slow["began"] < EXCLUSION_S:
+                yield f"{name} was excluded from its discovery domain"
+            continue
+        skipped = [
+            key
+            for topic, numbers in viewed.items()
+            for earlier, later in pairwise(numbers)
+            for number in range(earlier + 1, later)
+            if (key := f"{topic} {number}") in site.logged
+        ]
+        counted = sum(each["count"] for each in site.of["viewer-lost"] if each["viewer"] == name)
+        if skipped and slow["reads_log"]:
+            yield f"{name} reads the log, but lacks {_some(skipped)}"
+        elif counted != len(skipped):
+            yield f"{name} was notified of {counted} losses, but lacks {_some(skipped)}"
+
+
+def _viewed_numbers(site: Site, viewer: str) -> dict[str, list[int]]:
+    """Return the numbers of a viewer's messages, by the rest of their ids."""
+    numbers: dict[str, list[int]] = {}
+    for each in site.of["viewed"]:
+        if each["viewer"] == viewer:
+            topic, _, number = each["id"].rpartition(" ")
+            numbers.setdefault(topic, []).append(int(number))
+    return numbers
+
+
 RULES: dict[str, Callable[[Site], Iterator[str]]] = {
     "silent-loss": silent_loss,
     "false-report": false_report,
@@ -293,6 +347,8 @@ RULES: dict[str, Callable[[Site], Iterator[str]]] = {
     "expired": expired,
     "starvation": starvation,
     "transfer": transfer,
+    "viewer-cost": viewer_cost,
+    "viewer-loss": viewer_loss,
 }
 
 

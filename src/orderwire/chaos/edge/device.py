@@ -6,9 +6,12 @@ arguments are the site, the round's folder and a DDS domain. Each line of input 
 | Command | Publishes |
 |---|---|
 | `start`, `stop` | Small messages at 20 Hz, or fewer for a camera; nothing |
+| `idle` | Nothing, and the next `start` waits until the device is connected |
 | `flood` | Large messages on the site's first topic, beside the small ones |
 | `trickle` | Small messages at 1 Hz, except on the first topic |
 | `send BYTES` | One message of random text on the first topic |
+| `bulk` | 7 MB of large messages on the first topic |
+| `as STYLE` | Later MQTT messages as `retained`, `expiring`, `qos0` or `usual` |
 | `advertise` | From a new DDS writer of a new topic, without waiting for a reader |
 | `alarm` | One message on the trigger topic |
 | `poison` | Messages that must not stop the others |
@@ -53,6 +56,10 @@ _SMALL_BYTES = 200
 _FLOOD_BYTES = {CAMERA: 900 << 10, TOPICS[PLANT][0]: 20 << 10}
 _KEPT_BYTES = {"start": 8 << 10, "flood": 50 << 10}
 """By command, the size of a kept frame. A flood fills the ring in about 2 s."""
+_BULK_MESSAGES = 8
+"""Fewer than the history of the camera's writer."""
+_BULK_BYTES = 900_000
+_EXPIRY_S = 2
 _BROKEN = "broken"
 _MATCHED_EVENTS = 10
 _SERIES = {
@@ -199,6 +206,7 @@ class Plant(Device):
         super().__init__(site, folder)
         client: Any = paho.Client(CallbackAPIVersion.VERSION2, protocol=paho.MQTTv5)
         self._client = client
+        self.style = "usual"
         self._unacknowledged: dict[str, Any] = {}
         own = SubscribeOptions(qos=1, noLocal=True)
         client.on_connect = lambda *_: client.subscribe("line/#", options=own)
@@ -222,8 +230,12 @@ class Plant(Device):
         properties: Any = Properties(PacketTypes.PUBLISH)  # type: ignore[no-untyped-call]
         if site_name:
             properties.UserProperty = "site", site_name
+        if self.style == "expiring":
+            properties.MessageExpiryInterval = _EXPIRY_S
+        qos = 0 if self.style == "qos0" else 1
+        retain = self.style == "retained"
         payload = json.dumps({"data": text})
-        self._unacknowledged[name] = self._client.publish(topic, payload, 1, False, properties)
+        self._unacknowledged[name] = self._client.publish(topic, payload, qos, retain, properties)
 
     def poison(self) -> None:
         """Send a byte order mark, an oversized property, invalid JSON, and to a refused topic."""
@@ -282,6 +294,30 @@ def _publish_due(device: Device, mode: str, tick: int) -> None:
             device.publish(topic, "")
 
 
+def _act(device: Device, command: str, tick: int) -> bool:
+    """Execute a command, or return False if it names a mode."""
+    first_topic = TOPICS[device.site][0]
+    verb, _, argument = command.partition(" ")
+    if verb == "poison":
+        device.poison()
+    elif verb == ALARM:
+        device.publish(ALARM, "")
+    elif verb == "advertise" and isinstance(device, Robot):
+        device.advertise()
+    elif verb == "as" and isinstance(device, Plant):
+        device.style = argument
+    elif verb == "send":
+        noise = Random(tick).randbytes(int(argument) * 3 // 4)
+        device.publish(first_topic, base64.b64encode(noise).decode())
+    elif verb == "bulk":
+        for _ in range(_BULK_MESSAGES):
+            device.publish(first_topic, "x" * _BULK_BYTES)
+            time.sleep(TICK_S)
+    else:
+        return False
+    return True
+
+
 def main() -> None:
     """Publish from `start` to `stop`, and run until the end of input."""
     site, folder, dds_domain = sys.argv[1], Path(sys.argv[2]), int(sys.argv[3])
@@ -301,16 +337,7 @@ def main() -> None:
         if commands and (commands[0] != "start" or mode != "idle" or device.reaches_bridge()):
             if (command := commands.pop(0)) == "exit":
                 return
-            if command == "poison":
-                device.poison()
-            elif command == ALARM:
-                device.publish(ALARM, "")
-            elif command == "advertise" and isinstance(device, Robot):
-                device.advertise()
-            elif command.startswith("send "):
-                noise = Random(tick).randbytes(int(command.split()[1]) * 3 // 4)
-                device.publish(TOPICS[site][0], base64.b64encode(noise).decode())
-            else:
+            if not _act(device, command, tick):
                 mode = command
             device.journal.record("done", command=command)
             continue

@@ -1,6 +1,7 @@
 """The faults of a round. Those of one link or of one site's processes do not overlap."""
 
 import asyncio
+import signal
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
@@ -10,9 +11,18 @@ from orderwire.chaos.edge import window_faults
 from orderwire.chaos.edge.clock_faults import ClockFault
 from orderwire.chaos.edge.damage import corrupt
 from orderwire.chaos.edge.deployment import INGEST_S, Deployment
-from orderwire.chaos.edge.plan import LINK_FAULTS, MEASURING_FAULTS, NEIGHBOUR, PLANT, REFUSED
+from orderwire.chaos.edge.plan import (
+    LINK_FAULTS,
+    MEASURING_FAULTS,
+    MQTT_STOP_FAULTS,
+    NEIGHBOUR,
+    PLANT,
+    REFUSED,
+    VIEWER_FAULTS,
+)
 from orderwire.chaos.edge.silent_faults import Removal, delete_spool
 from orderwire.chaos.edge.sites import NOTICE_S, Sites, StuckError
+from orderwire.chaos.edge.viewer_faults import slow_viewer
 from orderwire.chaos.pubsub.plan import SERVER, Fault
 from orderwire.kernel import stream
 
@@ -21,11 +31,13 @@ LONG_CUT_S = 8.0
 _UPLOADS = {(250, 300_000): 4, (1_000, 1_500_000): 3, (4_000, 6_000_000): 2, (250, 2_200_000): 1}
 """Weights of an uplink's kbit/s with a sample's bytes. The last outlasts a Kafka request's 60 s."""
 _STALL_MIN_S = 4.0
+_MQTT_STOP_MIN_S = 5.0
+_SENDING_IN_STOP = {"mqtt-expiry": "expiring", "mqtt-trusted": "qos0"}
 _FLEET_SAMPLES, _FLEET_SAMPLE_BYTES = 10, 500_000
 _USES = {
     **dict.fromkeys((*LINK_FAULTS, "remove-records"), ("link",)),
     **dict.fromkeys(("wrong-clock", "corrupt-spool", *MEASURING_FAULTS), ("link", "processes")),
-    **dict.fromkeys(("delete-spool", "new-publisher"), ("link", "processes")),
+    **dict.fromkeys(("delete-spool", "new-publisher", *MQTT_STOP_FAULTS), ("link", "processes")),
     **dict.fromkeys(("step-clock", "kill-broker", "kill-ingest"), ()),
 }
 """The parts of its site that a fault needs for itself, if not just the processes."""
@@ -181,6 +193,28 @@ async def _kill_mosquitto(sites: Sites, fault: Fault) -> None:
     sites.start_mosquitto()
 
 
+async def _stop_mqtt_bridge(sites: Sites, fault: Fault) -> None:
+    """Stop the plant's bridge in order, and do what makes this round's server lose messages."""
+    if fault.kind == "mqtt-retained":
+        await sites.command(PLANT, "as retained")
+    await sites.catch_up(PLANT)
+    await sites.ready(PLANT)
+    async with sites.bridge_down(PLANT):
+        began = time.monotonic()
+        await sites.save_sessions()
+        if fault.kind in ("mqtt-acl", "mqtt-per-listener", "mqtt-trusted"):
+            await sites.restart_mosquitto(signal.SIGTERM)
+        if style := _SENDING_IN_STOP.get(fault.kind):
+            await sites.command(PLANT, f"as {style}")
+        await asyncio.sleep(fault.seconds / 4 + _MQTT_STOP_MIN_S)
+        if style:
+            await sites.command(PLANT, "as usual")
+        if fault.kind == "mqtt-unsaved":
+            await sites.restart_mosquitto(signal.SIGKILL)
+        sites.journal.record("mqtt-stop", process=PLANT, began=began)
+    await sites.catch_up(PLANT)
+
+
 async def _poison(sites: Sites, fault: Fault) -> None:
     if fault.member != PLANT:
         await sites.status(fault.member, lambda each: each["forwarded"] > 20)
@@ -200,6 +234,8 @@ _FAULTS: dict[str, Callable[[Sites, Fault], Awaitable[None]]] = {
     **dict.fromkeys(
         ("kill-bridge", "change-patterns", "restart-bridge", "upgrade"), _restart_bridge
     ),
+    **dict.fromkeys(VIEWER_FAULTS, slow_viewer),
+    **dict.fromkeys(MQTT_STOP_FAULTS, _stop_mqtt_bridge),
     "stall-bridge": _stall_bridge,
     "new-publisher": _new_publisher,
     "kill-mosquitto": _kill_mosquitto,

@@ -10,7 +10,7 @@ the missing messages to their counts. A violation names one of these rules:
 - `gap-missed`: Each missing message is counted by a `lost` gap or lies in an `unknown` or `stopped`
   one. It must be counted if it reached the log, if one run of the bridge has rows of its topic
   before and after it and no short MQTT queue, or if a `lost` gap spans the restart that missed it.
-  Messages that Mosquitto forgot are exempt.
+  A message that Mosquitto forgot needs a gap, but no count.
 - `gap-false`: A `lost` gap of N contains N missing messages that no other gap counts, so a round
   without loss has none. This also holds for reports during the faults. An MQTT message that is
   repeated after a kill and dropped again may count twice.
@@ -20,10 +20,10 @@ the missing messages to their counts. A violation names one of these rules:
 - `gap-vague`: A `lost` gap begins and ends within 6 s of a missing message or an adjacent row, or
   at a start or end of its bridge. Its start may be open only on a site whose clock was wrong.
 - `gap-unknown`: An `unknown` gap contains a message that a short queue has dropped, or lies within
-  a downtime of the bridge or of Mosquitto, a stall, a rejoin of the bridge, or the backlog of a
-  deleted or corrupt spool. A rejoin lasts from the time at which the bridge logs it, corrected for
-  the site's clock, until the bridge is next connected. After a kill or a spool fault, the gap may
-  begin one status interval earlier. The margin is 3 s.
+  a downtime of the bridge or of Mosquitto, a stall, or the backlog of a deleted or corrupt spool.
+  After a kill or a spool fault, the gap may begin one status interval earlier. The margin is 3 s.
+- `gap-trust`: The stop of an `mqtt-` fault is `unknown`, even if nothing is missing. With a trusted
+  server it is no gap, but a listed assumption. No other site has such an assumption.
 - `gap-pending`: Nothing is `pending` once the spools are empty and the log is ingested.
 - `gap-dead-letters`: `dead_letter` gaps have the number and the topic of the dead letters.
 - `gap-format`: Times are in order, only `unknown`, `stopped`, `kept` and `overwritten` lack a
@@ -48,11 +48,12 @@ from orderwire.chaos.edge.history import (
     Event,
     Row,
     Site,
-    logged_rejoins,
 )
 from orderwire.chaos.edge.matching import Matching
 
 STATES = "lost", "unknown", "pending", "dead_letter", "stopped", "duplicate", "kept", "overwritten"
+TRUSTED = "trusted_session"
+"""The reason of an item of `assumptions`. The checker holds it as a gap with this state."""
 MARGIN_S = 3.0
 """How far an `unknown` interval may exceed its cause on a busy machine."""
 _DELAY_S = 600.0
@@ -103,8 +104,9 @@ class Comparison:
 
     def __init__(self, site: Site, gaps: Iterable[Gap]) -> None:
         self.site = site
-        self.gaps = [each for each in gaps if each.source == site.prefix]
-        self.of = {state: [g for g in self.gaps if g.state == state] for state in STATES}
+        own = [each for each in gaps if each.source == site.prefix]
+        self.gaps = [each for each in own if each.state != TRUSTED]
+        self.of = {state: [g for g in own if g.state == state] for state in (*STATES, TRUSTED)}
         self.clock_errors = {0, *(each["error_s"] for each in site.of["clock"])}
         first = next(iter(site.published.values()), {"wall_ns": 0, "at": 0})
         self._origin = first["wall_ns"] / 1e9
@@ -134,8 +136,9 @@ class Comparison:
                 if self.site.is_dds and second == first + 1:
                     restart = self.site.of["started"][second]["at"] + self.wall_offset
             for sent in run:
-                is_countable = is_hole or sent["id"] in self.site.logged
-                yield _Missing(sent, self._times(sent, before), is_countable, restart)
+                was_received = is_hole and not self.site.server_may_lack(sent)
+                is_countable = was_received or sent["id"] in self.site.logged
+                yield _Missing(sent, self.times_of(sent, before), is_countable, restart)
 
     def must_count(self, message: _Missing) -> bool:
         """Return whether `unknown` is not enough. A count across a restart must be exact too."""
@@ -148,7 +151,8 @@ class Comparison:
             for error_s in self.clock_errors
         )
 
-    def _times(self, sent: Event, before: Row | None) -> list[float]:
+    def times_of(self, sent: Event, before: Row | None) -> list[float]:
+        """Return the times by which the lake may know a message, given its topic's previous row."""
         times = [sent["wall_ns"] / 1e9 + error_s for error_s in self.clock_errors]
         # The bridge has received it no sooner than its predecessor, which may have been delayed.
         if before and any(0 < before.stamp_ns / 1e9 - each < _DELAY_S for each in times):
@@ -209,7 +213,7 @@ def missed_gap(case: Comparison) -> Iterator[str]:
     matching, outside, uncounted = case.new_matching(), [], []
     for message in case.missing:
         is_unknown = bool(case.covering("unknown", message) or case.covering("stopped", message))
-        if (is_unknown and not case.must_count(message)) or case.site.server_may_lack(message.sent):
+        if is_unknown and not case.must_count(message):
             continue
         choices = case.covering("lost", message)
         if not (choices or is_unknown):
@@ -244,6 +248,21 @@ def false_stop(case: Comparison) -> Iterator[str]:
         times = [at + error_s for at in boots for error_s in case.clock_errors]
         if not any(gap.start - CLOCK_S <= at <= gap.end + CLOCK_S for at in times):
             yield f"the host was running during {case.show_gap(gap)}"
+
+
+def misplaced_trust(case: Comparison) -> Iterator[str]:
+    """Only the operator's trust excuses an MQTT stop, and then the report shows that."""
+    is_trusted = "mqtt-trusted" in case.site.faults
+    if case.of[TRUSTED] and not is_trusted:
+        yield f"the server is not trusted, but the report has {case.show_gap(case.of[TRUSTED][0])}"
+    expected = [TRUSTED if is_trusted else "unknown"]
+    for stop in case.site.of["mqtt-stop"]:
+        during = [e for e in case.site.published.values() if stop["began"] < e["at"] < stop["at"]]
+        sent = during[len(during) // 2]
+        message = _Missing(sent, case.times_of(sent, None), is_countable=False, restart=None)
+        found = [state for state in ("unknown", TRUSTED) if case.covering(state, message)]
+        if found != expected:
+            yield f"the stop around {sent['id']} is reported as {found} instead of {expected}"
 
 
 def false_loss(case: Comparison) -> Iterator[str]:
@@ -300,36 +319,17 @@ def needless_unknown(case: Comparison) -> Iterator[str]:
 def _blind_times(case: Comparison) -> Iterator[tuple[float, float]]:
     """Yield when a bridge was down, stalled or disconnected, or its spool was hit."""
     site = case.site
-
-    def reconnection(after: float) -> float:
-        times = (e["at"] for e in site.of["status"] if e["began"] > after and e["connected"])
-        return next(times, after + _DELAY_S)
-
     for each in site.of["exited"]:
-        yield each["began"], reconnection(each["at"])
+        yield each["began"], site.reconnection(each["at"])
     for each in site.of["killed"]:
-        yield each["at"] - STATUS_S, reconnection(each["at"])
+        yield each["at"] - STATUS_S, site.reconnection(each["at"])
     for each in site.of["spool-deleted"] + site.of["damage"]:
-        yield each["began"] - STATUS_S, reconnection(each["at"])
+        yield each["began"] - STATUS_S, site.reconnection(each["at"])
     for each in site.of["suspended"]:
         yield each["began"], each["at"]
     for each in site.of["status"]:
         if "are not acknowledged" in each.get("text", ""):
             yield each["began"] - _STALL_S, each["at"]
-    # A bridge disconnects from its source while it joins its discovery domain again.
-    for at in _rejoin_times(case):
-        yield at, reconnection(at)
-
-
-def _rejoin_times(case: Comparison) -> Iterator[float]:
-    """Yield when a bridge began to join again, on the events' clock. Its log has its own clock."""
-    site = case.site
-    for started, end in zip(site.of["started"], site.ends, strict=False):
-        for logged in logged_rejoins(end):
-            for error_s in case.clock_errors:
-                at = logged - error_s - case.wall_offset
-                if started["at"] <= at <= end["at"] and site.had_clock_error(error_s, at):
-                    yield at
 
 
 def _merged(intervals: Iterable[tuple[float, float]]) -> list[tuple[float, float]]:
@@ -402,6 +402,7 @@ RULES: dict[str, Callable[[Comparison], Iterator[str]]] = {
     "gap-stopped": false_stop,
     "gap-vague": vague_loss,
     "gap-unknown": needless_unknown,
+    "gap-trust": misplaced_trust,
     "gap-pending": still_pending,
     "gap-dead-letters": dead_letters,
     "gap-format": malformed,

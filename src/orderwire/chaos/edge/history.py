@@ -29,14 +29,16 @@ ends an interval. `wall_ns` is the true time.
 | `fetch` | `start_ns` and `end_ns` of a request; `is_late` if the ring has turned since |
 | `slow` | `began`: the uplink was limited to `kilobits` per second |
 | `transfer` | `bytes` that the host has sent and received since its return at `began` |
+| `mqtt-stop` | `began`: the bridge was stopped by one of the `mqtt-` faults |
+| `slow-viewer` | `began`: this `viewer` took no samples; `is_frozen`, `reads_log` |
+| `viewed`, `viewer-lost` | `viewer`; the `id` that it has taken, or the `count` of an `on_drop` |
+| `viewer-excluded` | The `viewer`'s reader has raised `MembershipLostError` |
 """
 
-import math
 import re
 import zlib
 from collections import Counter, defaultdict
 from collections.abc import Iterable
-from datetime import UTC, datetime
 from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
@@ -52,7 +54,10 @@ CLOCK_S = 1.0
 HEADER_BYTES, TRAILER_BYTES = 8_192, 64
 """Bytes before and after a message in a spool that may be needed to read it."""
 DEAD_LETTERS = ""
-_LOG_TIME = re.compile(r"^(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3}) ", re.M)
+_NEVER_S = 600.0
+_SHORT_QUEUES = {"stall-bridge", "mqtt-retained", "mqtt-short-queue"}
+_LOSSY_SESSIONS = {"mqtt-acl", "mqtt-per-listener", "mqtt-expiry", "mqtt-unsaved"}
+"""The faults whose servers lose messages only while the bridge is away."""
 
 
 class Row(NamedTuple):
@@ -121,7 +126,7 @@ class Site:
         rejected = {each["id"] for each in self.of["rejected"]}
         self.published = {e["id"]: e for e in self.of["publish"] if e["id"] not in rejected}
         self.faults = {each["fault"] for each in self.of["fault"]}
-        self.has_short_queue = not self.is_dds and "stall-bridge" in self.faults
+        self.has_short_queue = not self.is_dds and bool(self.faults & _SHORT_QUEUES)
         """Whether its MQTT server drops messages whenever the bridge falls behind."""
         self.logged = {each["id"]: each for each in reversed(self.of["logged"])}
         """The first record of each message."""
@@ -151,14 +156,10 @@ class Site:
         """Return the index in `ends` of the bridge that runs at a time, or starts next."""
         return sum(1 for end in self.ends if end["at"] < at)
 
-    def had_clock_error(self, error_s: int, at: float) -> bool:
-        """Return whether the host's clock had this error within `CLOCK_S` of a time."""
-        steps = [(-math.inf, 0), *((each["at"], each["error_s"]) for each in self.of["clock"])]
-        ends = [*(each["at"] for each in self.of["clock"]), math.inf]
-        return any(
-            step_error_s == error_s and start - CLOCK_S <= at <= end + CLOCK_S
-            for (start, step_error_s), end in zip(steps, ends, strict=True)
-        )
+    def reconnection(self, after: float) -> float:
+        """Return when a bridge was next seen connected to its source, or else a much later time."""
+        times = (e["at"] for e in self.of["status"] if e["began"] > after and e["connected"])
+        return float(next(times, after + _NEVER_S))
 
     def _number_streams(self, rows: list[Row]) -> dict[str, int]:
         """Find the index in `ends` of each stream's bridge, which its last message shows."""
@@ -225,8 +226,15 @@ class Site:
         """Return the kills of the bridge or of Mosquitto."""
         return [each for each in self.of["killed"] if each["what"] == what]
 
+    @cached_property
+    def _lossy_downtimes(self) -> list[tuple[float, float]]:
+        ends = self.ends[:-1] if self.faults & _LOSSY_SESSIONS else []
+        return [(e.get("began", e["at"]) - CLOCK_S, self.reconnection(e["at"])) for e in ends]
+
     def server_may_lack(self, message: Event) -> bool:
-        """Return whether Mosquitto may have confirmed a message, and died before saving it."""
+        """Return whether Mosquitto may have confirmed a message, and then not kept it."""
+        if any(start < message["at"] < end for start, end in self._lossy_downtimes):
+            return True
         confirmed = (e["at"] for e in self.of["acknowledged"] if e["id"] == message.get("id"))
         at = next(confirmed, message["at"])
         return any(
@@ -249,16 +257,6 @@ class Site:
             if not self.dead[each["crc"]] and not self.server_may_lack(each):
                 found.append(f"an undecodable message of {each['topic']} is not a dead letter")
         return found
-
-
-def logged_rejoins(end: Event) -> list[float]:
-    """Return when a bridge that has ended logged a rejoin, in seconds since 1970 by its clock."""
-    _, *parts = _LOG_TIME.split(end["log"])
-    return [
-        datetime.fromisoformat(time).replace(tzinfo=UTC).timestamp()
-        for time, text in zip(parts[::2], parts[1::2], strict=True)
-        if "; joining again" in text
-    ]
 
 
 def totals_of(exited: Event) -> str:

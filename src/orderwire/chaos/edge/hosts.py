@@ -52,7 +52,6 @@ class Host:
             "ORDERWIRE_RUNTIME_DIR": str(self._runtime),
             "STATE_DIRECTORY": "",
             "CYCLONEDDS_URI": "",
-            "TZ": "UTC0",  # the checker reads the times in a bridge's log
         }
 
     def orderwire(self, python: str) -> list[str]:

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Sequence
+from itertools import product
 
 import msgspec
 
@@ -30,7 +31,8 @@ MESSAGE_ID = re.compile(rb"round-\d+/(\w+) \S+ \d+")
 
 LINK_FAULTS = ("cut-uplink", "full-spool")
 CLOCK_FAULTS = ("wrong-clock", "step-clock")
-MEASURING_FAULTS = ("slow-uplink", "busy-fleet")
+VIEWER_FAULTS = ("holding-viewer", "frozen-viewer")
+MEASURING_FAULTS = ("slow-uplink", "busy-fleet", *VIEWER_FAULTS)
 """Their limits on time and bytes hold while the broker runs."""
 SILENT_FAULTS = ("delete-spool", "remove-records", "delete-rows")
 """No component reports their losses."""
@@ -38,6 +40,16 @@ LOSSLESS_FAULTS = ("cut-uplink", "kill-broker", "kill-ingest", "step-clock")
 COVERAGE_FAULTS = ("stall-bridge", "restart-bridge", "upgrade", "new-publisher", "restore-log")
 """They show whether the lake's account reaches from the publisher to the table."""
 WINDOW_FAULTS = ("trigger", "fetch")
+MQTT_STOP_FAULTS = (
+    "mqtt-acl",
+    "mqtt-per-listener",
+    "mqtt-expiry",
+    "mqtt-unsaved",
+    "mqtt-retained",
+    "mqtt-short-queue",
+    "mqtt-trusted",
+)
+"""The plant's bridge stops in order. Each has its own set-up of the server, for the whole round."""
 HOSTS = {
     **dict.fromkeys((*LINK_FAULTS, "kill-bridge", "change-patterns", "poison"), SITES),
     "kill-mosquitto": (PLANT,),
@@ -47,6 +59,7 @@ HOSTS = {
     **dict.fromkeys(("stall-bridge", "restart-bridge", "upgrade"), SITES),
     "new-publisher": (ROBOT,),
     "restore-log": (SERVER,),
+    **dict.fromkeys(MQTT_STOP_FAULTS, (PLANT,)),
     **dict.fromkeys(WINDOW_FAULTS, (BLACK_BOX,)),
 }
 FAULTS = tuple(HOSTS)
@@ -54,22 +67,32 @@ FAULTS_PER_ROUND = 4
 _WINDOW_FAULT_SHARE = 0.3
 _DURATIONS_S = {(0, 3): 60, (3, 8): 25, (8, 16): 15}
 """Weights of ranges. Failure detection takes 10 s, so only the longest remove a member."""
-_CONFLICTS = [
-    set(CLOCK_FAULTS),
-    *({"kill-broker", kind} for kind in MEASURING_FAULTS),
+_CONFLICTING_GROUPS = [
+    (CLOCK_FAULTS, CLOCK_FAULTS),
+    (["kill-broker"], MEASURING_FAULTS),
     # A spool that is small enough to fill cannot hold the large samples.
-    {"full-spool", "slow-uplink"},
+    (["full-spool"], ["slow-uplink", *VIEWER_FAULTS]),
     # The checker needs the bridge's timestamps to decide what Mosquitto may repeat.
-    *({"kill-mosquitto", kind} for kind in CLOCK_FAULTS),
-    # A round with a stall has a short MQTT queue, which these would fill or empty.
-    *(
-        {"stall-bridge", kind}
-        for kind in ("full-spool", "slow-uplink", "delete-spool", "poison", "kill-mosquitto")
+    (["kill-mosquitto"], CLOCK_FAULTS),
+    # The first group has a short MQTT queue, which the second would fill or empty.
+    (
+        ["stall-bridge", "mqtt-retained", "mqtt-short-queue"],
+        ["full-spool", "slow-uplink", "delete-spool", "poison", "kill-mosquitto", *VIEWER_FAULTS],
     ),
     # DDS discovery has the true time, because C libraries do not get the simulated clock.
-    *({"new-publisher", kind} for kind in CLOCK_FAULTS),
+    (["new-publisher"], CLOCK_FAULTS),
     # Release 0.5.0 does not report what these cost.
-    *({"upgrade", kind} for kind in ("stall-bridge", "new-publisher")),
+    (["upgrade"], ["stall-bridge", "new-publisher", *VIEWER_FAULTS, *MQTT_STOP_FAULTS]),
+    # A server has one set-up, and the limits on what a kill costs hold only for the default one.
+    (MQTT_STOP_FAULTS, [*MQTT_STOP_FAULTS, "kill-mosquitto"]),
+    # A short queue does not deserve trust.
+    (["mqtt-trusted"], ["stall-bridge"]),
+]
+_CONFLICTS = [
+    {one, other}
+    for groups in _CONFLICTING_GROUPS
+    for one, other in product(*groups)
+    if one != other
 ]
 """Pairs of faults that do not hit the same site in one round."""
 

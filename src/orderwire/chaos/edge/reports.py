@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from orderwire.aio.child_process import kill_group, log_tail, reap
 from orderwire.aio.launch.service import ORDERWIRE
-from orderwire.chaos.edge.gap_checker import Gap
+from orderwire.chaos.edge.gap_checker import TRUSTED, Gap
 from orderwire.chaos.edge.sites import StuckError
 from orderwire.chaos.pubsub.plan import SERVER
 from orderwire.chaos.pubsub.servers import Servers, until
@@ -65,10 +65,11 @@ class Reports:
         return await self._run("gaps", command)
 
     async def recomputed(self) -> Report:
-        """Have Spark recompute the gaps from the tables."""
+        """Have Spark recompute the gaps from the tables. The assumptions are the stored ones."""
         command = [sys.executable, "-P", "-m", "orderwire.chaos.edge.recompute", str(self._lake)]
         report = await self._run("recomputed-gaps", command)
-        return Report(report.gaps, None)
+        trusted = [gap for gap in (await self.stored()).gaps if gap.state == TRUSTED]
+        return Report(report.gaps + trusted, None)
 
     async def _run(self, name: str, command: list[str]) -> Report:
         log, output = self._servers.folder / f"{name}.log", self._servers.folder / f"{name}.json"
@@ -82,6 +83,11 @@ class Reports:
         try:
             printed = json.loads(output.read_text())
             gaps = [Gap.parse(each) for each in printed["gaps"]]
+            gaps += [
+                Gap.parse(each | {"state": TRUSTED, "count": None})
+                for each in printed.get("assumptions", ())
+                if each["reason"] == TRUSTED
+            ]
         except (ValueError, KeyError) as error:
             problem = f"status {status}, {error!r}: {log_tail(log)[-500:]}"
             raise StuckError(f"{output.name} has no report; {problem}") from error

@@ -226,6 +226,9 @@ def _counts(sites: list[Site]) -> dict[str, int]:
         "removed_by_proxy": sum(len(each.removed) for each in sites),
         "lost_in_restores": sum(len(each.rolled_back - each.copies.keys()) for each in sites),
         "lost_in_short_queues": sum(len(each.missing) for each in sites if each.has_short_queue),
+        "lost_by_mosquitto": sum(it.server_may_lack(e) for it in sites for e in it.missing),
+        "missed_by_viewers": sum(e["count"] for each in sites for e in each.of["viewer-lost"]),
+        "excluded_viewers": sum(len(each.of["viewer-excluded"]) for each in sites),
         "rows_of_windows": sum(CAMERA in key for it in sites if it.has_ring for key in it.copies),
         "rounds_without_loss": int(not any(each.missing for each in sites)),
     }
@@ -235,5 +238,6 @@ def _gap_counts(gaps: list[Gap]) -> dict[str, int]:
     return {
         "lost_in_gaps": sum(gap.size or 0 for gap in gaps if gap.state == "lost"),
         "unknown_gaps": sum(gap.state == "unknown" and gap.end < math.inf for gap in gaps),
+        "trusted_stops": sum(gap.state == gap_checker.TRUSTED for gap in gaps),
         "first_samples_lost": sum(gap.size or 0 for gap in gaps if gap.reason == "earlier"),
     }

@@ -1,7 +1,6 @@
 """The processes of a round: at each site a device and its bridge, and Mosquitto at the plant."""
 
 import asyncio
-import getpass
 import signal
 import subprocess
 import sys
@@ -13,13 +12,13 @@ from pathlib import Path
 from typing import Any
 
 from orderwire.aio.child_process import kill_group, reap
+from orderwire.chaos.edge import mosquitto
 from orderwire.chaos.edge.hosts import Host
 from orderwire.chaos.edge.plan import (
     ALARM,
     BLACK_BOX,
     CAMERA,
     HTTP,
-    MQTT_PORT,
     NEIGHBOUR,
     PLANT,
     ROBOT,
@@ -37,8 +36,6 @@ NOTICE_S = 25.0
 BRIDGE_PYTHON = sys.executable
 _SOME_MESSAGES = 60
 _QUIET_S = 1.0
-_SHORT_QUEUE_BYTES = 15_000
-"""With as many in flight, about 3 s of the plant's messages."""
 _SMALL_SPOOL_MIB = {ROBOT: 32, PLANT: 1}
 _PATTERNS = {
     NEIGHBOUR: (["/**"], ["/**"]),
@@ -74,13 +71,24 @@ class Sites:
         self._starts: Counter[tuple[str, str]] = Counter()
         self._started: list[Process] = []
 
-    def _spawn(self, site: str, what: str, command: list[str], **options: Any) -> None:
+    def _spawn(
+        self, site: str, what: str, command: list[str], on: str = "", **options: Any
+    ) -> Process:
+        """Start a process on its site's host, or `on` another."""
         self._starts[site, what] += 1
         log = self.folder / f"{site}-{what}-{self._starts[site, what]}.log"
         host = self.hosts[site]
-        process = self.servers.spawn(host.name, command, log, more=host.environment(), **options)
+        process: Process = self.servers.spawn(
+            on or host.name, command, log, more=host.environment(), **options
+        )
         self._running[site, what] = process, log
         self._started.append(process)
+        return process
+
+    def start_viewer(self, site: str, host: str, spec: str) -> Process:
+        """Start a live reader of a site, which waits for commands."""
+        command = [sys.executable, "-P", "-m", "orderwire.chaos.edge.viewer", spec]
+        return self._spawn(site, "viewer", command, host, stdin=subprocess.PIPE, bufsize=0)
 
     def start_device(self, site: str) -> None:
         """Start a device, which waits for commands."""
@@ -89,32 +97,33 @@ class Sites:
         self._spawn(site, "device", command, stdin=subprocess.PIPE, bufsize=0)
 
     def start_mosquitto(self) -> None:
-        """Start the plant's server, with the settings that the MQTT guide asks for."""
-        settings = [
-            *(f"user {getpass.getuser()}", f"listener {MQTT_PORT} 127.0.0.1"),
-            *("allow_anonymous true", "max_queued_messages 0", "autosave_interval 1"),
-            *("persistence true", f"persistence_location {self.folder}/"),
-        ]
-        if PLANT in self.plan.having("stall-bridge"):
-            settings += [
-                f"max_{each}_bytes {_SHORT_QUEUE_BYTES}" for each in ("queued", "inflight")
-            ]
-        (path := self.folder / "mosquitto.conf").write_text("\n".join(settings) + "\n")
+        """Start the plant's server."""
+        path = mosquitto.write_config(self.plan, self.folder)
         self._spawn(PLANT, "mosquitto", [program("mosquitto") or "", "-c", str(path)])
+
+    async def restart_mosquitto(self, how: signal.Signals) -> None:
+        """End the server with a signal, and start it. The device pauses, so it repeats nothing."""
+        await self.command(PLANT, "idle")
+        await asyncio.sleep(_QUIET_S)
+        process, _ = self._running[PLANT, "mosquitto"]
+        process.send_signal(how)
+        await self.wait(lambda: process.poll() is not None, "Mosquitto does not stop")
+        self.start_mosquitto()
+        await self.command(PLANT, "start")
 
     async def save_sessions(self) -> None:
         """Wait until a kill of Mosquitto would leave the bridge's session."""
-        self._running[PLANT, "mosquitto"][0].send_signal(signal.SIGUSR1)
         saved = self.folder / "mosquitto.db"
-        await self.wait(lambda: saved.exists() and b"/temp" in saved.read_bytes(), "no session")
+        saved.unlink(missing_ok=True)
+        self._running[PLANT, "mosquitto"][0].send_signal(signal.SIGUSR1)
+        await self.wait(lambda: saved.exists() and b"bridge" in saved.read_bytes(), "no session")
 
     def start_bridge(self, site: str) -> None:
         """Start a bridge that logs its site's topics, and is asked to send them from the log."""
         plan, host, prefix = self.plan, self.hosts[site], self.plan.prefix(site)
         options = ["ros2", f"--dds-domain={host.dds_domain}", "--out=/cmd_vel"]
         if site == PLANT:
-            options = ["mqtt", f"--url=mqtt://127.0.0.1:{MQTT_PORT}", "--mqtt-client-id=bridge"]
-            options.append("--out=line/#")
+            options = ["mqtt", *mosquitto.bridge_options(plan), "--out=line/#"]
         options += [f"--in={each}" for each in _PATTERNS[site][site in self.changed]]
         options += ["--durability=persistent", f"--prefix={prefix}", f"--http={HTTP}"]
         if site in plan.standalone:
