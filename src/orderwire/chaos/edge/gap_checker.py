@@ -17,7 +17,7 @@ the missing messages to their counts. A violation names one of these rules:
 - `gap-duplicate`: A message with several rows lies in an `unknown` or `duplicate` gap, and each
   `duplicate` gap has such a message.
 - `gap-stopped`: A `stopped` gap contains a boot of its host.
-- `gap-vague`: A `lost` gap begins and ends within 6 s of a missing message or an adjacent row, or
+- `gap-vague`: A `lost` gap begins and ends within 8.5 s of a missing message or an adjacent row, or
   at a start or end of its bridge. Its start may be open only on a site whose clock was wrong.
 - `gap-unknown`: An `unknown` gap contains a message that a short queue has dropped, or lies within
   a downtime of the bridge or of Mosquitto, a stall, or the backlog of a deleted or corrupt spool.

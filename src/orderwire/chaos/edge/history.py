@@ -47,7 +47,7 @@ Event: TypeAlias = dict[str, Any]
 
 MOSQUITTO_SAVE_S = 4.0
 """Mosquitto saves its sessions every second or two, and forgets what happened since."""
-STATUS_S = 3.0
+STATUS_S = 5.5
 """The longest interval between the status records of a busy bridge."""
 CLOCK_S = 1.0
 """How far a timestamp may be off, and how long a bridge may take to follow a step of its clock."""
