@@ -99,13 +99,17 @@ class Recorder:
         drops=(),
         others=(),
         interval_ms=10**12,
+        kind="ros2",
+        assumptions=(),
         **continuity,
     ):
         self.serial += 1
         shared = self.kafka_topic if self.shared else ""
-        identity = Identity("bridge", "ros2", (f"{self.source}/**",), shared, spool=1)
+        identity = Identity("bridge", kind, (f"{self.source}/**",), shared, spool=1)
         streams = (self.progress(last, acknowledged), *others)
-        page = Page(self.stream, self.serial, 0, streams, tuple(drops), identity)
+        page = Page(
+            self.stream, self.serial, 0, streams, tuple(drops), identity, assumptions=assumptions
+        )
         times = at(self.began), at(self.began + last)
         beat = Heartbeat(
             self.stream,

@@ -44,7 +44,7 @@ HEADER = b"orderwire-ret-1\n"
 TOPICS_MAX = 200_000
 """Beyond this, the topic that has been unchanged for longest is forgotten."""
 CHANGES_KEPT = 65_536
-"""At least this many of the latest changes are remembered, across all topics."""
+"""This many of the latest changes are remembered, across all topics."""
 START_S = 0.1
 """How long a server may take from a subscription to a short replay."""
 QUIET_S = 2.0

@@ -3,12 +3,16 @@
 from contextlib import closing
 
 import pytest
+from deltalake import DeltaTable
 from lake_harness.gap_commands import gaps, run, window
 from lake_harness.plant import Plant
 from lake_harness.recorders import Recorder, at, listed
 
 from orderwire.persistence.status.records import Drop
 from orderwire.pipeline import Lake, find_gaps
+from orderwire.web.tables.gaps import read_gaps
+from orderwire.web.tables.queries import Table
+from orderwire.web.tables.view import View
 
 pytestmark = pytest.mark.extended
 
@@ -70,6 +74,36 @@ def test_a_bridge_that_stays_stopped_is_listed(plant, at_shutdown, status):
         (gap,) = gaps(plant, *options, status=status)["gaps"]
         assert (gap["state"], gap["end"]) == ("stopped" if at_shutdown else "unknown", None)
     assert gaps(plant, "--end=2200-01-01", status=1)  # it may have started since the last ingest
+
+
+def test_an_mqtt_stop_rests_on_the_operators_word_and_the_report_shows_it(plant):
+    trusting = {"assumptions": ("mqtt_3", "trusted_session")}
+    skipped = Drop("", "lost", at(1), at(1_001), 3)
+    cases = {"released": {}, "trusted": trusting, "disproved": trusting | {"drops": [skipped]}}
+    for name, status in cases.items():
+        first, second = Recorder(plant, name), Recorder(plant, name, began=1_000)
+        first.write(1)
+        first.announce(1, state="stopped", kind="mqtt")
+        second.announce(0, kind="mqtt", previous=first.stream, missed_nothing=True, **status)
+    plant.ingest()
+    assert found(plant, sources="*/released") == UNKNOWN
+    assert UNKNOWN[0] in found(plant, sources="*/disproved")
+
+    def assumed(*options):
+        report = gaps(plant, "--source=*/trusted", *options, status=0)
+        return [each["reason"] for each in report["assumptions"]]
+
+    assert assumed() == ["unreported", "mqtt_3", "trusted_session"]
+    assert assumed(*window(50, 60)) == ["trusted_session"]
+    text = run("lake", "gaps", f"--lake={plant.root}", "--source=*/trusted").stdout
+    assert "No gaps." not in text
+    assert "--mqtt-trust-session" in text
+    assert "MQTT 3.1.1" in text
+    lake = Lake(plant.root)
+    table = Table(lake, "heat", DeltaTable(plant.root / "heat"))
+    shown = read_gaps(table, View(lake="", table="heat"))["assumptions"]
+    assert len(shown) == 3
+    assert all(each in text for each in shown)
 
 
 def test_an_upgraded_robot_has_an_account_from_its_upgrade_on(plant):
