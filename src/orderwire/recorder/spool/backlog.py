@@ -23,6 +23,7 @@ from collections.abc import Mapping
 from itertools import accumulate, compress
 from typing import Literal, NamedTuple, Self
 
+import msgspec
 from msgspec.structs import replace
 
 from orderwire.kernel import Instant
@@ -48,7 +49,7 @@ class Loss(NamedTuple):
     latest_stamp: int
 
 
-class _Sent(NamedTuple):
+class _Sent(msgspec.Struct, gc=False):
     """A chunk in the window, with the state that applies once the log has it."""
 
     last: int
@@ -212,11 +213,12 @@ class Backlog:
         chunks = []
         while after < self.source.ordered and size > 0:
             samples, causes, sizes = self.source.unreleased(after, CHUNK_SAMPLES_MAX)
-            totals = list(accumulate(sizes))
             wanted = min(size, chunk_bytes, CHUNK_BYTES_MAX)
-            count = min(bisect_left(totals, wanted) + 1, len(sizes))
-            after, size = after + count, size - totals[count - 1]
-            chunks.append(Chunk(after, samples[:count], causes[:count], sizes[:count]))
+            if sum(sizes) > wanted:
+                count = bisect_left(list(accumulate(sizes)), wanted) + 1
+                del samples[count:], causes[count:], sizes[count:]
+            after, size = after + len(sizes), size - sum(sizes)
+            chunks.append(Chunk(after, samples, causes, sizes))
         return chunks
 
     def release(self, last: int) -> None:

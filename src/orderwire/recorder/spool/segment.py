@@ -13,11 +13,11 @@ from abc import ABC, abstractmethod
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from contextlib import closing
-from copy import copy
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
+from msgspec.structs import replace
 
 from orderwire.kernel.files import sync_data, sync_directory, write_atomically
 from orderwire.recorder.spool.frames import (
@@ -34,7 +34,7 @@ from orderwire.recorder.spool.samples import (
     read_stamps,
     split_into_frames,
 )
-from orderwire.recorder.spool.state import Update
+from orderwire.recorder.spool.state import StreamState, Update
 
 INDEX_SYNC_S = 1.0
 """The index is only a second copy, so it is synced less often than the samples."""
@@ -133,6 +133,8 @@ class FrameSegment(Segment):
         self._index: FrameWriter | None = None
         self._index_due: float | None = None
         self._states: States = {}
+        self._committed: dict[int, StreamState] = {}
+        """The same states as objects, which are cheaper to compare."""
         self._positions: dict[int, Positions] | None = {}
         """`None` while the index has them."""
 
@@ -182,7 +184,8 @@ class FrameSegment(Segment):
             sync_data(self._index.descriptor)
 
     def _extended_span(self, update: Update) -> Span:
-        span = copy(self.spans.get(update.state.id, Span()))
+        known = self.spans.get(update.state.id)
+        span = Span() if known is None else replace(known)
         for chunk in update.chunks:
             span.last = chunk.last
             if chunk.samples:
@@ -194,6 +197,9 @@ class FrameSegment(Segment):
     def _changed_states(self, updates: Sequence[Update]) -> States:
         changed = {}
         for number, state, _ in updates:
+            if self._committed.get(state.id) == state:
+                continue
+            self._committed[state.id] = state
             known = self._states.get(state.id, {})
             fields = msgspec.to_builtins(state, builtin_types=[bytes]) | {"number": number}
             changes = {
@@ -235,7 +241,7 @@ class FrameSegment(Segment):
         directory_at = len(index)
         index += encode_frame(Kind.DIRECTORY, directory_at, _encode(directory))
         index += directory_at.to_bytes(4, "little")
-        self._states = {}
+        self._states, self._committed = {}, {}
         with contextlib.suppress(OSError):  # the next process then reads the samples' file
             write_atomically(self._index_path, bytes(index), sync=True)
             self._positions = None
