@@ -102,8 +102,7 @@ class Incoming:
         self._inbound = inbound
         self._channels = Channels(inbound)
         for source in self._sources.values():
-            schema = source.definition.schema
-            source.channel = self._channels.acquire(source.name, source.endpoint, schema)
+            self._acquire_channel(source)
 
     def _selected(self, dds_topic: str) -> str | None:
         """Return the topic's name in Orderwire, if `--in` selects it."""
@@ -176,6 +175,7 @@ class Incoming:
         channel = self._channels.acquire(name, endpoint, definition.schema)
         via = b" ".join([*self._origins, participant_origin(endpoint.guid)])
         source = Source(name, endpoint, reader, definition, channel, via)
+        source.shortcut = self._inbound.shortcut(channel, {})
         source.instances = profile.keyed and profile.durable and not self._inbound.persistent
         source.was_found_late = not self._report.recording.is_starting
         if self._starts.includes(endpoint):
@@ -189,9 +189,13 @@ class Incoming:
     def _change_channel(self, source: Source) -> None:
         """Give a writer's further samples the present schema of its `definition`."""
         before = source.channel
+        self._acquire_channel(source)
+        self._channels.release(before)
+
+    def _acquire_channel(self, source: Source) -> None:
         schema = source.definition.schema
         source.channel = self._channels.acquire(source.name, source.endpoint, schema)
-        self._channels.release(before)
+        source.shortcut = self._inbound.shortcut(source.channel, {})
 
     @property
     def can_pause(self) -> bool:
@@ -305,7 +309,7 @@ class Incoming:
     def _write(self, samples: list[Merged], until_s: float) -> None:
         write, backlog = self._inbound.write, self._inbound.backlog
         self._shares.keep_last(len(backlog))
-        is_logged = self._inbound.persistent
+        is_logged, write_directly = self._inbound.persistent, self._inbound.write_directly
         due = iter(samples)
         try:
             for sample in due:
@@ -315,6 +319,8 @@ class Incoming:
                     continue
                 source.released = sequence
                 if not backlog or self._reserve(source.channel.name, len(data)):
+                    defer = time.monotonic() > until_s
+                    shortcut = None if key or defer else source.shortcut
                     headers = {TIMESTAMP: b"%d" % timestamp, VIA: source.via}
                     if type_header := source.definition.header:
                         headers[TYPE_HASH_HEADER] = type_header
@@ -323,7 +329,9 @@ class Incoming:
                         graph = self._graph.header(source.endpoint.guid)
                         if source.graph_schedule.is_due(graph, timestamp, len(data)):
                             headers[GRAPH_HEADER] = graph
-                    write(source.channel, data, key, headers, defer=time.monotonic() > until_s)
+                            shortcut = None  # this header may be large
+                    if shortcut is None or not write_directly(shortcut, data, headers):
+                        write(source.channel, data, key, headers, defer=defer)
         except BaseException:
             text = "samples were still being merged"
             self._report.drop("in", "stopped", text, 1 + length_hint(due))

@@ -8,7 +8,7 @@ from orderwire.bridges.dds.graph import HeaderSchedule
 from orderwire.bridges.dds.naming import WriterType
 from orderwire.bridges.dds.readers import Reader
 from orderwire.bridges.dds.receiver import Taken, writer_id
-from orderwire.bridges.inbound import Channel
+from orderwire.bridges.inbound import Channel, Shortcut
 from orderwire.kernel import NS_PER_S
 
 _WAIT_NS = 10 * NS_PER_S
@@ -29,6 +29,8 @@ class Source:
         self.name, self.definition = name, definition
         self.endpoint, self.reader, self.channel, self.via = endpoint, reader, channel, via
         self.waits = endpoint.profile.reliable and endpoint.depth < 1 and not endpoint.has_lifespan
+        self.shortcut: Shortcut | None = None
+        """For `Inbound.write_directly` to its channel, if that is possible."""
         self.reader_id = reader.id
         self.key = endpoint.guid.encode() if endpoint.profile.durable else None
         """Gives each writer of a topic such as /tf_static its own last value."""

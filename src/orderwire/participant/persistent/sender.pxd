@@ -10,7 +10,7 @@ cdef Py_ssize_t _REPEATED, _CAUSE_BYTES
 
 @cython.final
 cdef class Sender:
-    cdef object _backlog, _ranks, _send_live, _clock, _monotonic_ns, _by_name, _counters
+    cdef object _backlog, _ranks, _send_live, _clock, _monotonic_ns, _by_name, _domain
     cdef public bint stores_first
     cdef readonly Coalescer coalescer
     cdef OutletState _outlet

@@ -48,7 +48,7 @@ class Sender:
         self.stores_first = False
         """Whether `send` also keeps the samples that live delivery refuses."""
         self._has_warned = False
-        self._counters = domain._counters
+        self._domain = domain
         coalescer = domain.coalescer
         self._send_live: Callable[..., list[tuple[Written, int]]] = (
             domain.write_envelopes if coalescer is None else coalescer.write_many
@@ -158,7 +158,7 @@ class Sender:
 
     def _count_unread(self, samples: int) -> None:
         """Do what `TopicDomain.count_unread` does, without leaving compiled code."""
-        self._counters.unread += 1
+        self._domain._counters.unread += 1
         self._outlet.samples += samples
 
     def _begin(self) -> None:
