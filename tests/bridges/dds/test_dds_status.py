@@ -13,9 +13,23 @@ from confluent_kafka.admin import NewTopic
 from view_cluster import until
 
 from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.persistence.node_graph import GRAPH_HEADER
 
 pytestmark = pytest.mark.extended
 OPTIONS = "ros2", "--in=pose", "--durability=persistent", "--prefix=fleet/r1"
+PAUSES = """
+import pathlib
+from orderwire.bridges.dds import adapter
+
+def pause_s(*arguments, pause_s=adapter.DdsAdapter._pause_s):
+    seconds = pause_s(*arguments)
+    pathlib.Path(__file__).with_name(f"pause-{seconds}").touch()
+    return seconds
+
+adapter.DdsAdapter._pause_s = pause_s
+adapter.URGENT_S = 0.2
+"""
+"""A `sitecustomize` module: each pause between two rounds creates a file with its length."""
 
 
 @pytest.fixture
@@ -50,6 +64,31 @@ def test_a_restart_is_counted_exactly_and_the_name_stays(dds, bridge, log):
         dict(each.headers())["dds-sample"].decode() for each in consume(log, "fleet.r1.pose")
     ]
     assert numbers == [f"{talker.guid.hex}:1", f"{talker.guid.hex}:5"]
+
+
+def test_a_recording_is_read_in_batches_unless_samples_could_expire(dds, bridge, log, tmp_path):
+    (tmp_path / "sitecustomize.py").write_text(PAUSES)
+    running = bridge(*OPTIONS, f"--brokers={log}", env={"PYTHONPATH": str(tmp_path)})
+    talker = matched(dds.writer("rt/pose"))
+    written = []
+
+    def write():
+        talker.write(dds.types.String("here"))
+        written.append(f"{talker.guid.hex}:{len(written) + 1}".encode())
+
+    def write_until_pause(seconds):
+        path = tmp_path / f"pause-{seconds}"
+        path.unlink(missing_ok=True)
+        until(lambda: write() or path.exists())
+
+    write_until_pause(0.02)
+    _expiring = matched(dds.writer("rt/pose", dds.policy.Lifespan(10**7)))
+    for seconds in 0.002, 0.02, 0.002:  # the last is due to the periodic check, not to discovery
+        write_until_pause(seconds)
+    running.stop()
+    first, *_, last = headers = [dict(each.headers()) for each in consume(log, "fleet.r1.pose")]
+    assert [each["dds-sample"] for each in headers] == written
+    assert first.keys() - {GRAPH_HEADER} == last.keys() - {GRAPH_HEADER}
 
 
 def test_samples_that_the_network_loses_are_reported(stack, host, bridge, log):

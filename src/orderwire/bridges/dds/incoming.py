@@ -382,6 +382,8 @@ class Incoming:
             elif source.check_at < now_s:
                 self._check_match(source)
         for reader in self._readers.by_id.values():
+            if not reader.may_lose:
+                continue
             name = self._inbound.full_name(self._naming.topic(reader.profile.topic) or "")
             reader.count_losses(self._report, name, self._losses.checked_s[0])
         self._losses.checked_s.append(now_s)

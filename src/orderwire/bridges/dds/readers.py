@@ -31,6 +31,11 @@ class Reader:
         """Samples with a lifespan that have arrived and were never taken."""
         self._not_owner = self._rejected = self._expired = 0
 
+    @property
+    def may_lose(self) -> bool:
+        """Whether `count_losses` can find anything."""
+        return self.not_taken > 0 or self.profile.exclusive or not self.profile.reliable
+
     def count_losses(self, report: Report, name: str, since_s: float) -> None:
         """Report the samples that Cyclone has received, and has not kept until they were taken.
 

@@ -4,10 +4,10 @@ A frame holds a short interval of all streams, whose causes and headers compress
 Each payload has its own checksum, so corruption in it costs only that sample.
 """
 
-import heapq
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import repeat
-from typing import NamedTuple, TypeAlias
+from itertools import accumulate, chain, repeat
+from operator import itemgetter
+from typing import TypeAlias
 
 import msgspec
 
@@ -43,14 +43,6 @@ class _Entry(msgspec.Struct, array_like=True, gc=False):
     causes: tuple[Cause, ...]
 
 
-class Share(NamedTuple):
-    """A stream's part of a frame."""
-
-    stream: int
-    last: int
-    size: int
-
-
 class FrameContent:
     """The samples of a frame that is being built."""
 
@@ -63,12 +55,13 @@ class FrameContent:
         """Encode everything but the payloads."""
         return msgspec.msgpack.encode(self.entries)
 
-    def shares(self, overhead_bytes: int) -> Iterator[Share]:
-        """Divide the frame's size among its streams."""
+    def shares(self, overhead_bytes: int) -> Iterator[tuple[int, int, int]]:
+        """Yield each stream, its last sample, and its share of the frame's size."""
         for stream, entries in self.entries.items():
-            size = sum([each.length for each in entries])
-            size += overhead_bytes * len(entries) // len(self.payloads)
-            yield Share(stream, entries[-1].sequence, size)
+            size = overhead_bytes * len(entries) // len(self.payloads)
+            for entry in entries:
+                size += entry.length
+            yield stream, entries[-1].sequence, size
 
 
 _decode_streams = msgspec.msgpack.Decoder(dict[int, msgspec.Raw]).decode
@@ -86,8 +79,8 @@ def import_crc32c() -> Callable[[bytes], int]:
 def split_into_frames(updates: Sequence[Update]) -> Iterator[FrameContent]:
     """Group the samples of some streams by time, keeping each stream's order."""
     content, crc32c = FrameContent(), import_crc32c()
-    merged = heapq.merge(*map(_samples_of, updates), key=lambda each: each[1].stamp)
-    for stream, kept, causes, record_bytes in merged:
+    merged = sorted(chain.from_iterable(map(_samples_of, updates)), key=itemgetter(0))
+    for _, stream, kept, causes, record_bytes in merged:
         envelope = kept.envelope
         length = len(envelope.data)
         is_full = content.payload_bytes + length > FRAME_BYTES_MAX
@@ -114,9 +107,17 @@ def split_into_frames(updates: Sequence[Update]) -> Iterator[FrameContent]:
         yield content
 
 
-def _samples_of(update: Update) -> Iterator[tuple[int, Kept, tuple[Cause, ...], int]]:
+def _samples_of(update: Update) -> Iterator[tuple[int, int, Kept, tuple[Cause, ...], int]]:
+    """Each item begins with the stream's latest time so far, because a clock can step back."""
+    samples: list[Kept] = []
+    causes: list[tuple[Cause, ...]] = []
+    sizes: list[int] = []
     for chunk in update.chunks:
-        yield from zip(repeat(update.state.id), chunk.samples, chunk.causes, chunk.sizes)
+        samples += chunk.samples
+        causes += chunk.causes
+        sizes += chunk.sizes
+    times = accumulate([kept.stamp for kept in samples], max)
+    return zip(times, repeat(update.state.id), samples, causes, sizes)
 
 
 def last_sequences(frame: Frame) -> dict[int, int]:
