@@ -37,8 +37,11 @@ SIZE_FLAGS = (
 # One process translates all modules, because starting Cython costs more than most of them.
 TRANSLATE = f"""
 import sys
+from pathlib import Path
 from Cython.Compiler.Main import compile
+from Cython.Compiler.Options import get_directive_defaults
 for source, output in zip(sys.argv[1::2], sys.argv[2::2]):
+    get_directive_defaults()["no_gc"] = Path(output).stem in {COMPILED["WITHOUT_GC"]}
     if compile(source, output_file=output, compiler_directives={DIRECTIVES}).num_errors:
         sys.exit(1)
 """

@@ -52,10 +52,13 @@ MODULES = (
     "orderwire.participant.process.visits",
     "orderwire.participant.transient.history",
     "orderwire.persistence.past",
+    "orderwire.recorder.record",
     "orderwire.recorder.series",
     "orderwire.recorder.stream",
 )
 """A `.pxd` file beside a module declares its C types."""
+WITHOUT_GC = ("orderwire.recorder.record",)
+"""The garbage collector skips these modules' objects. Cython ignores `no_gc` in a `.pxd` file."""
 
 FOLDER = Path(__file__).parent / "_extensions"
 VARIABLE = "ORDERWIRE_INTERPRETED"

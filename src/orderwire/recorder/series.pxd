@@ -1,7 +1,8 @@
 cimport cython
 from libc.stdint cimport int64_t
 
-from orderwire.recorder.stream cimport Record, Stream
+from orderwire.recorder.record cimport Record
+from orderwire.recorder.stream cimport Stream
 
 cdef int64_t _UNSET
 

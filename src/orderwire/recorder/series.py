@@ -19,7 +19,8 @@ from typing import Any
 
 from orderwire.persistence.names import parse_shared
 from orderwire.persistence.records import Cause, series_marker
-from orderwire.recorder.stream import Record, Stream
+from orderwire.recorder.record import Record
+from orderwire.recorder.stream import Stream
 from orderwire.recorder.upload.brokers import kafka
 
 _UNSET = -(2**63)

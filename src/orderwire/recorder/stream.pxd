@@ -1,17 +1,9 @@
 cimport cython
 from libc.stdint cimport int64_t
 
+from orderwire.recorder.record cimport Record
+
 cdef int64_t _NS_PER_MS
-
-@cython.final
-@cython.no_gc
-cdef class Record:
-    cdef object data, key, headers, causes, rank, envelope, stream
-    cdef bytes encoded_causes
-    cdef int64_t sequence, number, stamp, place, previous, correction_ns, timestamp_ms
-
-    cdef meta(self)
-    cpdef kept(self)
 
 @cython.locals(record=Record)
 cdef Record _record_of(kept, causes)

@@ -29,8 +29,9 @@ from orderwire.persistence.records import (
     with_correction,
 )
 from orderwire.persistence.routing import Route, Router
-from orderwire.persistence.samples import FIXED, TAG, Envelope, Kept
+from orderwire.persistence.samples import Kept
 from orderwire.persistence.schemas import reference
+from orderwire.recorder.record import Record
 from orderwire.recorder.timeline import Timeline, TimelineState
 from orderwire.recorder.upload.brokers import kafka
 from orderwire.recorder.upload.timestamps import UNADJUSTED, Timestamps
@@ -54,40 +55,6 @@ _OVERTAKES = (
     "decide with Fifo() or Persistent(record_causes=False)"
 )
 _NS_PER_MS = NS_PER_MS
-_pack = FIXED.pack
-
-
-class Record:
-    """A written sample. Its `Kept` form and its metadata are built only on demand."""
-
-    data: bytes
-    key: bytes | None
-    headers: dict[str, bytes] | None
-    causes: tuple[Cause, ...]
-    sequence: int
-    number: int
-    stamp: int
-    place: int
-    rank: int
-    correction_ns: int
-    """Record time minus `stamp`. Set when the record is produced."""
-    timestamp_ms: int
-    """The Kafka timestamp, which is set at the same time."""
-    envelope: Envelope | None
-    """If there is none, the remaining attributes are the fields of the metadata."""
-    stream: int
-    previous: int
-    encoded_causes: bytes
-
-    def meta(self) -> bytes:
-        """Return the metadata of a record that has no envelope."""
-        return _pack(TAG, self.stream, self.sequence, self.previous) + self.encoded_causes
-
-    def kept(self) -> Kept:
-        """Return the sample as histories and the spool store it."""
-        envelope = self.envelope or Envelope(self.data, self.key, self.headers, self.meta())
-        stamp: Any = self.stamp
-        return Kept(self.sequence, envelope, self.number, stamp, self.place, self.rank)
 
 
 def _record_of(kept: Kept, causes: tuple[Cause, ...]) -> Record:

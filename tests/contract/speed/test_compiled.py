@@ -46,6 +46,12 @@ def test_version_names_the_build():
     assert forced.endswith(f" (interpreted: {VARIABLE} is set)\n")
 
 
+@pytest.mark.usefixtures("built")
+def test_samples_that_wait_for_the_log_cost_no_garbage_collection():
+    code = "import gc, orderwire.recorder.record as r; print(gc.is_tracked(r.Record()))"
+    assert python("-c", code) == "False\n"
+
+
 @pytest.mark.extended
 @pytest.mark.network
 @pytest.mark.usefixtures("built")

@@ -2,7 +2,8 @@ cimport cython
 from libc.stdint cimport int64_t
 
 from orderwire.participant.bursts.sending cimport Coalescer, OutletState
-from orderwire.recorder.stream cimport Record, Stream
+from orderwire.recorder.record cimport Record
+from orderwire.recorder.stream cimport Stream
 from orderwire.participant.transient.history cimport History
 from orderwire.persistence.past cimport PastBase
 

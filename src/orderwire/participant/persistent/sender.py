@@ -17,7 +17,8 @@ from orderwire.participant.transient.keeper import Keeper
 from orderwire.persistence.past import REPEATED
 from orderwire.persistence.records import HEADER, SCHEMA_HEADER, Cause, encode_header
 from orderwire.persistence.samples import FIXED, TAG, Envelope, Kept, decode_headers, encode_headers
-from orderwire.recorder.stream import Record, Stream
+from orderwire.recorder.record import Record
+from orderwire.recorder.stream import Stream
 
 _LOG = logging.getLogger(__name__)
 

@@ -1,0 +1,41 @@
+"""A sample that waits for the log. It must be in no reference cycle: see `_compiled.WITHOUT_GC`."""
+
+from typing import Any
+
+from orderwire.persistence.records import Cause
+from orderwire.persistence.samples import FIXED, TAG, Envelope, Kept
+
+_pack = FIXED.pack
+
+
+class Record:
+    """A written sample. Its `Kept` form and its metadata are built only on demand."""
+
+    data: bytes
+    key: bytes | None
+    headers: dict[str, bytes] | None
+    causes: tuple[Cause, ...]
+    sequence: int
+    number: int
+    stamp: int
+    place: int
+    rank: int
+    correction_ns: int
+    """Record time minus `stamp`. Set when the record is produced."""
+    timestamp_ms: int
+    """The Kafka timestamp, which is set at the same time."""
+    envelope: Envelope | None
+    """If there is none, the remaining attributes are the fields of the metadata."""
+    stream: int
+    previous: int
+    encoded_causes: bytes
+
+    def meta(self) -> bytes:
+        """Return the metadata of a record that has no envelope."""
+        return _pack(TAG, self.stream, self.sequence, self.previous) + self.encoded_causes
+
+    def kept(self) -> Kept:
+        """Return the sample as histories and the spool store it."""
+        envelope = self.envelope or Envelope(self.data, self.key, self.headers, self.meta())
+        stamp: Any = self.stamp
+        return Kept(self.sequence, envelope, self.number, stamp, self.place, self.rank)
