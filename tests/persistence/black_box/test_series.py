@@ -7,7 +7,7 @@ from order_harness.series import SimulatedBridge
 
 from orderwire.persistence import merge as merging
 from orderwire.persistence.merge import Entry, Merge, MergeLimits
-from orderwire.persistence.records import series_of
+from orderwire.persistence.records import decode_header, series_marker, series_of
 
 SEEDS = range(20)
 
@@ -90,3 +90,16 @@ def test_records_that_wait_for_a_lost_cause_keep_their_order(seed):
     log = [each for each in bridge.log if "map" not in each.topic]
     kept = {each.stream for each in log}
     assert replay(log, random) == [each for each in bridge.written if each[0] in kept]
+
+
+def test_the_stored_form_of_a_series():
+    stored = (
+        b'[1,7,42,"r/** in log as Imu","log","bridge",1700000000900000000,'
+        b'[[9,3,"r/map/** in log",1700000000800000000],'
+        b'[7,1,"r/** in log as Imu",1700000000000000000]],"",0,-1,0]'
+    )
+    header = decode_header(stored)
+    began_ns = 1_700_000_000 * 10**9
+    assert series_of(header.stream, header.causes) == began_ns
+    assert series_of(header.stream, header.causes[:-1]) is None
+    assert header.causes[-1] == series_marker(7, header.topic, began_ns)
