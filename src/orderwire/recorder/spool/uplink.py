@@ -134,6 +134,10 @@ class SizeClass:
         if not flights or now < flights[0].began + _BROKER_STALL_S:
             self._deferred_at = now
 
+    def is_busy(self, now: float) -> bool:
+        """Return whether it has records in flight, or has recently deferred some."""
+        return bool(self.flights) or now < self._deferred_at + WATCH_S
+
     def measure(self, usage: Usage, now: float) -> None:
         """Account for what its connections have sent."""
         self.usage = usage
@@ -434,9 +438,11 @@ class Uplink:
 
     def collect(self, now: float) -> None:
         """Account for acknowledgements."""
+        is_busy = any(each.is_busy(now) for each in self.classes)
         for size_class in self.classes:
             size_class.collect(now)
-        if self._cap is not None or self._background.flights:
+        # Between batches, `watch` reads the sockets often enough.
+        if (self._cap is not None and is_busy) or self._background.flights:
             self._regulate(now)
 
     def class_for(self, stream: Stream) -> SizeClass:
