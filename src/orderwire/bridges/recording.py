@@ -23,7 +23,7 @@ _DELAY_S = 0.1
 
 
 class Recording:
-    """Lives as long as the process. Each participant of the bridge is a run."""
+    """Lives as long as the process. With a total order, each participant is a run."""
 
     def __init__(self) -> None:
         self.prefix = ""
@@ -50,7 +50,7 @@ class Recording:
         """The start and end of the holds whose messages may not be stored yet."""
 
     def begin(self, run: RunStatus, prefix: str) -> None:
-        """Report to a new participant's status. The source is not connected yet."""
+        """Report to a new run's status. The source is not connected yet."""
         self._run, self.prefix = run, prefix and f"{prefix}/"
         self.unread_since_s = self.stored_s
         self._began_s, self.ended_s = time.monotonic(), None

@@ -55,7 +55,6 @@ class Recorder:
         self._offline = OfflineDomain(order, self.name, self._group_clock)
         self._persistent.use_wall_time(self._wall)
         self._persistent.stores_first = True
-        self._clocks, self._drops = self._wall, None  # the adapters read these of a participant
 
     async def open(self) -> None:
         """Take over the spool, if there is one. Raises OSError."""

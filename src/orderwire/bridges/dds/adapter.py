@@ -96,11 +96,11 @@ class DdsAdapter(Adapter):
     async def run(self, inbound: Inbound) -> None:
         """See `Adapter.run`.
 
-        With a spool, the bridge joins again within seconds, even during an outage. Its DDS readers
-        therefore stay, and keep the samples that arrive meanwhile.
+        A recording with a total order starts again when it loses its group. With a spool, its DDS
+        readers stay, and keep the samples that arrive meanwhile.
         """
         self._member = member = inbound.participant
-        self._clock, self._joined_ns = member._clocks.clock, member.now_ns()
+        self._clock, self._joined_ns = member._group_clock, member.now_ns()
         if self._incoming is None or self._outgoing is None:
             self._connect(inbound)
         else:

@@ -163,8 +163,6 @@ class MqttAdapter(Adapter):
             self._sequences.load(spool.directory)
             self._queue.load(spool.directory)
             self._pacer = Pacer(spool.sync_ms / 1_000)
-        if not self.topics_out and (drops := inbound.participant._drops) is not None:
-            drops.pause_s = _WATCH_S  # without readers, its reports are only logged
         work = self._stay_connected(), self._acknowledge(), self._watch()
         tasks = [*map(asyncio.ensure_future, work)]
         try:

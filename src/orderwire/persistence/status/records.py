@@ -140,7 +140,7 @@ class Continuity(msgspec.Struct, frozen=True, array_like=True, gc=False):
     renamed_from: tuple[_Count, ...] = ()
     """The last run under each former name of the source."""
     rejoined: bool = False
-    """Whether the same process had the previous run, so that its latched samples still apply."""
+    """No longer set or used. It keeps its position, because older records have it."""
     missed_nothing_since_boot: bool = False
     """Whether its publishers have shown that they sent nothing before it could receive."""
 
