@@ -26,7 +26,7 @@ INTERVAL_S = 2.5
 IDLE_S = 10.0
 """Intervals between heartbeats while the status changes, and while it does not."""
 STEADY_CHANGES = 4
-"""After this many changes in a row, progress alone is reported only every `IDLE_S`."""
+"""After this many changes in a row, progress alone is reported only every second interval."""
 LONG_IDLE_FACTOR = 3
 """Lengthens `IDLE_S` after one interval without a change. A heartbeat takes about 500 bytes."""
 SPOOL_S = 1.0
@@ -91,10 +91,9 @@ class StatusReporter:
             interval_s = None
             if self.run.update():
                 changes += 1
-                if changes <= STEADY_CHANGES:
-                    interval_s = 2 * INTERVAL_S if changes < STEADY_CHANGES else IDLE_S
-                elif began >= due_at or self.run.has_events or self._appender.is_cut_off:
-                    interval_s = IDLE_S
+                is_routine = changes > STEADY_CHANGES and not self.run.has_events
+                if not is_routine or began >= due_at or self._appender.is_cut_off:
+                    interval_s = 2 * INTERVAL_S
             elif changes or began >= due_at:
                 interval_s = IDLE_S if changes else LONG_IDLE_FACTOR * IDLE_S
                 changes = 0
