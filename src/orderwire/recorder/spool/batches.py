@@ -17,7 +17,7 @@ from orderwire.recorder.stream import STEP_RECORDS_MAX
 
 LINGER_PROPERTIES = "linger.ms", "queue.buffering.max.ms"
 """If the user sets one, the Kafka client forms the batches."""
-INTERVAL_S = 0.9
+INTERVAL_S = 0.8
 """A sample waits half of this on average."""
 SAVED_MAX = 8
 BYTES_MAX = 4 << 20
