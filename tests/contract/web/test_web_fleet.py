@@ -143,6 +143,8 @@ def test_an_outage_a_restart_and_a_killed_ingest_in_the_browser(stack, tmp_path)
     until(lambda: any(gap.state == "lost" for gap in find_gaps(Lake(tmp_path / "lake")).gaps))
 
     ingest.kill()
+    site.lose("r2/lidar")  # an idle robot would be missed only after a minute
+    until(lambda: site.metric("lost_samples_total", source="fleet/r2"))
     uplink.cut()
     third.kill()
     site.robot("r3")
