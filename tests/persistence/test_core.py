@@ -278,3 +278,21 @@ def test_a_groups_first_record_precedes_its_effect_with_an_older_timestamp(merge
     first = entry(2, 1)
     first.stamp = 1
     assert fetch(merge, entry(1, 1, (2, 1)), first) == [(2, 1), (1, 1)]
+
+
+@pytest.mark.parametrize(("effect_s", "expected"), [(11, [(1, 1), (2, 1)]), (101, [(1, 1)])])
+def test_a_new_reader_gets_a_slow_clocks_cause_that_is_logged_after_its_effect(effect_s, expected):
+    """A small record can overtake a large one. A recent effect shows that the cause is just old."""
+    second = 10**9
+    merge = Merge(
+        lambda _: True, MergeLimits(cause_timeout_ns=1), since=100 * second, replays=False
+    )
+    partition = merge.add_partition(0, 0)
+    cause = Cause(2, 1, "image", 10 * second)
+    partition.queue += [
+        Entry(1, 1, "odom", "robot", effect_s * second, (cause,), 1, 0, None),
+        Entry(2, 1, "image", "robot", cause.stamp, (), 1, 1, None),
+    ]
+    partition.fetched = partition.end = 2
+    assert [(each.stream, each.sequence) for each in merge.take(10, 10)] == expected
+    assert (merge.lost, merge.out_of_order) == (0, len(expected) - 1)

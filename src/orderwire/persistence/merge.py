@@ -99,6 +99,8 @@ class Merge:
         """Stream and sequence number of a lost cause → those of its first effect released."""
         self._presumed: dict[int, int] = {}
         """Stream → the last sample that is skipped only because of the timestamp of a cause."""
+        self._has_slow_clock = False
+        """Whether a new effect was older than the start, so that its causes may be new too."""
         self._incarnations: dict[tuple[str, str], int] = {}
         """Source and topic → newest stream."""
         self._predecessors: dict[int, Cause] = {}
@@ -506,15 +508,14 @@ class Merge:
     def _examine(self, partition: Partition, entry: Entry) -> bool:
         """Release, hold or skip a record; return whether other records may have become ready."""
         stream, sequence = entry.stream, entry.sequence
-        if stream in self._presumed and entry.stamp >= self._since:
+        if stream in self._presumed and (
+            entry.stamp >= self._since
+            or (self._has_slow_clock and not self._is_earlier(partition, entry))
+        ):
             self._revise_start(entry)
         last = self.delivered.get(stream)
         if last is None:
-            if entry.stamp < self._since and (
-                self.replays
-                or entry.offset < min(partition.history, partition.first_end)
-                or (stream > 0 and entry.stamp > self._since - APPEND_DELAY_NS)
-            ):
+            if entry.stamp < self._since and self._is_earlier(partition, entry):
                 return False
             last = 0
             if entry.spread and entry.stamp - entry.spread.pause_ns < self._since <= entry.stamp:
@@ -544,11 +545,17 @@ class Merge:
             self._hold(self._held[stream], entry)
         return True
 
+    def _is_earlier(self, partition: Partition, entry: Entry) -> bool:
+        """Whether a record with a time before the start is skipped; see `APPEND_DELAY_NS`."""
+        if self.replays or entry.offset < min(partition.history, partition.first_end):
+            return True
+        return entry.stream > 0 and entry.stamp > self._since - APPEND_DELAY_NS
+
     def _revise_start(self, first: Entry) -> None:
-        """Deliver skipped records that prove recent, because the group time had jumped since."""
+        """Deliver skipped records that prove recent: the group time jumped, or a clock is slow."""
         stream = first.stream
         skipped = self._presumed.pop(stream)
-        if first.correction_ns and first.sequence <= skipped:
+        if (first.correction_ns or first.stamp < self._since) and first.sequence <= skipped:
             if stream in self._offsets:  # later samples were delivered live
                 self.lost += skipped - first.sequence + 1
             else:
@@ -656,6 +663,8 @@ class Merge:
         if self._held and waits_in_series(entry, partition, self._held.values()):
             return False
         causes = entry.causes
+        if causes and entry.stamp < self._since and not self.agreed:
+            self._has_slow_clock = True
         if causes and entry.correction_ns:
             causes = in_record_time(causes, entry.stamp, entry.correction_ns)
         if entry.stream in self._predecessors:
