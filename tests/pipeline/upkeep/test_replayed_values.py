@@ -1,8 +1,12 @@
 """A retained value that an MQTT server has replayed is no new reading in a table."""
 
+import time
+
 import pytest
 from deltalake import DeltaTable
+from lake_harness.gap_commands import run
 
+from orderwire.pipeline import find_gaps
 from orderwire.web.tables.queries import Table
 from orderwire.web.tables.view import View
 
@@ -24,6 +28,17 @@ def test_it_has_only_its_own_time_and_is_not_charted_at_that_of_its_record(devic
     table = Table(devices.lake, "t", DeltaTable(devices.lake.path("t")))
     history = table.history(View(lake="", table="t", column=["n"]))
     assert history["rows"] == 2
+
+
+def test_a_row_without_a_time_is_counted_and_ages_with_its_record(devices):
+    before_ms = time.time_ns() // 10**6 - 1_000
+    devices.send({"a": {"n": 1}}, headers=REPLAYED)
+    devices.ingest()
+    report = find_gaps(devices.lake)
+    assert (report.gaps, report.coverage[0].rows) == ((), 1)
+    for cutoff_ms, rows in (before_ms, 1), (time.time_ns() // 10**6, 0):
+        run("lake", "erase", f"--lake={devices.lake.root}", f"--before={cutoff_ms}")
+        assert devices.lake.rows("t") == rows
 
 
 @pytest.mark.parametrize("rows_max", [1, None])
