@@ -7,7 +7,7 @@ from orderwire.recorder.stream cimport Stream
 from orderwire.participant.transient.history cimport History
 from orderwire.persistence.past cimport PastBase
 
-cdef Py_ssize_t _REPEATED, _CAUSE_BYTES
+cdef Py_ssize_t _REPEATED
 
 @cython.final
 cdef class Sender:
@@ -49,6 +49,3 @@ cdef class Sender:
 
     @cython.locals(stream=Stream, limit=int64_t, size=int64_t)
     cdef int64_t _size(self, data, key, headers, int64_t causes_bytes) except -1
-
-@cython.locals(size=int64_t, character_bytes=int64_t)
-cdef int64_t _json_bytes_max(tuple causes) except -1

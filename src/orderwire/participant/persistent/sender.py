@@ -24,8 +24,6 @@ _LOG = logging.getLogger(__name__)
 
 _FRAMING_BYTES = 256
 """Upper bound of Kafka's batch and record framing, and of the numbers in the header."""
-_CAUSE_BYTES = 66
-"""Upper bound of a cause's JSON without its topic."""
 _REPEATED = REPEATED
 _pack = FIXED.pack
 
@@ -167,7 +165,7 @@ class Sender:
         stream, past = self._stream, self._past
         if past is not None and past.version != self._version:
             self._causes = past.causes(stream.id)
-            self._causes_bytes = _json_bytes_max(self._causes)
+            self._causes_bytes = past.listed_bytes
             if self._keeps:
                 self._encoded_causes = encode_causes(self._causes) if self._causes else b""
         if stream.failure:
@@ -234,12 +232,3 @@ class Sender:
                 "(max.message.bytes); split it, or raise that and Persistent(record_bytes_max=)"
             )
         return size
-
-
-def _json_bytes_max(causes: tuple[Cause, ...]) -> int:
-    size = 0
-    for cause in causes:
-        topic = cause.topic
-        character_bytes = 2 if topic.isascii() else 4  # an escape, or UTF-8
-        size += _CAUSE_BYTES + character_bytes * len(topic)
-    return size
