@@ -138,6 +138,13 @@ def test_a_jump_of_packet_ids_is_an_overflow(ids, retain, has_loss, assumption):
     assert status.assumptions == (assumption,)
 
 
+def test_a_run_has_its_adapters_assumptions_from_the_start():
+    report, run = Report(), Status()
+    ServerQueue(report, 100)
+    report.recording.begin(run, "")
+    assert run.assumptions == ("packet_ids",)
+
+
 @pytest.mark.parametrize(
     ("repeated", "new", "has_loss"),
     [([], 8, False), ([6, 7, 8], 9, False), ([], 1, False), ([7], 9, True), ([], 5, True)],

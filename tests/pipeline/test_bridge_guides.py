@@ -9,6 +9,7 @@ from contextlib import nullcontext
 
 import pytest
 from bridge_harness.processes import program
+from broker_harness.status import source_when
 from click.testing import CliRunner
 from loopback import free_members
 from namespaces import network
@@ -79,6 +80,7 @@ def test_the_plant_trial_prints_what_it_shows(tmp_path, monkeypatch, run_in_proc
     def steps():
         yield from (ENTER, *recording)
         monkeypatch.chdir(tmp_path / "runs/plant-trial")
+        source_when(log, None)  # the broker may have been killed before the first status
         run_in_process(query)
         run_in_process(gaps)
         yield leave

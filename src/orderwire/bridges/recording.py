@@ -39,6 +39,7 @@ class Recording:
         self.is_resumable = True
         """False if the end of the run may have lost messages in flight."""
         self._disconnection_reason = DISCONNECTED
+        self._assumptions: tuple[str, ...] = ()
         self._handover: Handover | None = None
         self._outages: dict[str, Drop] = {}
         """The ongoing interruptions by reason."""
@@ -56,6 +57,8 @@ class Recording:
         self._began_s, self.ended_s = time.monotonic(), None
         self._outages, self._has_connected = {}, False
         run.accounted_ns = self._accounted_ns
+        if self._assumptions:  # the first heartbeat may precede the adapter's start
+            run.set_assumptions(self._assumptions)
 
     def take_over(self, spool: Path, selection: tuple[str, ...]) -> None:
         """Link the run to the previous one with this spool."""
@@ -80,6 +83,7 @@ class Recording:
     def assume(self, names: tuple[str, ...], *, source_keeps_messages: bool) -> None:
         """Record what the run relies on, and whether that covers its further disconnections."""
         self._disconnection_reason = AWAY if source_keeps_messages else DISCONNECTED
+        self._assumptions = names
         if self._run is not None:
             self._run.set_assumptions(names)
 

@@ -9,13 +9,13 @@ from orderwire.pipeline.source.status_follower import StatusFollower
 
 
 def source_when(brokers, name, condition=lambda source: True, config=None):
-    """Return a source once its latest status is whole and meets the condition."""
+    """Return a source once its latest status is whole and meets the condition. `None` is any."""
     deadline = time.monotonic() + WAIT_S
     with closing(StatusFollower({"bootstrap.servers": brokers, **(config or {})})) as follower:
         while time.monotonic() < deadline:
             follower.read(WAIT_S)
             for source in follower.fold.sources():
-                if source.name == name and source.runs[-1].is_whole and condition(source):
+                if name in (None, source.name) and source.runs[-1].is_whole and condition(source):
                     return source
             time.sleep(0.02)
         raise AssertionError(f"no such status of {name!r} in {follower.fold}")

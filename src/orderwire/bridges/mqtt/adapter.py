@@ -142,6 +142,7 @@ class MqttAdapter(Adapter):
         self._trusts_session = trusts_session
         self._is_finishing = False
         self._queue = ServerQueue(self.report, queue_size)
+        self._queue.use(protocols[0])
         self._batch_timer: asyncio.TimerHandle | None = None
         self._arrived, self._settled = asyncio.Event(), asyncio.Event()
         self._publisher = Publisher(self.report, self._published, self._on_publish_result)
