@@ -47,6 +47,16 @@ def killed(what="bridge", log=""):
     return kill, event("status", 65, began=65, connected=1)
 
 
+def stopped_plant(fault, missing):
+    stop = [
+        event("fault", 39, fault=fault),
+        event("exited", 40.5, began=40, log=""),
+        event("mqtt-stop", 49, began=40.5),
+        event("status", 50, began=50, connected=1),
+    ]
+    return site(missing, *stop, name="plant")
+
+
 def faulty():
     return site(MISSING, *killed(), event("undecodable", 40, topic="broken", crc=7))
 
@@ -193,14 +203,17 @@ def test_what_a_killed_mosquitto_has_forgotten_must_lie_in_a_gap():
     ],
 )
 def test_an_mqtt_stop_is_unknown_unless_the_server_is_trusted(fault, missing, states, rules):
-    stop = [
-        event("fault", 39, fault=fault),
-        event("exited", 40.5, began=40, log=""),
-        event("mqtt-stop", 49, began=40.5),
-        event("status", 50, began=50, connected=1),
-    ]
     gaps = [Gap("p", "p/**", 40, 50, state, None) for state in states]
-    assert broken(site(missing, *stop, name="plant"), gaps) == rules
+    assert broken(stopped_plant(fault, missing), gaps) == rules
+
+
+@pytest.mark.parametrize(
+    ("missing", "at", "rules"), [([45], 50, set()), ((), 50, {"unknown"}), ([45], 60, {"unknown"})]
+)
+def test_a_queue_may_be_blamed_only_at_a_stop_that_lost_messages(missing, at, rules):
+    stop = Gap("p", "p/**", 40, 50, "unknown", None)
+    queue = Gap("p", "p/**", at, at, "unknown", None, "server_queue")
+    assert broken(stopped_plant("mqtt-expiry", missing), [stop, queue]) == rules
 
 
 @pytest.mark.parametrize(

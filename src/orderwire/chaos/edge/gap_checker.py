@@ -305,12 +305,21 @@ def needless_unknown(case: Comparison) -> Iterator[str]:
         for index in case.covering("unknown", message)
     }
 
+    stops_with_loss = _merged(
+        (start, end)
+        for start, end in case.site.lossy_downtimes
+        if any(start < sent["at"] < end for sent in case.site.missing)
+    )
+
+    def lies_in(gap: Gap, intervals: list[tuple[float, float]]) -> bool:
+        return any(is_within(gap.start, *each) and is_within(gap.end, *each) for each in intervals)
+
     def is_needed(gap: Gap) -> bool:
         if gap.reason == "server_queue":  # nothing shows the bridge when the queue became full
-            return gap in overflows
+            return gap in overflows or lies_in(gap, stops_with_loss)
         if gap.end == math.inf:
             return is_within(gap.start, *windows[-1])
-        return any(is_within(gap.start, *each) and is_within(gap.end, *each) for each in windows)
+        return lies_in(gap, windows)
 
     if needless := [case.show_gap(gap) for gap in case.of["unknown"] if not is_needed(gap)]:
         yield f"the bridge was recording during {_some(needless)}"

@@ -227,13 +227,14 @@ class Site:
         return [each for each in self.of["killed"] if each["what"] == what]
 
     @cached_property
-    def _lossy_downtimes(self) -> list[tuple[float, float]]:
+    def lossy_downtimes(self) -> list[tuple[float, float]]:
+        """When no bridge was connected to a server that loses queued messages."""
         ends = self.ends[:-1] if self.faults & _LOSSY_SESSIONS else []
-        return [(e.get("began", e["at"]) - CLOCK_S, self.reconnection(e["at"])) for e in ends]
+        return [((e.get("began") or e["at"]) - CLOCK_S, self.reconnection(e["at"])) for e in ends]
 
     def server_may_lack(self, message: Event) -> bool:
         """Return whether Mosquitto may have confirmed a message, and then not kept it."""
-        if any(start < message["at"] < end for start, end in self._lossy_downtimes):
+        if any(start < message["at"] < end for start, end in self.lossy_downtimes):
             return True
         confirmed = (e["at"] for e in self.of["acknowledged"] if e["id"] == message.get("id"))
         at = next(confirmed, message["at"])
