@@ -76,7 +76,8 @@ def causes() -> Table:
 
 
 def network() -> Table:
-    cases = "plain-64 causal-64 causal-1k blocking-take-4k log-write log-replay rtt-causal"
+    cases = "plain-64 causal-64 causal-1k blocking-take-4k rtt-causal"
+    cases += " log-write log-replay log-replay-parsed"
     yield "Case", "Unit", "Peer", "Orderwire", "Peer's figure", "Ratio"
     for name, row in run("everyday.py", cases).items():
         case = everyday_node.CASES[name]

@@ -7,6 +7,8 @@ A bridge with default settings and without TLS records the source, and the inges
 of the source's guide. The link's bytes include both directions and TCP/IP. The baseline is one MCAP
 file with zstd that has the same messages. A missing or repeated message fails the run.
 Needs root, iproute2, nftables and Mosquitto. Prints one JSON object.
+
+`idle_link.py` measures an idle robot's link, and `robot_cpu.py` a large robot's CPU time.
 """
 
 import argparse
