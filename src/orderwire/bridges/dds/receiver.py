@@ -301,9 +301,9 @@ class Receiver:
         functions = library.dds_takecdr, library.ddsi_serdata_unref
         if not fast_path.IS_AVAILABLE:
             return partial(self._take, *functions)
-        addresses = [c_size_t.from_buffer(each).value for each in functions]
+        take_at, free_at = (c_size_t.from_buffer(each).value for each in functions)
         arrays = ctypes.addressof(self._serdata), ctypes.addressof(self._infos)
-        return partial(fast_path.take, self, *addresses, *arrays)
+        return partial(fast_path.take, self, take_at, free_at, *arrays)
 
     def _take(self, take: Any, free: Any, reader: int) -> list[Taken]:
         count = max(0, take(reader, self._serdata, TAKE_MAX, self._infos, ANY_STATE))
