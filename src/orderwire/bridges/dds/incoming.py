@@ -205,6 +205,10 @@ class Incoming:
         """
         return all(each.waits or each.left_at is not None for each in self._sources.values())
 
+    def take(self, reader_id: int, now_s: float) -> int:
+        """As `take_ready`, for one reader."""
+        return self.take_ready([reader_id], now_s)
+
     def take_ready(self, ready: Iterable[int], now_s: float) -> int:
         """Move these readers' samples to the merge, and return how many there were.
 
@@ -418,7 +422,7 @@ class Incoming:
         if writer is None:
             return
         if source.arrived > writer.accounted:
-            self.take_ready([source.reader_id], now_s)
+            self.take(source.reader_id, now_s)
         if source.arrived > writer.accounted and not source.early:
             source.reader.not_taken += source.arrived - writer.accounted
             writer.accounted = source.arrived
@@ -429,7 +433,7 @@ class Incoming:
         source.is_accounted, profile = True, source.endpoint.profile
         if source.endpoint.bridge and not source.sequence:
             return
-        self.take_ready([source.reader_id], now_s)
+        self.take(source.reader_id, now_s)
         never_matched = bool(source.early)
         self._accept(source.early, source.reader_id, now_s)
         writer = self._node.receiver.writer(source.writer)
