@@ -94,7 +94,7 @@ def test_selection(lake, options, status, expected):
 
 
 def test_printed_times_are_accepted(lake):
-    _, first, second, _, _, summary = invoke(lake).stdout.splitlines()
+    _, first, second, _, _, summary, _assumption = invoke(lake).stdout.splitlines()
     source, topic, start, end, *_ = first.split()
     assert (source, topic, start) == ("fleet/lossy", "fleet/lossy/imu", iso(9))
     assert r"\u001b[2J" in second
