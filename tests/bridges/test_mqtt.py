@@ -261,6 +261,7 @@ def test_tls_and_password(stack, tmp_path, bridge, ana):
     assert "certificate verify failed" in untrusted.log
 
 
+@pytest.mark.ci_cases
 @BOTH
 def test_nothing_acknowledged_is_lost_when_processes_are_killed(stack, tmp_path, bridge, protocol):
     server = Mosquitto(stack, tmp_path, durable=True)

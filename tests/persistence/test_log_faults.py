@@ -67,7 +67,7 @@ async def test_the_log_ends_before_a_sample_that_the_topic_refuses(brokers, name
     assert values(brokers, name) == numbers(700)
 
 
-@pytest.mark.ci_cases("orderwire_broker-*", "*-cleanup.policy-1", "*-max.message.bytes-2500")
+@pytest.mark.ci_cases("*-cleanup.policy-1", "*-max.message.bytes-2500")
 @pytest.mark.extended
 @pytest.mark.parametrize("bad", [pytest.param(1, marks=pytest.mark.extended), 2_500])
 @pytest.mark.parametrize("setting", REFUSING, ids=lambda each: each[0])

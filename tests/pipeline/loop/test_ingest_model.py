@@ -58,7 +58,7 @@ def test_the_model_rejects_an_ingest_that_hides_expired_records(servers, tmp_pat
         Model(plant, 0).run(30, ["retention"])
 
 
-@pytest.mark.ci_cases("2", "3")
+@pytest.mark.ci_cases("3")
 @pytest.mark.parametrize("seed", range(50))
 def test_a_following_ingest_shares_its_tables_with_a_platform(servers, tmp_path, seed):
     with closing(Plant(servers, tmp_path, KINDS[seed % len(KINDS)])) as plant:
