@@ -239,3 +239,18 @@ async def test_a_position_that_may_not_write_pages_commits_with_a_warning(tmp_pa
             await reader.commit(WAIT_S)
         del admin, producer
     assert "allow Read on the groups with the prefix 't.marks-'" in caplog.text
+
+
+@asynchronous
+async def test_a_renewal_uses_no_admin_request(brokers, name):
+    """librdkafka can abort the process if a broker fails during an admin request for a group."""
+    async with Participant("ana", brokers=brokers) as ana:
+        writer = ana.writer(persistent(name))
+        writer.write(b"1")
+        await writer.flush(WAIT_S)
+        reader = ana.reader(persistent(name), start=Position(name))
+        await data(reader, 1)
+        await reader.commit()
+        store = reader._tail._positions
+        await store._renew()
+        assert store._admin is None

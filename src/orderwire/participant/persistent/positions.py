@@ -161,7 +161,7 @@ class PositionStore:
 
     async def _renew(self) -> None:
         own = self._stored[self._name]
-        current = (await self._read({self._name: own}))[self._name]
+        current = await self._committed(own)
         self._check_sharing(current)
         unchanged = {key: it for key, it in own.items() if current.get(key, it)[:2] == it[:2]}
         await self._write(
@@ -171,7 +171,7 @@ class PositionStore:
             }
         )
         if unchanged:
-            await self._write({self._name: unchanged})
+            await self._commit(unchanged)
 
     async def _store(self, commits: Mapping[Key, Commit]) -> None:
         before = self._stored[self._name]
@@ -183,8 +183,7 @@ class PositionStore:
             references, pages = self._split(long, before)
             if await self._write_pages(pages):
                 own |= references
-        request = _partitions(own)
-        by_key(await self._call(self._consumer.commit, offsets=request, asynchronous=False))
+        await self._commit(own)
         self._stored = pages | {self._name: own}
         emptied = {
             group: {key: Commit(own[key].offset, "") for key in keys}
@@ -243,6 +242,10 @@ class PositionStore:
         request = [kafka().TopicPartition(*key) for key in keys]
         return _commits(await self._call(self._consumer.committed, request, REQUEST_S))
 
+    async def _commit(self, commits: Mapping[Key, Commit]) -> None:
+        request = _partitions(commits)
+        by_key(await self._call(self._consumer.commit, offsets=request, asynchronous=False))
+
     async def _read(self, groups: Mapping[str, Iterable[Key]]) -> _Groups:
         requests = {
             group: [kafka().TopicPartition(*key) for key in keys] for group, keys in groups.items()
@@ -260,7 +263,11 @@ class PositionStore:
     async def _send_admin_requests(
         self, method: str, requests: Mapping[str, list[Any]]
     ) -> dict[str, list[Any]]:
-        """Send one admin request per group, all at once."""
+        """Send one admin request per group, all at once.
+
+        librdkafka can abort the process if a broker fails meanwhile (its issue 4605). So only pages
+        use these requests, and only after the consumer has just had a response.
+        """
         if not requests:
             return {}
         if self._admin is None:
