@@ -260,7 +260,12 @@ def misplaced_trust(case: Comparison) -> Iterator[str]:
         during = [e for e in case.site.published.values() if stop["began"] < e["at"] < stop["at"]]
         sent = during[len(during) // 2]
         message = _Missing(sent, case.times_of(sent, None), is_countable=False, restart=None)
-        found = [state for state in ("unknown", TRUSTED) if case.covering(state, message)]
+        # The open gap after the round contains every time of a clock that was far ahead.
+        found = [
+            state
+            for state in ("unknown", TRUSTED)
+            if any(case.of[state][index].end < math.inf for index in case.covering(state, message))
+        ]
         if found != expected:
             yield f"the stop around {sent['id']} is reported as {found} instead of {expected}"
 
