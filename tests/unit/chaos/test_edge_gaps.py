@@ -207,6 +207,11 @@ def test_an_mqtt_stop_is_unknown_unless_the_server_is_trusted(fault, missing, st
     assert broken(stopped_plant(fault, missing), gaps) == rules
 
 
+def test_an_open_gap_does_not_count_as_that_of_an_mqtt_stop():
+    endless = Gap("p", "p/**", 40, float("inf"), "unknown", None)
+    assert "trust" in broken(stopped_plant("mqtt-acl", ()), [endless])
+
+
 @pytest.mark.parametrize(
     ("missing", "at", "rules"), [([45], 50, set()), ((), 50, {"unknown"}), ([45], 60, {"unknown"})]
 )
