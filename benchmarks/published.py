@@ -1,4 +1,4 @@
-"""Measure every figure of docs/benchmarks.md, and print its tables.
+"""Measure the figures of docs/benchmarks.md that have no command of their own, and print them.
 
 Each part runs another script of this folder, whose docstring has the method. Needs root, the
 `bench` group, Mosquitto, nats-server, Maven, iproute2, nftables and ethtool.
@@ -77,7 +77,6 @@ def causes() -> Table:
 
 def network() -> Table:
     cases = "plain-64 causal-64 causal-1k blocking-take-4k rtt-causal"
-    cases += " log-write log-replay log-replay-parsed"
     yield "Case", "Unit", "Peer", "Orderwire", "Peer's figure", "Ratio"
     for name, row in run("everyday.py", cases).items():
         case = everyday_node.CASES[name]

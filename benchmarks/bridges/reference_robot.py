@@ -1,7 +1,7 @@
 """Record the reference robot at its full rate, and compare every row with what it published.
 
 The robot's 25 rclpy nodes, its bridge and the server share this machine. The services have the
-fleet guide's settings. The small topics take nine tenths of `upload-kbit`, so a window is slow.
+fleet guide's settings, except for `upload-kbit`, which 2,000 messages per second nearly use up.
 The exit status is 1 if a row is missing, repeated or wrong, or if `lake gaps` fails.
 Needs root for the network namespace, and about 400 MB of disk space per minute.
 """
@@ -128,7 +128,7 @@ def record(folder, seconds):
     """Return the names of the robot's processes that did not end cleanly."""
     jazzy.install_folder()  # its first use needs the package registry
     with network(1) as [host], host.entered(), contextlib.ExitStack() as stack:
-        deployment = Deployment(stack, folder / "site")
+        deployment = Deployment(stack, folder / "site", limits_upload=False)
         (folder / "lake").symlink_to(deployment.lake)
         robot = Robot(host, folder / "journal")
         robot.start_base()
@@ -198,7 +198,7 @@ def main():
         parser.error("the network namespace needs root")
     folder = Path(options.folder or tempfile.mkdtemp(prefix="orderwire-robot-")).resolve()
     print(f"machine: {harness.machine()}")
-    print(f"recording into {folder}, with the fleet guide's settings")
+    print(f"recording into {folder}, with the fleet guide's settings but without upload-kbit")
     failed = record(folder, 60 * options.minutes)
     print(f"processes of the robot that failed at their end: {failed or 'none'}")
     return check(folder) and not failed
