@@ -102,8 +102,9 @@ def test_printed_times_are_accepted(lake):
         "Incomplete (lost samples: 162, unknown intervals: 1, pending samples: 1)."
     )
     assert "(lost samples: 2)" in invoke(lake, "--start", start, "--end", end).stdout
-    *_, start, _, end = invoke(lake, *WHOLE).stdout.rstrip(".\n").split()
-    assert invoke(lake, *WHOLE, "--start", start, "--end", end).stdout.startswith("No gaps.")
+    *_, start, _, end = invoke(lake, *WHOLE).stdout.splitlines()[0].rstrip(".").split()
+    covered = invoke(lake, *WHOLE, "--start", start, "--end", end)
+    assert covered.stdout.startswith("No gaps are known, but that rests on assumptions.")
 
 
 def test_one_table_does_not_vouch_for_another(servers, tmp_path):
