@@ -9,7 +9,14 @@ import pyarrow as pa
 from orderwire.pipeline.decoding.encodings.framing import Framing, Reference
 from orderwire.pipeline.decoding.formats.base import PayloadFormat
 from orderwire.pipeline.decoding.formats.by_schema import BySchema
-from orderwire.pipeline.decoding.kinds import DATE, KEY_IDENTITY, KEY_JSON, Kind, row_schema
+from orderwire.pipeline.decoding.kinds import (
+    DATE,
+    KEY_IDENTITY,
+    KEY_JSON,
+    NAME_COLUMNS,
+    Kind,
+    row_schema,
+)
 from orderwire.schemas import Schema
 
 
@@ -44,6 +51,9 @@ class Decoding:
 
     def schema(self, record: Kind) -> pa.Schema:
         """Return the columns that records of this type are written with."""
+        if self.format.table_columns is not None:
+            added = [column for column in self.extra if column not in NAME_COLUMNS]
+            return pa.schema([*self.format.table_columns, *added])
         columns = row_schema(record, self.occupied)
         columns = columns.append(KEY_JSON).append(KEY_IDENTITY) if self.decodes_keys else columns
         columns = columns.append(DATE) if DATE.name in self.partition_by else columns

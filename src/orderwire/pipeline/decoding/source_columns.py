@@ -34,7 +34,7 @@ from orderwire.pipeline.decoding.time_fields import (
     has_time_fields,
     stated_times,
 )
-from orderwire.pipeline.log.arrays import by_row
+from orderwire.pipeline.log.arrays import by_row, repeated
 
 _MILLISECOND, _DAY_MS = 1_000, 86_400_000
 _YEAR_10000_MS = 253_402_300_800_000
@@ -58,23 +58,29 @@ def source_columns(
     sourced: Sourced | None,
     kind: Kind,
     notes: Counter[str],
+    record_of_row: np.ndarray | None = None,
 ) -> list[pa.Array]:
     """Return `SOURCE_COLUMNS`, given each row's record, fields, `_stamp_ns` and `_timestamp_ms`.
 
     `kind` is the type of the fields. Rows whose time fields are of no use are counted in `notes`.
+    With `record_of_row`, the records and their two times are given once for all of their rows.
     """
     payload = [*map(_integers, sourced.times)] if sourced else _times_in_fields(fields)
     record = [_integers(stamps_ns) // 1_000]
     if "_log_time_ns" in records.schema.names:
         record.append(_integers(records["_log_time_ns"]) // 1_000)
     record.append(_scaled(timestamps_ms, _MILLISECOND))
-    numbers = (sourced and sourced.numbers) or _publisher_numbers(records)
+    numbers = (sourced and sourced.numbers) or [
+        repeated(each, record_of_row) for each in _publisher_numbers(records)
+    ]
+    rows = slice(None) if record_of_row is None else record_of_row
     # A replayed value was published at an unknown time before its record.
     is_replayed = has_replay_mark(records, [REPLAYED, SUPERSEDED])
-    received = [np.where(is_replayed, MISSING, each) for each in record]
-    times = row_times(payload, _publisher_times(records), received)
+    received = [np.where(is_replayed, MISSING, each)[rows] for each in record]
+    times = row_times(payload, _publisher_times(records)[rows], received)
     if has_time_fields(kind) and not sourced:
-        stated = stated_times(records["value"], fields, kind, _first_usable(record), notes)
+        payloads = repeated(records["value"], record_of_row)
+        stated = stated_times(payloads, fields, kind, _first_usable(record)[rows], notes)
         times = pc.coalesce(pa.array(stated, TIME.type, mask=stated < 0), times)
     return [times, *numbers]
 

@@ -77,8 +77,10 @@ class IngestOptions:
         if self.table_per not in ("topic", "type"):
             raise OptionError(f"table_per={self.table_per!r}; expected 'topic' or 'type'")
         self.payload.check()
+        name = self.payload.payload_format
+        if self.partition_by and format_of(self.payload).table_columns is not None:
+            raise OptionError(f"--format {name} keeps its files by day; omit --partition-by")
         if self.upsert and format_of(self.payload).columns is not None:
-            name = self.payload.payload_format
             raise OptionError(f"--format {name} has fixed columns; omit --upsert")
 
     def _check_trigger(self) -> None:

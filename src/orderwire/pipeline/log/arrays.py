@@ -18,6 +18,15 @@ def distinct_rows(columns: Sequence[pa.Array]) -> tuple[np.ndarray, np.ndarray]:
     return examples, codes
 
 
+def repeated(values: pa.Array, indexes: np.ndarray | None) -> pa.Array:
+    """Return the value at each index, or all values if there are no indexes."""
+    if indexes is None:
+        return values
+    if values.null_count == len(values):
+        return pa.nulls(len(indexes), values.type)
+    return values.take(indexes)
+
+
 def by_row(count: int, rows: pa.Array, values: pa.Array) -> pa.Array:
     """Return a column with each row's last value or null, given the values' rows in order."""
     indexes = np.full(count, -1)

@@ -14,6 +14,7 @@ from orderwire.pipeline.decoding.encodings.payloads import PayloadDecoder
 from orderwire.pipeline.decoding.kinds import Kind
 from orderwire.pipeline.decoding.options import PayloadOptions
 from orderwire.pipeline.decoding.source_columns import Sourced
+from orderwire.pipeline.log.arrays import repeated
 from orderwire.pipeline.log.client import TopicClient
 from orderwire.pipeline.spark.sizes import BATCH_BYTES
 from orderwire.trace.locations import Location
@@ -41,7 +42,9 @@ class Rows:
     fields: pa.Table
     """The columns of the decoder's type, followed by `_raw`."""
     records: pa.RecordBatch
-    """Each row's record, followed by the format's `extra_columns`. A null value is a tombstone."""
+    """The records, followed by the format's `extra_columns`. A null value is a tombstone."""
+    record_of_row: np.ndarray | None = None
+    """The index of each row's record, unless each record has one row."""
     types: list[pa.Array]
     """The values of `kinds.TYPE_COLUMNS`."""
     keys: list[pa.Array]
@@ -52,6 +55,10 @@ class Rows:
     sourced: Sourced | None = None
     notes: Counter[str] = field(default_factory=Counter)
     """Counts for the driver."""
+
+    def by_row(self, of_records: pa.Array) -> pa.Array:
+        """Repeat each record's value for its rows."""
+        return repeated(of_records, self.record_of_row)
 
     def refusing(self, reasons: Mapping[int, str]) -> Self:
         """Move the records with these indexes to `refused`. `fields` already lacks them."""
@@ -77,6 +84,8 @@ class PayloadFormat(ABC):
 
     columns: ClassVar[Kind | None] = None
     """The fields of every row, if the format fixes them. Such rows cannot be upserted."""
+    table_columns: ClassVar[pa.Schema | None] = None
+    """With `columns`: all columns of a row, if it has only some of the usual metadata."""
     extra_columns: ClassVar[tuple[pa.Field, ...]] = ()
     """Metadata columns that only this format has."""
     is_change_feed: ClassVar[bool] = False

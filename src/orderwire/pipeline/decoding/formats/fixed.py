@@ -43,12 +43,13 @@ class FixedColumns(PayloadFormat):
         is_complete = np.ones(len(expanded.records), bool)
         is_complete[expanded.lossy] = False
         raw = records["value"].take(pa.array(expanded.records, mask=is_complete))
-        # A record is repeated for each row, and its value only has to show a tombstone.
+        # A record's value is repeated for each row, and only has to show a tombstone.
         emptied = with_values(records, pc.binary_slice(records["value"], 0, 0))
         nulls = pa.nulls(len(expanded.records), pa.string())
         return Rows(
             fields=self.decoder.conform(expanded.values, self.columns, raw),
-            records=emptied.take(expanded.records),
+            records=emptied,
+            record_of_row=expanded.records,
             types=[nulls, nulls],
             keys=[nulls, nulls] if self.key_framing else [],
             has_schema=True,

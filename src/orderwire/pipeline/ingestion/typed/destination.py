@@ -166,6 +166,8 @@ class TypedTable(Landing, Destination):
         self.target = Target(
             self.lake, self.table, self.run_tasks, partition_by, self.options.upsert
         )
+        if self.options.transform is None:
+            self.target.check_layout(as_tags=self._format.table_columns is not None)
         self.resume()
         self.mirror = mirror_of(self.target, self._format, transform=bool(self.options.transform))
         if self.target.upsert and self._format.columns is not None:

@@ -28,6 +28,7 @@ from orderwire.pipeline.decoding.advice import NO_TIME, STRAY, WRONG_TIME, Advic
 from orderwire.pipeline.decoding.conversion import ColumnPath
 from orderwire.pipeline.decoding.encodings.readers import LIBRARIES
 from orderwire.pipeline.decoding.encodings.sources import SchemaSources
+from orderwire.pipeline.decoding.formats.tags.columns import is_tag_table
 from orderwire.pipeline.decoding.kinds import Kind
 from orderwire.pipeline.decoding.remembered import KeyDecoding
 from orderwire.pipeline.errors import InterferenceError, OptionError
@@ -285,6 +286,7 @@ class Landing:
         target = self.target
         if self._prepared == (target, target.remembered, kind, schema) and target.is_current():
             return ()
+        target.check_layout(as_tags=is_tag_table(schema.names))
         if len({*schema.names}) < len(schema):
             raise OptionError(
                 f"table {self.table} has a field {kinds.KEY_IDENTITY.name}, which decoded keys "

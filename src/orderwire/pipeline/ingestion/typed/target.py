@@ -13,6 +13,7 @@ from deltalake import DeltaTable, Metadata
 
 from orderwire.pipeline.decoding import evolution, kinds, remembered
 from orderwire.pipeline.decoding.conversion import FROM_STRAYS, ColumnPath
+from orderwire.pipeline.decoding.formats.tags.columns import is_tag_table
 from orderwire.pipeline.decoding.inference import ownership
 from orderwire.pipeline.decoding.kinds import Kind
 from orderwire.pipeline.errors import InterferenceError, LakeError, OptionError
@@ -112,6 +113,19 @@ class Target:
                 f"not by {', '.join(names)}; omit the option, or ingest into a new table"
             )
 
+    def check_layout(self, *, as_tags: bool) -> None:
+        """Raise OptionError if readings would go into a wide table, or fields into a tag table."""
+        if not self.columns or as_tags == is_tag_table(self.columns.names):
+            return
+        if as_tags:
+            raise OptionError(
+                f"table {self.name} has a column per field, but --format tags stores a row per "
+                "reading; name a new table with --table"
+            )
+        raise OptionError(
+            f"table {self.name} has a row per reading; pass --format tags, or name another table"
+        )
+
     def is_current(self) -> bool:
         """Return True only if the table's columns and properties are those that were read."""
         table = self.lake.snapshot(self.name)
@@ -141,6 +155,8 @@ class Target:
 
     def stored_kind(self) -> Kind:
         """Return the type of the records that the columns hold."""
+        if is_tag_table(self.columns.names):
+            return kinds.declare(kinds.EMPTY, self.declared)
         stored = self._kind_of(self.columns)
         if "_raw" not in self.columns.names:  # another program has created the table
             return kinds.as_declared(stored)

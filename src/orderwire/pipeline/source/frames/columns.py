@@ -14,14 +14,18 @@ from orderwire.pipeline.decoding.kinds import Kind
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.source.options import DecodeOptions
 
+RAW = kinds.METADATA.field("_raw")
 ERROR = pa.field("_error", pa.string())
 """Why the record in `_raw` does not fit. A table has a dead letter or another column for it."""
 
 
 def metadata_columns(decode: DecodeOptions) -> pa.Schema:
     """Return the metadata columns. They depend only on the options, so a restart keeps them."""
-    columns = [*kinds.METADATA]
     chosen = assembly.format_of(decode)
+    if chosen.table_columns is not None:
+        kept = [column for column in chosen.table_columns if column.name in kinds.METADATA.names]
+        return pa.schema([*kept, RAW, ERROR])
+    columns = [*kinds.METADATA]
     if decode.decode_keys or decode.key_schema_file or chosen.is_change_feed:
         columns += [kinds.KEY_JSON, kinds.KEY_IDENTITY]
     return pa.schema([*columns, *chosen.extra_columns, *kinds.NAME_COLUMNS, ERROR])

@@ -70,6 +70,8 @@ class TypedReading(Reading):
         names = tuple(origins.get(name, name.lower()) for name in schema.names)
         if any(column.name in names for column in kinds.NAME_COLUMNS):
             decoding = replace(decoding, extra=(*decoding.extra, *kinds.NAME_COLUMNS))
+        if decoding.format.table_columns is not None:
+            decoding = replace(decoding, extra=(columns.RAW,))
         self._decoding = decoding
         self._projection = Projection(to_arrow_schema(schema, timezone="UTC"), names)
         self._scratch: tempfile.TemporaryDirectory[str] | None = None

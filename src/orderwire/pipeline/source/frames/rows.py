@@ -37,7 +37,7 @@ class _FixedRowMaker(RowMaker):
         if problem := kinds.conflict(fixed, self.decoder.kind, columns=True):
             raise _TypeChangeError(f"in the writer's schema, {problem}")
         rows = super().rows(decoded)
-        if self.decoder.kind is fixed:
+        if self.decoder.kind is fixed or self.decoding.format.columns is not None:
             return rows.append_column(ERROR, pa.nulls(len(rows), ERROR.type))
         fields = decoded.fields
         metadata = rows.select(range(fields.num_columns - 1, rows.num_columns))
