@@ -11,7 +11,7 @@ from zipfile import ZipFile
 import pytest
 from release_harness.distributions import CORE, FULL, GIT, ROOT, Environment, built_wheel
 
-from orderwire.kernel.extras import EXTRAS
+from orderwire.kernel.extras import EXTRAS, advice
 
 
 def requirements(*extras):
@@ -42,6 +42,16 @@ def test_errors_and_the_manual_name_existing_extras():
     guide = (ROOT / "docs/guides/install.md").read_text()
     cells = " ".join(re.findall(r"^\| (`.*?) \|", guide, re.MULTILINE))
     assert set(re.findall(r"`(\w+)`", cells)) == extras
+
+
+@pytest.mark.parametrize("project", [FULL["project"], CORE["project"]], ids=["full", "core"])
+def test_advice_installs_the_missing_package(project, monkeypatch):
+    monkeypatch.setattr("orderwire.kernel.extras.installed", lambda: {project["name"]: "1"})
+    for module in EXTRAS:
+        message = advice(ModuleNotFoundError(name=module), "spark")
+        named = re.findall(r"pip install '.*\[(\w+)\]'", message)
+        assert set(named) <= project["optional-dependencies"].keys(), message
+    assert f"{project['name']}[mcap]" in advice(ModuleNotFoundError(name="mcap"), "spark")
 
 
 @pytest.fixture

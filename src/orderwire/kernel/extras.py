@@ -24,6 +24,8 @@ EXTRAS: Mapping[str, str] = {
     }.items()
     for module in modules.split()
 }
+_SEPARATE = ("dds", "foxglove", "mcap", "mqtt")
+"""The extras that neither the full distribution nor a command's extra includes."""
 
 
 def installed() -> dict[str, str]:
@@ -47,10 +49,17 @@ def advice(error: ModuleNotFoundError, extra: str | None = None) -> str | None:
     package = (error.name or "").partition(".")[0]
     if package not in EXTRAS:
         return None
-    extra = extra or EXTRAS[package]
+    if extra is None or EXTRAS[package] in _SEPARATE:
+        extra = EXTRAS[package]
     name, folder = ("orderwire", ".")
     if name not in installed():
         name, folder = ("orderwire-core", "./core")
+    elif extra not in _SEPARATE:
+        return (
+            f"the package {package} is not installed, although orderwire includes "
+            f"orderwire-core[{extra}]; install orderwire again, for example with pip install . in "
+            "a clone"
+        )
     return (
         f"the package {package} is not installed; install {name}[{extra}], for example with "
         f"pip install '{folder}[{extra}]' in a clone"

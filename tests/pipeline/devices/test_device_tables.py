@@ -70,6 +70,17 @@ def test_csv_and_json_share_a_table(table):
     assert (table.column("a"), table.column("b"), table.reasons()) == ([2, 3], [1.5, None], [])
 
 
+def test_a_lone_header_in_another_order_is_reported(table, caplog):
+    options = {"schema": struct(temp=DOUBLE, humidity=DOUBLE), "payload_format": "csv"}
+    table.ingest("Temp,Humidity", "21,40", **options)
+    assert warnings(caplog, "wrong columns") == []
+    table.ingest("junk", "humidity,temp", "40,21", **options)
+    (warning,) = warnings(caplog, "wrong columns")
+    assert "'humidity,temp'" in warning
+    assert "--file" in warning
+    assert any("another order than --schema" in reason for reason in table.reasons())
+
+
 def test_each_line_of_csv_is_a_row_or_a_dead_letter(table):
     options = {"schema": struct(t=DOUBLE, unit=types.StringType()), "payload_format": "csv"}
     lines = 'Unit,T\r\n°C,1\r\n"a\nb",2\r\nK,n/a\r\n'.encode("cp1252")

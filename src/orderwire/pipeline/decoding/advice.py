@@ -18,6 +18,7 @@ from orderwire.trace.locations import Location, parquet_dataset
 _LOG = logging.getLogger(__name__)
 UNREADABLE, AMBIGUOUS, OVERSIZED = "unreadable ", "ambiguous ", "oversized "
 STRAY = "stray "
+LONE_HEADER = "lone header "
 NO_TIME, WRONG_TIME, UNSURE_TIME = "no time ", "wrong time ", "unsure time "
 _NUMBERS, _WORDS = "numbers ", "words "
 REPEAT_S = 600
@@ -36,6 +37,9 @@ _WARNINGS = {
     STRAY: "{count} values are placeholders, or have another type than their field's column, and "
     "are stored beside it in {names}. If a column has the wrong type, declare it with --schema and "
     "--bad-fields null",
+    LONE_HEADER: "{count} records are a CSV header that differs from --schema: {names}. A header "
+    "applies only within its record, so the values of later records may be in the wrong columns. "
+    "Ingest into a new table with --schema in the header's order, or import the file with --file",
     NO_TIME: "{count} rows have no time in {names}, so their _time is the record's time",
     WRONG_TIME: "{count} times in {names} are unreadable, before 2001 or more than a day after "
     "their record's time, so their rows' _time is the record's time. Check the devices' clocks",

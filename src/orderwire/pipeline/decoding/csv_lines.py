@@ -2,14 +2,21 @@
 
 import csv
 import io
+from collections.abc import Iterable
 
 from orderwire.pipeline.decoding.kinds import Notation
 from orderwire.pipeline.decoding.values import UndecodableError
+
+REORDERED = "a header without data has another order than --schema: "
+"""The start of a dead letter's reason, which the header follows."""
+_SHOWN_MAX = 200
 
 
 def record_of(text: str, notation: Notation) -> dict[str, str]:
     """Return the fields of a payload with one line of data. Raises UndecodableError."""
     header, lines = _parsed(text, notation)
+    if header and not lines and _folded(header) != _folded(notation.csv_fields):
+        raise UndecodableError(REORDERED + notation.csv_delimiter.join(header)[:_SHOWN_MAX])
     if len(lines) != 1:
         raise UndecodableError(f"expected one line of CSV data, but the payload has {len(lines)}")
     fields = zip(header or notation.csv_fields, lines[0], strict=False)
@@ -52,6 +59,10 @@ def _parsed(text: str, notation: Notation) -> tuple[list[str], list[list[str]]]:
                 f"{'the header' if header else '--schema'} has {count}; see --csv-delimiter"
             )
     return header, lines
+
+
+def _folded(names: Iterable[str]) -> list[str]:
+    return [name.lower() for name in names]
 
 
 def _is_header(line: list[str], notation: Notation) -> bool:

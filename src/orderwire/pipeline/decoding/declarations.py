@@ -43,7 +43,7 @@ def declared_kind(
     if decimal_comma:
         kind = _with_setting(kind, kinds.NUMBERS, "", "decimal commas", comma=True)
     if time_zone is not None:
-        _check_zone(time_zone)
+        check_zone(time_zone)
         try:
             kind = _with_setting(kind, ("timestamp",), "", f"times in {time_zone}", zone=time_zone)
         except OptionError as error:
@@ -51,7 +51,7 @@ def declared_kind(
                 raise OptionError(f"{error}, or name one with --time-field") from None
     if bad_fields not in (None, "reject", "null"):
         raise OptionError(f"bad_fields={bad_fields!r}; expected 'reject' or 'null'")
-    notation = Notation("" if charset is None else _charset_name(charset), bad_fields or "")
+    notation = Notation("" if charset is None else charset_name(charset), bad_fields or "")
     notation = replace(notation, time_fields=time_fields, time_zone=time_zone or "")
     return kind if notation == Notation() else replace(kind, notation=notation)
 
@@ -67,7 +67,8 @@ def _time_fields(given: Iterable[str] | str) -> tuple[str, ...]:
     return names
 
 
-def _check_zone(name: str) -> None:
+def check_zone(name: str) -> None:
+    """Raise OptionError unless a time zone exists."""
     try:
         zone_named(name)
     except ValueError:
@@ -77,7 +78,8 @@ def _check_zone(name: str) -> None:
         ) from None
 
 
-def _charset_name(given: str) -> str:
+def charset_name(given: str) -> str:
+    """Return Python's name for a character set. Raises OptionError."""
     try:
         b"text".decode(given, "replace")  # refuses codecs that are no character sets
         return codecs.lookup(given).name

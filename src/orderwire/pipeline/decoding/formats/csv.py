@@ -4,6 +4,8 @@ import pyarrow as pa
 from msgspec.structs import replace
 
 from orderwire.persistence.records import SCHEMA_HEADER
+from orderwire.pipeline.decoding.advice import LONE_HEADER
+from orderwire.pipeline.decoding.csv_lines import REORDERED
 from orderwire.pipeline.decoding.formats.base import EXPANDED_BYTES, Rows
 from orderwire.pipeline.decoding.formats.by_schema import BySchema
 from orderwire.pipeline.decoding.kinds import Kind, Notation
@@ -23,7 +25,7 @@ class Csv(BySchema):
         """Add the delimiter and the order of the fields to the notation."""
         notation = replace(
             declared.notation or Notation(),
-            csv_delimiter=_delimiter(options.csv_delimiter, decimal_comma=options.decimal_comma),
+            csv_delimiter=delimiter_of(options.csv_delimiter, decimal_comma=options.decimal_comma),
             csv_fields=_csv_fields(declared),
         )
         return replace(declared, notation=notation)
@@ -33,10 +35,16 @@ class Csv(BySchema):
         if not self.upsert:
             assert self.decoder.kind.notation is not None
             records = _one_per_line(records, self.decoder.kind.notation)
-        return super().decode(records)
+        rows = super().decode(records)
+        if rows is not None and rows.refused is not None:
+            for reason in rows.refused.reasons:
+                if reason.startswith(REORDERED):
+                    rows.notes[LONE_HEADER + reason.removeprefix(REORDERED)] += 1
+        return rows
 
 
-def _delimiter(given: str | None, *, decimal_comma: bool) -> str:
+def delimiter_of(given: str | None, *, decimal_comma: bool = False) -> str:
+    """Return the character that the option `csv_delimiter` names. Raises OptionError."""
     if given is None:
         return ";" if decimal_comma else ","
     if given in ("tab", "\\t"):
