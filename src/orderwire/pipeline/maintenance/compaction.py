@@ -13,7 +13,8 @@ from functools import partial
 
 import pyarrow.parquet as pq
 
-from orderwire.pipeline.maintenance import jobs
+from orderwire.pipeline.maintenance import jobs, sorting
+from orderwire.pipeline.maintenance.tasks import DAY_MS as DAY_MS
 from orderwire.pipeline.maintenance.tasks import Written, merge_files
 from orderwire.pipeline.storage import features
 from orderwire.pipeline.storage.commits import Action
@@ -37,7 +38,6 @@ QUIET_S = 86_400
 """After this time without a new file, all small files of a partition are merged."""
 EXPIRY = "expiry"
 """The application id of the commits that remove old rows."""
-DAY_MS = 86_400_000
 LARGE_ROW_BYTES = ROW_GROUP_BYTES // 4_096
 """Spark's batch of 4,096 larger rows exceeds the limit of a row group."""
 
@@ -45,13 +45,21 @@ LARGE_ROW_BYTES = ROW_GROUP_BYTES // 4_096
 def plan(table: Snapshot, target_bytes: int | None) -> list[list[str]]:
     """Return the groups of files to merge.
 
-    A file with oversized row groups, as earlier releases wrote them, is rewritten even alone.
+    A file with oversized row groups, as earlier releases wrote them, is rewritten even alone. So
+    is an unsorted file of a tag table.
     """
     limit = target_bytes or TARGET_BYTES
     rows_max = file_rows(table) or math.inf
     partitions = _by_partition(table, table.files)
     groups = [group for files in partitions for group in _packed(table, files, limit, rows_max)]
-    return [g for g in groups if len(g) > 1 or _large_rows_bytes(g[0]) > 2 * ROW_GROUP_BYTES]
+    unsorted = _unsorted(table)
+    return [
+        group
+        for group in groups
+        if len(group) > 1
+        or group[0] in unsorted
+        or _large_rows_bytes(group[0]) > 2 * ROW_GROUP_BYTES
+    ]
 
 
 def plan_step(
@@ -66,26 +74,40 @@ def plan_step(
     limit = target_bytes or jobs.STEP_BYTES
     rows_max = file_rows(table) or (math.inf if target_bytes else jobs.STEP_ROWS)
     groups: list[list[str]] = []
-    for similar in _due(table, limit, rows_max, by_day):
+    unsorted = _unsorted(table)
+    for similar in _due(table, limit, rows_max, by_day, unsorted):
         for group in _packed(table, similar[: jobs.STEP_FILES], limit, rows_max):
             if budget <= 0:
                 return groups
-            if len(group) > 1:
+            if len(group) > 1 or group[0] in unsorted:
                 groups.append(group)
                 budget -= jobs.cost_of(table, group)
     return groups
 
 
-def _due(table: Snapshot, target_bytes: int, rows_max: float, by_day: bool) -> Iterator[list[str]]:
-    """Yield lists of small files of one partition that are worth merging now."""
+def _unsorted(table: Snapshot) -> set[str]:
+    """Return the files of a tag table that have yet to be sorted."""
+    if not sorting.is_sortable(table.columns):
+        return set()
+    files = (file for file in table.files if not sorting.is_sorted(file))
+    return {file for file in files if DELETED not in table.files[file]}
+
+
+def _due(
+    table: Snapshot, target_bytes: int, rows_max: float, by_day: bool, unsorted: set[str]
+) -> Iterator[list[str]]:
+    """Yield lists of files of one partition that are worth merging or sorting now."""
     stored = table.files
     quiet_ms = (time.time() - QUIET_S) * 1_000
     sizes, rows, times = map(stored.column, ("size_bytes", "num_records", "modification_time"))
     small = [path for path, size in sizes.items() if size <= target_bytes / 2]
     small = [path for path in small if (rows[path] or 0) <= rows_max / 2]
-    if by_day:  # most files of an old table are the only small one of their day
-        days = Counter(times[path] // DAY_MS for path in small)
-        small = [p for p in small if times[p] >= quiet_ms or days[times[p] // DAY_MS] > 1]
+    yield from ([path] for path in sorted(unsorted.difference(small)))
+    if by_day or sorting.is_sortable(table.columns):
+        # Most files of an old table are the only small one of their day.
+        days = {path: sorting.day_of(path, times[path]) for path in small}
+        counts = Counter(days.values())
+        small = [p for p in small if times[p] >= quiet_ms or counts[days[p]] > 1 or p in unsorted]
     partitions = _by_partition(table, small, by_day)
     active = []
     for files in partitions:
@@ -102,14 +124,18 @@ def _due(table: Snapshot, target_bytes: int, rows_max: float, by_day: bool) -> I
 
 
 def _by_partition(table: Snapshot, files: Iterable[str], by_day: bool = False) -> list[list[str]]:
-    """Return each partition's files, oldest first. If rows expire, each day is a partition."""
+    """Return each partition's files, oldest first.
+
+    In a tag table, and if rows expire, each day is a partition.
+    """
     by_day = by_day or table.transaction_version(EXPIRY) is not None
+    by_day = by_day or sorting.is_sortable(table.columns)
     stored, columns = table.files, table.metadata().partition_columns
     partitions = defaultdict(list)
     for file in sorted(files, key=lambda each: (stored[each]["modification_time"], each)):
         if DELETED in stored[file]:  # only Delta itself can apply a deletion vector
             continue
-        day = stored[file]["modification_time"] // DAY_MS if by_day else None
+        day = sorting.day_of(file, stored[file]["modification_time"]) if by_day else None
         partitions[day, *(stored[file][f"partition.{name}"] for name in columns)].append(file)
     return list(partitions.values())
 
@@ -121,7 +147,7 @@ def _packed(table: Snapshot, files: Iterable[str], limit: int, rows_max: float) 
     bytes_left, rows_left = -1, rows_max
     for file in files:
         size, rows = table.files[file]["size_bytes"], table.files[file]["num_records"] or 0
-        if size >= limit or rows > rows_max / 2:
+        if size >= limit or rows > rows_max / 2 or sorting.is_full(file):
             groups.append([file])
             continue
         if size > bytes_left or rows > rows_left:
@@ -135,7 +161,9 @@ def _packed(table: Snapshot, files: Iterable[str], limit: int, rows_max: float) 
 
 def file_rows(table: Snapshot) -> int | None:
     """Return the most rows that a file of this table should have, if there is a limit."""
-    return UPSERT_FILE_ROWS if UPSERT in table.metadata().configuration else None
+    if UPSERT in table.metadata().configuration:
+        return UPSERT_FILE_ROWS
+    return sorting.FILE_ROWS if sorting.is_sortable(table.columns) else None
 
 
 def _large_rows_bytes(file: str) -> int:
@@ -158,7 +186,7 @@ def merging(
     *,
     is_step: bool = False,
 ) -> jobs.Work[None]:
-    """Plan to replace each group of one partition's files by one file.
+    """Plan to replace each group of one partition's files by one file, or one per day of tags.
 
     With `is_step`, no time is spent on the encodings of a file that later steps will merge again.
     The commit raises CommitFailedError if another writer has changed one of them.
@@ -173,11 +201,12 @@ def merging(
         if actions:
             lake.commit_actions(name, table, actions, is_unaffected=partial(are_intact, replaced))
 
+    merge = sorting.sort_files if sorting.is_sortable(table.columns) else merge_files
     tasks = []
     for files in groups:
         inputs = [jobs.stored_file(table, file) for file in files]
         compact = not is_step or _may_stay(table, files)
-        tasks.append(partial(merge_files, table.root, table.columns, inputs, compact=compact))
+        tasks.append(partial(merge, table.root, table.columns, inputs, compact=compact))
     return jobs.Work(tasks, commit, replaced, jobs.cost_of(table, replaced))
 
 

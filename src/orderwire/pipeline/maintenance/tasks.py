@@ -18,6 +18,7 @@ from orderwire.pipeline.storage.parts import PartitionValues, PartWriter, file_b
 from orderwire.trace.locations import Location
 
 NEVER = int(np.iinfo(np.int64).max)
+DAY_MS = 86_400_000
 
 Task = Callable[[], Any]
 Written = dict[str, int]
@@ -171,7 +172,7 @@ class Separator:
             yield self._ages(file, rows)
 
     def _ages(self, file: StoredFile, rows: pa.RecordBatch) -> np.ndarray:
-        times = (_milliseconds(rows[column.name]) for column in self.times)
+        times = (milliseconds(rows[column.name]) for column in self.times)
         ages = self.cutoff.ages(times, len(rows), file.ingested_ms)
         if self.topics is not None:
             ages[~where(rows["topic"], self.topics.__getitem__)] = NEVER
@@ -182,13 +183,13 @@ def distinct_times(file: StoredFile, column: pa.Field, within_ms: range) -> set[
     """Return the times of a column that lie in a range, rounded down to its steps."""
     steps: set[int] = set()
     for rows in file.batches([column]):
-        times = _milliseconds(rows[column.name])
+        times = milliseconds(rows[column.name])
         times = times[(within_ms.start <= times) & (times < within_ms.stop)]
         steps.update(np.unique((times - within_ms.start) // within_ms.step).tolist())
     return {within_ms[step] for step in steps}
 
 
-def _milliseconds(times: pa.Array) -> np.ndarray:
+def milliseconds(times: pa.Array) -> np.ndarray:
     """Return times since 1970. A null becomes the earliest possible time."""
     if not pa.types.is_timestamp(times.type):
         return np.asarray(times.fill_null(-NEVER))

@@ -6,6 +6,7 @@ some of its rows. BYTE_STREAM_SPLIT is no candidate, because Spark's vectorised 
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
+from inspect import signature
 from typing import NamedTuple
 
 import pyarrow as pa
@@ -26,6 +27,9 @@ SAMPLE_BYTES = 4 << 20
 _DICTIONARY_WEIGHT = 0.9
 """Favours a dictionary: it is faster to read, and is a smaller part of a file than of a sample."""
 _RANDOM_ID = "_stream"
+_PAGE_ROWS = "max_rows_per_page"
+_LARGE_PAGES = {_PAGE_ROWS: 1 << 20} if _PAGE_ROWS in signature(pq.ParquetWriter).parameters else {}
+"""Each page is compressed alone, and newer versions of Arrow end one after 20,000 rows."""
 
 Encodings = Mapping[str, str]
 """By the dotted path of a Parquet column."""
@@ -78,6 +82,7 @@ def parquet_writer(output: pa.NativeFile, schema: pa.Schema, chosen: Encodings) 
         dictionary_pagesize_limit=DICTIONARY_BYTES,
         store_schema=False,
         write_page_index=False,
+        **_LARGE_PAGES,
     )
 
 

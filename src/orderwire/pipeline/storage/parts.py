@@ -235,8 +235,13 @@ def file_batches(
         return pa.repeat(pa.scalar(known[field.name], field.type), len(batch))
 
     with open_input(locate(file)) as opened:
+        about = _footer(opened)
+        encoded = {field.name for field in schema if pa.types.is_dictionary(field.type)}
         stored = pq.ParquetFile(
-            opened, metadata=_footer(opened), coerce_int96_timestamp_unit=INT96_UNIT
+            opened,
+            metadata=about,
+            read_dictionary=_present(encoded, about),
+            coerce_int96_timestamp_unit=INT96_UNIT,
         )
         wanted = set(schema.names) - set(known)
         leaves = [at for at, path in enumerate(stored.reader.column_paths) if path[0] in wanted]
@@ -248,6 +253,12 @@ def file_batches(
                 yield from sliced(
                     pa.record_batch([column(batch, f) for f in schema], schema=schema)
                 )
+
+
+def _present(names: set[str], about: pq.FileMetaData | None) -> list[str]:
+    if not names or about is None:
+        return []
+    return [column.path for column in about.schema if column.path in names]
 
 
 def file_columns(file: str, partition: PartitionValues | None = None) -> pa.Schema:
