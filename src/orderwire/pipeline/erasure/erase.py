@@ -22,7 +22,7 @@ from orderwire.pipeline.journal.fleet_layout import FOLDER, POSITION, STAGED, ho
 from orderwire.pipeline.journal.journal import RAW, Journal
 from orderwire.pipeline.journal.records import FleetBatch, SharedRecords
 from orderwire.pipeline.journal.rows import tally_topics
-from orderwire.pipeline.maintenance import operations
+from orderwire.pipeline.maintenance import operations, sorting
 from orderwire.pipeline.sequences.arrivals import gathered
 from orderwire.pipeline.sequences.numbering import Collector
 from orderwire.pipeline.sequences.scans import as_records, needed_columns
@@ -246,9 +246,10 @@ class _Erasure:
     def _other_rows(self) -> list[Location]:
         """Write each file again without the device's rows."""
         table, partitions = self.lake.existing(self.name), self.lake.partitions(self.name)
-        writer = PartWriter(table.root, compact=True)
+        written: dict[str, int] = {}
         for file in self.files:
+            writer = PartWriter(table.root, prefix=sorting.name_prefix(file), compact=True)
             for rows in map(pa.table, file_batches(file, table.columns, partitions[file])):
                 writer.write(rows.filter(~self.device.rows(rows, self.keys)))
-            writer.close()
-        return reported_files(table.root, writer.close())
+            written |= writer.close()
+        return reported_files(table.root, written)

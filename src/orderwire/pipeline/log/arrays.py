@@ -27,6 +27,15 @@ def repeated(values: pa.Array, indexes: np.ndarray | None) -> pa.Array:
     return values.take(indexes)
 
 
+def used_entries(values: pa.DictionaryArray) -> pa.DictionaryArray:
+    """Return the same values, with a dictionary that has no others."""
+    if len(values.dictionary) <= 1 and values.null_count < len(values):
+        return values
+    used = values.indices.dictionary_encode()
+    entries = values.dictionary.take(used.dictionary)
+    return pa.DictionaryArray.from_arrays(used.indices, entries, safe=False)
+
+
 def by_row(count: int, rows: pa.Array, values: pa.Array) -> pa.Array:
     """Return a column with each row's last value or null, given the values' rows in order."""
     indexes = np.full(count, -1)

@@ -20,6 +20,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from orderwire.pipeline.decoding.formats.tags.columns import SORT_ORDER, STORED, is_tag_table
+from orderwire.pipeline.log.arrays import used_entries
 from orderwire.pipeline.maintenance.tasks import DAY_MS, StoredFile, Written, milliseconds
 from orderwire.pipeline.sequences.spans import EARLIEST_MS
 from orderwire.pipeline.storage.parts import FILE_PREFIX, READ_ROWS, PartWriter
@@ -36,7 +37,7 @@ _FULL = "-full"
 _PREFIX = re.compile(rf"day-(?P<day>\d{{4}}-\d\d-\d\d)(?:{_FULL})?")
 _EPOCH = date(1970, 1, 1)
 _RECORD_TIME = "_timestamp_ms"
-_NAMES = "topic", "tag", "quality", "_topic", "_key", "_source", "_stream_topic", "_publisher"
+_NAMES = "topic", "tag", "_topic", "_key", "_source", "_stream_topic"
 """Columns with few distinct values, which are held as dictionaries."""
 
 
@@ -80,17 +81,12 @@ def sort_files(
     root: Location, columns: pa.Schema, files: Sequence[StoredFile], *, compact: bool = True
 ) -> Written:
     """Like `merge_files`, but write a sorted file per day."""
-    held = [
-        column.with_type(pa.dictionary(pa.int32(), column.type))
-        if column.name in _NAMES
-        else column
-        for column in columns
-    ]
+    columns = pa.schema(map(_as_held, columns))
     written: Written = {}
     buffer = _Buffer(columns)
     for file in files:
         last_day = day_of(file.path, file.ingested_ms)
-        for batch in filter(len, file.batches(held)):
+        for batch in filter(len, file.batches(columns)):
             buffer.add(batch, last_day)
             if buffer.size > MEMORY_BYTES:
                 written |= buffer.write(root, compact=compact)
@@ -101,11 +97,16 @@ def sort_files(
     return written
 
 
+def _as_held(column: pa.Field) -> pa.Field:
+    if column.name in _NAMES:
+        return column.with_type(pa.dictionary(pa.int32(), column.type))
+    return column
+
+
 class _Column:
     """Collects values. Most metadata is the same in all rows, and is then held only once."""
 
-    def __init__(self, kind: pa.DataType) -> None:
-        self._kind = kind
+    def __init__(self) -> None:
         self._chunks: list[pa.Array] = []
         self._first: pa.Array = None
         self._repeats = 0
@@ -142,6 +143,8 @@ class _Column:
         if self._chunks:
             self._values = pa.concat_arrays(self._chunks)
             self._chunks = []
+        else:
+            self._first = self._first.take(np.zeros(min(self._repeats, READ_ROWS), np.int8))
 
     def sort_keys(self) -> list[np.ndarray]:
         """Return integers that are ordered like the values, or nothing if these are all equal."""
@@ -155,10 +158,11 @@ class _Column:
         return [narrow[values.indices.fill_null(-1).to_numpy()]]
 
     def take(self, rows: np.ndarray) -> pa.Array:
-        """Return the values of these rows, in the table's type."""
+        """Return the values of up to `READ_ROWS` rows."""
         if self._values is None:
-            return pa.repeat(self._first.cast(self._kind)[0], len(rows))
-        return self._values.take(rows).cast(self._kind)
+            return self._first[: len(rows)]
+        values = self._values.take(rows)
+        return used_entries(values) if pa.types.is_dictionary(values.type) else values
 
 
 class _Buffer:
@@ -166,7 +170,7 @@ class _Buffer:
 
     def __init__(self, schema: pa.Schema) -> None:
         self._schema = schema
-        self._columns = {column.name: _Column(column.type) for column in schema}
+        self._columns = {name: _Column() for name in schema.names}
         self._days: list[np.ndarray] = []
 
     @property

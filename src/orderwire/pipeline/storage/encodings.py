@@ -27,6 +27,8 @@ SAMPLE_BYTES = 4 << 20
 _DICTIONARY_WEIGHT = 0.9
 """Favours a dictionary: it is faster to read, and is a smaller part of a file than of a sample."""
 _RANDOM_ID = "_stream"
+_BATCH_VALUES = 16_384
+"""Arrow looks up the bounds of a dictionary column once per batch, by default of 1,024 values."""
 _PAGE_ROWS = "max_rows_per_page"
 _LARGE_PAGES = {_PAGE_ROWS: 1 << 20} if _PAGE_ROWS in signature(pq.ParquetWriter).parameters else {}
 """Each page is compressed alone, and newer versions of Arrow end one after 20,000 rows."""
@@ -73,6 +75,7 @@ def smallest(rows: pa.Table) -> Encodings:
 
 def parquet_writer(output: pa.NativeFile, schema: pa.Schema, chosen: Encodings) -> pq.ParquetWriter:
     """Start a file. Columns without a chosen encoding are plain."""
+    has_dictionaries = any(map(pa.types.is_dictionary, schema.types))
     return pq.ParquetWriter(
         output,
         schema,
@@ -82,6 +85,7 @@ def parquet_writer(output: pa.NativeFile, schema: pa.Schema, chosen: Encodings) 
         dictionary_pagesize_limit=DICTIONARY_BYTES,
         store_schema=False,
         write_page_index=False,
+        write_batch_size=_BATCH_VALUES if has_dictionaries else None,
         **_LARGE_PAGES,
     )
 

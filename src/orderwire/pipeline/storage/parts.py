@@ -12,6 +12,7 @@ import pyarrow.parquet as pq
 
 from orderwire.kernel.files import make_directories
 from orderwire.pipeline.errors import LakeError
+from orderwire.pipeline.log.arrays import used_entries
 from orderwire.pipeline.log.arrow import sliced
 from orderwire.pipeline.spark.sizes import BATCH_BYTES
 from orderwire.pipeline.storage import encodings
@@ -112,7 +113,7 @@ class PartWriter:
     def _flush(self) -> None:
         if not self._waiting:
             return
-        rows = pa.concat_tables(self._waiting)
+        rows = _with_own_dictionaries(pa.concat_tables(self._waiting))
         if self._writer is None:
             self._writer = self._open(rows)
         self._writer.write_table(rows, row_group_size=ROW_GROUP_ROWS)
@@ -127,6 +128,14 @@ class PartWriter:
         self._output = open_output(self._folder / self._name)
         chosen = encodings.smallest(rows) if self._compact else encodings.by_type(rows)
         return encodings.parquet_writer(self._output, rows.schema, chosen)
+
+
+def _with_own_dictionaries(rows: pa.Table) -> pa.Table:
+    """Arrow writes the first dictionary of a row group in full, and no further one."""
+    for at, field in enumerate(rows.schema):
+        if pa.types.is_dictionary(field.type):
+            rows = rows.set_column(at, field, used_entries(rows[at].combine_chunks()))
+    return rows
 
 
 class PartitionWriter:
