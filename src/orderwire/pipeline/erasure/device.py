@@ -9,6 +9,8 @@ import pyarrow.compute as pc
 
 from orderwire.kernel import names as bridged
 from orderwire.persistence.names import kafka_name, parse_shared, split_key, topic_name
+from orderwire.pipeline.decoding.formats.tags.columns import READING, is_tag_table
+from orderwire.pipeline.erasure import messages
 from orderwire.pipeline.erasure.fields import Match
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.log.names import has_wildcard, matcher
@@ -59,6 +61,8 @@ class Device:
         if is_undecoded(schema):
             return pa.schema(field for field in schema if field.name in ("topic", "key", "value"))
         wanted = {*_METADATA, _RAW} if self.matches else set(_METADATA)
+        if is_tag_table(schema.names):
+            wanted |= {*READING.fields, *messages.COLUMNS}
         return pa.schema(
             field
             for field in schema
@@ -81,6 +85,8 @@ class Device:
         for column in ("_topic", "_topic_name", "_stream_topic"):
             if self._topics and column in present:
                 yield where(rows[column], self.has_topic)
+        if self._topics and is_tag_table(present):
+            yield where(rows["topic"], lambda topic: self.has_topic(bridged.topic_name(topic)))
         if "_key_json" in present:
             yield as_mask(pc.is_in(rows["_key_json"], pa.array(self._keys, pa.string())))
         if "_key" in present:

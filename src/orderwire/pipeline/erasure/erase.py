@@ -6,14 +6,17 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 
+import numpy as np
 import pyarrow as pa
 from msgspec.structs import replace
 
 from orderwire.pipeline.account.amendments.bag_entries import BAGS
 from orderwire.pipeline.account.amendments.explanations import EXPLANATIONS
+from orderwire.pipeline.decoding.formats.tags.columns import is_tag_table
 from orderwire.pipeline.erasure import copies, history
 from orderwire.pipeline.erasure.account import AccountErasure
 from orderwire.pipeline.erasure.device import Device
+from orderwire.pipeline.erasure.messages import MatchingMessages
 from orderwire.pipeline.errors import LakeError, OptionError
 from orderwire.pipeline.ingestion.typed import dead_letters
 from orderwire.pipeline.ingestion.typed.dead_letters import SUFFIX
@@ -140,6 +143,7 @@ class _Erasure:
     """The keys of its upserted rows, by Kafka topic."""
     numbers: Collector = field(default_factory=Collector)
     """The records that its rows came from."""
+    messages: MatchingMessages | None = None
     account: AccountErasure = field(init=False)
 
     def find(self) -> None:
@@ -147,10 +151,16 @@ class _Erasure:
         table, keys = self.lake.existing(self.name), defaultdict(set)
         columns = self.device.columns(table.columns)
         named = tuple(f"{table.root}/data/{each}/" for each in self._forgotten_applications())
-        for file, partition in self.lake.partitions(self.name).items():
+        files = self.lake.partitions(self.name).items()
+        if self.device.matches and is_tag_table(table.columns.names):
+            batches = (
+                rows for file, values in files for rows in file_batches(file, columns, values)
+            )
+            self.messages = MatchingMessages(self.device.matches, map(pa.table, batches))
+        for file, partition in files:
             before = self.rows
             for rows in map(pa.table, file_batches(file, columns, partition) if columns else ()):
-                found = rows.filter(self.device.rows(rows, self.keys))
+                found = rows.filter(self._selected(rows))
                 self.rows += len(found)
                 if UPSERT in table.metadata().configuration:
                     for row in found.select(["_topic", "_key"]).drop_null().to_pylist():
@@ -163,6 +173,10 @@ class _Erasure:
 
         self._find_numbers(table.columns)
 
+    def _selected(self, rows: pa.Table) -> np.ndarray:
+        found = self.device.rows(rows, self.keys)
+        return found if self.messages is None else found | self.messages.rows(rows)
+
     def _find_numbers(self, stored: pa.Schema) -> None:
         record = needed_columns(stored, is_typed=not is_undecoded(stored))
         if any(
@@ -174,7 +188,7 @@ class _Erasure:
         partitions = self.lake.partitions(self.name)
         for file in self.files:
             for rows in file_batches(file, pa.schema([*record, *others]), partitions[file]):
-                found = rows.filter(self.device.rows(pa.table(rows), self.keys))
+                found = rows.filter(self._selected(pa.table(rows)))
                 self.numbers.add(as_records(found.select(record.names)))
 
     def prepare_account(self, erasures: Mapping[str, "_Erasure"]) -> None:
@@ -250,6 +264,6 @@ class _Erasure:
         for file in self.files:
             writer = PartWriter(table.root, prefix=sorting.name_prefix(file), compact=True)
             for rows in map(pa.table, file_batches(file, table.columns, partitions[file])):
-                writer.write(rows.filter(~self.device.rows(rows, self.keys)))
+                writer.write(rows.filter(~self._selected(rows)))
             written |= writer.close()
         return reported_files(table.root, written)

@@ -31,7 +31,7 @@ class Match:
         self._names = {path.lower(), path.lower().rpartition(".")[2]}
         self._hint = _hint(self._value)
         self.was_in_payload = False
-        """Whether `in_payloads` has found it. Such a field need not have a column."""
+        """Whether it was found in a payload or as a tag. Such a field need not have a column."""
 
     def needs(self, column: pa.Field) -> bool:
         """Return whether the path begins with this column."""
@@ -42,6 +42,20 @@ class Match:
         for column, values in zip(rows.schema, rows.columns, strict=True):
             for rest in _steps(column, self.path):
                 yield from self._masks(values.combine_chunks(), column, rest)
+
+    def in_readings(self, rows: pa.Table) -> np.ndarray:
+        """Return which rows of a tag table have it as their tag, or in text that was kept whole."""
+        path = self.path.lower()
+        is_tag = where(rows["tag"], lambda tag: path in (tag.lower(), _field_of(tag).lower()))
+        self.was_in_payload |= bool(is_tag.any())
+        texts = rows["text"].combine_chunks()
+        is_number = self._value.is_in(rows["number"]) & as_mask(texts.is_null())
+        found: np.ndarray = is_tag & is_number
+        found[is_tag] |= self._in_texts(texts.filter(is_tag), "")
+        payloads = pc.coalesce(texts.cast(pa.binary()), rows["bytes"])
+        has_members = as_mask(pc.match_substring(payloads, ":"))
+        found[has_members] |= self.in_payloads(payloads.filter(has_members), at_any_depth=True)
+        return found
 
     def in_payloads(self, payloads: pa.ChunkedArray, *, at_any_depth: bool) -> np.ndarray:
         """Return which undecoded records have it. Those that are not JSON may have it anywhere."""
@@ -123,6 +137,11 @@ class Match:
             if self._value.equals(_parsed(text)):
                 return True
         return text == self._value.text
+
+
+def _field_of(tag: str) -> str:
+    """Return a tag's path without the indexes of arrays."""
+    return re.sub(r"\[\d+\]", "", tag)
 
 
 def _hint(value: Value) -> str:

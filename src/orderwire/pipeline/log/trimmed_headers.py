@@ -146,21 +146,21 @@ def _rests(own: pa.Array) -> pa.Array:
     quoted = pc.split_pattern(own, '"', max_splits=_QUOTES_BEFORE_SOURCE + 1)
     source = _item(quoted, _QUOTES_BEFORE_SOURCE)
     after_causes = _item(pc.split_pattern(own, '],"', max_splits=1, reverse=True), 1)
-    return _filled('[%,"%","%', version, source, after_causes)
+    return filled('[%,"%","%', version, source, after_causes)
 
 
 def _usual_rests(rows: pa.RecordBatch) -> pa.Array:
-    return _filled('[1,"%","",0,-1,0]', rows["_source"])
+    return filled('[1,"%","",0,-1,0]', rows["_source"])
 
 
 def _own_headers(rows: pa.RecordBatch, rests: pa.Array) -> pa.Array:
     """Build each row's header `orderwire`. It is wrong if JSON escapes a character of a name."""
     causes = rows["_causes"]
     counts = pc.list_value_length(causes).fill_null(0).to_numpy()
-    cited = _filled('[%,%,"%",%]', *causes.flatten().flatten())
+    cited = filled('[%,%,"%",%]', *causes.flatten().flatten())
     listed = pa.ListArray.from_arrays(_offsets(counts), cited, mask=causes.is_null())
     around_source = pc.split_pattern(rests, '"', max_splits=2)
-    return _filled(
+    return filled(
         '%%,%,"%","%","%",%,[%]%',
         _item(around_source, 0),
         rows["_stream"],
@@ -179,11 +179,11 @@ def _implied_headers(rows: pa.RecordBatch) -> dict[str, pa.Array]:
     names = {name for name in rows.schema.names if rows[name].null_count < len(rows)}
     implied = {}
     if "_schema_id" in names:
-        ids = _matching(rows["_schema_id"], f"^[0-9a-f]{{{ID_DIGITS}}}$")
-        implied[SCHEMA_HEADER] = _filled(REFERENCE_PREFIX.decode() + '%"}', ids)
+        ids = matching(rows["_schema_id"], f"^[0-9a-f]{{{ID_DIGITS}}}$")
+        implied[SCHEMA_HEADER] = filled(REFERENCE_PREFIX.decode() + '%"}', ids)
     if {"_publisher", "_publisher_sequence"} <= names:
-        publishers = _matching(rows["_publisher"], PUBLISHER_PATTERN)
-        implied[number_headers()[0]] = _filled("%:%", publishers, rows["_publisher_sequence"])
+        publishers = matching(rows["_publisher"], PUBLISHER_PATTERN)
+        implied[number_headers()[0]] = filled("%:%", publishers, rows["_publisher_sequence"])
     if "_robot" in names:
         implied[PREFIX_HEADER] = rows["_robot"].cast(pa.binary())
     return implied
@@ -200,7 +200,7 @@ def _assembled(parts: Sequence[_Entries], original: pa.Array) -> pa.Array:
     return pa.ListArray.from_arrays(offsets, ordered, original.type, mask=original.is_null())
 
 
-def _filled(template: str, *columns: pa.Array) -> pa.Array:
+def filled(template: str, *columns: pa.Array) -> pa.Array:
     """Replace each `%` by a column's value. The result is null if one of the values is."""
     first, *literals = (pa.scalar(text, pa.binary()) for text in template.split("%"))
     pieces = [first]
@@ -217,7 +217,7 @@ def _item(lists: pa.Array, index: int) -> pa.Array:
     return lists.values.take(pa.array(at, mask=at >= offsets[1:]))
 
 
-def _matching(texts: pa.Array, pattern: str) -> pa.Array:
+def matching(texts: pa.Array, pattern: str) -> pa.Array:
     """Make the other texts null. Few texts are distinct, and usually all match."""
     distinct = texts.unique()
     others = distinct.filter(pc.invert(pc.match_substring_regex(distinct, pattern)))

@@ -7,7 +7,10 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.pipeline.decoding.formats.tags.columns import METADATA as TAG_METADATA
+from orderwire.pipeline.decoding.formats.tags.columns import is_tag_table
 from orderwire.pipeline.log.trimmed_headers import header_columns, restored
+from orderwire.pipeline.sequences import tag_rows
 from orderwire.pipeline.sequences.arrivals import Arrivals, Parcel, gathered
 from orderwire.pipeline.sequences.numbering import COLUMNS, Collector
 from orderwire.pipeline.storage.parts import PartitionValues, file_batches, file_columns
@@ -38,6 +41,8 @@ def record_columns(*, is_typed: bool) -> pa.Schema:
 
 def needed_columns(stored: pa.Schema, *, is_typed: bool) -> pa.Schema:
     """Return the columns for `as_records`: the record's, then those that hold trimmed headers."""
+    if is_tag_table(stored.names):
+        return TAG_METADATA
     record = record_columns(is_typed=is_typed)
     others = [each for each in header_columns(stored) if each.name not in record.names]
     return pa.schema([*record, *others])
@@ -45,7 +50,10 @@ def needed_columns(stored: pa.Schema, *, is_typed: bool) -> pa.Schema:
 
 def as_records(rows: pa.RecordBatch) -> pa.RecordBatch:
     """Return the rows that came from a log, with the columns that a `Collector` takes."""
-    records = rows.select(range(len(COLUMNS))).rename_columns(COLUMNS)
+    if rows.schema.names == TAG_METADATA.names:
+        records = tag_rows.records_of(rows)
+    else:
+        records = rows.select(range(len(COLUMNS))).rename_columns(COLUMNS)
     if "_headers" in rows.schema.names:
         records = records.set_column(COLUMNS.index("headers"), "headers", restored(rows))
     for name in ("topic", "partition", "offset"):
