@@ -1,7 +1,12 @@
-"""Decoding of text files as editors save them."""
+"""Text files as editors save them and as spreadsheets read them."""
 
 import codecs
+import re
 from collections.abc import Callable
+
+_NEEDS_QUOTES = re.compile(r'[",\r\n]|^$|[;\t]\s*[=+\-@]')
+_FORMULA = re.compile(r"\s*[=+\-@\uff1d\uff0b\uff0d\uff20]|[\t\r\n]")
+_NUMBER = re.compile(r"[-+]?(\d+(\.\d*)?|\.\d+)([eE][-+]?\d+)?|-Infinity")
 
 
 def decode_text(data: bytes, source: str, error: Callable[[str], Exception]) -> str:
@@ -20,3 +25,10 @@ def decode_text(data: bytes, source: str, error: Callable[[str], Exception]) -> 
     if "\0" in text:
         raise error(f"{source} contains NUL bytes; save the file as UTF-8")
     return text if "\n" in text else text.replace("\r", "\n")  # classic Mac line endings
+
+
+def csv_field(text: str) -> str:
+    """Quote text for CSV. An apostrophe keeps a spreadsheet from evaluating it."""
+    if _FORMULA.match(text) and not _NUMBER.fullmatch(text):
+        text = f"'{text}"
+    return '"' + text.replace('"', '""') + '"' if _NEEDS_QUOTES.search(text) else text

@@ -1,7 +1,6 @@
 """Formats rows of JSON values, line by line. Nothing is shortened or left out."""
 
 import json
-import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, count
 
@@ -9,14 +8,12 @@ import msgspec
 from rich.cells import cell_len
 
 from orderwire.cli.shell.output import escape_controls
+from orderwire.kernel.text import csv_field
 
 MEASURED_ROWS = 1_000
 MEASURED_CHARACTERS = 4 << 20
 """A table takes its column widths from its first rows, up to these limits."""
 PADDED_WIDTH_MAX = 120
-_NEEDS_QUOTES = re.compile(r'[",\r\n]|^$|[;\t]\s*[=+\-@]')
-_FORMULA = re.compile(r"\s*[=+\-@\uff1d\uff0b\uff0d\uff20]|[\t\r\n]")
-_NUMBER = re.compile(r"[-+]?(\d+(\.\d*)?|\.\d+)([eE][-+]?\d+)?|-Infinity")
 
 Rows = Iterable[Sequence[str]]
 
@@ -60,18 +57,11 @@ def table_lines(columns: Sequence[str], rows: Rows) -> Iterator[str]:
     yield "(1 row)" if total == 1 else f"({total:,} rows)"
 
 
-def _csv_field(text: str) -> str:
-    """An apostrophe keeps a spreadsheet from evaluating text."""
-    if _FORMULA.match(text) and not _NUMBER.fullmatch(text):
-        text = f"'{text}"
-    return '"' + text.replace('"', '""') + '"' if _NEEDS_QUOTES.search(text) else text
-
-
 def csv_lines(columns: Sequence[str], rows: Rows) -> Iterator[str]:
     """Null is an empty field and empty text is quoted, which Python 3.11's writer cannot do."""
-    yield ",".join(map(_csv_field, columns))
+    yield ",".join(map(csv_field, columns))
     for row in rows:
-        line = ",".join("" if each == "null" else _csv_field(_text(each)) for each in row)
+        line = ",".join("" if each == "null" else csv_field(_text(each)) for each in row)
         yield line or '""'  # readers skip an empty line
 
 
