@@ -21,6 +21,16 @@ def header_arrays(records: pa.RecordBatch, name: str) -> tuple[pa.Array, pa.Arra
     return rows, values.filter(wanted)
 
 
+def topic_keys(records: pa.RecordBatch, *, shared: bool) -> pa.Array:
+    """Return for each record a key in which `split_key` finds the name of its topic."""
+    names = kafka_topics = records["topic"].cast(pa.binary())
+    if NAME_COLUMNS[0].name in records.schema.names:
+        names = records[NAME_COLUMNS[0].name].cast(pa.binary())
+    elif shared:
+        names = records["key"]
+    return pc.coalesce(names, kafka_topics) if names.null_count else names
+
+
 def _owners(records: pa.RecordBatch) -> pa.Array:
     """Return for each record the source for which its Kafka topic is reserved, or null."""
     topics = records["topic"].dictionary_encode()

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from itertools import groupby
 
 import numpy as np
 import pyarrow as pa
@@ -9,14 +10,17 @@ import pyarrow.compute as pc
 
 from orderwire.persistence.bridged import VIA, tombstone_pattern
 from orderwire.persistence.enrolled import FORBIDDEN_NAME
+from orderwire.persistence.names import split_key
 from orderwire.persistence.records import SCHEMA_HEADER
+from orderwire.pipeline.decoding import unexpected
+from orderwire.pipeline.decoding.decoder import PIECES
 from orderwire.pipeline.decoding.encodings.framing import Grouper
 from orderwire.pipeline.decoding.encodings.payloads import PayloadDecoder
 from orderwire.pipeline.decoding.formats.base import Refused, Rows
 from orderwire.pipeline.decoding.metadata import with_metadata
-from orderwire.pipeline.decoding.name_columns import forbidden_names, header_arrays
+from orderwire.pipeline.decoding.name_columns import forbidden_names, header_arrays, topic_keys
 from orderwire.pipeline.decoding.plan import Decoding
-from orderwire.pipeline.decoding.records import REFUSAL, header_values, with_values
+from orderwire.pipeline.decoding.records import RECORD, REFUSAL, header_values, with_values
 from orderwire.pipeline.log.arrow import sliced
 
 
@@ -56,7 +60,7 @@ class RowMaker:
             pieces.append(Refused(batch.filter(forbidden), [FORBIDDEN_NAME] * forbidden.true_count))
             batch = batch.filter(pc.invert(forbidden))
         if len(batch):
-            pieces += self._allowed(self._with_tombstones(batch))
+            pieces += _joined(self._isolating(batch))
         return pieces
 
     @property
@@ -64,22 +68,46 @@ class RowMaker:
         """What the decoder and the format have counted so far."""
         return self._notes + self.decoder.notes
 
-    def _allowed(self, records: pa.RecordBatch) -> Iterator[pa.Table | Refused]:
-        self.grouper.topic = records["topic"][0].as_py() or ""
-        decoded = self._format.decode(records)
-        if decoded is None:
+    def _isolating(self, records: pa.RecordBatch) -> Iterator[pa.Table | Refused]:
+        """Decode records, and after an unexpected error narrow down which of them cause it.
+
+        A record is decoded once per level of the division, so at most 8 times in a million.
+        """
+        pieces: list[pa.Table | Refused] | None
+        try:
+            pieces = self._attempt(records)
+        except Exception as error:
+            if unexpected.fails_the_task(error):
+                raise
+            pieces = [self._refusal(records, error)] if len(records) == 1 else None
+        if pieces is not None:
+            yield from pieces
             return
+        step = -(-len(records) // PIECES)
+        for at in range(0, len(records), step):
+            yield from self._isolating(records.slice(at, step))
+
+    def _refusal(self, record: pa.RecordBatch, error: Exception) -> Refused:
+        name, _ = split_key(topic_keys(record, shared=self.decoding.shared)[0].as_py())
+        return Refused(record, [unexpected.reason_for(error, name or self.grouper.topic)])
+
+    def _attempt(self, records: pa.RecordBatch) -> list[pa.Table | Refused]:
+        """Decode all of these records, or raise and remember nothing about them."""
+        self.grouper.topic = records["topic"][0].as_py() or ""
+        with self.decoder.transaction():
+            decoded = self._format.decode(self._with_tombstones(records))
+            if decoded is None:
+                return []
+            rows = self.rows(decoded)
         self.declared |= decoded.has_schema
         self._notes += decoded.notes
         if self.decoder.kind is not self.kinds[-1]:
             self.kinds.append(self.decoder.kind)
-        if decoded.refused:
-            yield decoded.refused
-        yield self.rows(decoded)
+        return [decoded.refused, rows] if decoded.refused else [rows]
 
     def rows(self, decoded: Rows) -> pa.Table:
         """Add the metadata columns."""
-        return with_metadata(self.decoding, self.decoder.kind, decoded, self._notes)
+        return with_metadata(self.decoding, self.decoder.kind, decoded, self.decoder.notes)
 
     def _with_tombstones(self, records: pa.RecordBatch) -> pa.RecordBatch:
         """Make empty values without a schema null, as MQTT clears a retained message with one.
@@ -99,3 +127,20 @@ class RowMaker:
         for name in (SCHEMA_HEADER, "__value_schema_id"):
             cleared[[row for row, _ in header_values(records, name)]] = False
         return with_values(records, pc.if_else(pc.and_(empty, cleared), None, records["value"]))
+
+
+def _joined(pieces: Iterable[pa.Table | Refused]) -> Iterator[pa.Table | Refused]:
+    """Join the neighbouring pieces of each sort that have the same columns."""
+    refusals, tables = [], []
+    for piece in pieces:
+        if isinstance(piece, Refused):
+            refusals.append(piece)
+        else:
+            tables.append(piece)
+    if len(refusals) > 1:
+        records = [each.records.select(range(len(RECORD))) for each in refusals]
+        reasons = [reason for each in refusals for reason in each.reasons]
+        refusals = [Refused(pa.concat_batches(records), reasons)]
+    yield from refusals
+    for _, (first, *others) in groupby(tables, lambda table: table.schema):
+        yield pa.concat_tables([first, *others]).combine_chunks() if others else first

@@ -11,7 +11,6 @@ from decimal import MAX_PREC, ROUND_FLOOR, Context, Decimal, Inexact, InvalidOpe
 from functools import partial
 from typing import Any, Literal
 
-import msgspec
 import numpy as np
 
 from orderwire._moved import keep_released_names
@@ -19,6 +18,7 @@ from orderwire.pipeline.decoding.advice import AMBIGUOUS, STRAY, UNREADABLE
 from orderwire.pipeline.decoding.inference.places import is_earlier
 from orderwire.pipeline.decoding.inference.rules import NOT_TEXT, Inference, given_spellings
 from orderwire.pipeline.decoding.json_repair import repaired
+from orderwire.pipeline.decoding.json_text import to_json as to_json
 from orderwire.pipeline.decoding.kinds import (
     ANY_DECIMAL,
     BASE64,
@@ -52,7 +52,6 @@ _WIDE = Context(60)
 _ROUNDING = Context(ANY_DECIMAL.digits[0], traps=[])
 _ANY_DECIMAL_UNIT = Decimal(1).scaleb(-ANY_DECIMAL.digits[1])
 _CONTAINERS: dict[type, str] = {dict: "an object", list: "an array"}
-to_json = msgspec.json.Encoder(decimal_format="number").encode
 
 Convert = Callable[[Any], Any]
 NewFields = Literal["refuse", "raw", "ignore"]

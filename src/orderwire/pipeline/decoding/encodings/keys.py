@@ -9,7 +9,6 @@ row when its schema gains such a field. Both are null for a key that cannot be d
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-import msgspec
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -20,11 +19,11 @@ from orderwire.pipeline.decoding.conversion import plain
 from orderwire.pipeline.decoding.encodings.columns import Reader
 from orderwire.pipeline.decoding.encodings.framing import type_columns
 from orderwire.pipeline.decoding.encodings.payloads import Group, PayloadDecoder
+from orderwire.pipeline.decoding.json_text import to_sorted_json
 from orderwire.pipeline.decoding.kinds import Kind
 
 KEY_COLUMNS = (kinds.KEY_JSON.name, kinds.KEY_IDENTITY.name)
 """The columns that the functions for upserts read, if the rows have them."""
-_encode = msgspec.json.Encoder(decimal_format="number", order="sorted").encode
 
 
 def identities(rows: pa.Table) -> pa.Array:
@@ -77,9 +76,11 @@ def key_columns(
         used = {path: text.encode() for path, text in own.items() if text != "null"}
         for row, key in zip(rows, table.to_pylist(), strict=True):
             if key["_raw"] is None:
-                texts[row] = shortened[row] = _encode(value := plain(key, decoder.kind))
+                texts[row] = shortened[row] = to_sorted_json(value := plain(key, decoder.kind))
                 if used:
-                    shortened[row] = _encode(_shortened(value, decoder.kind, reader.name, used))
+                    shortened[row] = to_sorted_json(
+                        _shortened(value, decoder.kind, reader.name, used)
+                    )
     names = pc.replace_substring(type_columns(keys, groups)[0].fill_null(""), "{", "\\u007b")
     identity = pc.binary_join_element_wise(names, pa.array(shortened, pa.string()), "")
     return [pa.array(texts, pa.string()), identity]
@@ -87,7 +88,7 @@ def key_columns(
 
 def defaults_of(reader: Reader) -> dict[str, str]:
     """Return the default of each `TYPE.FIELD` as JSON."""
-    return {reader.name + path: _encode(v).decode() for path, v in reader.defaults().items()}
+    return {reader.name + path: to_sorted_json(v).decode() for path, v in reader.defaults().items()}
 
 
 def _shortened(value: Any, kind: Kind, path: str, defaults: Mapping[str, bytes]) -> Any:
@@ -101,7 +102,7 @@ def _shortened(value: Any, kind: Kind, path: str, defaults: Mapping[str, bytes])
     return {
         name: _shortened(value.get(name), each, inner, defaults)
         for name, (_, each) in kind.fields.items()
-        if _encode(value.get(name)) != defaults.get(inner := f"{path}.{name}", b"null")
+        if to_sorted_json(value.get(name)) != defaults.get(inner := f"{path}.{name}", b"null")
     }
 
 

@@ -1,6 +1,7 @@
 """Payloads with their writers' schemas to the columns of a table, whose types may differ."""
 
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from itertools import product
 from typing import NamedTuple
 
@@ -8,7 +9,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.pipeline.decoding import advice, evolution, kinds, versions
+from orderwire.pipeline.decoding import advice, evolution, kinds, unexpected, versions
 from orderwire.pipeline.decoding.conversion import ColumnPath, InexactError, converted, plain
 from orderwire.pipeline.decoding.decoder import PIECES, Decoder, stored_column
 from orderwire.pipeline.decoding.encodings.columns import Reader, Rows
@@ -47,6 +48,19 @@ class PayloadDecoder(Decoder):
         self.inexact: set[tuple[ColumnPath, str]] = set()
         """The columns that were loosened for a writer's value, with the types that they had."""
         self._places = Places.counted(0, 0)
+
+    @contextmanager
+    def transaction(self) -> Iterator[None]:
+        """If the block raises, forget the types and the notes of the records that it decoded."""
+        kind = self.kind
+        before = self.notes.copy(), self.writers.copy(), self.inexact.copy()
+        try:
+            yield
+        except Exception:
+            self.notes, self.writers, self.inexact = before
+            if self.kind is not kind:
+                self._use(kind)
+            raise
 
     def decode_groups(
         self, values: pa.Array, groups: Sequence[Group], places: Places | None = None
@@ -113,6 +127,8 @@ class PayloadDecoder(Decoder):
             if (aligned := evolution.aligned(written, self.kind)) != written:
                 records = converted(records, written, aligned, ())
                 own = written = aligned
+        except ImportError:
+            raise
         except Exception as error:  # the libraries raise many kinds for corrupt input
             if isinstance(error, InexactError) and self._loosen(*error.args):
                 return  # `decode_groups` starts again
@@ -122,6 +138,8 @@ class PayloadDecoder(Decoder):
                     yield from self._group(values, Group(other, np.array(chosen), skip), reasons)
                 return
             if len(rows) == 1:
+                if isinstance(error, MemoryError):  # a corrupt length causes one too
+                    unexpected.check_spare_memory()
                 reasons[int(rows[0])] = _reason(error)
                 return
             for part in np.array_split(rows, min(PIECES, len(rows))):

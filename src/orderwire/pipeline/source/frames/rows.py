@@ -16,6 +16,7 @@ from orderwire.pipeline.decoding.formats.base import Refused, Rows
 from orderwire.pipeline.decoding.plan import Decoding
 from orderwire.pipeline.decoding.records import RECORD
 from orderwire.pipeline.decoding.rows import RowMaker
+from orderwire.pipeline.errors import PipelineError
 from orderwire.pipeline.log.arrow import sliced
 from orderwire.pipeline.source.frames.columns import ERROR
 from orderwire.pipeline.source.frames.lookups import Lookups
@@ -24,7 +25,7 @@ _NOTHING, _OTHER_FIELD = 0, 1
 """What a row has lost. Higher numbers are values that do not fit."""
 
 
-class _TypeChangeError(Exception):
+class _TypeChangeError(PipelineError):
     """A writer's schema has changed the meaning of a column, such as its unit of time."""
 
 

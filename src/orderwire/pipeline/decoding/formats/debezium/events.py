@@ -37,6 +37,7 @@ from orderwire.pipeline.decoding.formats.debezium.values import (
     Field,
     InexactError,
 )
+from orderwire.pipeline.decoding.json_text import to_sorted_json
 from orderwire.pipeline.decoding.kinds import Kind
 from orderwire.pipeline.decoding.name_columns import header_arrays
 from orderwire.pipeline.decoding.source_columns import Sourced
@@ -97,7 +98,6 @@ _event_of = msgspec.json.Decoder(_Event, float_hook=Decimal).decode
 _origin_of = msgspec.json.Decoder(_Origin).decode
 _described_key = msgspec.json.Decoder(_Key, float_hook=Decimal).decode
 _bare_key = msgspec.json.Decoder(dict[str, Any], float_hook=Decimal).decode
-_key_text = msgspec.json.Encoder(decimal_format="number", order="sorted").encode
 
 
 @dataclass(eq=False)
@@ -364,7 +364,7 @@ class Changes:
         if any(map(is_placeholder, key.values())):
             raise UndecodableError("the key has a placeholder instead of a value")
         try:
-            return _key_text({name: source.key(name, value) for name, value in key.items()})
+            return to_sorted_json({name: source.key(name, value) for name, value in key.items()})
         except INVALID:
             raise UndecodableError("the key does not match its schema or declared type") from None
 
