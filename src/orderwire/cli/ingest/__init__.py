@@ -38,7 +38,7 @@ def _required_without_files(
         "Decoding": "--format --schema* --key-schema-file --message-type --unframed --decode-keys "
         "--declared-only --epoch-unit --base64-decimals --decimal-comma --charset --time-* "
         "--csv-delimiter --bad-fields --dead-letters-max --retry-dead-letters --freeze-types "
-        "--trim-headers",
+        "--trim-headers --tag-list",
         "Expert: batches and maintenance": "--rows-max --retain-hours --override-retention "
         "--target-mib "
         "--no-maintenance",
@@ -162,8 +162,8 @@ def _required_without_files(
     metavar="[FIELD=]UNIT",
     multiple=True,
     callback=values.units,
-    help="Read numbers in declared timestamps and dates as d, s, ms, us or ns since 1970. "
-    "Repeatable.",
+    help="Read numbers in declared timestamps and dates, or the times of --format tags, as d, s, "
+    "ms, us or ns since 1970. Repeatable.",
 )
 @click.option(
     "--base64-decimals", is_flag=True, help="Read declared decimals as Kafka Connect encodes them."
@@ -171,7 +171,7 @@ def _required_without_files(
 @click.option(
     "--decimal-comma",
     is_flag=True,
-    help="Read text such as 23,5 and 1.234,5 in the numbers of --schema.",
+    help="Read text such as 23,5 and 1.234,5 in the numbers of --schema, or with --format tags.",
 )
 @click.option(
     "--charset",
@@ -212,6 +212,13 @@ def _required_without_files(
     "--csv-delimiter",
     metavar="CHARACTER",
     help="For --format csv. Default: a comma, or a semicolon with --decimal-comma.",
+)
+@click.option(
+    "--tag-list",
+    metavar="PATHS",
+    multiple=True,
+    help="For --format tags: a further list of named readings, such as "
+    "path=data.points,name=id,value=val,time=ts,quality=q. Repeatable.",
 )
 @click.option(
     "--dead-letters-max",

@@ -49,6 +49,7 @@ def declarations(options: PayloadOptions) -> Kind:
         time_zone=options.time_zone,
         bad_fields=options.bad_fields,
         time_field=options.time_field,
+        is_schemaless=FORMATS[options.payload_format].is_schemaless,
     )
     return format_of(options).with_options(declared, options)
 

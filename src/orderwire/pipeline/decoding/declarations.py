@@ -29,6 +29,7 @@ def declared_kind(
     time_zone: str | None = None,
     bad_fields: str | None = None,
     time_field: Iterable[str] | str = (),
+    is_schemaless: bool = False,
 ) -> Kind:
     """Translate the options that all formats share. Raises OptionError."""
     kind = kinds.as_declared(_parsed(schema))
@@ -36,23 +37,27 @@ def declared_kind(
     for path, unit in sorted(units.items()):  # the default first
         if unit not in EPOCH_MICROSECONDS:
             raise OptionError(f"epoch unit {unit!r}; expected {', '.join(EPOCH_MICROSECONDS)}")
-        kind = _with_setting(kind, sorted(kinds.TEMPORAL), path, repr(unit), encoding=unit)
+        if not is_schemaless:
+            kind = _with_setting(kind, sorted(kinds.TEMPORAL), path, repr(unit), encoding=unit)
     if base64_decimals:
         kind = _with_setting(kind, ("decimal",), "", repr(BASE64), encoding=BASE64)
     time_fields = _time_fields(time_field)
-    if decimal_comma:
+    if decimal_comma and not is_schemaless:
         kind = _with_setting(kind, kinds.NUMBERS, "", "decimal commas", comma=True)
     if time_zone is not None:
         check_zone(time_zone)
         try:
             kind = _with_setting(kind, ("timestamp",), "", f"times in {time_zone}", zone=time_zone)
         except OptionError as error:
-            if not any(time_fields):
+            if not any(time_fields) and not is_schemaless:
                 raise OptionError(f"{error}, or name one with --time-field") from None
     if bad_fields not in (None, "reject", "null"):
         raise OptionError(f"bad_fields={bad_fields!r}; expected 'reject' or 'null'")
     notation = Notation("" if charset is None else charset_name(charset), bad_fields or "")
     notation = replace(notation, time_fields=time_fields, time_zone=time_zone or "")
+    if is_schemaless:
+        epoch_units = tuple(sorted(units.items()))
+        notation = replace(notation, epoch_units=epoch_units, decimal_comma=decimal_comma)
     return kind if notation == Notation() else replace(kind, notation=notation)
 
 

@@ -135,6 +135,10 @@ class Notation(msgspec.Struct, frozen=True, omit_defaults=True):
     """The fields that give a row's `_time`, the preferred one first; see `time_fields`."""
     time_zone: str = ""
     """The zone of their values that have no offset; by default UTC."""
+    epoch_units: tuple[tuple[str, str], ...] = ()
+    decimal_comma: bool = False
+    tag_lists: tuple[str, ...] = ()
+    """These three are for a tag table, which has no declared fields."""
 
     def after(self, earlier: "Notation") -> "Notation":
         """Add the settings that a table remembers from an earlier run."""
@@ -144,6 +148,9 @@ class Notation(msgspec.Struct, frozen=True, omit_defaults=True):
             bad_fields=self.bad_fields or earlier.bad_fields,
             time_fields=self.time_fields or earlier.time_fields,
             time_zone=self.time_zone or earlier.time_zone,
+            epoch_units=self.epoch_units or earlier.epoch_units,
+            decimal_comma=self.decimal_comma or earlier.decimal_comma,
+            tag_lists=self.tag_lists or earlier.tag_lists,
         )
 
 

@@ -54,7 +54,8 @@ def with_metadata(decoding: Decoding, kind: Kind, decoded: Rows, notes: Counter[
 def _record_columns(decoding: Decoding, records: pa.RecordBatch) -> dict[str, pa.Array]:
     """Return the metadata that does not depend on the payload, with one value per record."""
     columns = {f"_{name}": records.column(at) for at, name in enumerate(KEPT)}
-    columns |= order_columns(records["topic"], records["partition"], records["headers"])
+    if "_causes" not in records.schema.names:
+        columns |= order_columns(records["topic"], records["partition"], records["headers"])
     given = {name: records[name] for name in records.schema.names[len(RECORD) :]}
     needs_names = NAME_COLUMNS[0] in decoding.extra or decoding.format.table_columns is not None
     if needs_names and NAME_COLUMNS[0].name not in given:

@@ -45,6 +45,7 @@ class PayloadOptions:
     time_zone: str | None = None
     bad_fields: str | None = None
     csv_delimiter: str | None = None
+    tag_list: tuple[str, ...] = ()
     schema_registry: Mapping[str, Any] | str | None = field(default=None, repr=False)
     schema_file: SchemaFiles | None = None
     key_schema_file: SchemaFiles | None = None
@@ -71,7 +72,8 @@ class PayloadOptions:
                 raise OptionError(f"{chosen} {restriction.reason}; omit {refused}")
         for name, other in FORMATS.items():
             for option in other.own_options:
-                if option not in entry.own_options and getattr(self, option, None) is not None:
+                is_given = getattr(self, option, None) not in (None, ())
+                if is_given and option not in entry.own_options:
                     needed = spelling.format.format(name)
                     raise OptionError(f"option {spelling.option(option)} needs {needed}")
 

@@ -41,6 +41,7 @@ class RowMaker:
             key_framing=decoding.key_framing,
             key_defaults=decoding.key_defaults,
             contexts=decoding.contexts,
+            shared=decoding.shared,
         )
         self.kinds = [decoding.kind]
         self.declared = False

@@ -70,9 +70,9 @@ def source_columns(
     if "_log_time_ns" in records.schema.names:
         record.append(_integers(records["_log_time_ns"]) // 1_000)
     record.append(_scaled(timestamps_ms, _MILLISECOND))
-    numbers = (sourced and sourced.numbers) or [
-        repeated(each, record_of_row) for each in _publisher_numbers(records)
-    ]
+    numbers = [repeated(each, record_of_row) for each in _publisher_numbers(records)]
+    if sourced and sourced.numbers:
+        numbers = list(map(pc.coalesce, sourced.numbers, numbers))
     rows = slice(None) if record_of_row is None else record_of_row
     # A replayed value was published at an unknown time before its record.
     is_replayed = has_replay_mark(records, [REPLAYED, SUPERSEDED])
@@ -83,6 +83,11 @@ def source_columns(
         stated = stated_times(payloads, fields, kind, _first_usable(record)[rows], notes)
         times = pc.coalesce(pa.array(stated, TIME.type, mask=stated < 0), times)
     return [times, *numbers]
+
+
+def recorded_times(stamps_ns: pa.Array, timestamps_ms: pa.Array) -> np.ndarray:
+    """Return the times of records, given their `_stamp_ns` and `_timestamp_ms`."""
+    return _first_usable([_integers(stamps_ns) // 1_000, _scaled(timestamps_ms, _MILLISECOND)])
 
 
 def has_replay_mark(records: pa.RecordBatch, marks: Sequence[bytes]) -> np.ndarray:

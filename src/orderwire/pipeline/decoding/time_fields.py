@@ -10,6 +10,8 @@ from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from functools import lru_cache
 from typing import Any
 
 import msgspec
@@ -19,7 +21,14 @@ import pyarrow.compute as pc
 
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.pipeline.decoding.advice import NO_TIME, UNSURE_TIME, WRONG_TIME
-from orderwire.pipeline.decoding.kinds import SCALARS, UNKNOWN, Kind, Notation, is_stored
+from orderwire.pipeline.decoding.kinds import (
+    EPOCH_MICROSECONDS,
+    SCALARS,
+    UNKNOWN,
+    Kind,
+    Notation,
+    is_stored,
+)
 from orderwire.pipeline.decoding.spellings import parse_moment, zone_named
 from orderwire.pipeline.decoding.text_values import normalized
 from orderwire.pipeline.decoding.values import UndecodableError, parse_leniently
@@ -48,6 +57,8 @@ _COMMON = {
     "timestamp_ntz": _LOCAL + "$",
 }
 """The spellings of ISO 8601 that Arrow reads, with and without an offset."""
+_match_number = re.compile(_NUMBER, re.ASCII).fullmatch
+_TIME_CHARACTERS_MAX = 128
 _parse_json = msgspec.json.Decoder(float_hook=str).decode
 
 
@@ -69,7 +80,6 @@ def stated_times(
         notes: See `advice`.
     """
     notation = record.notation or Notation()
-    latest = np.where(recorded >= YEAR_2020, recorded, YEAR_2262).clip(max=YEAR_2262 - _AHEAD_MAX)
     chosen = np.full(len(payloads), MISSING, np.int64)
     left, wrong_in = np.flatnonzero(_mask(payloads.is_valid())), np.full(len(payloads), MISSING)
     for index, name in enumerate(notation.time_fields):
@@ -79,15 +89,62 @@ def stated_times(
         has_value = _mask(pc.not_equal(texts, ""))
         rows = left[has_value]
         times, is_unsure = _times(texts.filter(has_value), zone, recorded[rows])
-        is_plausible = (times >= YEAR_2001) & (times < latest[rows] + _AHEAD_MAX)
-        chosen[rows[is_plausible]] = times[is_plausible]
-        wrong_in[rows[~is_plausible]] = index
-        _count(notes, UNSURE_TIME + name, is_unsure & is_plausible)
+        is_usable = are_plausible(times, recorded[rows])
+        chosen[rows[is_usable]] = times[is_usable]
+        wrong_in[rows[~is_usable]] = index
+        _count(notes, UNSURE_TIME + name, is_unsure & is_usable)
         left = left[chosen[left] == MISSING]
     for index, name in enumerate(notation.time_fields):
         _count(notes, WRONG_TIME + name, wrong_in[left] == index)
     _count(notes, NO_TIME + " or ".join(notation.time_fields), wrong_in[left] == MISSING)
     return chosen
+
+
+def are_plausible(times: np.ndarray, recorded: np.ndarray) -> np.ndarray:
+    """Return which times are from 2001 on, and not long after those of their records."""
+    latest = np.where(recorded >= YEAR_2020, recorded + _AHEAD_MAX, YEAR_2262).clip(max=YEAR_2262)
+    is_usable: np.ndarray = (times >= YEAR_2001) & (times < latest)
+    return is_usable
+
+
+def is_plausible(time: int, recorded: int, earliest: int = YEAR_2001) -> bool:
+    """Like `are_plausible`, for one time."""
+    return earliest <= time < YEAR_2262 and (recorded < YEAR_2020 or time < recorded + _AHEAD_MAX)
+
+
+def read_times(texts: pa.Array, zone: str, unit: str, recorded: np.ndarray) -> np.ndarray:
+    """Return the time in each text, or `MISSING`. Without a `unit`, a number's size gives it."""
+    if not unit:
+        return _times(texts, zone, recorded)[0]
+    pairs = zip(texts.to_pylist(), recorded.tolist(), strict=True)
+    return np.array([read_time(text, zone, unit, at) for text, at in pairs], np.int64)
+
+
+def read_time(text: str, zone: str, unit: str, recorded: int) -> int:
+    """Like `read_times`, for one text."""
+    if len(text) > _TIME_CHARACTERS_MAX:
+        return MISSING
+    first, second = _occurrences(text.strip(), zone, unit)
+    return second if _is_second(first, second, recorded) else first
+
+
+@lru_cache(4_096)
+def _occurrences(text: str, zone: str, unit: str) -> tuple[int, int]:
+    """Return a time with the offsets from before and after a change of the clocks."""
+    if _match_number(text):
+        number = Decimal(text.replace(",", "."))
+        digits = number.adjusted() + 1
+        if unit or digits in _UNIT_DIGITS:
+            scale = EPOCH_MICROSECONDS.get(unit) or Decimal(10) ** (_MICROSECOND_DIGITS - digits)
+            time = min(int(number * scale), YEAR_2262)
+            return time, time
+    time, is_local = _moment(text)
+    if not (is_local and zone and 0 < time < YEAR_2262):
+        return time, time
+    clock = _EPOCH + time * _MICROSECOND
+    offsets = (zone_named(zone).utcoffset(clock.replace(fold=fold)) for fold in (0, 1))
+    first, second = (time - (offset or timedelta()) // _MICROSECOND for offset in offsets)
+    return first, second
 
 
 def _count(notes: Counter[str], note: str, mask: np.ndarray) -> None:
@@ -219,6 +276,10 @@ def _in_zone(local: np.ndarray, zone: str, recorded: np.ndarray) -> tuple[np.nda
         return times
 
     first, second = in_utc(0), in_utc(1)
+    return np.where(_is_second(first, second, recorded), second, first), first != second
+
+
+def _is_second(first: Any, second: Any, recorded: Any) -> Any:
+    """Take times or arrays of them."""
     delay = recorded - second
-    is_second = (second > first) & (delay >= -_SKEW_MAX) & (delay < second - first)
-    return np.where(is_second, second, first), first != second
+    return (second > first) & (delay >= -_SKEW_MAX) & (delay < second - first)

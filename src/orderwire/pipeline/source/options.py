@@ -115,6 +115,7 @@ _DECODING = {
     "timefield",
     "badfields",
     "csvdelimiter",
+    "taglist",
     "samplerecords",
     "birthslocation",
 }
@@ -245,6 +246,7 @@ def _decode_options(given: Mapping[str, str], registry: dict[str, str]) -> Decod
         time_field=_listed(given, "timeField"),
         bad_fields=given.get("badfields"),
         csv_delimiter=given.get("csvdelimiter"),
+        tag_list=tuple(given["taglist"].split(";")) if "taglist" in given else (),
         sample_rows=_number(given, "sampleRecords", 100_000, least=1) or 0,
         births_location=given.get("birthslocation"),
     )

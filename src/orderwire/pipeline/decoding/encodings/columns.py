@@ -18,6 +18,7 @@ import pyarrow.compute as pc
 from orderwire.pipeline.decoding import kinds
 from orderwire.pipeline.decoding.kinds import DEPTH_MAX, FIELDS_MAX, SCALARS, Kind
 from orderwire.schemas import Schema, json_text
+from orderwire.schemas.fields import Fit
 
 _MICROSECONDS = (-62_135_596_800_000_000, 253_402_300_799_999_999)
 """The years 1 to 9999, which every reader of a table can represent."""
@@ -77,6 +78,9 @@ class Reader(NamedTuple):
     """For a ROS 2 type: the reader's definition, then others for the payloads that it rejects."""
     is_ros: bool = False
     """See `Writer.is_ros`."""
+    schema: Schema | None = None
+    fit: Fit = Fit.ESTIMATED
+    """From what a `Grouper` has made the reader."""
 
 
 class _TooWideError(Exception):

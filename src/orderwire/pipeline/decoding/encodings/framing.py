@@ -122,7 +122,8 @@ class Grouper:
         while isinstance(other := self.schemas.get(reference.fallback(len(definitions))), Schema):
             definitions.append(other)
         reader = reader_of(schema, fit=Fit.EXACT) if len(definitions) > 1 else group.reader
-        return Group(reader._replace(schema_id=name, definitions=tuple(definitions)), rows)
+        reader = reader._replace(schema_id=name, schema=schema, definitions=tuple(definitions))
+        return Group(reader, rows)
 
     def _framed(
         self,
@@ -182,7 +183,7 @@ class Grouper:
             reader = reader_of(schema, indexes, framed=framed, fit=fit)
         except SchemaError as error:
             return Group(str(error), rows)
-        return Group(reader._replace(schema_id=reference.text), rows, skip)
+        return Group(reader._replace(schema_id=reference.text, schema=schema, fit=fit), rows, skip)
 
 
 def _by_hash(rows: np.ndarray, type_hashes: "pa.Array | None") -> Iterator[tuple[str, np.ndarray]]:

@@ -37,8 +37,10 @@ class FormatEntry:
     """For `--help`, if the name does not explain the rows."""
     restrictions: tuple[Restriction, ...] = ()
     own_options: tuple[str, ...] = ()
-    """Options that only the formats which list them take. Their default is None."""
+    """Options that only the formats which list them take. Their default is None or ()."""
     needs_one_of: tuple[str, ...] = ()
+    is_schemaless: bool = False
+    """Whether the options for numbers and times apply to all values, and not to declared fields."""
 
 
 DEFAULT = "json"
@@ -64,6 +66,17 @@ FORMATS = {
         summary="a row per metric",
         restrictions=(NO_WRITER_SCHEMAS, NO_DECLARED_FIELDS, NO_NOTATION),
         own_options=("births_location",),
+    ),
+    "tags": FormatEntry(
+        f"{__name__}.tags.format:Tags",
+        summary="a row per reading, for any payload",
+        restrictions=(
+            NO_WRITER_SCHEMAS,
+            NO_DECLARED_FIELDS,
+            Restriction(("base64_decimals", "decode_keys"), "has fixed columns"),
+        ),
+        own_options=("tag_list", "births_location"),
+        is_schemaless=True,
     ),
     "debezium": FormatEntry(
         f"{__name__}.debezium.format:Debezium",

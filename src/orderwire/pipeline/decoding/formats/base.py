@@ -21,6 +21,8 @@ from orderwire.trace.locations import Location
 
 EXPANDED_BYTES = 1 << 20
 """`batch_bytes` of a format with several rows per record. Each row may come from a few bytes."""
+NO_CONTEXT = "no context"
+"""The note of a task that must run again with contexts; see `PayloadFormat.expects_context`."""
 
 
 class Refused(NamedTuple):
@@ -98,6 +100,8 @@ class PayloadFormat(ABC):
     """Whether decoding depends on other records; see `read_contexts`."""
     context_delay_s: ClassVar[float] = 0.0
     """How much later than a record its context may reach the log."""
+    mixes_topics: ClassVar[bool] = False
+    """Whether `decode` takes several topics at once despite `needs_context`, with their names."""
 
     decoder: PayloadDecoder
     """Fits values into the table's columns, and extends these as the values require."""
@@ -109,6 +113,7 @@ class PayloadFormat(ABC):
     key_framing: Framing
     key_defaults: Mapping[str, str]
     contexts: Mapping[str, Any]
+    shared: bool = False
 
     @classmethod
     def with_options(cls, declared: Kind, options: PayloadOptions) -> Kind:
@@ -119,6 +124,16 @@ class PayloadFormat(ABC):
     def with_defaults(cls, kind: Kind) -> Kind:
         """Give types to the fields that neither the user nor the table has given one."""
         return kind
+
+    @classmethod
+    def expects_context(cls, folder: Location) -> bool:
+        """Return whether an ingest reads contexts even before a task has noted `NO_CONTEXT`."""
+        return cls.needs_context
+
+    @classmethod
+    def may_need_context(cls, topic: str, shared: Container[str]) -> bool:
+        """Return False if no record of this Kafka topic depends on another."""
+        return cls.needs_context
 
     @classmethod
     def read_contexts(
@@ -138,4 +153,4 @@ class PayloadFormat(ABC):
 
     @abstractmethod
     def decode(self, records: pa.RecordBatch) -> Rows | None:
-        """Decode at least one record. Return None if the grouper lacks a schema."""
+        """Decode at least one record. Return None if a schema or the contexts are missing."""

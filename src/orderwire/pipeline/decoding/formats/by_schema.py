@@ -5,7 +5,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from orderwire.persistence.records import SCHEMA_HEADER, TYPE_HASH_HEADER, TYPE_VERIFIED
-from orderwire.pipeline.decoding.encodings.framing import type_columns
+from orderwire.pipeline.decoding.encodings.framing import Framing, Grouper, type_columns
 from orderwire.pipeline.decoding.encodings.keys import key_columns
 from orderwire.pipeline.decoding.encodings.payloads import Group
 from orderwire.pipeline.decoding.formats.base import PayloadFormat, Rows
@@ -24,7 +24,7 @@ class BySchema(PayloadFormat):
 
     def decode(self, records: pa.RecordBatch) -> Rows | None:
         """See `PayloadFormat.decode`."""
-        groups = self._value_groups(records)
+        groups = value_groups(self.grouper, records, self.value_framing)
         keys = self._key_groups(records) if self.key_framing else []
         if self.grouper.missing:
             return None
@@ -38,18 +38,6 @@ class BySchema(PayloadFormat):
             has_schema=any(not isinstance(each, str) and each.kind.fields for each in readers),
         )
         return rows.refusing(reasons)
-
-    def _value_groups(self, records: pa.RecordBatch) -> list[Group]:
-        rows, names = header_arrays(records, SCHEMA_HEADER)
-        named = {
-            name.as_py(): rows.filter(pc.equal(names, name)).unique().to_numpy()
-            for name in names.unique()
-        }
-        in_headers = dict(header_values(records, "__value_schema_id")) if self.value_framing else {}
-        type_hashes = header_texts(records, TYPE_HASH_HEADER, _TYPE_HASH_VALUE)
-        return self.grouper.groups(
-            records["value"], "value", self.value_framing, named, in_headers, type_hashes
-        )
 
     def _key_groups(self, records: pa.RecordBatch) -> list[Group]:
         in_headers = dict(header_values(records, "__key_schema_id"))
@@ -69,3 +57,15 @@ class BySchema(PayloadFormat):
             groups = [each for each in others if len(each.rows)]
         fields, reasons = self.decoder.decode_groups(records["value"], groups, Places.of(records))
         return fields, reasons | refused
+
+
+def value_groups(grouper: Grouper, records: pa.RecordBatch, framing: Framing) -> list[Group]:
+    """Divide records by the schemas of their values."""
+    rows, names = header_arrays(records, SCHEMA_HEADER)
+    named = {
+        name.as_py(): rows.filter(pc.equal(names, name)).unique().to_numpy()
+        for name in names.unique()
+    }
+    in_headers = dict(header_values(records, "__value_schema_id")) if framing else {}
+    type_hashes = header_texts(records, TYPE_HASH_HEADER, _TYPE_HASH_VALUE)
+    return grouper.groups(records["value"], "value", framing, named, in_headers, type_hashes)

@@ -34,12 +34,17 @@ class FixedColumns(PayloadFormat):
     batch_bytes = EXPANDED_BYTES
 
     @abstractmethod
-    def expand(self, records: pa.RecordBatch) -> Expanded:
-        """Return at least one row or a reason for each record, given the columns of `RECORD`."""
+    def expand(self, records: pa.RecordBatch) -> Expanded | None:
+        """Return at least one row or a reason for each record, or None as `decode` does.
 
-    def decode(self, records: pa.RecordBatch) -> Rows:
+        The first columns are those of `RECORD`.
+        """
+
+    def decode(self, records: pa.RecordBatch) -> Rows | None:
         """See `PayloadFormat.decode`."""
-        expanded = self.expand(records.select(range(len(RECORD))).rename_columns(RECORD.names))
+        names = [*RECORD.names, *records.schema.names[len(RECORD) :]]
+        if (expanded := self.expand(records.rename_columns(names))) is None:
+            return None
         is_complete = np.ones(len(expanded.records), bool)
         is_complete[expanded.lossy] = False
         raw = records["value"].take(pa.array(expanded.records, mask=is_complete))

@@ -15,6 +15,7 @@ from pyspark.sql import DataFrame
 from orderwire.pipeline.decoding import assembly, evolution, kinds
 from orderwire.pipeline.decoding.conversion import ColumnPath
 from orderwire.pipeline.decoding.declarations import with_partition_columns
+from orderwire.pipeline.decoding.formats.base import NO_CONTEXT
 from orderwire.pipeline.decoding.kinds import Kind
 from orderwire.pipeline.errors import DeadLetterLimitError, LakeError, OptionError
 from orderwire.pipeline.ingestion import shares
@@ -85,7 +86,7 @@ class TypedTable(Landing, Destination):
         self._cores = self.spark.sparkContext.defaultParallelism
         self._staged_letters = 0
         self._format = assembly.format_of(self.options.payload)
-        self.delay_s = self._format.context_delay_s
+        self._reads_contexts = False
 
     @property
     def title(self) -> str:
@@ -168,6 +169,8 @@ class TypedTable(Landing, Destination):
         )
         if self.options.transform is None:
             self.target.check_layout(as_tags=self._format.table_columns is not None)
+        if self._format.expects_context(self.lake.path(self.table)):
+            self._begin_contexts()
         self.resume()
         self.mirror = mirror_of(self.target, self._format, transform=bool(self.options.transform))
         if self.target.upsert and self._format.columns is not None:
@@ -211,7 +214,7 @@ class TypedTable(Landing, Destination):
                 rows = self._upserted(task, batch, retried)
             else:
                 task = self._for_topics(task, topics or list(batch.states))
-                staged = self.stage(task, self._inputs(task, batch, retried))
+                staged = self._stage_in_context(task, self._inputs(task, batch, retried), topics)
                 rows = _Rows(
                     staged.kind, task.schema(staged.kind), staged.files, staged.dead_letters
                 )
@@ -238,6 +241,7 @@ class TypedTable(Landing, Destination):
     def _task(self, number: int, topics: Sequence[str]) -> DecodeTask:
         planner, target = self.planner, self.target
         is_named = kinds.NAME_COLUMNS[0].name in target.columns.names
+        is_named |= self._format.mixes_topics
         is_named |= not planner.shared.isdisjoint(planner.states)
         if not target.columns and self.options.transform is None:
             is_named |= any(column.name in target.partition_by for column in kinds.NAME_COLUMNS)
@@ -267,7 +271,8 @@ class TypedTable(Landing, Destination):
         origins = letters_of(retried) or (new if task.upsert else self.planner.without_known(new))
         needs_names = task.extra == kinds.NAME_COLUMNS and not task.shared
         shared = self.planner.shared if needs_names else None
-        apart = task.format.needs_context or "confluent" in (task.value_framing, task.key_framing)
+        apart = task.format.needs_context and not task.format.mixes_topics
+        apart |= "confluent" in (task.value_framing, task.key_framing)
         return [Input(origin, shared, apart, self.planner.record_filter) for origin in origins]
 
     def _upserted(self, task: DecodeTask, batch: Batch, retried: Mapping[str, list[str]]) -> _Rows:
@@ -326,8 +331,25 @@ class TypedTable(Landing, Destination):
                 rows.files = upserts.latest(task.folder / "latest", rows.schema)
         return rows
 
+    def _stage_in_context(
+        self, task: DecodeTask, parts: Sequence[Part], topics: Sequence[str]
+    ) -> StagedRows:
+        """Decode again if the batch has the first record that needs a context."""
+        staged = self.stage(task, parts)
+        if staged.notes[NO_CONTEXT]:
+            task.discard(staged.reports)
+            self._begin_contexts()
+            self.options.stop.wait(self.delay_s)
+            staged = self.stage(replace(task, contexts=self._contexts(topics)), parts)
+        assert not staged.notes[NO_CONTEXT]
+        return staged
+
+    def _begin_contexts(self) -> None:
+        self._reads_contexts = True
+        self.delay_s = self._format.context_delay_s
+
     def _contexts(self, topics: Sequence[str]) -> Mapping[str, Any]:
-        if not self._format.needs_context:
+        if not self._reads_contexts:
             return {}
         folder = self.lake.path(self.table)
         return self._format.read_contexts(self._kafka, folder, topics, self.planner.shared)

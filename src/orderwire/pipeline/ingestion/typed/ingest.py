@@ -77,6 +77,7 @@ def ingest_table(
     exclude: Iterable[str] | str = (),
     alarm_topics: Iterable[str] | str = (),
     trim_headers: bool = False,
+    tag_list: Iterable[str] | str = (),
 ) -> TableIngested:
     """Decode the records that a table lacks and append them, each exactly once.
 
@@ -122,8 +123,8 @@ def ingest_table(
             message indexes select it; without framing, it is the file's first message.
         unframed: Records are bare payloads of `schema_file`, without Confluent's schema id.
         decode_keys: Add the column `_key_json`. Upserts do so if the registry has the topic's key.
-        payload_format: A format of `orderwire ingest --format`, such as `csv` for a row per line.
-            By default, a record is decoded with its schema, or else as JSON.
+        payload_format: A format of `orderwire ingest --format`, such as `tags` for a row per
+            reading. By default, a record is decoded with its schema, or else as JSON.
         types: `.msg` and `.idl` files, or folders of them. They define the ROS 2 types that were
             logged without a definition, and take precedence over a logged one.
         decimal_comma: Read text such as `23,5` and `1.234,5` in the numbers of `schema`.
@@ -146,6 +147,8 @@ def ingest_table(
             topics whose records are alarms. A bridge's triggers are alarms anyway.
         trim_headers: Leave out of `_headers` what the row's other columns hold. A transform still
             receives all headers.
+        tag_list: With the format `tags`, further lists of named readings, each described like
+            `path=data.points,name=id,value=val,time=ts,quality=q`. The table remembers them.
 
     Raises:
         PipelineError: An argument is invalid, or a topic cannot be continued exactly once.

@@ -91,11 +91,13 @@ class TypedReading(Reading):
         chosen = self._decoding.format
         if not chosen.needs_context or not pieces:
             return pieces
+        shared = Catalog(client).shared
+        topics = {each.topic for each in wanted}
+        if not any(chosen.may_need_context(topic, shared) for topic in topics):
+            return pieces
         if wanted != self._delayed_for:  # Spark plans a micro-batch more than once
             self._delayed_for = wanted
             time.sleep(chosen.context_delay_s)
-        shared = Catalog(client).shared
-        topics = {each.topic for each in wanted}
         contexts = chosen.read_contexts(client, self._context_folder(), topics, shared)
         return [each._replace(context=contexts[each.wanted.topic]) for each in pieces]
 

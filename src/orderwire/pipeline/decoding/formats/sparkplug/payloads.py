@@ -72,6 +72,10 @@ _MESSAGES = {
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
+class ForeignPayloadError(UndecodableError):
+    """A record is no valid Sparkplug message, whatever its birth."""
+
+
 @cache
 def _payload_class(text_as_bytes: bool = False) -> Any:
     types = descriptor_pb2.FieldDescriptorProto
@@ -108,11 +112,11 @@ def parse(data: bytes) -> tuple[Any, bool]:
                 raise zlib.error(f"the body is cut off, or exceeds {INFLATED_BYTES_MAX} bytes")
             payload, is_utf8 = _parse_leniently(data)
     except (DecodeError, zlib.error) as error:
-        raise UndecodableError(f"not a Sparkplug B payload: {error}") from None
+        raise ForeignPayloadError(f"not a Sparkplug B payload: {error}") from None
     size = payload.ByteSize()
     payload.DiscardUnknownFields()
     if size and not payload.ByteSize():
-        raise UndecodableError("not a Sparkplug B payload: it has none of its fields")
+        raise ForeignPayloadError("not a Sparkplug B payload: it has none of its fields")
     has_more = size != payload.ByteSize() or payload.uuid or payload.body
     return payload, is_utf8 and not has_more
 

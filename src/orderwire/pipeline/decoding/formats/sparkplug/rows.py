@@ -27,6 +27,7 @@ from orderwire.pipeline.decoding.formats.sparkplug.births import (
 )
 from orderwire.pipeline.decoding.formats.sparkplug.payloads import (
     DATATYPES,
+    ForeignPayloadError,
     moment,
     parse,
     properties,
@@ -103,7 +104,7 @@ class MetricRows:
         lossy, reasons = [], {}
         for at, record in enumerate(records.to_pylist()):
             try:
-                found, complete = self._rows(record)
+                found, complete = self.rows_of(record)
             except UndecodableError as error:
                 reasons[at] = str(error)
                 continue
@@ -113,9 +114,10 @@ class MetricRows:
         values = pa.array(rows, kinds.arrow_type(METRIC))
         return Expanded(values, np.array(of_row, np.int64), lossy, reasons, _sourced(values))
 
-    def _rows(self, record: dict[str, Any]) -> tuple[list[_Row], bool]:
+    def rows_of(self, record: dict[str, Any]) -> tuple[list[_Row], bool]:
+        """Return a record's rows, and whether they hold all of it. Raises UndecodableError."""
         if (lifecycle := self._lifecycle(record.get("key"))) is None:
-            raise UndecodableError(f"the topic is not {NAMESPACE}/GROUP/TYPE/NODE[/DEVICE]")
+            raise ForeignPayloadError(f"the topic is not {NAMESPACE}/GROUP/TYPE/NODE[/DEVICE]")
         _, group, kind, node, device = lifecycle.origin
         shared: _Row = {
             "group_id": group and decode(group),
@@ -159,7 +161,7 @@ def _state_row(value: bytes) -> _Row:
         state = msgspec.json.decode(value, type=_State)
         at = moment(state.timestamp % 2**64)
     except (*UNREADABLE, OverflowError) as error:
-        raise UndecodableError(f"invalid STATE message: {error}") from None
+        raise ForeignPayloadError(f"invalid STATE message: {error}") from None
     return {"name": "online", "datatype": "Boolean", "boolean_value": state.online, "timestamp": at}
 
 
@@ -195,7 +197,7 @@ class _Message:
                 name = f"{template}/{metric.name}" if template else metric.name
                 defined = self.birth.by_name.get(name)
             elif alias is None:
-                raise UndecodableError("a metric has neither a name nor an alias")
+                raise ForeignPayloadError("a metric has neither a name nor an alias")
             elif defined := self.birth.by_alias.get((template, alias)):
                 name = defined.name
                 if defined.datatype and metric.datatype not in (0, defined.datatype):

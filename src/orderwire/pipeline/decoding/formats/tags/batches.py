@@ -1,0 +1,118 @@
+"""Gathers the readings of a batch of records, in whatever order they are read, as Arrow columns."""
+
+from collections import Counter
+from collections.abc import Callable
+from operator import attrgetter
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from orderwire.persistence import bridged
+from orderwire.pipeline.decoding import kinds
+from orderwire.pipeline.decoding.advice import WRONG_TIME
+from orderwire.pipeline.decoding.formats.fixed import Expanded
+from orderwire.pipeline.decoding.formats.tags.bulk import Leaves
+from orderwire.pipeline.decoding.formats.tags.columns import READING
+from orderwire.pipeline.decoding.formats.tags.readings import REPLAYED, Message, Reading
+from orderwire.pipeline.decoding.formats.tags.settings import TagSettings
+from orderwire.pipeline.decoding.formats.tags.topics import spelt_topics
+from orderwire.pipeline.decoding.source_columns import Sourced, has_replay_mark, recorded_times
+from orderwire.pipeline.log.arrays import by_row
+
+_ATTRIBUTES = {
+    "tag": pa.string(),
+    "number": pa.float64(),
+    "text": pa.string(),
+    "binary": pa.binary(),
+    "quality": pa.string(),
+    "time_us": pa.int64(),
+}
+"""Those of a `Reading`, in the order of the columns after `topic`."""
+
+
+class Batch:
+    """Records with the columns of `with_names`. Each must be added or refused once."""
+
+    def __init__(self, records: pa.RecordBatch, settings: TagSettings, notes: Counter[str]) -> None:
+        self.records = records
+        self.notes = notes
+        self.topics = spelt_topics(records)
+        self.recorded_us = recorded_times(records["_stamp_ns"], records["timestamp_ms"])
+        self.is_replayed = has_replay_mark(records, [bridged.REPLAYED, bridged.SUPERSEDED])
+        self.is_left = np.ones(len(records), bool)
+        self._settings = settings
+        self._leaves: Leaves | None = None
+        self._readings: list[Reading] = []
+        self._record_of_reading: list[int] = []
+        self._numbers: dict[int, tuple[str, int]] = {}
+        self._reasons: dict[int, str] = {}
+
+    def has_topic(self, is_wanted: Callable[[str], bool]) -> np.ndarray:
+        """Return a mask of the records, calling a function once for each topic."""
+        by_topic = np.fromiter(map(is_wanted, self.topics.dictionary.to_numpy(False)), bool)
+        mask: np.ndarray = by_topic[self.topics.indices.to_numpy()]
+        return mask
+
+    def new_message(self, row: int) -> Message:
+        """Return an empty message for a record."""
+        return Message(self._settings, int(self.recorded_us[row]), bool(self.is_replayed[row]))
+
+    def add(self, row: int, message: Message, number: tuple[str, int] | None = None) -> None:
+        """Take a record's readings, and the publisher and sequence number in its payload."""
+        self.is_left[row] = False
+        self._readings += message.readings
+        self._record_of_reading += [row] * len(message.readings)
+        if number is not None:
+            self._numbers[row] = number
+        for name in message.wrong_times:
+            self.notes[WRONG_TIME + name] += 1
+
+    def add_leaves(self, leaves: Leaves) -> None:
+        """Take the readings of all records that were read in bulk."""
+        self.is_left[leaves.records] = False
+        self._leaves = leaves
+
+    def refuse(self, row: int, reason: str) -> None:
+        """Make a record a dead letter."""
+        self.is_left[row] = False
+        self._reasons[row] = reason
+
+    def expanded(self) -> Expanded:
+        """Return the rows in the order of their records."""
+        assert not self.is_left.any()
+        records = np.array(self._record_of_reading, np.int64)
+        columns = [
+            pa.array(list(map(attrgetter(name), self._readings)), stored)
+            for name, stored in _ATTRIBUTES.items()
+        ]
+        if self._leaves is not None:
+            records = np.concatenate([records, self._leaves.records])
+            pairs = zip(columns, self._columns_of(self._leaves), strict=True)
+            columns = [pa.concat_arrays(pair) for pair in pairs]
+        if self._readings:
+            order = records.argsort(kind="stable")
+            records, columns = records[order], [each.take(order) for each in columns]
+        *fields, times = columns
+        topics = self.topics.take(records).dictionary_decode()
+        values = pa.StructArray.from_arrays([topics, *fields], fields=kinds.arrow_fields(READING))
+        return Expanded(values, records, [], self._reasons, self._sourced(times, records))
+
+    def _columns_of(self, leaves: Leaves) -> list[pa.Array]:
+        qualities = pa.nulls(len(leaves.records), pa.string())
+        if self.is_replayed.any():
+            qualities = pc.if_else(self.is_replayed[leaves.records], REPLAYED, qualities)
+        binary = pa.nulls(len(leaves.records), pa.binary())
+        times = pa.array(leaves.times_us)
+        return [leaves.tags, leaves.numbers, leaves.texts, binary, qualities, times]
+
+    def _sourced(self, times: pa.Array, records: np.ndarray) -> Sourced:
+        stated = [times] if (pc.max(times).as_py() or 0) > 0 else []
+        if not self._numbers:
+            return Sourced(stated)
+        rows = pa.array(list(self._numbers))
+        publishers, sequences = (
+            by_row(len(self.records), rows, pa.array(values)).take(records)
+            for values in zip(*self._numbers.values(), strict=True)
+        )
+        return Sourced(stated, (publishers, sequences))

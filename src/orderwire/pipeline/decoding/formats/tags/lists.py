@@ -1,0 +1,67 @@
+"""Lists of readings that paths describe: those of `--tag-list`, and Kepware's IoT Gateway."""
+
+from typing import Any
+
+from orderwire.pipeline.decoding.formats.tags.documents import at
+from orderwire.pipeline.decoding.formats.tags.paths import element, is_name
+from orderwire.pipeline.decoding.formats.tags.readings import Message
+from orderwire.pipeline.decoding.formats.tags.settings import Keys, TagList
+from orderwire.pipeline.decoding.formats.tags.values import GOOD, quality_of
+
+KEPWARE = TagList(
+    path=("values",), name=("id",), value=("v",), time=("t",), quality=("q",), good=(*GOOD, "192")
+)
+"""The standard template. 192 is OPC's code for a good value."""
+_ABSENT = object()
+
+
+def matches(shape: TagList, document: Any) -> bool:
+    """Return whether a document has this list, with at least one reading."""
+    return any(
+        at(item, shape.name, _ABSENT) is not _ABSENT
+        and at(item, shape.value, _ABSENT) is not _ABSENT
+        for item in _items(at(document, shape.path))
+    )
+
+
+def read(shape: TagList, message: Message, document: Any) -> None:
+    """Add the readings of the list, and the rest of the document by its paths."""
+    time_name = ".".join(shape.time)
+    if shape is KEPWARE:
+        sent_us, unit = message.time_of("timestamp", document.get("timestamp")), ""
+    else:
+        sent_us, unit = None, message.settings.unit_of(time_name)
+    items = _items(_take(document, shape.path) if shape.path else document)
+    for index, item in enumerate(items):
+        if not is_name(at(item, shape.name)):
+            message.add(element(".".join(shape.path), index), item, sent_us)
+            continue
+        name = str(_take(item, shape.name))
+        own_us = message.time_of(time_name, at(item, shape.time), unit) if shape.time else None
+        if own_us is not None:
+            _take(item, shape.time)
+        quality = quality_of(_take(item, shape.quality), shape.good) if shape.quality else None
+        message.add(name, _take(item, shape.value), own_us or sent_us, quality)
+        message.add_members(name, item, own_us or sent_us)
+    if sent_us is not None and any(each.time_us == sent_us for each in message.readings):
+        del document["timestamp"]
+    if shape.path:
+        message.add_members("", document, sent_us)
+
+
+def _items(listed: Any) -> list[Any]:
+    """Some gateways send a single reading without an array around it."""
+    return listed if type(listed) is list else [listed]
+
+
+def _take(holder: dict[str, Any], keys: Keys) -> Any:
+    """Remove and return a value, and also remove the objects that held nothing else."""
+    if len(keys) == 1:
+        return holder.pop(keys[0], None)
+    inner = holder.get(keys[0])
+    if type(inner) is not dict or not inner:
+        return None
+    value = _take(inner, keys[1:])
+    if not inner:
+        del holder[keys[0]]
+    return value

@@ -1,0 +1,69 @@
+"""The readings of a Sparkplug B message, from the rows of the format `sparkplug`."""
+
+from typing import Any
+
+from orderwire.pipeline.decoding.formats.sparkplug.rows import MetricRows
+from orderwire.pipeline.decoding.formats.tags import documents
+from orderwire.pipeline.decoding.formats.tags.documents import LimitError
+from orderwire.pipeline.decoding.formats.tags.paths import WHOLE, is_name
+from orderwire.pipeline.decoding.formats.tags.readings import NAMED_READINGS_MAX, Message
+from orderwire.pipeline.decoding.formats.tags.typed import UNDECODED, as_document
+from orderwire.pipeline.decoding.formats.tags.values import quality_of
+
+_VALUES = [
+    f"{kind}_value"
+    for kind in ("double", "long", "uint64", "boolean", "string", "timestamp", "bytes")
+]
+_QUALITIES = {"0": "BAD", "500": "STALE"}
+"""The specification's words for the property `Quality`, in which 192 is good."""
+
+
+def read_metrics(
+    message: Message, decoder: MetricRows, record: dict[str, Any]
+) -> tuple[str, int] | None:
+    """Add a reading per metric. Return the node and its sequence number, if the message has one.
+
+    Raises:
+        ForeignPayloadError: The payload is not Sparkplug's.
+        UndecodableError: The message needs a birth that is missing.
+    """
+    rows, is_complete = decoder.rows_of(record)
+    message.readings_max = NAMED_READINGS_MAX
+    try:
+        for row in rows:
+            _add_metric(message, row)
+        if not is_complete:
+            message.add_whole(UNDECODED, record["value"])
+    except LimitError:
+        message.readings.clear()
+        message.add_whole("", record["value"])
+    message.finish()
+    first = rows[0]
+    if "seq" not in first or first["message_type"].endswith("CMD"):
+        return None
+    return f"{first['group_id']}/{first['edge_node_id']}", first["seq"]
+
+
+def _add_metric(message: Message, row: dict[str, Any]) -> None:
+    if not is_name(tag := row.get("name", WHOLE)):
+        raise LimitError
+    others = {key: documents.parse(row[key]) for key in ("properties", "metadata") if key in row}
+    code = quality_of(others.get("properties", {}).pop("Quality", None), ("192", "good"))
+    time_us = None
+    if not _is_will(row):
+        stated = as_document(row.get("timestamp"))
+        if (time_us := message.time_of("timestamp", stated)) is None:
+            others["timestamp"] = stated
+            time_us = message.time_of("timestamp", as_document(row.get("payload_timestamp")))
+    if "json_value" in row:
+        value = documents.parse(row["json_value"])
+    else:
+        value = as_document(next((row[key] for key in _VALUES if row.get(key) is not None), None))
+    message.add_whole(tag, value, time_us, code and _QUALITIES.get(code, code))
+    message.add_members(tag, {key: each for key, each in others.items() if each}, time_us)
+
+
+def _is_will(row: dict[str, Any]) -> bool:
+    """A will's timestamp is from the start of its session."""
+    kind: str = row["message_type"]
+    return kind == "NDEATH" or (kind == "STATE" and not row["boolean_value"])

@@ -1,0 +1,119 @@
+"""OPC UA PubSub's JSON mapping (Part 14), in the encodings of versions 1.04 and 1.05.
+
+A network message holds data set messages, whose `Payload` has the fields. A publisher may leave
+out either header. A field is a plain value, a variant with its type, or a data value with a time
+and a status. Writers often share a topic and the names of their fields, so a tag names the writer.
+"""
+
+from typing import Any
+
+from orderwire.pipeline.decoding.formats.tags.documents import Numeral, has_members, is_objects
+from orderwire.pipeline.decoding.formats.tags.paths import is_name
+from orderwire.pipeline.decoding.formats.tags.readings import Message
+from orderwire.pipeline.decoding.formats.tags.values import quality_of
+
+_WRITERS = ("DataSetWriterName", "DataSetWriterId")
+_STATUSES = ("Status", "StatusCode")
+_TIMES = ("SourceTimestamp", "ServerTimestamp")
+_DATA_VALUE = {
+    *("Value", "UaType", "Dimensions", "SourcePicoseconds", "ServerPicoseconds"),
+    *_STATUSES,
+    *_TIMES,
+}
+_SEVERITIES = ("Good", "Uncertain", "Bad", "Bad")
+"""By the two highest bits of a status code."""
+
+
+def matches(document: Any) -> bool:
+    """Return whether a document is a message of either kind, or an array of them."""
+    return any(
+        _is_network_message(each) or _is_data_set(each) or _is_bare_payload(each)
+        for each in _objects(document)
+    )
+
+
+def _objects(value: Any) -> list[dict[str, Any]]:
+    if has_members(value):
+        return [value]
+    return value if is_objects(value) else []
+
+
+def _is_network_message(members: dict[str, Any]) -> bool:
+    if "Messages" not in members or not (listed := _objects(members["Messages"])):
+        return False
+    return {"MessageId", "MessageType"} <= members.keys() or any(map(_is_data_set, listed))
+
+
+def _is_data_set(members: dict[str, Any]) -> bool:
+    if not has_members(members.get("Payload")):
+        return False
+    return not members.keys().isdisjoint(_WRITERS) or _is_bare_payload(members["Payload"])
+
+
+def _is_bare_payload(members: dict[str, Any]) -> bool:
+    return any(
+        not each.keys().isdisjoint(_TIMES) and each.keys() <= _DATA_VALUE
+        for each in members.values()
+        if type(each) is dict
+    )
+
+
+def read(message: Message, document: Any) -> None:
+    """Add each field as `WRITER.FIELD`, and the other members of the headers by their names."""
+    for each in _objects(document):
+        if _is_network_message(each):
+            for data_set in _objects(each.pop("Messages")):
+                _read_data_set(message, data_set)
+            message.add_members("", each)
+        else:
+            _read_data_set(message, each)
+
+
+def _read_data_set(message: Message, header: dict[str, Any]) -> None:
+    has_payload = type(header.get("Payload")) is dict
+    if not has_payload and header.keys().isdisjoint(_WRITERS):
+        _read_fields(message, "", header, None, None)
+        return
+    writer = next((str(header.pop(key)) for key in _WRITERS if is_name(header.get(key))), "")
+    sent_us = message.time_of("Timestamp", header.get("Timestamp"))
+    if has_payload and header["Payload"]:
+        start = len(message.readings)
+        _read_fields(message, writer, header.pop("Payload"), sent_us, _take_quality(header))
+        if sent_us and any(each.time_us == sent_us for each in message.readings[start:]):
+            del header["Timestamp"]
+    # A field may have the name of a header's member.
+    message.add_members(f"Messages.{writer}" if writer else "Messages", header, sent_us)
+
+
+def _read_fields(
+    message: Message, writer: str, fields: dict[str, Any], sent_us: int | None, status: str | None
+) -> None:
+    """The data set's `status` applies to the fields that cannot have their own."""
+    for name, field in fields.items():
+        tag = f"{writer}.{name}" if writer else str(name)
+        if not is_name(tag):
+            message.add_members(writer, {name: field}, sent_us, status)
+        elif has_members(field) and field.keys() <= _DATA_VALUE:
+            times = (message.take_time(field, key) for key in _TIMES)
+            is_variant = field.keys().isdisjoint((*_TIMES, *_STATUSES))
+            quality = status if is_variant else _take_quality(field)
+            time_us = next(filter(None, times), sent_us)
+            field.pop("UaType", None)
+            message.add(tag, _without_type(field.pop("Value", None)), time_us, quality)
+            message.add_members(tag, field, time_us)
+        else:
+            message.add(tag, _without_type(field), sent_us, status)
+
+
+def _without_type(value: Any) -> Any:
+    return value["Body"] if type(value) is dict and value.keys() == {"Type", "Body"} else value
+
+
+def _take_quality(holder: dict[str, Any]) -> str | None:
+    status = next((holder.pop(key) for key in _STATUSES if key in holder), None)
+    if type(status) is dict and status.keys() <= {"Symbol", "Code"}:
+        status = status.get("Symbol") or status.get("Code")
+    if type(status) is Numeral and status.isdigit() and float(status) < 2**32:
+        status = f"{_SEVERITIES[int(status) >> 30]} (0x{int(status):08X})"
+    word = quality_of(status)
+    return None if word is None or word.startswith("Good") else word

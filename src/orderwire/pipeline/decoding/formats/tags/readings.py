@@ -1,0 +1,176 @@
+"""Collects the readings of one message, and gives them their times and distinct tags."""
+
+from collections import Counter
+from dataclasses import dataclass, field
+from typing import Any
+
+import msgspec
+
+from orderwire.pipeline.decoding.formats.tags.documents import DEPTH_MAX, LimitError
+from orderwire.pipeline.decoding.formats.tags.paths import (
+    TAG_CHARACTERS_MAX,
+    WHOLE,
+    element,
+    member,
+)
+from orderwire.pipeline.decoding.formats.tags.settings import TagSettings
+from orderwire.pipeline.decoding.formats.tags.values import number_and_text, storable
+from orderwire.pipeline.decoding.time_fields import MISSING, YEAR_2001, is_plausible, read_time
+
+WAVEFORM_ELEMENTS_MIN = 128
+LEAVES_MAX = 10_000
+NAMED_READINGS_MAX = 200_000
+"""Replaces `LEAVES_MAX` for a payload that names its readings."""
+REPLAYED = "replayed"
+
+
+class Reading(msgspec.Struct, gc=False):
+    """A row of a tag table, without its topic."""
+
+    tag: str
+    number: float | None = None
+    text: str | None = None
+    time_us: int | None = None
+    """Microseconds since 1970, if the payload states a usable time."""
+    quality: str | None = None
+    binary: bytes | None = None
+
+
+@dataclass(slots=True)
+class Message:
+    """The readings of one payload. They are complete after `finish`."""
+
+    settings: TagSettings
+    recorded_us: int = MISSING
+    is_replayed: bool = False
+    readings_max: int = LEAVES_MAX
+    readings: list[Reading] = field(default_factory=list)
+    wrong_times: dict[str, str] = field(default_factory=dict)
+    """The first unreadable or implausible value of each field that should have held a time."""
+
+    def add(
+        self,
+        path: str,
+        value: Any,
+        time_us: int | None = None,
+        quality: str | None = None,
+        depth: int = 0,
+    ) -> None:
+        """Add a reading for each leaf of a value. Raises LimitError."""
+        if depth > DEPTH_MAX:
+            raise LimitError
+        if type(value) is dict and value:
+            self.add_members(path, value, time_us, quality, depth)
+        elif type(value) is list and value and not _is_waveform(value):
+            for index, each in enumerate(value):
+                self.add(element(path, index), each, time_us, quality, depth + 1)
+        else:
+            self.add_whole(path, value, time_us, quality)
+
+    def add_members(
+        self,
+        path: str,
+        members: dict[str, Any],
+        time_us: int | None = None,
+        quality: str | None = None,
+        depth: int = 0,
+    ) -> None:
+        """Like `add`, but an empty object has no reading. Members with too long a tag share one."""
+        unnamed = {}
+        for key, value in members.items():
+            if len(tag := member(path, key)) <= TAG_CHARACTERS_MAX:
+                self.add(tag, value, time_us, quality, depth + 1)
+            else:
+                unnamed[key] = value
+        if unnamed:
+            self.add_whole(path, unnamed, time_us, quality)
+
+    def add_whole(
+        self, path: str, value: Any, time_us: int | None = None, quality: str | None = None
+    ) -> None:
+        """Add a value as one reading. Raises LimitError."""
+        if len(self.readings) >= self.readings_max:
+            raise LimitError
+        tag = storable(path) or WHOLE
+        if type(value) is bytes:
+            self.readings.append(Reading(tag, None, None, time_us, quality, value))
+        else:
+            number, text = number_and_text(value, comma=self.settings.decimal_comma)
+            self.readings.append(Reading(tag, number, text, time_us, quality))
+
+    def time_of(self, name: str, value: Any, unit: str = "") -> int | None:
+        """Read the value of a field that should hold a time, or else note it in `wrong_times`."""
+        if value is None or value == "":
+            return None
+        text = value if isinstance(value, str) else number_and_text(value)[1] or ""
+        time_us = read_time(text, self.settings.time_zone, unit, self.recorded_us)
+        if is_plausible(time_us, self.recorded_us, 1 if self.settings.is_history else YEAR_2001):
+            return time_us
+        self.wrong_times.setdefault(name, text)
+        return None
+
+    def take_time(self, holder: dict[str, Any], key: str, unit: str = "") -> int | None:
+        """Remove and return an object's time. An unusable one stays, and so becomes a tag."""
+        time_us = self.time_of(key, holder.get(key), unit)
+        if time_us is not None:
+            del holder[key]
+        return time_us
+
+    def finish(self, default_us: int | None = None) -> None:
+        """Apply the time fields or else a default, number repeated tags, and mark a replay."""
+        by_tag = {each.tag: each for each in reversed(self.readings)}
+        has_repeats = len(by_tag) < len(self.readings)
+        for tag, name in self.settings.time_tags.items():
+            if tag in by_tag and self._use_as_time(by_tag[tag], name):
+                break
+        if default_us is not None:
+            for each in self.readings:
+                each.time_us = each.time_us or default_us
+        if has_repeats:
+            _number_repeats(self.readings)
+        if self.is_replayed:
+            for each in self.readings:
+                each.quality = each.quality or REPLAYED
+
+    def _use_as_time(self, stated: Reading, name: str) -> bool:
+        if stated.time_us is not None:
+            return False
+        time_us = self.time_of(name, as_sent(stated), self.settings.unit_of(name))
+        if time_us is None:
+            return False
+        untimed = [each for each in self.readings if each.time_us is None]
+        for each in untimed:
+            each.time_us = time_us
+        if len(untimed) > 1:
+            self.readings = [each for each in self.readings if each is not stated]
+        return True
+
+
+def as_sent(reading: Reading) -> str | None:
+    """Return a reading's exact value as text."""
+    if reading.text is not None or reading.number is None:
+        return reading.text
+    return str(int(reading.number)) if reading.number.is_integer() else repr(reading.number)
+
+
+def _is_waveform(elements: list[Any]) -> bool:
+    return len(elements) >= WAVEFORM_ELEMENTS_MIN and dict not in map(type, elements)
+
+
+def _number_repeats(readings: list[Reading]) -> None:
+    """Append `#2`, `#3` and so on to the tag of a reading whose tag and time are taken.
+
+    A reading without a time will get its record's, which may equal any other.
+    """
+    given = {each.tag for each in readings}
+    counts = Counter[tuple[str, int | None]]()
+    timed_counts = Counter[str]()
+    for each in sorted(readings, key=lambda each: each.time_us is None):
+        tag, key = each.tag, (each.tag, each.time_us)
+        count = (counts[key] or (timed_counts[tag] if each.time_us is None else 0)) + 1
+        if count > 1:
+            while f"{tag}#{count}" in given:
+                count += 1
+            each.tag = f"{tag}#{count}"
+        counts[key] = count
+        timed_counts[tag] = max(timed_counts[tag], count)

@@ -1,0 +1,84 @@
+"""The user's settings for reading payloads as tags."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import NamedTuple, Self
+
+from orderwire.pipeline.decoding.formats.tags.paths import member
+from orderwire.pipeline.decoding.formats.tags.values import GOOD
+from orderwire.pipeline.decoding.kinds import Notation
+from orderwire.pipeline.errors import OptionError
+
+Keys = tuple[str, ...]
+
+
+class TagList(NamedTuple):
+    """Where a payload has a list of readings, and where each reading has its parts."""
+
+    name: Keys
+    value: Keys
+    path: Keys = ()
+    time: Keys = ()
+    quality: Keys = ()
+    good: tuple[str, ...] = GOOD
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        """Read a value of `--tag-list`. Raises OptionError."""
+        parts: dict[str, Keys] = {}
+        for setting in text.split(","):
+            name, _, value = map(str.strip, setting.partition("="))
+            if name not in cls._fields:
+                raise _invalid(text, f"{name!r} is not one of {', '.join(cls._fields)}")
+            if name in parts:
+                raise _invalid(text, f"it has {name} twice")
+            parts[name] = tuple(value.lower().split("|") if name == "good" else value.split("."))
+            if not all(parts[name]) or "[" in value:
+                raise _invalid(text, f"{name} cannot be {value!r}")
+        if not {"name", "value"} <= parts.keys():
+            raise _invalid(text, "it needs both name and value")
+        return cls(**parts)
+
+
+def _invalid(text: str, problem: str) -> OptionError:
+    return OptionError(
+        f"invalid tag list {text!r}: {problem}; write it like "
+        "path=data.points,name=id,value=val,time=ts,quality=q,good=192"
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
+class TagSettings:
+    """`ingest_table` documents the options from which these come."""
+
+    time_fields: tuple[str, ...] = ()
+    time_zone: str = ""
+    epoch_units: Mapping[str, str] = field(default_factory=dict)
+    decimal_comma: bool = False
+    charset: str = ""
+    lists: tuple[TagList, ...] = ()
+    is_history: bool = False
+    """Whether a time from 1970 to 2000 is valid. From a live device, it shows an unset clock."""
+
+    @classmethod
+    def of(cls, notation: Notation | None) -> Self:
+        """Take the settings as a table remembers them. Raises OptionError."""
+        notation = notation or Notation()
+        return cls(
+            time_fields=tuple(filter(None, notation.time_fields)),
+            time_zone=notation.time_zone,
+            epoch_units=dict(notation.epoch_units),
+            decimal_comma=notation.decimal_comma,
+            charset=notation.charset,
+            lists=tuple(map(TagList.parse, filter(None, notation.tag_lists))),
+        )
+
+    @cached_property
+    def time_tags(self) -> dict[str, str]:
+        """The time fields by their tags, the preferred one first. `a.b` may also be one key."""
+        return {tag: name for name in self.time_fields for tag in (name, member("", name))}
+
+    def unit_of(self, name: str) -> str:
+        """Return the unit of a time field's numbers, or "" if their size decides."""
+        return self.epoch_units.get(name) or self.epoch_units.get("", "")

@@ -1,0 +1,43 @@
+"""The column `topic`: the publisher's spelling, after the prefix of its bridge."""
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from orderwire.kernel.names import decode, topic_name
+from orderwire.pipeline.decoding.name_columns import header_arrays, name_columns
+from orderwire.pipeline.log.order_columns import order_columns
+
+_FULL_NAME = "mqtt-topic"
+"""The header in which the MQTT bridge keeps a name that it had to shorten."""
+
+
+def with_names(records: pa.RecordBatch, *, shared: bool) -> pa.RecordBatch:
+    """Add the ordering and name columns. Unnamed records must be `shared`, or of one topic."""
+    columns = dict(zip(records.schema.names, records.columns, strict=True))
+    if "_causes" not in columns:
+        columns |= order_columns(records["topic"], records["partition"], records["headers"])
+    if "_topic_name" not in columns:
+        columns |= name_columns(records, columns["_stream_topic"], shared=shared)
+    return pa.record_batch(columns)
+
+
+def spelt_topics(records: pa.RecordBatch) -> pa.DictionaryArray:
+    """Return the topic of each record that has the name columns."""
+    names = pc.coalesce(records["_topic_name"], records["topic"], "").dictionary_encode()
+    distinct = names.dictionary.to_pylist()
+    spelt = [decode(name) if "%" in name else name for name in distinct]
+    indexes = names.indices.to_numpy().copy()
+    if any("~" in name for name in distinct):
+        rows, headers = header_arrays(records, _FULL_NAME)
+        for row, header in dict(zip(rows.to_pylist(), headers.to_pylist(), strict=True)).items():
+            if full := _unshortened(distinct[indexes[row]], records["_robot"][row].as_py(), header):
+                indexes[row] = len(spelt)
+                spelt.append(full)
+    return pa.DictionaryArray.from_arrays(indexes, pa.array(spelt, pa.string()))
+
+
+def _unshortened(name: str, prefix: str | None, header: bytes) -> str | None:
+    """Any publisher can set the header, so it counts only if it leads to the record's name."""
+    start, full = f"{prefix}/" if prefix else "", header.decode(errors="replace")
+    short = topic_name(full)
+    return start + full if name in (start + short, topic_name(start + decode(short))) else None
