@@ -336,12 +336,12 @@ class TypedTable(Landing, Destination):
     ) -> StagedRows:
         """Decode again if the batch has the first record that needs a context."""
         staged = self.stage(task, parts)
-        if staged.notes[NO_CONTEXT]:
+        if any(NO_CONTEXT in notes for notes in staged.notes):
             task.discard(staged.reports)
             self._begin_contexts()
             self.options.stop.wait(self.delay_s)
             staged = self.stage(replace(task, contexts=self._contexts(topics)), parts)
-        assert not staged.notes[NO_CONTEXT]
+        assert not any(NO_CONTEXT in notes for notes in staged.notes)
         return staged
 
     def _begin_contexts(self) -> None:
