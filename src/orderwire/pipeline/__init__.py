@@ -42,6 +42,7 @@ if TYPE_CHECKING:
         start_ingest,
     )
     from orderwire.pipeline.ingestion.fleet.ingest import FleetIngested, ingest_fleet
+    from orderwire.pipeline.ingestion.history.ingest import HistoryImported, import_history
     from orderwire.pipeline.ingestion.progress import Progress
     from orderwire.pipeline.ingestion.typed.ingest import TableIngested, ingest_table
     from orderwire.pipeline.maintenance.operations import optimize, repair, status, vacuum
@@ -62,6 +63,7 @@ __all__ = [
     "FollowedAudit",
     "Gap",
     "GapReport",
+    "HistoryImported",
     "Ingested",
     "Lake",
     "LakeError",
@@ -83,6 +85,7 @@ __all__ = [
     "follow_audit",
     "follow_ingest",
     "gaps",
+    "import_history",
     "ingest_files",
     "ingest_fleet",
     "ingest_table",
@@ -108,6 +111,7 @@ _MODULES = (
     "ingestion.typed.ingest",
     "queries.order.queries",
     "ingestion.bags.ingest",
+    "ingestion.history.ingest",
     "ingestion.fleet.ingest",
     "analysis.audit.follow",
     "queries.alignment",

@@ -16,6 +16,7 @@ TASK_MODULES = (
     "pipeline.ingestion.bags.matching",
     "pipeline.ingestion.bags.tasks",
     "pipeline.ingestion.fleet.tasks",
+    "pipeline.ingestion.history.decoding",
     "pipeline.ingestion.shares",
     "pipeline.maintenance.tasks",
     "pipeline.spark.workers",

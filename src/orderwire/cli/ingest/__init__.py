@@ -4,7 +4,7 @@ from typing import Any
 
 import click
 
-from orderwire.cli.ingest import files, values
+from orderwire.cli.ingest import files, history, values
 from orderwire.cli.ingest.checks import check_options
 from orderwire.cli.ingest.service import serving
 from orderwire.cli.ingest.values import FOLLOW_SECONDS as FOLLOW_SECONDS
@@ -34,7 +34,7 @@ def _required_without_files(
 @server_command(
     "ingest",
     sections={
-        "Files instead of topics": "--file --types --robot",
+        "Files instead of topics": "--file --types --robot --date-order",
         "Decoding": "--format --schema* --key-schema-file --message-type --unframed --decode-keys "
         "--declared-only --epoch-unit --base64-decimals --decimal-comma --charset --time-* "
         "--csv-delimiter --bad-fields --dead-letters-max --retry-dead-letters --freeze-types "
@@ -52,8 +52,9 @@ def _required_without_files(
     multiple=True,
     is_eager=True,
     callback=values.paths,
-    help="Read MCAP files, ROS 2 bags or ROS 1 bags instead of topics, into one table per topic: a "
-    "file, a folder or an s3:// URL. Repeatable.",
+    help="Read a file, a folder or an s3:// URL instead of topics: MCAP files and ROS bags into "
+    "one table per topic, or CSV, JSON Lines and line protocol into the tag table --table, under "
+    "--topic if they name none. Repeatable.",
 )
 @click.option(
     "--types",
@@ -68,6 +69,11 @@ def _required_without_files(
     "--robot",
     metavar="NAME",
     help="With --file: the column _robot of the new rows, like a bridge's --prefix.",
+)
+@click.option(
+    "--date-order",
+    type=click.Choice(["dmy", "mdy", "ymd"]),
+    help="With --file and --table: the order of day, month and year in dates such as 03/04/2026.",
 )
 @address_option("--bootstrap", callback=_required_without_files)
 @click.option(
@@ -211,7 +217,8 @@ def _required_without_files(
 @click.option(
     "--csv-delimiter",
     metavar="CHARACTER",
-    help="For --format csv. Default: a comma, or a semicolon with --decimal-comma.",
+    help="For --format csv. Default: a comma, or a semicolon with --decimal-comma. With --file, "
+    "the header shows it.",
 )
 @click.option(
     "--tag-list",
@@ -328,7 +335,7 @@ def _required_without_files(
 @JSON
 @END_WITH_INPUT
 def command(**given: Any) -> None:
-    """Copy topics or MCAP files into a lake of Delta tables, every record exactly once.
+    """Copy topics or files into a lake of Delta tables, every record exactly once.
 
     Continues from what the tables hold, also after a crash or a restore. If a record would be lost
     or duplicated, it stops and names the option that overrides the check.
@@ -342,6 +349,9 @@ def command(**given: Any) -> None:
              orderwire ingest --file run.mcap --lake lake
     """
     check_options(click.get_current_context())
+    if given["files"] and given["table"] is not None:
+        history.ingest(given)
+        return
     if given["files"]:
         files.ingest(given)
         return

@@ -22,18 +22,14 @@ _TYPED_OPTIONS = (
     "trim_headers",
 )
 """The options that need a typed table. --types has its own check, because --file takes it too."""
-_FILE_OPTIONS = (
-    "files",
-    "types",
-    "robot",
-    "retry_dead_letters",
-    "lake_path",
-    "master",
-    "memory_mib",
-    "as_json",
-    "config",
-    "log_level",
+_FILE_OPTIONS = ("files", "lake_path", "master", "memory_mib", "as_json", "config", "log_level")
+_BAG_OPTIONS = ("types", "robot", "retry_dead_letters")
+IMPORT_OPTIONS = (
+    *("time_field", "time_zone", "date_order", "epoch_unit"),
+    *("csv_delimiter", "decimal_comma", "charset", "tag_list"),
 )
+"""The options that `import_history` takes under the same names."""
+_HISTORY_OPTIONS = ("table", "source_format", "topics", *IMPORT_OPTIONS)
 _FLEET_OPTIONS = ("charset", "time_field", "time_zone", "retry_dead_letters", "trim_headers")
 """The typed options that --table-per takes too."""
 _ONE_TABLE_OPTIONS = (
@@ -78,12 +74,32 @@ def payload_arguments(given: Mapping[str, Any]) -> dict[str, Any]:
     return arguments
 
 
+def _check_file_options(context: click.Context) -> None:
+    given = context.params
+    allowed = (*_FILE_OPTIONS, *_BAG_OPTIONS, *_HISTORY_OPTIONS)
+    _refuse(context, "does not apply to --file", lambda name: name not in allowed)
+    if given["table"] is None:
+        reason = "does not apply to --file with bags; for text files, add --table NAME"
+        _refuse(context, reason, _HISTORY_OPTIONS.__contains__)
+        return
+    _refuse(context, "applies to bags, which take no --table", _BAG_OPTIONS.__contains__)
+    if given["source_format"] not in ("orderwire", "tags"):
+        raise click.UsageError(
+            f"omit --format {given['source_format']}: --file recognises a file's format, and "
+            "--table is a tag table"
+        )
+    for flag, name in (("--topic", "topics"), ("--epoch-unit", "epoch_unit")):
+        if len(given[name]) > 1:
+            raise click.UsageError(f"--file takes one {flag}; run an import for each")
+
+
 def check_options(context: click.Context) -> None:
     """Raise click.UsageError if the options contradict each other. Needs no Spark."""
     given = context.params
     if given["files"]:
-        _refuse(context, "does not apply to --file", lambda name: name not in _FILE_OPTIONS)
+        _check_file_options(context)
         return
+    _refuse(context, "needs --file", ("date_order",).__contains__)
     if given["robot"] is not None:
         raise click.UsageError("--robot needs --file; a topic's robot is its bridge's --prefix")
     table, source_format = table_name(given), given["source_format"]

@@ -1,4 +1,4 @@
-"""`orderwire ingest --file`."""
+"""`orderwire ingest --file` for bags."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -26,6 +26,7 @@ def ingest(given: Mapping[str, Any]) -> None:
         ingest_files,
         robot_name,
     )
+    from orderwire.pipeline.ingestion.history.arguments import refuse_text_files
     from orderwire.pipeline.storage.lake import Lake
 
     files = given["files"]
@@ -33,7 +34,8 @@ def ingest(given: Mapping[str, Any]) -> None:
     robot = given["robot"]
     retry = given["retry_dead_letters"]
     try:
-        find_files(files)  # before Spark starts
+        refuse_text_files(files)  # before Spark starts
+        find_files(files)
         find_types(types)
         robot_name(robot)
     except OptionError as error:

@@ -58,12 +58,12 @@ def csv_payloads(payload: bytes | None, notation: Notation) -> Sequence[bytes | 
         return [payload]
     if len(lines) < 2:
         return [payload]
-    return [line.encode("utf-8" if _is_single_byte(charset) else charset) for line in lines]
+    return [line.encode("utf-8" if is_single_byte(charset) else charset) for line in lines]
 
 
 def _as_utf8(payload: bytes, charset: str) -> bytes:
     """Devices of one plant differ, and text with one byte per character is hardly ever UTF-8."""
-    if _is_single_byte(charset):
+    if is_single_byte(charset):
         with suppress(UnicodeDecodeError):
             payload.decode()
             return payload
@@ -74,6 +74,7 @@ def _as_utf8(payload: bytes, charset: str) -> bytes:
 
 
 @cache
-def _is_single_byte(charset: str) -> bool:
+def is_single_byte(charset: str) -> bool:
+    """Return whether a character set has one byte per character."""
     new_decoder = codecs.getincrementaldecoder(charset)
     return all(new_decoder("replace").decode(bytes([byte])) for byte in range(256))

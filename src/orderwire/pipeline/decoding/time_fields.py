@@ -107,9 +107,9 @@ def are_plausible(times: np.ndarray, recorded: np.ndarray) -> np.ndarray:
     return is_usable
 
 
-def is_plausible(time: int, recorded: int, earliest: int = YEAR_2001) -> bool:
+def is_plausible(time: int, recorded: int) -> bool:
     """Like `are_plausible`, for one time."""
-    return earliest <= time < YEAR_2262 and (recorded < YEAR_2020 or time < recorded + _AHEAD_MAX)
+    return YEAR_2001 <= time < YEAR_2262 and (recorded < YEAR_2020 or time < recorded + _AHEAD_MAX)
 
 
 def read_times(texts: pa.Array, zone: str, unit: str, recorded: np.ndarray) -> np.ndarray:

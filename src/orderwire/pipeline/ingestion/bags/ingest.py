@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, groupby
 from os import PathLike, fspath
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 from pyspark.sql import SparkSession
@@ -43,7 +43,7 @@ from orderwire.pipeline.ingestion.typed.landing import Landing, appending
 from orderwire.pipeline.journal.bag_positions import Expected
 from orderwire.pipeline.spark.jobs import described
 from orderwire.pipeline.spark.shipping import prepare_executors
-from orderwire.pipeline.spark.sizes import TASKS_PER_CORE
+from orderwire.pipeline.spark.sizes import TASKS_PER_CORE, groups_of
 from orderwire.pipeline.spark.steps import Steps, run_together
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.lake_files import reset_folder
@@ -58,8 +58,6 @@ TASK_BYTES_MIN, TASK_BYTES_MAX = 1 << 20, 32 << 20
 ROUND_BYTES_PER_CORE = 2 << 30
 """Limits the staged data, and the work that a crash can undo."""
 _ROW_BYTES = 100
-
-T = TypeVar("T")
 
 
 class FilesIngested(msgspec.Struct, frozen=True):
@@ -177,7 +175,7 @@ def _find(given: Iterable[str | PathLike[str]]) -> tuple[list[Location], dict[Lo
             folders[folder] = _Folder(manifest, whole=True)
             paths += [folder / name for name in manifest.select(inside)]
         if not paths:
-            raise OptionError(NO_FILES.format(path))
+            raise OptionError(f"{NO_FILES.format(path)}; for text files, add --table NAME")
         found |= dict.fromkeys(paths)
     return list(found), folders
 
@@ -246,11 +244,11 @@ class _Run:
             if layout.cut_at is not None:
                 _LOG.warning("%s", cut_notice(path, layout.cut_at))
             sizes = [block.size for block in layout.blocks]
-            for blocks in _groups(layout.blocks, sizes, task_bytes) if layout.identity else ():
+            for blocks in groups_of(layout.blocks, sizes, task_bytes) if layout.identity else ():
                 folder, defined = self.staging / str(len(shares)), layout.counts is not None
                 shares.append(Share(path, layout.identity, blocks, defined, folder, compressed))
         sizes = [sum(block.size for block in share.blocks) for share in shares]
-        yield from map(list, _groups(shares, sizes, ROUND_BYTES_PER_CORE * cores))
+        yield from map(list, groups_of(shares, sizes, ROUND_BYTES_PER_CORE * cores))
 
     def divide(self, shares: list[Share]) -> list[tuple[Share, Divided]]:
         """Stage the messages of the blocks that are not finished."""
@@ -494,20 +492,7 @@ def _parts(found: list[_Found], cores: int) -> list[Staged]:
         sizes[piece] += each.size + _ROW_BYTES * each.messages
     task_bytes = min(max(sizes.total() // cores, TASK_BYTES_MIN), 8 * TASK_BYTES_MAX)
     parts = []
-    for group in _groups(sizes, sizes.values(), task_bytes):
+    for group in groups_of(sizes, sizes.values(), task_bytes):
         pieces = tuple(piece._replace(blocks=tuple(blocks[piece])) for piece in group)
         parts.append(Staged(pieces, sum(sizes[piece] for piece in group)))
     return parts
-
-
-def _groups(items: Iterable[T], sizes: Iterable[int], limit: int) -> Iterator[tuple[T, ...]]:
-    """Yield consecutive items, ending each group once it reaches the limit."""
-    group: list[T] = []
-    total = 0
-    for item, size in zip(items, sizes, strict=True):
-        group.append(item)
-        if (total := total + size) >= limit:
-            yield tuple(group)
-            group, total = [], 0
-    if group:
-        yield tuple(group)

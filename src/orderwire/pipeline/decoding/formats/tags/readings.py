@@ -15,7 +15,7 @@ from orderwire.pipeline.decoding.formats.tags.paths import (
 )
 from orderwire.pipeline.decoding.formats.tags.settings import TagSettings
 from orderwire.pipeline.decoding.formats.tags.values import number_and_text, storable
-from orderwire.pipeline.decoding.time_fields import MISSING, YEAR_2001, is_plausible, read_time
+from orderwire.pipeline.decoding.time_fields import MISSING, is_plausible, read_time
 
 WAVEFORM_ELEMENTS_MIN = 128
 LEAVES_MAX = 10_000
@@ -103,8 +103,10 @@ class Message:
         if value is None or value == "":
             return None
         text = value if isinstance(value, str) else number_and_text(value)[1] or ""
+        if self.settings.time_reader:
+            return self.settings.time_reader(text, unit)
         time_us = read_time(text, self.settings.time_zone, unit, self.recorded_us)
-        if is_plausible(time_us, self.recorded_us, 1 if self.settings.is_history else YEAR_2001):
+        if is_plausible(time_us, self.recorded_us):
             return time_us
         self.wrong_times.setdefault(name, text)
         return None

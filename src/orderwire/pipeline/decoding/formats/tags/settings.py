@@ -1,6 +1,6 @@
 """The user's settings for reading payloads as tags."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import NamedTuple, Self
@@ -58,8 +58,8 @@ class TagSettings:
     decimal_comma: bool = False
     charset: str = ""
     lists: tuple[TagList, ...] = ()
-    is_history: bool = False
-    """Whether a time from 1970 to 2000 is valid. From a live device, it shows an unset clock."""
+    time_reader: Callable[[str, str], int] | None = None
+    """An import's stricter rules for a time, given its text and unit. Its errors are passed on."""
 
     @classmethod
     def of(cls, notation: Notation | None) -> Self:

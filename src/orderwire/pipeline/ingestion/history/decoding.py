@@ -1,0 +1,118 @@
+"""Decode a block into files of readings, which wait for `matching`. Executors run it."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from operator import itemgetter
+from pathlib import PurePath
+
+import pyarrow as pa
+
+from orderwire.pipeline.decoding.formats.tags.documents import LimitError
+from orderwire.pipeline.ingestion.history.blocks import Block
+from orderwire.pipeline.ingestion.history.csv_reader import CsvReader
+from orderwire.pipeline.ingestion.history.entries import Context
+from orderwire.pipeline.ingestion.history.findings import LineError, Tally
+from orderwire.pipeline.ingestion.history.json_reader import JsonReader
+from orderwire.pipeline.ingestion.history.matching import READINGS, Waiting, write_waiting
+from orderwire.pipeline.ingestion.history.options import ImportOptions
+from orderwire.pipeline.ingestion.history.point_reader import PointReader
+from orderwire.pipeline.ingestion.history.reader import Reader, Row, UntimedError
+from orderwire.trace.locations import Location
+
+FILE_ROWS = 131_072
+READERS: dict[str, Callable[..., Reader]] = {
+    "csv": CsvReader,
+    "json": JsonReader,
+    "line protocol": PointReader,
+}
+_IMPORTED_BEFORE = (
+    "the table has this line as an import with other options read it ({}), and it was not added "
+    "again. To replace such readings, first remove them with `orderwire lake erase`"
+)
+_time_tag_and_number = itemgetter(0, 2, 3)
+
+
+@dataclass
+class Decoded:
+    """A task's report on one block."""
+
+    waiting: list[Waiting] = field(default_factory=list)
+    tally: Tally = field(default_factory=Tally)
+    former: dict[ImportOptions, Waiting] = field(default_factory=dict)
+    """Readings that only earlier options give. Their lines were refused."""
+
+
+@dataclass
+class _EarlierImport:
+    """Finds the lines that other options read differently."""
+
+    reader: Reader
+    former: list[Row] = field(default_factory=list)
+    """One reading of each such line."""
+    replacements: set[Row] = field(default_factory=set)
+
+    def differs(self, context: Context, text: str, rows: Sequence[Row]) -> bool:
+        kept = set(map(_time_tag_and_number, rows))
+        for old in _read(self.reader, context, text)[0]:
+            if _time_tag_and_number(old) not in kept:
+                self.former.append(old)
+                self.replacements.add(next((new for new in rows if new[2] == old[2]), rows[0]))
+                return True
+        return False
+
+    def evidence(self) -> list[Row]:
+        """In another zone, a constant tag has mostly the same readings, which prove nothing."""
+        return [each for each in self.former if each not in self.replacements] or self.former
+
+
+def decode(folder: Location, options: ImportOptions, now_us: int, block: Block) -> Decoded:
+    """Stage the readings of each line, or else refuse it."""
+    stem = PurePath(block.file.name.removesuffix(".gz")).stem
+    reader, *others = (
+        READERS[block.dialect.syntax](each, block.dialect, stem, now_us)
+        for each in (options, *block.earlier)
+    )
+    earlier = [_EarlierImport(each) for each in others]
+    report = Decoded()
+    collected: list[Row] = []
+    for context, entries in block.sections():
+        for line, span, text in entries:
+            rows, error = _read(reader, context, text)
+            for each in earlier:
+                if rows and each.differs(context, text, rows):
+                    rows, error = [], LineError(_IMPORTED_BEFORE, each.reader.options.as_flags())
+            if error:
+                report.tally.refused.add(error, line, span)
+            elif rows:
+                report.tally.imported += span
+            else:
+                report.tally.skipped += span
+            for warning in reader.warnings:
+                report.tally.warnings.add(warning, line)
+            collected += rows
+            if len(collected) >= FILE_ROWS:
+                report.waiting.append(_write(collected, folder))
+                collected = []
+    if collected:
+        report.waiting.append(_write(collected, folder))
+    for each in earlier:
+        if each.former:
+            report.former[each.reader.options] = _write(each.evidence(), folder)
+    return report
+
+
+def _read(reader: Reader, context: Context, text: str) -> tuple[list[Row], LineError | None]:
+    reader.warnings.clear()
+    try:
+        return reader.read(context, text), None
+    except UntimedError as error:
+        return error.rows, error
+    except LineError as error:
+        return [], error
+    except LimitError:
+        return [], LineError("it is nested too deeply; correct or remove it")
+
+
+def _write(rows: Sequence[Row], folder: Location) -> Waiting:
+    columns = [list(map(itemgetter(at), rows)) for at in range(len(READINGS))]
+    return write_waiting(pa.table(columns, READINGS), folder)

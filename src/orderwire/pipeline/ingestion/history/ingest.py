@@ -1,0 +1,301 @@
+"""Text files into a tag table, each reading once.
+
+Tasks divide the files into blocks. In each round, further tasks decode some blocks and leave out
+the readings that the table has, and one commit adds the rest. The rows are the only record of
+progress, so a crash or a restore needs no recovery. All imports share one Delta application id,
+so a commit fails if another import has committed since the table was read.
+"""
+
+import logging
+import time
+import uuid
+from collections.abc import Iterable, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field
+from functools import partial
+
+import msgspec
+from pyspark.sql import SparkSession
+
+from orderwire.pipeline.account import horizon
+from orderwire.pipeline.decoding import kinds
+from orderwire.pipeline.decoding.formats.tags.columns import STORED
+from orderwire.pipeline.errors import (
+    InterferenceError,
+    OptionError,
+    TableChangedError,
+    WriterConflictError,
+)
+from orderwire.pipeline.ingestion.history import arguments, matching
+from orderwire.pipeline.ingestion.history.blocks import Block, Divided, TextFile, divide
+from orderwire.pipeline.ingestion.history.decoding import Decoded, decode
+from orderwire.pipeline.ingestion.history.ledger import Ledger
+from orderwire.pipeline.ingestion.history.matching import Matched, Period, Waiting
+from orderwire.pipeline.ingestion.history.options import ImportOptions
+from orderwire.pipeline.ingestion.shares import make_folder
+from orderwire.pipeline.ingestion.typed.landing import COMMIT_ATTEMPTS_MAX
+from orderwire.pipeline.ingestion.typed.target import Target
+from orderwire.pipeline.maintenance import operations
+from orderwire.pipeline.maintenance.old_rows import bounds_ms
+from orderwire.pipeline.spark.jobs import described, map_tasks
+from orderwire.pipeline.spark.shipping import prepare_executors
+from orderwire.pipeline.spark.sizes import groups_of
+from orderwire.pipeline.storage.features import check_readable
+from orderwire.pipeline.storage.lake import FILES_LOCK_SECONDS, Lake
+from orderwire.pipeline.storage.lake_files import reported_files
+from orderwire.trace.locations import Location, remove_folder
+
+_LOG = logging.getLogger(__name__)
+APPLICATION = "import"
+ROUND_BYTES_PER_CORE = 64 << 20
+"""The text of one commit. It limits the waiting readings, and the work that a crash can undo."""
+_US_PER_MS = 1_000
+
+
+class HistoryImported(msgspec.Struct, frozen=True):
+    """What `import_history` did. Each line that was read is imported, skipped or refused."""
+
+    rows: int
+    """The readings that were added."""
+    duplicates: int
+    """The readings that the table or another line had already."""
+    imported_lines: int
+    skipped_lines: int
+    """Headers, comments, and other lines without a reading."""
+    refused_lines: int
+    errors: list[str]
+    """Why lines or whole files were refused, with file, line and remedy."""
+    warnings: list[str]
+
+
+def import_history(
+    spark: SparkSession,
+    lake: Lake,
+    files: arguments.Paths,
+    table: str,
+    *,
+    topic: str | None = None,
+    time_field: Iterable[str] | str = (),
+    time_zone: str | None = None,
+    date_order: str | None = None,
+    epoch_unit: str | None = None,
+    csv_delimiter: str | None = None,
+    decimal_comma: bool = False,
+    charset: str | None = None,
+    tag_list: Iterable[str] | str = (),
+) -> HistoryImported:
+    """Add the readings in CSV, JSON Lines and InfluxDB's line protocol to a tag table.
+
+    A reading is left out if the table has one with its topic, tag, time and value, so files may
+    overlap, grow or be imported again. The table's ingest can keep running. Lines that cannot be
+    read are listed in the result's `errors`, and all others are imported.
+
+    Args:
+        spark: A session with its own JVM, not Spark Connect.
+        lake: The lake that holds the table.
+        files: Files or folders, local or on `s3://`, also compressed with gzip.
+        table: A tag table, which is created if it is missing.
+        topic: The topic of the lines that name none. `{NAME}` in it is the value of a column or
+            field, and `{file}` is the file's name without its extension.
+        time_field: The column or field with the time, unless it has a usual name. `A+B` joins two
+            columns with the date and the time of day.
+        time_zone: The zone of the times without an offset. Default: UTC.
+        date_order: `dmy`, `mdy` or `ymd`, for dates such as `03/04/2026`.
+        epoch_unit: `d`, `s`, `ms`, `us` or `ns`, for times since 1970. By default, their number of
+            digits decides.
+        csv_delimiter: One character, or `tab`. By default, the header shows it.
+        decimal_comma: Whether `1,234` has a fraction and `1.234` has none.
+        charset: The character set of files that are not UTF-8 and have no byte order mark.
+        tag_list: As in `ingest_table`, for JSON payloads.
+
+    Raises:
+        PipelineError: An argument is invalid, or the lake cannot be used.
+    """
+    options = arguments.checked_options(locals())
+    if not hasattr(spark, "_jsc"):
+        raise OptionError("importing files needs a session with its own JVM")
+    arguments.check_table(lake, table)
+    found, others = arguments.find_files(files, lake)
+    prepare_executors(spark)
+    staging = lake.root / "_staging" / APPLICATION / uuid.uuid4().hex
+    with ExitStack() as held, described(spark, f"import into table {table}"):
+        _lock(lake, held)
+        remove_folder(staging.parent)
+        lake.clean(table, APPLICATION)
+        held.callback(remove_folder, staging)
+        run = _Run(spark, lake, table, options, staging)
+        run.import_files(found)
+    return run.result(others)
+
+
+def _lock(lake: Lake, held: ExitStack) -> None:
+    """Take the lock of all ingests of files, which an erasure also holds."""
+    try:
+        held.enter_context(lake.lock("bags", "ingest of files"))
+    except WriterConflictError:
+        _LOG.warning("waiting for another ingest of files, or an erasure, to finish")
+        held.enter_context(lake.lock("bags", "ingest of files", FILES_LOCK_SECONDS))
+
+
+@dataclass
+class _Run:
+    spark: SparkSession
+    lake: Lake
+    table: str
+    options: ImportOptions
+    staging: Location
+    files: dict[Location, Divided] = field(default_factory=dict)
+    matched: list[Matched] = field(default_factory=list)
+    readings: int = 0
+
+    def __post_init__(self) -> None:
+        remembered = self._target().declared.notation
+        self.options = msgspec.structs.replace(self.options, remembered=remembered)
+        root = self.lake.path(self.table)
+        self._ledger = Ledger(root, self.options)
+        self._horizon_ms = horizon.load(root, horizon.WHOLE_TABLE).before_ms
+
+    def import_files(self, files: Sequence[TextFile]) -> None:
+        round_bytes = ROUND_BYTES_PER_CORE * self.spark.sparkContext.defaultParallelism
+        for group in groups_of(files, [each.size_bytes for each in files], round_bytes):
+            make_folder(self.staging)
+            reports = map_tasks(self.spark, partial(divide, self.staging, self.options), group)
+            blocks = []
+            for file, report in zip(group, reports, strict=True):
+                self.files[file.path] = report
+                earlier = self._ledger.other_options(report.head)
+                blocks += [each._replace(earlier=earlier) for each in report.blocks]
+            for some in groups_of(blocks, [each.size_bytes for each in blocks], round_bytes):
+                self._import_blocks(some)
+            remove_folder(self.staging)
+
+    def _import_blocks(self, blocks: Sequence[Block]) -> None:
+        make_folder(folder := self.staging / "readings")
+        waiting, heads = [], []
+        for block, report in zip(blocks, self._decode(blocks, folder), strict=True):
+            self.files[block.file].tally.extend(report.tally)
+            if report.waiting:
+                waiting += report.waiting
+                heads.append(self.files[block.file].head)
+        if waiting:
+            target = self._target()
+            target.check_layout(as_tags=True)
+            if not target.columns:
+                with suppress(InterferenceError):  # the table's ingest was first
+                    target.create(STORED, kinds.EMPTY)
+            self._ledger.record(heads)
+            self._commit(waiting)
+            self.readings += sum(each.rows for each in waiting)
+            _LOG.info("imported %d readings, up to file %s", self.readings, blocks[-1].file)
+        remove_folder(folder)
+
+    def _target(self) -> Target:
+        return Target(self.lake, self.table, lambda task, items: [], (), upsert=False)
+
+    def _decode(self, blocks: Sequence[Block], folder: Location) -> list[Decoded]:
+        """Decode a block again without those earlier options whose readings the table lacks."""
+        task = partial(decode, folder, self.options, time.time_ns() // 1_000)
+        reports: dict[int, Decoded] = {}
+        left = dict(enumerate(blocks))
+        while left:
+            reports.update(zip(left, map_tasks(self.spark, task, [*left.values()]), strict=True))
+            former = {(at, old): it for at in left for old, it in reports[at].former.items()}
+            if not former:
+                break
+            with operations.exclusively(self.lake, self.table):
+                periods = self._with_stored(each.period() for each in former.values())
+                found = map_tasks(self.spark, matching.is_mostly_stored, periods)
+            gone = {key for key, is_stored in zip(former, found, strict=True) if not is_stored}
+            left = {
+                at: block._replace(earlier=kept)
+                for at, block in left.items()
+                if (kept := tuple(o for o in block.earlier if (at, o) not in gone)) != block.earlier
+            }
+        return list(reports.values())
+
+    def _commit(self, waiting: Sequence[Waiting]) -> None:
+        lake, table = self.lake, self.table
+        reports: list[Matched] = []
+
+        def write(folder: Location) -> list[Location]:
+            make_folder(folder)
+            task = partial(matching.write_new, folder, self._horizon_ms * _US_PER_MS)
+            with operations.exclusively(lake, table):  # a running ingest postpones its vacuum
+                periods = self._with_stored(matching.periods_of(waiting))
+                reports[:] = map_tasks(self.spark, task, periods)
+            if not (rows := {name: n for each in reports for name, n in each.files.items()}):
+                raise _NothingNewError
+            return reported_files(folder, rows)
+
+        for _ in range(COMMIT_ATTEMPTS_MAX):
+            batch = (lake.recorded(table, APPLICATION) or 0) + 1
+            try:
+                if not lake.append_files(table, STORED, write, APPLICATION, batch).skipped:
+                    self.matched += reports
+                    return
+            except _NothingNewError:
+                return
+            except (TableChangedError, InterferenceError) as error:
+                _LOG.info("repeating a commit: %s", error)
+        raise InterferenceError(f"other programs keep changing table {table}; run again")
+
+    def _with_stored(self, periods: Iterable[Period]) -> list[Period]:
+        """Give each period the table's files that may have rows in it."""
+        table = self.lake.existing(self.table)
+        bounds = {path: bounds_ms(file, kinds.TIME.name) for path, file in table.files.items()}
+        found = []
+        for period in periods:
+            first_ms, last_ms = period.first_us // _US_PER_MS, period.last_us // _US_PER_MS
+            files = [
+                path
+                for path, own in bounds.items()
+                if own is None or (own[0] <= last_ms and first_ms <= own[1])
+            ]
+            check_readable(table, files)
+            found.append(period._replace(stored=files))
+        return found
+
+    def result(self, other_files: Sequence[Location]) -> HistoryImported:
+        errors = []
+        for path, report in self.files.items():
+            errors += report.tally.refused.messages(path)
+            errors += [report.damage] if report.damage else []
+        tallies = [report.tally for report in self.files.values()]
+        rows = sum(sum(each.files.values()) for each in self.matched)
+        return HistoryImported(
+            rows=rows,
+            duplicates=self.readings - rows,
+            imported_lines=sum(each.imported for each in tallies),
+            skipped_lines=sum(each.skipped for each in tallies),
+            refused_lines=sum(each.refused.count for each in tallies),
+            errors=errors,
+            warnings=[*self._warnings(other_files)],
+        )
+
+    def _warnings(self, other_files: Sequence[Location]) -> Iterable[str]:
+        if expired := sum(each.expired for each in self.matched):
+            day = time.strftime("%Y-%m-%d", time.gmtime(self._horizon_ms / 1_000))
+            yield (
+                f"at least {expired:,} of the new readings are older than table {self.table} keeps "
+                f"them (since {day}), so its ingest's --keep-days will remove them. Raise that "
+                "and import again, or import into another table"
+            )
+        if conflicts := [each for each in self.matched if each.conflicts]:
+            yield (
+                f"{sum(each.conflicts for each in conflicts):,} new readings share their topic, "
+                f"tag and time with another value, such as {conflicts[0].example}. All are kept. "
+                "If a column distinguishes their devices, name it as in --topic 'plant/{COLUMN}'"
+            )
+        if other_files:
+            yield (
+                f"{len(other_files):,} files were left out because of their extensions, such as "
+                f"{other_files[0]}; name such a file itself to import it"
+            )
+        for path, report in self.files.items():
+            yield from report.tally.warnings.messages(path, with_lines=False)
+            if not (report.tally.imported or report.tally.refused.count or report.damage):
+                yield f"{path} has no readings"
+
+
+class _NothingNewError(Exception):
+    """Ends a commit that would be empty."""

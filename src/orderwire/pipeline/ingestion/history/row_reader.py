@@ -1,0 +1,107 @@
+"""The readings of a row whose columns have roles. It is a line of CSV, or a flat JSON object."""
+
+import re
+from abc import abstractmethod
+from base64 import b64decode
+from collections.abc import Sequence
+from typing import Any
+
+from orderwire.pipeline.decoding.formats.tags.documents import as_json
+from orderwire.pipeline.decoding.formats.tags.line_protocol import tag_of
+from orderwire.pipeline.decoding.formats.tags.lists import KEPWARE
+from orderwire.pipeline.decoding.formats.tags.paths import WHOLE, member
+from orderwire.pipeline.decoding.formats.tags.payloads import read_payload
+from orderwire.pipeline.decoding.formats.tags.values import quality_of, storable
+from orderwire.pipeline.ingestion.history.findings import LineError
+from orderwire.pipeline.ingestion.history.headers import Columns
+from orderwire.pipeline.ingestion.history.reader import Reader, Row, checked_name, rows_of
+from orderwire.pipeline.ingestion.history.times import has_date
+
+Value = tuple[float | None, str | None]
+"""The columns `number` and `text`."""
+_MIDNIGHT = re.compile(r"[T ]0?0:00(:00)?$")
+_NEXT_TAG = re.compile(r"(?<!\\),(?=[^,=]++=)")
+_EQUALS = re.compile(r"(?<!\\)=|\Z")
+_ESCAPE = re.compile(r"\\(?=[ ,=])")
+_SINCE_1970 = re.compile(r"\d{10}")
+
+
+class RowReader(Reader):
+    """A subclass finds the columns and the cells. An empty cell is None."""
+
+    @abstractmethod
+    def value_of(self, cell: Any) -> Value:
+        """Convert a cell."""
+
+    def read_row(self, columns: Columns, cells: Sequence[Any]) -> list[Row]:
+        """Return the readings of a row that has a cell for each column."""
+
+        def text(at: int | None) -> str:
+            return "" if at is None else text_of(cells[at])
+
+        def named(name: str) -> str:
+            return text(columns.names.index(name)) if name in columns.names else ""
+
+        topic = self.topic_of(named, text(columns.topic), text(columns.device))
+        time_us = self.time_of(_time_text([text(at) for at in columns.time]))
+        if columns.payload is not None:
+            is_replayed = named("retain").lower() in ("1", "true")
+            payload = text(columns.payload).encode(errors="surrogatepass")
+            message = read_payload(topic, payload, self.settings, time_us, is_replayed=is_replayed)
+            return rows_of(message, topic, None if is_replayed else time_us)
+
+        tag = WHOLE if columns.tag is None else checked_name(text(columns.tag))
+        others = [(columns.names[at], cells[at]) for at in columns.others if cells[at] is not None]
+        if columns.measurement is not None:
+            series = [(columns.names[at], text(at)) for at in columns.series if text(at)]
+            series += _tag_set(text(columns.tag_set))
+            measurement = text(columns.measurement)
+            tag = checked_name(tag_of(measurement, series, tag))
+            others = [(checked_name(tag_of(measurement, series, name)), it) for name, it in others]
+        elif columns.tag is not None:
+            others = [(member(tag, name), cell) for name, cell in others]
+        value_of = self.value_of
+        rows: list[Row] = [(time_us, topic, name, *value_of(it), None, None) for name, it in others]
+        quality = None if columns.quality is None else cells[columns.quality]
+        if columns.stored:
+            stored = self._stored({name: cells[at] for name, at in columns.stored.items()})
+            rows.append((time_us, topic, tag, *stored, quality_of(quality, ())))
+        elif columns.value is not None:
+            value = value_of(cells[columns.value])
+            rows.append((time_us, topic, tag, *value, None, quality_of(quality, KEPWARE.good)))
+        return rows
+
+    def _stored(self, cells: dict[str, Any]) -> tuple[float | None, str | None, bytes | None]:
+        """Read the columns `number`, `text` and `bytes` of an exported tag table."""
+        number, other = self.value_of(cells.get("number"))
+        text, encoded = cells.get("text"), cells.get("bytes")
+        if text is None and number is None:
+            text = other
+        try:
+            binary = None if encoded is None else b64decode(text_of(encoded), validate=True)
+        except ValueError:
+            raise LineError("the bytes {} are not Base64; correct them", encoded) from None
+        return number, None if text is None else storable(text_of(text)), binary
+
+
+def text_of(cell: Any) -> str:
+    """Return a string as it is, and any other value as JSON."""
+    if cell is None:
+        return ""
+    return str(cell) if isinstance(cell, str) else as_json(cell)
+
+
+def _tag_set(text: str) -> list[tuple[str, str]]:
+    """InfluxDB 1's server escapes `a=1,b=2`. Its command line does not, and lists absent tags."""
+    pairs = (_EQUALS.split(each, 1) for each in _NEXT_TAG.split(text))
+    return [(_ESCAPE.sub("", key), _ESCAPE.sub("", value)) for key, value in pairs if value]
+
+
+def _time_text(cells: list[str]) -> str:
+    """Join a date and a time of day, unless the latter is complete."""
+    if len(cells) < 2:
+        return "".join(cells)
+    date, clock = cells
+    if has_date(clock) or _SINCE_1970.match(clock) or not clock:
+        return clock
+    return f"{_MIDNIGHT.sub('', date)} {clock}"
