@@ -15,6 +15,7 @@ Needs root, Mosquitto, iproute2 and Maven.
 
 import json
 import os
+import re
 import signal
 import socket
 import statistics
@@ -30,7 +31,7 @@ from typing import Any
 
 import numpy as np
 import psutil
-import pyarrow.parquet as pq
+import pyarrow.dataset as ds
 from confluent_kafka.admin import AdminClient, NewTopic
 from deltalake import DeltaTable
 from harness import arguments, at_least, report
@@ -43,6 +44,7 @@ sys.path.append(str(Path(__file__).parents[1] / "tests/support"))
 from apache_kafka import running_kafka
 from maven import connector_jars, delta_jars, kafka_jars
 
+GUIDE = Path(__file__).parents[1] / "docs/guides/plant.md"
 RATES = (1_000, 5_000, 10_000, 15_000)
 DEVICES = 200
 MQTT, LOG = ("127.0.0.1", 1883), "127.0.0.1:9092"
@@ -116,9 +118,11 @@ class Site:
 
 
 def start_ours(site: Site) -> None:
+    settings = re.search(r'ingest.toml"\n(.*?)```', GUIDE.read_text(), re.DOTALL)
+    assert settings is not None
     (site.folder / "ingest.toml").write_text(
-        f'topic = ["plant/#"]\ntable = "{site.table.name}"\nlake = "{site.table.parent}"\n'
-        f'trigger = "{site.trigger_s}s"\n'
+        re.sub("(?m)^(lake|trigger) =.*", "", settings[1])
+        + f'lake = "{site.table.parent}"\ntrigger = "{site.trigger_s}s"\n'
     )
     site.start(*ORDERWIRE, "up", "--data=up", f"--listen={LOG}", "--ingest=ingest.toml")
     bridge = ("bridge", "mqtt", f"--url=mqtt://{MQTT[0]}:{MQTT[1]}", "--in=plant/#")
@@ -195,6 +199,13 @@ class Devices:
                 pass
 
 
+def field_values(rows: ds.Dataset, name: str) -> np.ndarray:
+    """Return a field of all messages, from a wide table or a tag table."""
+    if "tag" in rows.schema.names:
+        return rows.to_table(["number"], ds.field("tag") == name)["number"].to_numpy()
+    return rows.to_table([name])[name].to_numpy()
+
+
 class Commits:
     """Follows a table's log, and keeps the number, publish time and delay of each row."""
 
@@ -210,10 +221,9 @@ class Commits:
             readable = commit.stat().st_ctime  # of the link or rename that has published it
             actions = [json.loads(line) for line in commit.read_text().splitlines()]
             added = [each["add"] for each in actions if each.get("add", {}).get("dataChange")]
-            files = [pq.ParquetFile(self._table / each["path"]) for each in added]
-            parts = [file.read(["n", "sent"]) for file in files if file.metadata.num_rows]
-            if parts:
-                numbers, sent = (np.concatenate([p[name] for p in parts]) for name in ("n", "sent"))
+            rows = ds.dataset([str(self._table / each["path"]) for each in added])
+            if rows.count_rows():
+                numbers, sent = field_values(rows, "n"), field_values(rows, "sent")
                 self.rows.append(np.column_stack([numbers, sent, readable - sent]))
             self._version += 1
         return len(self.rows) > before
@@ -298,8 +308,8 @@ def measure(
         for rate in rates:
             results[rate] = at_rate(site, devices, commits, rate, seconds)
             print(f"{system} at {rate}: {results[rate]}", file=sys.stderr)
-        stored = DeltaTable(site.table).to_pyarrow_table(columns=["n"])
-        check_each_once(stored["n"].to_numpy(), devices.sent)
+        stored = ds.dataset(DeltaTable(site.table).file_uris())
+        check_each_once(field_values(stored, "n").astype(np.int64), devices.sent)
         return results
 
 

@@ -50,9 +50,8 @@ from snippets import snippets
 from orderwire.chaos.namespaces import Namespace, program
 from orderwire.pipeline import Lake, optimize
 from orderwire.pipeline.ingestion.auto.trigger import WAIT_MAX_S
-from orderwire.pipeline.maintenance.compaction import TIER_FILES_MAX
+from orderwire.pipeline.maintenance.compaction import TIER_FILES_MAX, file_rows, merge_task
 from orderwire.pipeline.maintenance.jobs import STEP_BYTES, STEP_ROWS, stored_file
-from orderwire.pipeline.maintenance.tasks import merge_files
 
 ROOT = Path(__file__).parents[2]
 ORDERWIRE = sys.executable, "-m", "orderwire"
@@ -69,6 +68,8 @@ COUNTERS = (
     f"add rule ip link out tcp dport 9092 meta skgid {BRIDGE_GROUP} ct mark set 1 counter",
     "add rule ip link out tcp sport 9092 ct mark 1 counter",
 )
+PLANT_TAGS = 4
+"""The rows of each message."""
 START_S = 3
 DAY_S = 86_400
 until = Poller(seconds=600, interval_s=0.5).blocking
@@ -212,18 +213,23 @@ class Site:
         return sum(self._file_totals("size_bytes").values())
 
     def _records(self):
+        return sum(1 for _ in self.records())
+
+    def records(self):
+        """Yield the publishers' records in the log."""
         settings = {"bootstrap.servers": BROKER, "group.id": "count", "enable.partition.eof": True}
         settings |= {"enable.auto.commit": False, "fetch.wait.max.ms": 10, "log_level": 0}
-        count = 0
         with contextlib.closing(Consumer(settings | self._login)) as consumer:
             consumer.assign([TopicPartition(self._kafka_topic, 0, OFFSET_BEGINNING)])
             while (record := consumer.poll(10)) is not None and record.error() is None:
-                count += record.key() in self._keys
-        return count
+                if record.key() in self._keys:
+                    yield record
 
     def _rows(self):
+        """Return the messages in the tables."""
         totals = self._file_totals("num_records")
-        return sum(rows for name, rows in totals.items() if not name.endswith("dead_letters"))
+        rows = sum(rows for name, rows in totals.items() if not name.endswith("dead_letters"))
+        return rows / PLANT_TAGS if self._source == "plant" else rows
 
     def _file_totals(self, column):
         """Return by table the sum of a property of its current files."""
@@ -295,14 +301,14 @@ def later_merges(lake, name):
     table = lake.snapshot(name)
     path = max(table.files, key=lambda each: table.files[each]["num_records"])
     size, rows = table.files[path]["size_bytes"], table.files[path]["num_records"]
-    fitting = min(STEP_BYTES // size, STEP_ROWS // rows)
+    fitting = min(STEP_BYTES // size, (file_rows(table) or STEP_ROWS) // rows)
     if fitting < 2:
         return Counter()
     rounds = 1 + int(math.log(fitting / 2, TIER_FILES_MAX))
     copies = [stored_file(table, path)] * min(fitting, TIER_FILES_MAX)
     with tempfile.TemporaryDirectory() as folder:
         began = time.process_time()
-        merge_files(Path(folder), table.columns, copies)
+        merge_task(table)(Path(folder), table.columns, copies)
         file_s = (time.process_time() - began) / len(copies)
     files = lake.rows(name) / rows
     return Counter(cpu_s=rounds * files * file_s, replaced=rounds * files * size)

@@ -18,6 +18,9 @@ _STRING = r""""(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'"""
 _SCALAR = rf"{_STRING}|[^\s,:\[\]{{}}]+"
 _MEMBER = re.compile(rf"({_STRING})\s*:\s*(?=(\[(?:\s*(?:{_SCALAR})\s*,?)*+|{_SCALAR}))")
 """A name and its scalar, or the scalars that begin its array. The rest may be invalid JSON."""
+_LABEL_PART = r"((?:\\.|[^\\,={}])++)"
+_LABEL = re.compile(rf"[{{,]{_LABEL_PART}={_LABEL_PART}(?=[,}}])")
+_ESCAPED = re.compile(r"\\(.)")
 _BARE = "value"
 """The field that a payload fills if it is no object."""
 _UNPARSED = ValueError, RecursionError, InvalidOperation
@@ -44,18 +47,26 @@ class Match:
                 yield from self._masks(values.combine_chunks(), column, rest)
 
     def in_readings(self, rows: pa.Table) -> np.ndarray:
-        """Return which rows of a tag table have it as their tag, or in text that was kept whole."""
+        """Return which rows of a tag table have it: as their tag, its label, or in JSON text."""
         path = self.path.lower()
         is_tag = where(rows["tag"], lambda tag: path in (tag.lower(), _field_of(tag).lower()))
         self.was_in_payload |= bool(is_tag.any())
         texts = rows["text"].combine_chunks()
         is_number = self._value.is_in(rows["number"]) & as_mask(texts.is_null())
-        found: np.ndarray = is_tag & is_number
+        found = where(rows["tag"], self._has_label)
+        self.was_in_payload |= bool(found.any())
+        found |= is_tag & is_number
         found[is_tag] |= self._in_texts(texts.filter(is_tag), "")
         payloads = pc.coalesce(texts.cast(pa.binary()), rows["bytes"])
         has_members = as_mask(pc.match_substring(payloads, ":"))
         found[has_members] |= self.in_payloads(payloads.filter(has_members), at_any_depth=True)
         return found
+
+    def _has_label(self, tag: str) -> bool:
+        """A tag from line protocol has labels, as in `cpu.idle{host=a}`."""
+        labels = ([_ESCAPED.sub(r"\1", each) for each in pair] for pair in _LABEL.findall(tag))
+        wanted = self.path.lower(), self._value.text
+        return any((name.lower(), value) == wanted for name, value in labels)
 
     def in_payloads(self, payloads: pa.ChunkedArray, *, at_any_depth: bool) -> np.ndarray:
         """Return which undecoded records have it. Those that are not JSON may have it anywhere."""

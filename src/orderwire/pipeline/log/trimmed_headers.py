@@ -179,10 +179,10 @@ def _implied_headers(rows: pa.RecordBatch) -> dict[str, pa.Array]:
     names = {name for name in rows.schema.names if rows[name].null_count < len(rows)}
     implied = {}
     if "_schema_id" in names:
-        ids = matching(rows["_schema_id"], f"^[0-9a-f]{{{ID_DIGITS}}}$")
+        ids = _matching(rows["_schema_id"], f"^[0-9a-f]{{{ID_DIGITS}}}$")
         implied[SCHEMA_HEADER] = filled(REFERENCE_PREFIX.decode() + '%"}', ids)
     if {"_publisher", "_publisher_sequence"} <= names:
-        publishers = matching(rows["_publisher"], PUBLISHER_PATTERN)
+        publishers = _matching(rows["_publisher"], PUBLISHER_PATTERN)
         implied[number_headers()[0]] = filled("%:%", publishers, rows["_publisher_sequence"])
     if "_robot" in names:
         implied[PREFIX_HEADER] = rows["_robot"].cast(pa.binary())
@@ -217,7 +217,7 @@ def _item(lists: pa.Array, index: int) -> pa.Array:
     return lists.values.take(pa.array(at, mask=at >= offsets[1:]))
 
 
-def matching(texts: pa.Array, pattern: str) -> pa.Array:
+def _matching(texts: pa.Array, pattern: str) -> pa.Array:
     """Make the other texts null. Few texts are distinct, and usually all match."""
     distinct = texts.unique()
     others = distinct.filter(pc.invert(pc.match_substring_regex(distinct, pattern)))

@@ -8,7 +8,7 @@ import math
 import time
 from bisect import bisect
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 
 import pyarrow.parquet as pq
@@ -201,13 +201,18 @@ def merging(
         if actions:
             lake.commit_actions(name, table, actions, is_unaffected=partial(are_intact, replaced))
 
-    merge = sorting.sort_files if sorting.is_sortable(table.columns) else merge_files
+    merge = merge_task(table)
     tasks = []
     for files in groups:
         inputs = [jobs.stored_file(table, file) for file in files]
         compact = not is_step or _may_stay(table, files)
         tasks.append(partial(merge, table.root, table.columns, inputs, compact=compact))
     return jobs.Work(tasks, commit, replaced, jobs.cost_of(table, replaced))
+
+
+def merge_task(table: Snapshot) -> Callable[..., Written]:
+    """Return the function that merges this table's files."""
+    return sorting.sort_files if sorting.is_sortable(table.columns) else merge_files
 
 
 def _may_stay(table: Snapshot, files: Sequence[str]) -> bool:

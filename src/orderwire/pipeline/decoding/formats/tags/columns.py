@@ -22,7 +22,7 @@ METADATA = pa.schema(
     kinds.METADATA.field(name)
     for name in (
         *("_topic", "_partition", "_offset", "_timestamp_ms", "_key"),
-        *("_source", "_stream_topic", "_stream", "_sequence", "_publisher", "_publisher_sequence"),
+        *("_source", "_stream_topic", "_stream", "_sequence"),
     )
 )
 """What the account, retention and erasure need of a row's record. Null in an imported row.
