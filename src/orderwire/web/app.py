@@ -205,6 +205,7 @@ class Console:
                 Route("/api/messages/causality", self._causality),
                 Route("/api/cluster/settings", self._topic_settings),
                 Route("/api/tables", self._lake_tables),
+                Route("/api/tables/csv", self._tables.download),
                 Route("/api/tables/{reader}", self._lake_table),
                 Route("/api/audit/sources", lambda _: _json(settings.audits)),
                 Route("/api/audit", self._audit),

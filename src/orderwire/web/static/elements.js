@@ -74,24 +74,27 @@ export function pager({ page, total }, size, turn) {
   );
 }
 
-/** A card whose rows the server filters, sorts and pages. `render(rows, state, change)` shows them. */
-export function paged({ heading, path, size = 15, where = {}, sort = "", problems, nothing, render, controls }) {
+/** A card whose rows the server filters, sorts and pages. `render(rows, state, change)` shows them, and `received` gets each response. */
+export function paged({ heading, path, size = 15, where = {}, sort = "", problems, nothing, render, controls, received }) {
   const state = { page: 0, size, q: "", sort, ...where };
   const body = h("div");
-  let latest = 0;
+  let loading = new AbortController();
   let rendered = "";
   async function refresh() {
-    const turn = ++latest;
-    const result = await get(path, state);
+    loading.abort();
+    const { signal } = (loading = new AbortController());
+    const result = await get(path, state, signal).catch((error) => signal.aborted || Promise.reject(error));
+    if (signal.aborted) return;
+    received?.(result);
     const text = JSON.stringify([result, state, innerWidth]);
     const selection = getSelection();
     const selecting = !selection.isCollapsed && body.contains(selection.anchorNode);
-    if (turn !== latest || text === rendered || selecting) return;
+    if (text === rendered || selecting) return;
     rendered = text;
     state.page = result.page;
     const none = state.q || state.problems ? empty("No matches", "Change the filter to see more.") : nothing();
     const { scrollLeft = 0, scrollTop = 0 } = body.firstChild ?? {};
-    const focusable = () => [".pager button", "th button", "a"].flatMap((each) => [...body.querySelectorAll(each)]);
+    const focusable = () => [".pager button", "th button", "a", "input"].flatMap((each) => [...body.querySelectorAll(each)]);
     const focused = focusable().indexOf(document.activeElement);
     body.replaceChildren(result.total ? render(result.rows, state, change) : none, pager(result, size, (page) => change({ page })));
     body.firstChild.scrollTo(scrollLeft, scrollTop);
@@ -100,7 +103,10 @@ export function paged({ heading, path, size = 15, where = {}, sort = "", problem
   function change(values) {
     Object.assign(state, { page: 0 }, values);
     getSelection().containsNode(body, true) && getSelection().removeAllRanges();
-    refresh().catch((error) => {
+    reload();
+  }
+  function reload() {
+    return refresh().catch((error) => {
       rendered = "";
       body.replaceChildren(failure(error));
     });
@@ -108,9 +114,9 @@ export function paged({ heading, path, size = 15, where = {}, sort = "", problem
   const node = card(heading, [
     controls,
     problems && h("label", { class: "check" }, h("input", { type: "checkbox", onchange: (event) => change({ problems: event.target.checked }) }), problems),
-    h("input", { type: "search", placeholder: "Filter", "aria-label": `Filter: ${heading}`, oninput: (event) => change({ q: event.target.value }) }),
+    h("input", { type: "search", value: state.q, placeholder: "Filter", "aria-label": `Filter: ${heading}`, oninput: (event) => change({ q: event.target.value }) }),
   ], body);
-  return { node, refresh };
+  return { node, refresh, reload };
 }
 
 /** Columns are [heading, key, render, class]. Without `change` the table cannot be sorted. */
@@ -118,7 +124,7 @@ export function grid(columns, rows, state = {}, change = null) {
   const header = ([heading, key, , kind]) => {
     const order = { [key]: "ascending", [`-${key}`]: "descending" }[state.sort];
     const [first, second] = kind === "number" ? [`-${key}`, key] : [key, `-${key}`];
-    const sortable = change && !Array.isArray(rows[0][key]);
+    const sortable = change && key && !Array.isArray(rows[0][key]);
     const sort = () => change({ sort: state.sort === first ? second : first });
     return h("th", { class: kind, "aria-sort": order }, sortable ? h("button", { onclick: sort }, heading) : heading);
   };

@@ -2,6 +2,7 @@
 import { badge, bytes, count, h, link, query } from "./elements.js";
 
 const OWN_HEADERS = ["orderwire", "orderwire.schema"];
+const BRIEF_MAX = 255; // the longest name of a topic
 
 export function utc(ms) {
   const date = new Date(ms ?? NaN);
@@ -18,10 +19,10 @@ function hexDump(hex) {
 
 function brief(data) {
   if (data === null || data.size === 0) return h("span", { class: "muted" }, data ? "empty" : "null");
-  return data.hex ? [badge("binary"), " ", data.hex.slice(0, 96).replace(/../g, "$& ")] : data.text.slice(0, 200);
+  return data.hex ? [badge("binary"), " ", data.hex.slice(0, 96).replace(/../g, "$& ")] : data.text.slice(0, BRIEF_MAX);
 }
 
-export const briefValue = ({ value, decoded }) => decoded?.text?.replace(/\n */g, " ").slice(0, 200) ?? brief(value);
+export const briefValue = ({ value, decoded }) => decoded?.text?.replace(/\n */g, " ").slice(0, BRIEF_MAX) ?? brief(value);
 
 function whole(data) {
   if (data === null || data.size === 0) return brief(data);
@@ -73,8 +74,12 @@ export function messageDetails(row, stored) {
 export function message(row, stored) {
   const ontoggle = ({ target }) => target.childElementCount === 1 && target.append(messageDetails(row, stored));
   const position = stored ? `${row.partition} / ${count(row.offset)}` : row.topic;
-  const cells = [position, utc(row.time_ms), (row.sample ?? row).writer ?? "", brief(row.key), briefValue(row), bytes(row.value?.size)];
-  return h("details", { class: "message", ontoggle }, h("summary", {}, cells.map((cell) => h("span", {}, cell))));
+  const isKeyedByTopic = Boolean(row.sample && row.key?.text?.startsWith(row.sample.topic));
+  const cell = (content, isTopic = false) => h("span", { class: isTopic && "whole" }, content);
+  return h("details", { class: "message", ontoggle }, h("summary", {},
+    cell(position, !stored), cell(utc(row.time_ms)), cell((row.sample ?? row).writer ?? ""),
+    cell(brief(row.key), isKeyedByTopic), cell(briefValue(row)), cell(bytes(row.value?.size)),
+  ));
 }
 
 export const titles = (stored) =>

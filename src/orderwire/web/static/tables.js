@@ -1,8 +1,10 @@
-// The history of a table's numeric columns. The URL holds the view.
+// The history of a table's tags or numeric columns. The URL holds the view, with times in UTC.
 import { card, count, empty, failure, get, go, h, query } from "./elements.js";
-import { gapList, historyChart, parseUtc } from "./history.js";
+import { gapList, historyChart } from "./history.js";
+import { local, zone } from "./localtime.js";
 import { utc } from "./message.js";
 import { loadPlotly, noPlotly } from "./plot.js";
+import { tagList, withoutTag } from "./tags.js";
 
 const COLUMNS_MAX = 6;
 const DEVICES_MAX = 8;
@@ -23,12 +25,15 @@ const option = (value, text, chosen) => h("option", { value, selected: value ===
 const panel = (content) => h("div", { class: "card" }, content);
 const wholeSeconds = ({ start, end }) => ({ start: Math.floor(start / 1000) * 1000, end: Math.ceil(end / 1000) * 1000 });
 const stamp = (ms) => utc(ms).replace(" ", "T").replace(".000", "");
+/** Return the milliseconds of a date or a time without a zone, in UTC. */
+const parseUtc = (text) => Date.parse(/[T ]\d\d:\d\d/.test(text) ? `${text.replace(" ", "T").replace(/Z$/, "")}Z` : text);
 
 function viewInUrl() {
   const given = new URLSearchParams(location.hash.split("?")[1]);
   const [lake, table, by, from, to, range] = ["lake", "table", "by", "from", "to", "range"].map((name) => given.get(name));
   const all = (name) => [...new Set(given.getAll(name))];
-  return { lake, table, column: all("column"), by, device: all("device"), range: from || to ? null : Object.hasOwn(RANGES, range) ? range : "24h", from, to };
+  const chosen = { column: all("column"), by, device: all("device"), topic: given.getAll("topic"), tag: given.getAll("tag") };
+  return { lake, table, ...chosen, range: from || to ? null : Object.hasOwn(RANGES, range) ? range : "24h", from, to };
 }
 
 /** A card of checkboxes, of which at most `most` can be checked. */
@@ -51,9 +56,32 @@ function checklist({ heading, most, controls, choose, filter }) {
   return { node: card(heading, h("small", {}, `up to ${most}`), h("div", { class: "narrowing" }, controls, search), items), show, search };
 }
 
-function explorer(view, tables, { columns, groupings, time }, clockOffset) {
+/** Read a URL's devices as topics and its columns as tags. Return what names no single tag, as a search. */
+function adoptTags(view) {
+  const pairs = view.device.flatMap((topic) => view.column.map((tag) => [topic, tag]));
+  const [topics, tags] = [[...view.topic, ...view.device], [...view.tag, ...view.column]];
+  Object.assign(view, { column: [], device: [] });
+  if (pairs.length) Object.assign(view, { topic: pairs.map(([topic]) => topic), tag: pairs.map(([, tag]) => tag) });
+  if (topics.length && tags.length) return "";
+  Object.assign(view, { topic: [], tag: [] });
+  return topics[0] ?? tags[0] ?? "";
+}
+
+/** An input for a local time. Until it is edited, it keeps which of two repeated hours it shows. */
+function timeInput(name, oninput) {
+  const node = h("input", { name, type: "datetime-local", step: "any", required: true, min: "1969-12-31T00:00", max: "9999-12-31T23:59", oninput });
+  let shown = {};
+  function set(ms) {
+    node.value = local(ms);
+    shown = { ms, text: node.value };
+  }
+  return { node, set, stamp: () => stamp(node.value === shown.text ? shown.ms : Math.max(0, Date.parse(node.value))) };
+}
+
+function explorer(view, tables, { columns, groupings, time, has_tags }, clockOffset) {
+  const tags = has_tags && !view.by ? tagList(view, adoptTags(view), change) : null;
   const results = h("div", { class: "view" });
-  const where = () => ({ lake: view.lake, table: view.table, by: view.by, ...span });
+  const where = () => ({ lake: view.lake, table: view.table, by: view.by, topic: view.topic, tag: view.tag, ...span });
   let span = null;
   let charts = [];
   let listed = "";
@@ -75,21 +103,21 @@ function explorer(view, tables, { columns, groupings, time }, clockOffset) {
     setSpan(span.start - half, span.end + half);
   }
 
-  const timeInput = (name) => h("input", { name, type: "datetime-local", step: "any", required: true, min: "1970-01-01T00:00", max: "9999-12-31T23:59", oninput: () => (range.value = "") });
-  const [from, to] = ["from", "to"].map(timeInput);
+  const [from, to] = ["from", "to"].map((name) => timeInput(name, () => (range.value = "")));
   const range = h("select", { name: "range", onchange: () => range.value && change({ range: range.value, from: null, to: null }) },
     Object.entries(RANGES).map(([value, [text]]) => option(value, text)),
     option("", "Custom"),
   );
   const wider = h("button", { type: "button", onclick: widen }, "Zoom out");
+  const download = h("a", { class: "button", download: true, hidden: true }, "Download CSV");
   function submit(event) {
     event.preventDefault();
     listed = "";
-    change(range.value ? { range: range.value, from: null, to: null } : { range: null, from: from.value, to: to.value });
+    change(range.value ? { range: range.value, from: null, to: null } : { range: null, from: from.stamp(), to: to.stamp() });
   }
   const form = h("form", { class: "card", onsubmit: submit },
-    tableChooser(view, tables), label("Range", range), label("From (UTC)", from), label("To (UTC)", to),
-    h("button", { class: "primary" }, "Show"), wider,
+    tableChooser(view, tables), label("Range", range), label(`From (${zone})`, from.node), label("To", to.node),
+    h("button", { class: "primary" }, "Show"), wider, download,
   );
 
   const columnList = checklist({ heading: "Columns", most: COLUMNS_MAX, choose: (column) => change({ column }), filter: listColumns });
@@ -131,7 +159,8 @@ function explorer(view, tables, { columns, groupings, time }, clockOffset) {
   async function resolveSpan(signal) {
     const now = Math.ceil((Date.now() + clockOffset) / 1000) * 1000;
     if (view.range === "all") {
-      const extent = await get("tables/extent", { lake: view.lake, table: view.table }, signal);
+      if (tags && !view.tag.length) return null;
+      const extent = await get("tables/extent", { ...where(), start: null, end: null }, signal);
       return extent.start == null ? null : wholeSeconds(extent);
     }
     if (view.range) return { start: now - RANGES[view.range][1], end: now };
@@ -141,47 +170,65 @@ function explorer(view, tables, { columns, groupings, time }, clockOffset) {
   }
   function noRows() {
     const all = h("button", { onclick: () => change({ range: "all", from: null, to: null }) }, "Show all rows");
-    const subject = view.device.length ? "The chosen devices have" : "The table has";
+    const subject = tags ? "The chosen tags have" : view.device.length ? "The chosen devices have" : "The table has";
     return h("div", { class: "empty" }, h("h3", {}, "No rows"), h("p", {}, `${subject} no rows in this range.`), view.range !== "all" && h("p", {}, all));
+  }
+  function titles(at) {
+    if (!tags) return { heading: view.column[at], subject: "Device", names: view.device.length ? view.device : ["All devices"] };
+    const others = withoutTag(view, at);
+    return {
+      heading: [h("small", { class: "line" }, view.topic[at]), view.tag[at]],
+      controls: h("button", { "aria-label": "Remove", title: "Remove", onclick: () => change(others) }, "×"),
+      subject: "Tag",
+      names: [view.tag[at]],
+    };
   }
   async function draw(signal) {
     span = await resolveSpan(signal);
     wider.disabled = !span;
-    if (!span) return show([], panel(empty("No rows", "This table is empty.")));
-    [from.value, to.value] = [span.start, span.end].map(stamp);
-    if (!view.column.length) {
+    if (span) {
+      from.set(span.start);
+      to.set(span.end);
+    }
+    if (tags && !view.tag.length) return show([], panel(empty("No tag chosen", "Choose a tag to draw its history.")));
+    if (!span) return show([], panel(empty("No rows", tags ? "The chosen tags have no readings with a time." : "This table is empty.")));
+    if (!tags && !view.column.length) {
       return show([], panel(columns.length ? empty("No column chosen", "Choose a numeric column to draw it.") : empty("No numbers", "This table has no numeric columns.")));
     }
     const wanted = { ...where(), device: view.device };
     const [result] = await Promise.all([get("tables/history", { ...wanted, column: view.column }, signal), loadPlotly()]);
     signal.throwIfAborted();
-    const names = view.device.length ? view.device : ["All devices"];
-    const chart = (series, at) => historyChart({ column: view.column[at], names, series, interval_ms: result.interval_ms, ...span, zoom: setSpan });
-    const caption = h("p", { class: "muted" }, `${count(result.rows)} ${result.rows === 1 ? "row" : "rows"} by `, code(time), ", in UTC. Drag over a chart to zoom in.");
+    download.href = `api/tables/csv?${query({ ...wanted, column: view.column, zone })}`;
+    download.hidden = false;
+    const chart = (series, at) => historyChart({ ...titles(at), series, interval_ms: result.interval_ms, ...span, zoom: setSpan });
+    const hasValues = result.rows > 0 || result.charts.flat().some((series) => series.mean.length || series.states?.length);
+    const caption = h("p", { class: "muted" }, `${count(result.rows)} ${result.rows === 1 ? "row" : "rows"} by `, code(time), `, in the time zone ${zone}. Drag over a chart to zoom in.`);
     const gaps = h("div", {}, h("p", { class: "note" }, "Reading…"));
-    show(result.rows ? result.charts.map(chart) : [], result.rows ? caption : panel(noRows()), card("Gaps", h("span", { class: "key shaded" }, h("span", {}, "Shaded in the charts")), gaps));
+    show(hasValues || tags ? result.charts.map(chart) : [], hasValues ? caption : panel(noRows()), card("Gaps", h("span", { class: "key shaded" }, h("span", {}, "Shaded in the charts")), gaps));
     get("tables/gaps", wanted, signal).then((report) => {
       if (signal.aborted) return;
       gaps.replaceChildren(h("div", {}, gapList(report)));
-      charts.forEach((each) => each.shade(report.shades));
+      charts.forEach((each, at) => each.shade(report.tag_shades[at] ?? report.shades));
     }, (error) => gaps.replaceChildren(failure(error)));
   }
   async function load() {
     loading.abort();
     const { signal } = (loading = new AbortController());
     range.value = view.range ?? "";
+    download.hidden = true;
+    tags?.mark();
     results.setAttribute("aria-busy", true);
     await draw(signal).catch((error) => signal.aborted || show([], panel(error instanceof Error ? failure(error) : noPlotly())));
-    if (!signal.aborted && groupings.length) listDevices();
+    if (!signal.aborted && !tags && groupings.length) listDevices();
   }
 
-  if (!view.column.length) view.column = columns.slice(0, 1);
+  if (!tags && !view.column.length) view.column = columns.slice(0, 1);
   history.replaceState(null, "", inUrl());
   listColumns();
   deviceList.show([], view.device, "Reading…");
   results.append(panel(h("div", { class: "empty" }, "Reading…")));
   load();
-  return [form, h("div", { class: "explorer" }, h("div", { class: "view" }, columnList.node, groupings.length > 0 && deviceList.node), results)];
+  return [form, h("div", { class: "explorer" }, tags?.node ?? h("div", { class: "view" }, columnList.node, groupings.length > 0 && deviceList.node), results)];
 }
 
 function tableChooser(view, tables) {

@@ -1,1 +1,1 @@
-"""The Tables page: the history of a lake's numbers."""
+"""The Tables page: the last values and the history of a lake's readings."""

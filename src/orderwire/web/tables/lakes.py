@@ -1,7 +1,7 @@
 """Finds and opens the table of a request. Everything here blocks."""
 
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 
 from deltalake import DeltaTable
@@ -15,8 +15,10 @@ from orderwire.pipeline.storage.snapshot import Snapshot, delta_arguments
 from orderwire.pipeline.storage.tables import TABLES
 from orderwire.trace.locations import Location
 from orderwire.web.polling import Row, UnavailableError
+from orderwire.web.tables.download import csv_pieces
 from orderwire.web.tables.gaps import read_gaps
 from orderwire.web.tables.queries import Table
+from orderwire.web.tables.tags import read_tags
 from orderwire.web.tables.view import View
 
 _ERROR_CHARACTERS_MAX = 500
@@ -26,6 +28,7 @@ _READERS: dict[str, Callable[[Table, View], Row]] = {
     "devices": Table.devices,
     "history": Table.history,
     "gaps": read_gaps,
+    "tags": read_tags,
 }
 
 
@@ -44,6 +47,18 @@ def read(locations: Sequence[str], reader: str, view: View) -> Row:
     """Run a reader on the newest version of a table. Raises OrderwireError, OSError."""
     if reader not in _READERS:
         raise LocalProtocolError(f"invalid request: expected one of {', '.join(_READERS)}")
+    with _table(locations, view) as table:
+        return _READERS[reader](table, view)
+
+
+def download(locations: Sequence[str], view: View) -> Iterator[bytes]:
+    """Yield a CSV file from the newest version of a table. Raises OrderwireError, OSError."""
+    with _table(locations, view) as table:
+        yield from csv_pieces(table, view)
+
+
+@contextmanager
+def _table(locations: Sequence[str], view: View) -> Iterator[Table]:
     if view.lake not in locations:
         raise LocalProtocolError(f"the console has no lake {view.lake!r}; add it with --lake")
     lake = Lake(view.lake)
@@ -51,7 +66,7 @@ def read(locations: Sequence[str], reader: str, view: View) -> Row:
         raise LocalProtocolError(f"the lake {view.lake} has no table {view.table!r}")
     try:
         with _opened(lake.root / view.table) as delta:
-            return _READERS[reader](Table(lake, view.table, delta), view)
+            yield Table(lake, view.table, delta)
     except (DeltaError, LakeError, ArrowException, OSError) as error:
         cause = str(error).partition("\n")[0][:_ERROR_CHARACTERS_MAX]
         raise UnavailableError(f"cannot read table {view.table}: {cause}") from None

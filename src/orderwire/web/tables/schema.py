@@ -4,11 +4,12 @@ A request only chooses among these, so none of its text reaches a query. Devices
 of fields, and these are quoted.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 import pyarrow as pa
 
+from orderwire.kernel import LocalProtocolError
 from orderwire.persistence.bridged import REPLAYED, SUPERSEDED, replay_headers
 from orderwire.pipeline.log.arrow import HEADERS_TYPE
 from orderwire.web.numbers import path_of
@@ -52,15 +53,17 @@ class Time(NamedTuple):
             return f"arrow_cast({self.sql}, 'Int64')"
         return _RECORD_TIMES[self.name].format(self.sql)
 
-    def within(self, start_ms: int, end_ms: int) -> str:
+    def within(self, start_us: int, end_us: int) -> str:
         """Return a condition on the bare column, by which the reader can skip files."""
-        return f"{self.sql} >= {self._literal(start_ms)} AND {self.sql} < {self._literal(end_ms)}"
+        return f"{self.sql} >= {self._literal(start_us)} AND {self.sql} < {self._literal(end_us)}"
 
-    def _literal(self, time_ms: int) -> str:
+    def _literal(self, time_us: int) -> str:
         if pa.types.is_timestamp(self.kind):
             zone = 'Some("UTC")' if self.kind.tz else "None"
-            return f"arrow_cast({time_ms * 1_000:d}, 'Timestamp(Microsecond, {zone})')"
-        return f"{time_ms if self.name.endswith('_ms') else min(time_ms * 10**6, 2**63 - 1):d}"
+            return f"arrow_cast({time_us:d}, 'Timestamp(Microsecond, {zone})')"
+        if self.name.endswith("_ms"):
+            return f"{-(-time_us // 1_000):d}"
+        return f"{min(time_us * 1_000, 2**63 - 1):d}"
 
 
 def time_columns(schema: pa.Schema) -> list[Time]:
@@ -105,6 +108,13 @@ def device_columns(schema: pa.Schema) -> dict[str, str]:
         if steps[0] not in _METADATA_NUMBERS and steps[0] not in _METADATA_TEXTS
     }
     return {name: found[name] for name in _DEVICE_COLUMNS if name in found} | found
+
+
+def chosen(offered: Mapping[str, str], name: str | None, table: str, kind: str) -> str:
+    """Return the SQL of a column that a request names. Raises LocalProtocolError."""
+    if name is None or name not in offered:
+        raise LocalProtocolError(f"table {table} has no {kind} {name!r}; choose another")
+    return offered[name]
 
 
 def is_topic_column(name: str | None) -> bool:

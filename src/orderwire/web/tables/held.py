@@ -1,0 +1,133 @@
+"""The statistics per interval of a series whose value holds until its next reading.
+
+A gap may hide a reading, so a value holds only until the next gap starts. A reading within a gap
+holds for no time at all. Times are microseconds since 1970.
+"""
+
+from collections.abc import Sequence
+from typing import TypeAlias
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from orderwire.kernel.intervals import Interval
+from orderwire.web.polling import Row
+
+STATES_MAX = 32
+"""Further texts of a series count as one state."""
+GAP_END_TOLERANCE_US = 2_000_000
+"""Gaps have record times, so the reading that ends one often has a slightly earlier time itself."""
+_NO_STATE = -1
+
+_Integers: TypeAlias = npt.NDArray[np.int64]
+_Doubles: TypeAlias = npt.NDArray[np.float64]
+
+
+class HeldSeries:
+    """Takes readings in the order of their times, and keeps only the last one."""
+
+    def __init__(self, start: int, end: int, interval: int, gaps: Sequence[Interval]) -> None:
+        """The gaps are disjoint and in order, and the last one never ends."""
+        self._start, self._end, self._interval = start, end, interval
+        self._slots = np.arange(start - start % interval, end, interval)
+        self._gap_starts, gap_ends = np.array(gaps, np.int64).T
+        tolerances = np.minimum(GAP_END_TOLERANCE_US, (gap_ends - self._gap_starts) // 2)
+        self._gap_ends = gap_ends - tolerances
+        size = len(self._slots)
+        self._min, self._max = np.full(size, np.inf), np.full(size, -np.inf)
+        self._count, self._sum = np.zeros(size, np.int64), np.zeros(size)
+        self._held, self._area = np.zeros(size), np.zeros(size)
+        self._states: list[str] = []
+        self._state_held = np.zeros((STATES_MAX + 1, size))
+        self._state_count = np.zeros(STATES_MAX + 1, np.int64)
+        self._last = 0, np.nan, _NO_STATE
+
+    @property
+    def carried_since(self) -> int:
+        """The earliest time of a reading that can still hold at the start."""
+        return int(self._gap_ends[self._gap_starts <= self._start].max(initial=0))
+
+    def add(self, times: _Integers, numbers: _Doubles, texts: pa.ChunkedArray | None) -> None:
+        """Add the next readings. The first may precede the start."""
+        states = np.full(len(times), _NO_STATE) if texts is None else self._numbered(texts)
+        is_inside = times >= self._start
+        np.add.at(self._state_count, states[is_inside & (states != _NO_STATE)], 1)
+        is_counted = is_inside & np.isfinite(numbers)
+        slots, values = self._slot(times[is_counted]), numbers[is_counted]
+        self._widen(slots, values)
+        np.add.at(self._count, slots, 1)
+        with np.errstate(over="ignore"):
+            np.add.at(self._sum, slots, values)
+        self._hold(times, numbers, states)
+
+    def finish(self) -> Row:
+        """Return the intervals with a number, and the time in each state.
+
+        An interval in which no number held has the plain mean of its readings.
+        """
+        self._hold(np.array([self._end]), np.array([np.nan]), np.array([_NO_STATE]))
+        with np.errstate(all="ignore"):
+            weighted = self._area / (self._held / self._interval)
+            means = np.where(self._held > 0, weighted, self._sum / self._count)
+        columns = {
+            "times_ms": self._slots // 1_000,
+            "min": self._min,
+            "mean": means.clip(self._min, self._max),  # rounding must not change a constant
+            "max": self._max,
+            "count": self._count,
+            "held_ms": self._held / 1_000,
+        }
+        has_number = self._min <= self._max
+        series = {name: values[has_number].tolist() for name, values in columns.items()}
+        return series | {"states": self._state_rows()}
+
+    def _hold(self, times: _Integers, numbers: _Doubles, states: _Integers) -> None:
+        """Account for the time from the previous reading to the last of these."""
+        times, numbers, states = map(np.append, self._last, (times, numbers, states))
+        self._last = times[-1], numbers[-1], states[-1]
+        next_gaps = self._gap_starts[np.searchsorted(self._gap_ends, times, "right")]
+        # Divide that time into pieces, each of which has one reading and lies in one interval.
+        edges = self._slots[(times[0] < self._slots) & (self._slots < times[-1])]
+        following = np.searchsorted(times, edges, "right")
+        points = np.insert(times, following, edges).clip(min=self._start)
+        readings = np.insert(np.arange(len(times)), following, following - 1)[:-1]
+        lengths = (np.minimum(points[1:], next_gaps[readings]) - points[:-1]).astype(float)
+        slots, numbers, states = self._slot(points[:-1]), numbers[readings], states[readings]
+
+        held = (lengths > 0) & (states != _NO_STATE)
+        np.add.at(self._state_held, (states[held], slots[held]), lengths[held])
+        held = (lengths > 0) & np.isfinite(numbers)
+        slots, numbers, lengths = slots[held], numbers[held], lengths[held]
+        self._widen(slots, numbers)
+        np.add.at(self._held, slots, lengths)
+        with np.errstate(over="ignore"):
+            np.add.at(self._area, slots, numbers * (lengths / self._interval))
+
+    def _slot(self, times: _Integers) -> _Integers:
+        return (times - int(self._slots[0])) // self._interval
+
+    def _widen(self, slots: _Integers, numbers: _Doubles) -> None:
+        np.minimum.at(self._min, slots, numbers)
+        np.maximum.at(self._max, slots, numbers)
+
+    def _numbered(self, texts: pa.ChunkedArray) -> _Integers:
+        found = pc.unique(texts).drop_null()[:STATES_MAX].to_pylist()
+        self._states = list(dict.fromkeys(self._states + found))[:STATES_MAX]
+        indexes = pc.index_in(texts, pa.array(self._states, texts.type)).fill_null(STATES_MAX)
+        return np.asarray(pc.if_else(texts.is_null(), _NO_STATE, indexes), np.int64)
+
+    def _state_rows(self) -> list[Row]:
+        """The longest state comes first. The one for all further texts has none itself."""
+        states = zip([*self._states, None], self._state_held, self._state_count, strict=False)
+        return [
+            {
+                "text": text,
+                "count": int(count),
+                "times_ms": (self._slots[held > 0] // 1_000).tolist(),
+                "held_ms": (held[held > 0] / 1_000).tolist(),
+            }
+            for text, held, count in sorted(states, key=lambda state: -state[1].sum())
+            if count or held.any()
+        ]

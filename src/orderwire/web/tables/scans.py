@@ -1,0 +1,191 @@
+"""Scans of a table. deltalake's DataFusion engine runs them, and applies deletion vectors."""
+
+import os
+from collections.abc import Iterator, Sequence
+from functools import cached_property
+from typing import NamedTuple
+
+import pyarrow as pa
+from deltalake import DeltaTable, QueryBuilder
+
+from orderwire.kernel import LocalProtocolError
+from orderwire.pipeline.decoding.formats.tags.columns import is_tag_table
+from orderwire.pipeline.storage.delta_log import data_file
+from orderwire.pipeline.storage.lake import Lake
+from orderwire.pipeline.storage.statistics import logged_files
+from orderwire.web.tables.schema import (
+    chosen,
+    device_columns,
+    live_conditions,
+    numeric_columns,
+    text_literal,
+    time_columns,
+)
+from orderwire.web.tables.view import DEVICE_BYTES_MAX, TIME_US_MAX, View
+
+THREADS_MAX = 4
+"""Of one query."""
+SORTED_BYTES_MAX = 16 << 20
+"""More rows than this are sorted in several time ranges."""
+POSITION = "_offset"
+"""The column that orders a topic's rows of the same time."""
+_HISTOGRAM_SLOTS = 1_000
+_SESSION = {
+    "datafusion.execution.target_partitions": str(min(THREADS_MAX, os.cpu_count() or 1)),
+    # The check fails on a union of columns that differ only in their metadata.
+    "datafusion.execution.skip_physical_aggregate_schema_check": "true",
+}
+_WITHOUT_VIEWS = {pa.string_view(): pa.large_string(), pa.binary_view(): pa.large_binary()}
+"""Arrow can neither sort nor filter views."""
+
+
+class File(NamedTuple):
+    """A data file, as the table's log describes it. Unknown times are the widest possible."""
+
+    path: str
+    written_ms: int
+    rows: int
+    first_us: int
+    last_us: int
+    has_untimed_rows: bool
+
+
+class Scanner:
+    """One version of a table. Times are microseconds since 1970, and ends are exclusive."""
+
+    def __init__(self, lake: Lake, name: str, delta: DeltaTable) -> None:
+        """Raises LocalProtocolError if its rows have no time."""
+        self.lake, self.name, self.delta = lake, name, delta
+        schema = pa.schema(delta.schema().to_arrow())
+        self.numbers, self.groupings = numeric_columns(schema), device_columns(schema)
+        self.has_tags = is_tag_table(schema.names)
+        self.times = time_columns(schema)
+        if self.has_tags:  # a reading without a time was replayed, and is older than its record
+            del self.times[1:]
+        self._live = live_conditions(schema)
+        self._position = f'coalesce(t."{POSITION}", -1)' if POSITION in schema.names else "0"
+        if not self.times:
+            raise LocalProtocolError(
+                f"table {name} has no column of type timestamp, so it has no history to draw"
+            )
+
+    @cached_property
+    def files(self) -> list[File]:
+        """The data files, starting with the one that has the newest row."""
+        logged, time = logged_files(self.delta), self.times[0]
+        root = self.lake.root / self.name
+
+        def statistic(kind: str, default: int) -> list[int]:
+            name = f"{kind}.{time.name}"
+            if name not in logged.column_names or not pa.types.is_timestamp(time.kind):
+                return [default] * len(logged)
+            return list(logged[name].cast(pa.int64()).fill_null(default).to_pylist())
+
+        files = map(
+            File,
+            [data_file(root, path) for path in logged["path"].to_pylist()],
+            logged["modification_time"].to_pylist(),
+            logged["num_records"].fill_null(0).to_pylist(),
+            statistic("min", 0),
+            statistic("max", TIME_US_MAX),
+            map(bool, statistic("null_count", 1)),
+        )
+        return sorted(files, key=lambda file: -file.last_us)
+
+    def grouping(self, view: View) -> str | None:
+        """Return the column that names the devices, if there is one. Raises LocalProtocolError."""
+        if view.by is not None:
+            chosen(self.groupings, view.by, self.name, "column of text or integers")
+        return view.by or next(iter(self.groupings), None)
+
+    def distinct(self, groupings: Sequence[str], view: View, limit: int) -> list[tuple[str, ...]]:
+        """Return combinations of these columns' values. The first contains the view's `q`."""
+        columns = {f"c{at}": self.groupings[name] for at, name in enumerate(groupings)}
+        conditions = [f"octet_length({columns['c0']}) <= {DEVICE_BYTES_MAX}"]
+        if view.q:
+            conditions.append(f"strpos(lower({columns['c0']}), lower({text_literal(view.q)})) > 0")
+        selected = [f"{column} AS {alias}" for alias, column in columns.items()]
+        rows = self.rows(*view.range_us, selected, conditions)
+        found = self.run(f"SELECT DISTINCT {', '.join(columns)} FROM {rows} LIMIT {limit}")
+        return [tuple(row.values()) for row in found.to_pylist()]
+
+    def rows(
+        self, start: int, end: int, selected: Sequence[str], conditions: Sequence[str] = ()
+    ) -> str:
+        """Return a subquery of the rows in a time range, whose order is `micros, position`.
+
+        Each time column has its own scan, so that the one for older rows skips most files.
+        """
+        scans = []
+        lacking: list[str] = []
+        for time in self.times:
+            columns = [f"{time.micros} AS micros", f"{self._position} AS position", *selected]
+            where = " AND ".join([*lacking, time.within(start, end), *conditions])
+            scans.append(f"SELECT {', '.join(columns)} FROM t WHERE {where}")
+            lacking += [f"{time.sql} IS NULL", *self._live]
+        return f"({' UNION ALL '.join(scans)})"
+
+    def run(self, query: str) -> pa.Table:
+        """Return the whole result of a query."""
+        found = self._stream(query).read_all()
+        return found.cast(_plain(found.schema))
+
+    def in_order(
+        self, start: int, end: int, selected: Sequence[str], conditions: Sequence[str]
+    ) -> Iterator[pa.Table]:
+        """Yield the `rows` in their order, in parts of a limited size.
+
+        deltalake cannot limit the memory of DataFusion's sort. A range that proves too large is
+        therefore divided, down to a single time.
+        """
+        batches, size = [], 0
+        with self._stream(f"SELECT * FROM {self.rows(start, end, selected, conditions)}") as stream:
+            schema = _plain(stream.schema)
+            for batch in stream:
+                batches.append(batch.cast(schema))
+                size += batches[-1].nbytes
+                if size > SORTED_BYTES_MAX:
+                    if end - start > 1:
+                        break
+                    yield _sorted(batches)
+                    batches, size = [], 0
+        if size > SORTED_BYTES_MAX:
+            rows_max = sum(map(len, batches)) * SORTED_BYTES_MAX // size * 7 // 8
+            batches.clear()
+            for part in self._divided(start, end, conditions, rows_max):
+                yield from self.in_order(*part, selected, conditions)
+        elif batches:
+            yield _sorted(batches)
+
+    def _divided(
+        self, start: int, end: int, conditions: Sequence[str], rows_max: int
+    ) -> list[tuple[int, int]]:
+        """Return shorter ranges, of which only the shortest can have more than `rows_max` rows."""
+        width = -(-(end - start) // _HISTOGRAM_SLOTS)
+        histogram = self.run(
+            "SELECT min(micros) AS a, max(micros) + 1 AS z, count(*) AS rows "
+            f"FROM {self.rows(start, end, [], conditions)} GROUP BY micros / {width} ORDER BY a"
+        )
+        parts: list[tuple[int, int]] = []
+        free = 0
+        for slot in histogram.to_pylist():
+            if slot["rows"] > free:
+                parts.append((slot["a"], slot["z"]))
+                free = rows_max
+            else:
+                parts[-1] = parts[-1][0], slot["z"]
+            free -= slot["rows"]
+        return parts
+
+    def _stream(self, query: str) -> pa.RecordBatchReader:
+        result = QueryBuilder(_SESSION).register("t", self.delta).execute(query)
+        return pa.RecordBatchReader.from_stream(result)
+
+
+def _plain(schema: pa.Schema) -> pa.Schema:
+    return pa.schema((each.name, _WITHOUT_VIEWS.get(each.type, each.type)) for each in schema)
+
+
+def _sorted(batches: Sequence[pa.RecordBatch]) -> pa.Table:
+    rows = pa.Table.from_batches(batches).combine_chunks()
+    return rows.sort_by([("micros", "ascending"), ("position", "ascending")])

@@ -1,0 +1,93 @@
+"""The readings that a view selects, as SQL: tags of a tag table, or columns of some devices."""
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from orderwire.kernel import LocalProtocolError
+from orderwire.pipeline.decoding.formats.tags.columns import READING
+from orderwire.web.tables.scans import Scanner
+from orderwire.web.tables.schema import chosen, text_literal
+from orderwire.web.tables.view import TEXT_CHARACTERS_MAX, View
+
+_IS_GOOD = "coalesce(t.quality, 'replayed') = 'replayed'"
+"""A replayed value has a time only if its payload has one, and was valid at that time."""
+_TAG_NUMBER = f"coalesce(CASE WHEN {_IS_GOOD} THEN t.number END, CAST('NaN' AS DOUBLE))"
+_TAG_STATE = (
+    f"CASE WHEN {_IS_GOOD} AND t.number IS NULL THEN left(t.text, {TEXT_CHARACTERS_MAX}) END"
+)
+
+
+class Source(NamedTuple):
+    """One tag or one device."""
+
+    condition: str
+    view: View
+    """Selects only this source."""
+
+
+class Selection(NamedTuple):
+    """Each number of each source is one series."""
+
+    sources: list[Source]
+    numbers: list[str]
+    """Doubles. Null marks a row that is not a reading, and NaN a reading without a value."""
+    state: str | None
+    """The text of a good reading without a number."""
+    stored: list[tuple[str, str]]
+    """The name and the SQL of the columns that a download has."""
+
+    @property
+    def condition(self) -> str:
+        """Selects the rows of all sources."""
+        return any_of(source.condition for source in self.sources)
+
+
+def any_of(conditions: Iterable[str]) -> str:
+    """Return a condition that holds if one of these does."""
+    return f"({' OR '.join(conditions)})"
+
+
+def selection_of(table: Scanner, view: View) -> Selection:
+    """Look up the view's names. Raises LocalProtocolError."""
+    return _tags(table, view) if view.tag else _columns(table, view)
+
+
+def require_tags(table: Scanner) -> None:
+    """Raise LocalProtocolError unless this is a tag table."""
+    if not table.has_tags:
+        raise LocalProtocolError(
+            f"table {table.name} has no tags; choose a column, or ingest with --format tags"
+        )
+
+
+def _tags(table: Scanner, view: View) -> Selection:
+    require_tags(table)
+    sources = [
+        Source(
+            f"t.topic = {text_literal(topic)} AND t.tag = {text_literal(tag)}",
+            replace(view, topic=(topic,), tag=(tag,)),
+        )
+        for topic, tag in zip(view.topic, view.tag, strict=True)
+    ]
+    stored = [(name, f't."{name}"') for name in READING.fields]
+    return Selection(sources, [_TAG_NUMBER], _TAG_STATE, stored)
+
+
+def _columns(table: Scanner, view: View) -> Selection:
+    by = table.grouping(view)
+    sources = [Source("true", view)]
+    if view.device:
+        column = chosen(table.groupings, by, table.name, "column of text")
+        sources = [
+            Source(f"{column} = {text_literal(name)}", replace(view, device=(name,)))
+            for name in view.device
+        ]
+    stored = [
+        (name, chosen(table.numbers, name, table.name, "numeric column")) for name in view.column
+    ]
+    numbers = [f"CAST({sql} AS DOUBLE)" for _, sql in stored]
+    if by is not None and by not in view.column:
+        stored.insert(0, (by, table.groupings[by]))
+    return Selection(sources, numbers, None, stored)
