@@ -12,7 +12,7 @@ from deltalake import write_deltalake
 from loopback import free_members
 from playwright.sync_api import expect
 from web_harness.console import chromium, console
-from web_harness.lakes import ingest_with_a_gap, times
+from web_harness.lakes import ingest_with_a_gap, times, write_tags
 
 from orderwire import DeltaCausal, Fifo, Persistent, Topic, Trace, Unordered
 from orderwire.aio.launch.broker import BrokerProcess
@@ -73,7 +73,7 @@ def page(browser):
         if "Content Security Policy" in message.text and not for_maps:
             problems.append(message.text)
 
-    with browser.new_page() as opened:
+    with browser.new_page(timezone_id="Europe/Berlin") as opened:
         opened.set_default_timeout(60_000)
         opened.on("console", logged)
         opened.on("pageerror", problems.append)
@@ -85,6 +85,10 @@ def page(browser):
 
 def card(page, heading):
     return page.locator("section", has=page.get_by_role("heading", name=heading, exact=True))
+
+
+def is_cut(cell):
+    return cell.evaluate("cell => cell.scrollWidth > cell.clientWidth")
 
 
 def test_the_graph_is_live_paged_and_explains_mismatches(page, system):
@@ -146,6 +150,7 @@ def test_a_volatile_topic_is_followed_from_the_topology(page, system):
         writer.write(b'{"note":"%s"}' % MARKUP.encode(), key="boiler")
         page.wait_for_timeout(100)
     page.locator("summary").last.click()
+    assert not is_cut(page.locator("summary > span", has_text=f"{MARKUP}/heat").last)
     expect(page.get_by_role("button", name="Resume")).to_be_visible()
     assert page.locator("pre").nth(1).text_content() == f'{{\n  "note": "{MARKUP}"\n}}'
     expect(page.locator("summary", has_text="other")).to_have_count(0)
@@ -202,6 +207,7 @@ def test_a_field_of_a_name_in_a_shared_kafka_topic_is_charted(page, system):
             writer.write(b"21.5", key="site/heat")
     page.set_viewport_size({"width": 390, "height": 800})
     page.goto(system.url + "#messages?topic=site")
+    assert not is_cut(page.locator("summary > span", has_text=name).first)
     page.get_by_role("link", name=name).click()
     expect(card(page, name).locator("summary")).to_have_count(25)
     page.get_by_label("Field").select_option(field)
@@ -246,7 +252,8 @@ def test_a_tables_history_with_its_gaps_and_its_view_in_the_url(page, system, tm
     page.goto(f"{system.url}#tables")
     page.get_by_role("button", name="Show all rows").click()
     page.get_by_role("checkbox", name=MARKUP, exact=True).check()
-    expect(card(page, f'["{MARKUP * 3}"]').locator("td")).to_have_text([MARKUP, *["1.5"] * 3, "1"])
+    figures = [MARKUP, *["1.5"] * 3, "1", "100 %"]
+    expect(card(page, f'["{MARKUP * 3}"]').locator("td")).to_have_text(figures)
     expect(card(page, "Gaps")).to_contain_text("no account of this table")
 
     page.locator("select[name=table]").select_option(label="plant")
@@ -257,7 +264,7 @@ def test_a_tables_history_with_its_gaps_and_its_view_in_the_url(page, system, tm
     expect(chart.locator(".shapelayer path")).to_have_count(0)
     page.get_by_role("checkbox", name=lossy).check()
     for _ in range(2):
-        expect(chart.locator("td[data-label=Mean]")).to_have_text(["15.5", "15.714"])
+        expect(chart.locator("td[data-label=Mean]")).to_have_text(["15.5", "16"])
         expect(chart.locator(".shapelayer path")).to_have_count(1)
         expect(card(page, "Gaps").locator("td[data-label=Samples]")).to_have_text("9")
         expect(page.get_by_role("checkbox", name=lossy)).to_be_checked()
@@ -273,9 +280,52 @@ def test_a_tables_history_with_its_gaps_and_its_view_in_the_url(page, system, tm
     assert "&from=2023-11-14T22%3A13%3A22" in page.url
     page.go_back()
     expect(chart.locator("td[data-label=Maximum]")).to_have_text(["30", "30"])
-    page.get_by_label("From (UTC)").fill("2023-11-14T22:13:45")
+    page.get_by_label("From (Europe/Berlin)").fill("2023-11-14T23:13:45")
     page.get_by_role("button", name="Show", exact=True).click()
     expect(chart.locator("td[data-label=Minimum]")).to_have_text(["25", "25"])
+
+
+def test_tags_are_found_drawn_in_local_time_and_downloaded(page, system):
+    midnight, hour = 1_761_429_600_000, 3_600_000  # 26 October 2025 has 25 hours in Berlin
+    readings = [(midnight, f"hall/{n}", "rpm", n) for n in range(20)]
+    for hours, watts, state in ((-99, 0, "OFF"), (2, 2_000, MARKUP), (4.5, 0, "OFF")):
+        at = midnight + int(hours * hour)
+        readings += [(at, "Living room", "power", watts), (at, "Living room", MARKUP, state)]
+    write_tags(system.lake / "tagged", [*readings, (None, "Cam", "value", b"abc", "replayed")])
+    page.goto(f"{system.url}#tables?table=tagged&from=2025-10-25T22:00&to=2025-10-26T23:00")
+    tags = card(page, "Tags")
+    first = tags.locator("tbody tr").first.locator("td")
+    expect(first).to_have_text(["Camvalue", "binary 3 B replayed", "unknown"])
+    expect(tags).to_contain_text("of 23")
+    tags.get_by_placeholder("Filter").fill("living")
+    expect(tags.locator("td[data-label='Last value']")).to_have_text(["OFF", "0"])
+    tags.get_by_role("checkbox", name="power").check()
+    tags.get_by_role("checkbox", name=MARKUP).check()
+    expect(page.locator("td[data-label=State]")).to_have_text(["OFF", MARKUP])
+    expect(page.locator("td[data-label^='Time (']")).to_have_text(["22:30:00", "2:30:00"])
+    expect(page.locator("td[data-label=Mean]")).to_have_text("200")
+    page.get_by_role("button", name="Remove").last.click()
+    expect(tags.get_by_role("checkbox", name=MARKUP)).not_to_be_checked()
+
+    expect(page.locator("input[name=to]")).to_have_value("2025-10-27T00:00")
+    page.locator("input[name=to]").fill("2025-10-26T04:00")
+    page.get_by_role("button", name="Show", exact=True).click()
+    ticks = ["00:00", "01:00", "02:00", "02:00UTC+01:00", "03:00", "04:00"]
+    expect(page.locator(".xtick")).to_contain_text(ticks)
+    with page.expect_download() as saving:
+        page.get_by_role("link", name="Download CSV").click()
+    assert saving.value.suggested_filename == "tagged-Living-room-power.csv"
+    lines = saving.value.path().read_text(encoding="utf-8").splitlines()
+    assert [line.split(",")[1][11:] for line in lines[1:]] == ["02:00:00", "03:30:00"]
+
+    # A link in a wide table's form, to a time without readings in the repeated hour.
+    page.set_viewport_size({"width": 390, "height": 800})
+    view = "column=power&device=Living+room&from=2025-10-26T01:10&to=2025-10-26T01:20"
+    page.goto(f"{system.url}#tables?table=tagged&{view}")
+    expect(page.locator("td[data-label=Mean]")).to_have_text("2,000")
+    page.get_by_role("button", name="Show", exact=True).click()
+    assert "from=2025-10-26T01%3A10%3A00" in page.url
+    assert page.evaluate("document.documentElement.scrollWidth") == 390
 
 
 def test_the_tables_page_explains_a_wrong_url(page, system):

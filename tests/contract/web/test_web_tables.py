@@ -1,6 +1,8 @@
 """The routes of the Tables page."""
 
 import asyncio
+import csv
+import io
 import math
 import random
 import shutil
@@ -8,6 +10,7 @@ import subprocess
 import sys
 from collections import defaultdict
 from decimal import Decimal
+from http.client import IncompleteRead
 from threading import Event
 from types import SimpleNamespace
 
@@ -16,15 +19,18 @@ import pytest
 from deltalake import WriterProperties, write_deltalake
 from lake_harness.recorders import EPOCH
 from web_harness.console import Api, console
-from web_harness.lakes import delete_by_vector, ingest_with_a_gap, times
+from web_harness.lakes import delete_by_vector, ingest_with_a_gap, times, write_tags
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.cli.up import _console_users
+from orderwire.participant.discovery.domain_settings import DomainSettings
+from orderwire.web.app import ConsoleSettings
 from orderwire.web.polling import UnavailableError
+from orderwire.web.server import serving
 from orderwire.web.tables import routes
 
 pytestmark = [pytest.mark.network, pytest.mark.extended]
-START, HOUR = 1_800_000_000_000, 3_600_000
+START, HOUR = 1_740_000_000_000, 3_600_000
 HOSTILE = "x'\"\\') OR 1=1; -- é.%"
 
 
@@ -40,7 +46,7 @@ def site(tmp_path_factory):
         yield SimpleNamespace(api=api, lake=lake, get=get)
 
 
-def test_each_interval_has_the_minimum_mean_and_maximum_of_its_finite_values(site):
+def test_all_devices_together_have_the_minimum_mean_and_maximum_of_their_finite_values(site):
     rng = random.Random(1)
     stray = [None, math.nan, -math.nan, math.inf, -math.inf]
     rows = [
@@ -51,29 +57,24 @@ def test_each_interval_has_the_minimum_mean_and_maximum_of_its_finite_values(sit
     at, devices, values = zip(*rows, strict=True)
     columns = {"_time": times(at), "_topic_name": devices, "m": [{"v": each} for each in values]}
     write_deltalake(site.lake / "random", pa.table(columns))
-    for chosen in (["c", "a", "absent"], []):
-        view = {"column": "m.v", "device": chosen, "start": START, "end": START + 24 * HOUR}
-        found = site.get("history", "random", **view)
-        assert found["interval_ms"] == 120_000
-        for names, series in zip(chosen or ["abc"], found["charts"][0], strict=True):
-            slots = defaultdict(list)
-            for time, device, value in sorted(rows, key=lambda row: row[0]):
-                is_chosen = device == names or not chosen
-                if is_chosen and START <= time < view["end"] and math.isfinite(value or 0):
-                    slots[time - time % 120_000] += [] if value is None else [value]
-            slots = {time: found for time, found in slots.items() if found}
-            assert series == {
-                "times_ms": list(slots),
-                "min": list(map(min, slots.values())),
-                "mean": pytest.approx([sum(each) / len(each) for each in slots.values()]),
-                "max": list(map(max, slots.values())),
-                "count": list(map(len, slots.values())),
-            }
+    found = site.get("history", "random", column="m.v", start=START, end=START + 24 * HOUR)
+    assert found["interval_ms"] == 120_000
+    slots = defaultdict(list)
+    for time, _, value in sorted(rows, key=lambda row: row[0]):
+        if START <= time < START + 24 * HOUR and value is not None and math.isfinite(value):
+            slots[time - time % 120_000].append(value)
+    assert found["charts"][0][0] == {
+        "times_ms": list(slots),
+        "min": list(map(min, slots.values())),
+        "mean": pytest.approx([sum(each) / len(each) for each in slots.values()]),
+        "max": list(map(max, slots.values())),
+        "count": list(map(len, slots.values())),
+    }
 
 
 def test_names_that_devices_chose_stay_names(site):
     columns = {
-        "_time": times([START] * 3),
+        "_time": times([START, START, START + 1]),
         "_offset": [0, 1, 2],
         "_topic_name": [HOSTILE, "B", None],
         HOSTILE: [{HOSTILE: {"Deep": number}, "text": "a"} for number in (1, 2, 4)],
@@ -91,11 +92,11 @@ def test_names_that_devices_chose_stay_names(site):
     assert site.get("devices", "names", by="unit")["devices"] == ["7", "8"]
 
     def means(**view):
-        found = site.get("history", "names", column=offered["columns"], **view)
+        found = site.get("history", "names", column=offered["columns"], end=START + 2, **view)
         return [series["mean"] for (series,) in found["charts"]]
 
     assert means(device=HOSTILE) == [[1], [1.5], [1], [7]]
-    assert means(device="8", by="unit") == [[3], [1.5], [0], [8]]
+    assert means(device="8", by="unit") == [[pytest.approx(3)], [1.5], [0], [8]]
 
 
 @pytest.mark.parametrize(
@@ -109,14 +110,17 @@ def test_names_that_devices_chose_stay_names(site):
         ({"start": "1 OR 1"}, "invalid request"),
         ({"end": 10**30}, "invalid request"),
         ({"device": list("123456789")}, "length <= 8"),
+        ({"tag": "a"}, "give one topic for each tag"),
+        ({"topic": "a", "tag": "b"}, "table checked has no tags"),
     ],
 )
 def test_a_request_chooses_only_among_what_exists(site, view, message):
     rows = pa.table({"_time": times([START]), "n": [1]})
     write_deltalake(site.lake / "checked", rows, mode="ignore")
     view = {"lake": site.lake, "table": "checked", "column": "n"} | view
-    assert site.api.request("api/tables/history", **view)[0] == 400
-    assert message in site.api.get("tables/history", **view)["error"]
+    for reader in ("history", "csv"):
+        assert site.api.request(f"api/tables/{reader}", **view)[0] == 400
+        assert message in site.api.get(f"tables/{reader}", **view)["error"]
 
 
 def test_rows_that_a_deletion_vector_removed_are_nowhere(site):
@@ -143,7 +147,8 @@ def test_rows_from_before_the_time_column_have_the_records_time(site):
     newer = {"n": [2], "_timestamp_ms": [0], "_time": times([5]), "__time": times([START + 7])}
     write_deltalake(site.lake / "older", pa.table(newer), mode="append", schema_mode="merge")
     found = site.get("history", "older", column="n", start=START, end=START + 10)
-    assert found["charts"][0][0]["times_ms"] == [START, START + 7]
+    assert found["charts"][0][0]["count"] == [1, 0, 0, 0, 0, 0, 0, 1, 0, 0]
+    assert found["charts"][0][0]["times_ms"][0] == START
 
 
 def test_tables_that_cannot_be_charted_give_the_reason(site):
@@ -173,11 +178,78 @@ def test_gaps_belong_to_their_table_devices_and_times(site, tmp_path):
         found = site.get("gaps", table, **view)
         assert [(gap["state"], gap["count"]) for gap in found["gaps"]] == [("lost", 9)]
         assert found["shades"] == [[began + 10_000, began + 15_000]]
+        held = site.get("history", table, column="n", device=[lossy, whole], **view)["charts"][0]
+        assert [sum(series["held_ms"]) for series in held] == [9_000, 14_000]
         assert site.get("gaps", table, device=lossy, **view) == found
         assert site.get("gaps", table, device=whole, **view)["shades"] == []
         assert site.get("gaps", table, start=began, end=began + 9_000)["shades"] == []
     write_deltalake(site.lake / "foreign", pa.table({"_time": times([began]), "n": [1]}))
     assert site.get("gaps", "foreign")["has_account"] is False
+
+
+def downloaded(site, table, **view):
+    status, headers, body = site.api.request("api/tables/csv", lake=site.lake, table=table, **view)
+    assert (status, body[:3]) == (200, b"\xef\xbb\xbf"), body
+    return headers, list(csv.reader(io.StringIO(body[3:].decode(), newline="")))
+
+
+def test_a_download_has_local_times_and_keeps_text_as_text(site):
+    topic, first = '=Küche"\r\nX-Added: 1/../', 1_792_888_200_000  # 02:30 comes twice in Berlin
+    values = [-1.5, "=1+1", 'a,"b"\n' * 100, b"\xff\xd8"]
+    readings = [(first + n * HOUR, topic, "@t", value) for n, value in enumerate(values)]
+    readings += [(first, topic, "other", 1), (first - 1, topic, "@t", 1)]
+    write_tags(site.lake / "saved", [(first + 4 * HOUR, topic, "@t", 7, "Bad"), *readings])
+    view = {"topic": topic, "tag": "@t", "start": first}
+    headers, (names, *rows) = downloaded(site, "saved", zone="Europe/Berlin", **view)
+    assert headers["Content-Disposition"] == (
+        'attachment; filename="saved-K_che-X-Added-1-t.csv"; '
+        "filename*=UTF-8''saved-K%C3%BCche-X-Added-1-t.csv"
+    )
+    assert names == ["_time", "_local_time", "topic", "tag", "number", "text", "bytes", "quality"]
+    assert [row[:4] for row in rows[:2]] == [
+        [f"2026-10-25T02:30:00.000000{offset}", "2026-10-25 02:30:00", f"'{topic}", "'@t"]
+        for offset in ("+02:00", "+01:00")
+    ]
+    assert [row[4:] for row in rows] == [
+        ["-1.5", "", "", ""],
+        ["", "'=1+1", "", ""],
+        ["", values[2], "", ""],
+        ["", "", "/9g=", ""],
+        ["7", "", "", "Bad"],
+    ]
+    assert downloaded(site, "saved", topic="absent", tag="a")[1] == [names]
+    for zone in ("Berlin", "Europe", "../UTC", "", "Mars/Base"):  # more than may run at a time
+        assert "unknown time zone" in site.get("csv", "saved", zone=zone, **view)["error"]
+
+
+def test_a_download_has_every_reading_exactly(site):
+    numbers = range(20_000)
+    columns = {
+        "_time": times([START - n for n in numbers]),
+        "_topic_name": ["ab"[n % 2] for n in numbers],
+        "n": [2**60 + n if n else None for n in numbers],
+    }
+    write_deltalake(site.lake / "long", pa.table(columns))
+    _, (names, *rows) = downloaded(site, "long", column="n")
+    assert names[2:] == ["_topic_name", "n"]
+    assert [row[2:] for row in rows] == [["ab"[n % 2], str(2**60 + n)] for n in numbers[:0:-1]]
+    assert downloaded(site, "long", column="n", device="b")[1][1:] == rows[::2]
+
+
+def test_a_download_that_fails_later_does_not_look_complete(monkeypatch):
+    def failing(*_):
+        yield b"first"
+        raise UnavailableError("a file has vanished")
+
+    async def fetch():
+        settings = ConsoleSettings(discovery=DomainSettings(domain="unused"))
+        async with serving(settings, "127.0.0.1:0", ["127.0.0.1"], None) as address:
+            request = Api(f"http://{address}/").request
+            with pytest.raises(IncompleteRead):
+                await asyncio.to_thread(request, "api/tables/csv", lake="a", table="b")
+
+    monkeypatch.setattr(routes.Tables, "_csv", failing)
+    asyncio.run(fetch())
 
 
 def test_tables_need_a_login_and_do_not_bypass_acls(tmp_path):
@@ -192,8 +264,10 @@ def test_tables_need_a_login_and_do_not_bypass_acls(tmp_path):
         given = f"--lake={tmp_path}", f"--users={users}", f"--client-config={client}"
         with console(*given, *options) as api:
             for login, status in ((None, 401), ("ana:a", ana), ("ben:b", ben)):
-                for path in ("api/tables", "api/tables/history"):
-                    response = Api(api.url, login).request(path, lake=tmp_path, table="t")
+                for path in ("api/tables", "api/tables/history", "api/tables/csv"):
+                    response = Api(api.url, login).request(
+                        path, lake=tmp_path, table="t", column="n"
+                    )
                     assert response[0] == status
             foreign = {"Sec-Fetch-Site": "cross-site"}
             assert Api(api.url, "ben:b").request("api/tables", foreign)[0] == 403

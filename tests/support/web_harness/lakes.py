@@ -6,9 +6,11 @@ import struct
 from contextlib import closing
 
 import pyarrow as pa
+from deltalake import write_deltalake
 from lake_harness.plant import Plant
 from lake_harness.recorders import Recorder
 
+from orderwire.pipeline.decoding.formats.tags.columns import STORED
 from orderwire.pipeline.log.kafka_client import CLIENTS
 
 _Z85 = bytes.maketrans(
@@ -19,6 +21,29 @@ _Z85 = bytes.maketrans(
 
 def times(milliseconds):
     return pa.array(milliseconds, pa.timestamp("ms", "UTC")).cast(pa.timestamp("us", "UTC"))
+
+
+def tag_rows(readings):
+    """A reading is milliseconds, topic, tag, value and optionally quality, in the log's order."""
+
+    def row(offset, time_ms, topic, tag, value, quality=None):
+        return {
+            "_time": None if time_ms is None else time_ms * 1_000,
+            "topic": topic,
+            "tag": tag,
+            {str: "text", bytes: "bytes"}.get(type(value), "number"): value,
+            "quality": quality,
+            "_offset": offset,
+            "_timestamp_ms": time_ms or 10**12,
+        }
+
+    rows = [row(offset, *reading) for offset, reading in enumerate(readings)]
+    return pa.Table.from_pylist(rows, STORED)
+
+
+def write_tags(folder, readings, **options):
+    """Append one file with these `tag_rows` in reverse, so that its order helps no reader."""
+    write_deltalake(folder, tag_rows(readings)[::-1], mode="append", **options)
 
 
 def ingest_with_a_gap(servers, root, kind="typed"):

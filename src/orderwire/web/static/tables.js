@@ -204,7 +204,7 @@ function explorer(view, tables, { columns, groupings, time, has_tags }, clockOff
     const hasValues = result.rows > 0 || result.charts.flat().some((series) => series.mean.length || series.states?.length);
     const caption = h("p", { class: "muted" }, `${count(result.rows)} ${result.rows === 1 ? "row" : "rows"} by `, code(time), `, in the time zone ${zone}. Drag over a chart to zoom in.`);
     const gaps = h("div", {}, h("p", { class: "note" }, "Reading…"));
-    show(hasValues || tags ? result.charts.map(chart) : [], hasValues ? caption : panel(noRows()), card("Gaps", h("span", { class: "key shaded" }, h("span", {}, "Shaded in the charts")), gaps));
+    show(hasValues || tags ? result.charts.map(chart) : [], result.rows ? caption : panel(noRows()), card("Gaps", h("span", { class: "key shaded" }, h("span", {}, "Shaded in the charts")), gaps));
     get("tables/gaps", wanted, signal).then((report) => {
       if (signal.aborted) return;
       gaps.replaceChildren(h("div", {}, gapList(report)));

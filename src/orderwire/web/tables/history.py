@@ -41,7 +41,8 @@ def read_history(table: Scanner, view: View) -> Row:
     """Return a chart for each tag, or for each column with a series for each device."""
     span_ms = view.end - view.start
     interval_ms = next(each for each in _INTERVALS_MS if span_ms <= each * INTERVALS_MAX)
-    is_mixed = not (view.tag or view.device) and table.grouping(view) is not None
+    has_devices = table.grouping(view) not in (None, *view.column)
+    is_mixed = has_devices and not (view.tag or view.device)
     rows, charts = (_mixed if is_mixed else _held)(table, view, interval_ms)
     return {"interval_ms": interval_ms, "rows": rows, "charts": charts}
 

@@ -1,0 +1,167 @@
+"""A chart holds each value until the next one, and weights its means by time."""
+
+import math
+import random
+import time
+from collections import Counter, defaultdict
+
+import pyarrow as pa
+import pytest
+from deltalake import write_deltalake
+from web_harness.lakes import times, write_tags
+
+from orderwire.pipeline.account.report import Gap, GapReport
+from orderwire.pipeline.errors import LakeError
+from orderwire.web.tables import gaps, lakes
+from orderwire.web.tables.view import View
+
+START, MINUTE, HOUR, DAY = 1_740_009_600_000, 60_000, 3_600_000, 86_400_000
+
+
+@pytest.fixture
+def read(tmp_path):
+    def read(reader="history", **view):
+        view = {"lake": str(tmp_path), "table": "t", "start": START, "end": START + DAY} | view
+        return lakes.read([str(tmp_path)], reader, View(**view))
+
+    return read
+
+
+@pytest.fixture
+def account(monkeypatch):
+    def gap(topic, state, start, end):
+        bounds = {"start_ns": start * 10**6, "end_ns": end and end * 10**6}
+        return Gap(source="bridge", topic=topic, state=state, count=None, **bounds)
+
+    def set_report(*found, **more):
+        report = GapReport(gaps=tuple(gap(*each) for each in found), **more)
+        monkeypatch.setattr(gaps, "_report", lambda _: report)
+
+    return set_report
+
+
+def held_ms(read, topic="a", **view):
+    return sum(read(topic=(topic,), tag=("n",), **view)["charts"][0][0]["held_ms"])
+
+
+@pytest.mark.parametrize("device", [("heater",), ()])
+def test_a_heater_that_runs_a_tenth_of_the_time_has_a_tenth_of_its_power(tmp_path, read, device):
+    hourly = [(20, "heater", 2_000), (21, "heater", None), (22, "door", None), (26, "heater", 0)]
+    rows = [(START + n * HOUR + at * MINUTE, *row) for n in range(-1, 24) for at, *row in hourly]
+    at, names, watts = zip(*rows, strict=True)
+    write_deltalake(tmp_path / "t", pa.table({"_time": times(at), "_topic": names, "w": watts}))
+    ((series,),) = read(column=("w",), device=device)["charts"]
+    assert sum(series["mean"]) / len(series["mean"]) == 200
+    assert (sum(series["held_ms"]), sum(series["count"])) == (DAY, 48)
+    ((quiet,),) = read(column=("w",), device=device, end=START + MINUTE)["charts"]
+    assert (set(quiet["mean"]), sum(quiet["held_ms"])) == ({0}, MINUTE)
+
+
+def expected(readings, unknown, minutes):
+    """Step through the minutes; return the series with intervals of 5, and each state's time."""
+    value, held, seen, states = None, defaultdict(list), defaultdict(list), Counter()
+    arrivals = defaultdict(list)
+    for minute, each in readings:
+        arrivals[minute].append(each)
+    for minute in range(min(arrivals, default=0), minutes.stop):
+        value = None if minute in unknown else [value, *arrivals[minute]][-1]
+        if minute in minutes:
+            slot = START + minute // 5 * 5 * MINUTE
+            seen[slot] += [each for each in arrivals[minute] if isinstance(each, int)]
+            if isinstance(value, int):
+                held[slot].append(value)
+            elif isinstance(value, str):
+                states[value] += MINUTE
+    slots = [at for at in seen if seen[at] or held[at]]
+    means = [sum(each) / len(each) for each in (held[at] or seen[at] for at in slots)]
+    series = {
+        "times_ms": slots,
+        "min": [min(held[at] + seen[at]) for at in slots],
+        "mean": pytest.approx(means),
+        "max": [max(held[at] + seen[at]) for at in slots],
+        "count": [len(seen[at]) for at in slots],
+        "held_ms": [len(held[at]) * MINUTE for at in slots],
+    }
+    return series, states
+
+
+@pytest.mark.parametrize("sorted_bytes", [1 << 20, 4_000])
+@pytest.mark.parametrize("is_wide", [False, True])
+def test_random_readings_agree_with_a_model(
+    tmp_path, read, account, monkeypatch, is_wide, sorted_bytes
+):
+    monkeypatch.setattr("orderwire.web.tables.scans.SORTED_BYTES_MAX", sorted_bytes)
+    rng, minutes = random.Random(sorted_bytes), range(3, 2_998)
+    others = [None, math.nan, -math.inf] if is_wide else [None, "ON", "OFF", b"\xff"]
+    qualities = [None] if is_wide else [None, None, None, "replayed", "Bad"]
+    moments = [rng.randrange(-300, 3_100) for _ in range(400)] + [700] * 40 + [2, 3, 2_998]
+    rows = [
+        (rng.choice(moments), rng.choice("abc"), rng.choice([n, -n, n, *others]), quality)
+        for n, quality in enumerate(rng.choices(qualities, k=1_200))
+    ]
+    outages = [range(at, at + rng.randrange(1, 60)) for at in rng.sample(moments, 12)]
+    account(
+        *(("**", "lost", START + it.start * MINUTE, START + it.stop * MINUTE) for it in outages)
+    )
+    stored = [(START + at * MINUTE, name, "n", *rest) for at, name, *rest in rows]
+    names = ("c", "a", "absent", "c")
+    view = {"start": START + minutes.start * MINUTE, "end": START + minutes.stop * MINUTE}
+    if is_wide:
+        at, devices, _, values, _ = zip(*stored, strict=True)
+        columns = {"_time": times(at), "_topic": devices, "n": values, "_offset": range(len(at))}
+        write_deltalake(tmp_path / "t", pa.table(columns)[::-1])
+        (found,) = read(column=("n",), device=names, **view)["charts"]
+        rows = [row for row in rows if row[2] is not None]
+    else:
+        write_tags(tmp_path / "t", stored)
+        found = [series for (series,) in read(topic=names, tag=("n",) * 4, **view)["charts"]]
+    for name, series in zip(names, map(dict, found), strict=True):
+        own = [(at, None if bad == "Bad" else value) for at, it, value, bad in rows if it == name]
+        states = {state["text"]: sum(state["held_ms"]) for state in series.pop("states")}
+        assert (series, states) == expected(own, set().union(*outages), minutes)
+
+
+def test_only_a_gap_of_its_own_topic_ends_a_value_from_last_year(tmp_path, read, account):
+    topics = ("hall/Living room", "hall/Living%20room", "/a/*", "b")
+    write_tags(tmp_path / "t", [(START - 400 * DAY, topic, "n", 1) for topic in topics])
+    account(
+        ("hall/Living%20room", "dead_letter", START + HOUR, START + HOUR),
+        ("%/a/%2A", "unknown", START - 9 * DAY, START - 8 * DAY),
+        ("b", "pending", START + 2 * HOUR, None),
+        ("**", "duplicate", START, START + DAY),
+    )
+    assert [held_ms(read, topic) for topic in topics] == [HOUR, DAY, 0, 2 * HOUR]
+    account(("hall/Living%20room", "lost", START, START + 5))
+    found = read("gaps", topic=topics[:2], tag=("n", "n"))
+    assert found["tag_shades"] == [[[START, START + 5]], []]
+    assert [gap["topic"] for gap in found["gaps"]] == ["hall/Living room"]
+
+
+def test_the_reading_that_ends_a_gap_holds_although_its_clock_has_seconds(tmp_path, read, account):
+    write_tags(tmp_path / "t", [(START + HOUR, "a", "n", 1)])
+    account(("a", "lost", START, START + HOUR + 900))
+    assert held_ms(read) == 23 * HOUR
+
+
+def test_no_value_holds_beyond_what_the_lake_knows(tmp_path, read, account, monkeypatch):
+    def unreadable(_):
+        raise LakeError("corrupt")
+
+    write_tags(tmp_path / "t", [(START, "a", "n", 1), (None, "a", "n", 2, "replayed")])
+    before = time.time_ns() // 10**6
+    held = held_ms(read, start=0, end=before + 999 * DAY)
+    assert before <= START + held <= time.time_ns() // 10**6 + 1
+    account(as_of_ns=(START + HOUR) * 10**6)
+    assert held_ms(read) == HOUR
+    monkeypatch.setattr(gaps, "_report", unreadable)
+    assert held_ms(read) == 0
+
+
+def test_ever_new_texts_and_huge_numbers_give_a_bounded_result(tmp_path, read):
+    readings = [(START + n, "a", "log", f"{n} " + "x" * 999) for n in range(100)]
+    write_tags(tmp_path / "t", readings + [(START + n, "a", "n", 1.7e308) for n in range(3)])
+    (log,), (huge,) = read(topic=("a", "a"), tag=("log", "n"))["charts"]
+    others, *states = log["states"]
+    assert (others["text"], others["count"], sum(others["held_ms"])) == (None, 68, DAY - 32)
+    assert [len(state["text"]) for state in states] == [100] * 32
+    assert set(huge["mean"]) == {1.7e308}
