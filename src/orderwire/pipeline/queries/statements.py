@@ -1,48 +1,49 @@
-"""Spark SQL in which names refer to the tables of a lake. Only the named tables are opened."""
+"""Spark SQL in which names refer to the tables of a lake. Only the named tables are opened.
 
-import difflib
+Each table that a query names becomes a temporary view. Where Spark would misread a name, as it
+takes `imu.data` for the table `data` of a database `imu`, the query's text gets the view's name.
+"""
+
 import logging
 import re
-from collections.abc import Collection, Iterator, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
 
-from py4j.java_gateway import is_instance_of  # type: ignore[import-untyped]
-from pyspark.errors import AnalysisException, ParseException
+import pyarrow as pa
+from pyspark.errors import AnalysisException
 from pyspark.logger import PySparkLogger
 from pyspark.sql import DataFrame, SparkSession
 
 from orderwire.pipeline.errors import OptionError
+from orderwire.pipeline.queries.names import DATABASE, SHOW_TABLES, find_table, unknown_table
+from orderwire.pipeline.queries.names import table_names as table_names
+from orderwire.pipeline.queries.plans import Outline, ParsedQuery, Reference
 from orderwire.pipeline.storage.lake import Lake
+from orderwire.pipeline.storage.snapshot import Snapshot
 
-_PLANS = "org.apache.spark.sql.catalyst.plans.logical"
-_WRITING_PLANS = ("Command", "ParsedStatement", "InsertIntoDir")
-_READ_ONLY = "a lake is read-only in SQL; give one SELECT, SHOW TABLES or DESCRIBE TABLE_NAME"
-_SHOW_TABLES = re.compile(r"\s*show\s+tables", re.IGNORECASE)
-_DESCRIBE = re.compile(r"\s*desc(?:ribe)?\s+(?:table\s+)?(\S+)", re.IGNORECASE)
+_DESCRIBE = re.compile(
+    r"\s*desc(?:ribe)?\s+(?:table\s+)?(\S+(?:\s+version\s+as\s+of\s+\d+)?)", re.IGNORECASE
+)
+_EXPLAIN = re.compile(
+    r"(?:\s|--[^\n]*|/\*.*?\*/)*+explain\b\s*(extended|formatted|cost|codegen)?",
+    re.IGNORECASE | re.DOTALL,
+)
 _TEXT_OR_COMMENT = (
     r"""\br'[^']*'|\br"[^"]*"|'(?:\\.|[^'\\])*'|"(?:\\.|[^"\\])*"|--[^\n]*|/\*.*?\*/"""
 )
+_VERSION = re.compile(r"[0-9]{1,18}")
+
+VirtualTables = Mapping[str, Callable[[], pa.Table]]
+"""Small tables that are not in the lake, by their qualified names in lower case."""
 
 
-class _Reference(NamedTuple):
-    """A table's name in a query."""
+class _Source(NamedTuple):
+    """What a view shows."""
 
-    start: int
-    end: int
-    name: str
-
-
-def table_names(lake: Lake) -> Iterator[str]:
-    """Yield the names of a lake's tables, without opening them."""
-    return (name for name in _folders(lake) if _is_table(lake, name))
-
-
-def _folders(lake: Lake) -> list[str]:
-    return sorted(each.name for each in lake.root.glob("*") if each.name[0].isalnum())
-
-
-def _is_table(lake: Lake, name: str) -> bool:
-    return (lake.root / name / "_delta_log").is_dir()
+    table: str
+    version: int | None = None
+    make: Callable[[], pa.Table] | None = None
+    """Returns the rows of a virtual table."""
 
 
 def disable_error_logs(spark: SparkSession) -> None:
@@ -51,106 +52,160 @@ def disable_error_logs(spark: SparkSession) -> None:
     PySparkLogger.getLogger("SQLQueryContextLogger").setLevel(logging.CRITICAL)
 
 
-def run_statement(spark: SparkSession, lake: Lake, statement: str) -> DataFrame:
-    """Return the result of a query, `SHOW TABLES` or `DESCRIBE`. Raises OptionError."""
-    session = spark.newSession()  # with its own views and settings
-    session.conf.set("spark.sql.variable.substitute", "false")
-    statement = statement.rstrip("; \t\r\n")
-    try:
-        if _SHOW_TABLES.fullmatch(statement):
-            return session.createDataFrame([(name,) for name in table_names(lake)], "table string")
-        if described := _DESCRIBE.fullmatch(statement):
-            columns = _query(session, lake, f"SELECT * FROM {described[1]}").dtypes
-            return session.createDataFrame(columns, "column string, type string")
-        return _query(session, lake, statement)
-    except AnalysisException as error:
-        if error.getCondition() == "TABLE_OR_VIEW_NOT_FOUND":
-            name = (error.getMessageParameters() or {})["relationName"].replace("`", "")
-            raise _unknown_table(lake, name) from None
-        first_line = str(error).strip().partition("\n")[0]  # the plan follows
-        raise OptionError(first_line.removesuffix(";")) from None
+def run_statement(
+    spark: SparkSession, lake: Lake, statement: str, time_zone: str | None = None
+) -> DataFrame:
+    """Return the result of a query, `EXPLAIN`, `SHOW TABLES` or `DESCRIBE`. Raises OptionError."""
+    return LakeSession(spark, lake).run(statement, time_zone)
 
 
-def _query(session: SparkSession, lake: Lake, query: str) -> DataFrame:
-    references = _references(session, query)
-    _create_views(session, lake, {each.name for each in references})
-    # Spark would take `imu.data` for the table `data` of a database `imu`.
-    dotted = sorted((each for each in references if "." in each.name), reverse=True)
-    for start, end, name in dotted:
-        query = f"{query[:start]}`{name}`{query[end:]}"
-    try:
-        return session.sql(query)
-    except AnalysisException:
-        if not dotted:
-            raise
-    return session.sql(_with_quoted_qualifiers(query, {each.name for each in dotted}))
+class LakeSession:
+    """A Spark session with its own views and settings, for one statement at a time.
 
+    It keeps the last statement's views, and reuses those whose tables have not changed.
+    """
 
-def _references(session: SparkSession, query: str) -> set[_Reference]:
-    """Parse a query without running it. Spark would run any other statement immediately."""
-    parser = session._jsparkSession.sessionState().sqlParser()
-    query = query.replace("${", "$_")  # this parser substitutes variables, which moves positions
-    plan = parser.parsePlan(query)
-    try:
-        parser.parseQuery(query)
-    except ParseException:
-        raise OptionError(_READ_ONLY) from None
-    gateway = session.sparkContext._gateway
-    references, waiting = set(), [plan]
-    while waiting:
-        node = waiting.pop()
-        if any(is_instance_of(gateway, node, f"{_PLANS}.{each}") for each in _WRITING_PLANS):
-            raise OptionError(_READ_ONLY)  # such as FROM a INSERT INTO b, which starts as a query
-        if node.nodeName() == "UnresolvedRelation":
-            name = ".".join(_items(node.multipartIdentifier()))
-            start, last = node.origin().startIndex().get(), node.origin().stopIndex().get()
-            references.add(_Reference(start, last + 1, name))
-        waiting += _items(node.children()) + _items(node.innerChildren())
-    return references
+    def __init__(
+        self, spark: SparkSession, lake: Lake, check: Callable[[Outline], None] = lambda _: None
+    ) -> None:
+        """`check` may refuse a query by raising, before any part of it is evaluated."""
+        self._lake = lake
+        self._check = check
+        self._views: dict[str, Snapshot | None] = {}
+        self._session = spark.newSession()
+        settings = {
+            "spark.sql.variable.substitute": "false",
+            "spark.sql.parser.eagerEvalOfUnresolvedInlineTable": "false",
+            # To sort into several partitions, Spark reads its input twice. Two cores gain nothing.
+            "spark.sql.shuffle.partitions": str(max(1, spark.sparkContext.defaultParallelism // 2)),
+        }
+        for name, value in settings.items():
+            self._session.conf.set(name, value)
 
+    def run(
+        self, statement: str, time_zone: str | None = None, virtual: VirtualTables | None = None
+    ) -> DataFrame:
+        """See `run_statement`. Use the result before the next call."""
+        statement, virtual = statement.rstrip("; \t\r\n"), virtual or {}
+        if time_zone is not None:
+            self._session.conf.set("spark.sql.session.timeZone", time_zone)
+        try:
+            if SHOW_TABLES.fullmatch(statement):
+                return self._texts(table=list(table_names(self._lake)))
+            if described := _DESCRIBE.fullmatch(statement):
+                types = dict(self._query(f"SELECT * FROM {described[1]}", virtual).dtypes)
+                return self._texts(column=list(types), type=list(types.values()))
+            if explained := _EXPLAIN.match(statement):
+                result = self._query(statement[explained.end() :], virtual)
+                return self._texts(plan=_explanation(result, explained[1] or "simple"))
+            return self._query(statement, virtual)
+        except AnalysisException as error:
+            first_line = str(error).strip().partition("\n")[0]  # the plan follows
+            raise OptionError(first_line.removesuffix(";")) from None
 
-def _items(scala_sequence: Any) -> list[Any]:
-    return [scala_sequence.apply(at) for at in range(scala_sequence.size())]
+    def _texts(self, **columns: list[str]) -> DataFrame:
+        """A list would need Python workers, which can print tracebacks when Spark closes them."""
+        arrays = {name: pa.array(values, pa.string()) for name, values in columns.items()}
+        return self._session.createDataFrame(pa.table(arrays))
 
+    def _parse(self, query: str) -> ParsedQuery:
+        parsed = ParsedQuery(self._session, query)
+        self._check(parsed.outline)
+        return parsed
 
-def _create_views(session: SparkSession, lake: Lake, names: Collection[str]) -> None:
-    folders = _folders(lake)
-    views: dict[str, str] = {}
-    for name in sorted(names):
-        table = _table_for(lake, folders, name)
-        if table is None and "." in name:
-            raise _unknown_table(lake, name)
+    def _query(self, query: str, virtual: VirtualTables) -> DataFrame:
+        parsed = self._parse(query)
+        views = self._create_views(parsed.outline, virtual)
+        renamed = [each for each in views if not _is_plain(each)]
+        if not renamed:
+            return parsed.analyse()
+        for each in sorted(renamed, reverse=True):
+            query = f"{query[: each.start]}`{views[each]}`{query[each.end :]}"
+        try:
+            return self._parse(query).analyse()
+        except AnalysisException:
+            qualifiers = {each.name.lower(): views[each] for each in renamed}
+            return self._parse(_with_quoted_qualifiers(query, qualifiers)).analyse()
+
+    def _create_views(self, outline: Outline, virtual: VirtualTables) -> dict[Reference, str]:
+        """Return the view of each reference. It has the table's name unless that is taken."""
+        defined = {name.lower() for name in outline.defined}
+        sources: dict[str, _Source] = {}
+        views = {}
+        for reference in sorted(outline.references, key=_is_plain, reverse=True):
+            if (source := self._source(reference, virtual)) is None:
+                if _is_plain(reference) and reference.name.lower() in defined:
+                    continue
+                raise unknown_table(self._lake, reference.name)
+            view = source.table.lower()
+            is_taken = view in defined or sources.get(view, source) != source
+            if is_taken and not _is_plain(reference):
+                view = f"{view}@{reference.start}"
+            if (other := sources.setdefault(view, source)) != source:
+                raise OptionError(
+                    f"tables {other.table} and {source.table} differ only in case, which SQL "
+                    "ignores; query them separately"
+                )
+            views[reference] = view
+        for view in self._views.keys() - sources.keys():
+            self._session.catalog.dropTempView(view)
+            del self._views[view]
+        for view, source in sources.items():
+            self._update_view(view, source)
+        return views
+
+    def _source(self, reference: Reference, virtual: VirtualTables) -> _Source | None:
+        database, _, unqualified = reference.name.partition(".")
+        if reference.version is None and (make := virtual.get(reference.name.lower())):
+            return _Source(unqualified.lower(), make=make)
+        table = find_table(self._lake, reference.name)
+        if table is None and database.lower() == DATABASE:
+            table = find_table(self._lake, unqualified)
         if table is None:
-            continue  # a WITH clause may define it
-        if (other := views.setdefault(name.lower(), table)) != table:
+            return None
+        self._lake.declare(table)
+        if reference.version is None:
+            return _Source(table)
+        newest = self._lake.existing(table).version()
+        if not _VERSION.fullmatch(reference.version) or int(reference.version) > newest:
+            wanted = f"version {reference.version}" if reference.version else "versions by time"
             raise OptionError(
-                f"tables {other} and {table} differ only in case, which SQL ignores; query them "
-                "separately"
+                f"table {table} has no {wanted}; give VERSION AS OF with a number up to {newest}"
             )
-    for view, table in views.items():
-        lake.declare(table)
-        lake.read(session, table).createTempView(f"`{view}`")
+        return _Source(table, int(reference.version))
+
+    def _update_view(self, view: str, source: _Source) -> None:
+        newest = None
+        if source.make is not None:
+            rows = self._session.createDataFrame(source.make())
+        elif source.version is not None:
+            rows = self._lake.read(self._session, source.table, version=source.version)
+        elif (newest := self._lake.snapshot(source.table)) and newest is self._views.get(view):
+            return
+        else:
+            rows = self._lake.read(self._session, source.table)
+        rows.createOrReplaceTempView(f"`{view}`")
+        self._views[view] = newest
 
 
-def _table_for(lake: Lake, folders: Sequence[str], name: str) -> str | None:
-    found = [each for each in folders if each.lower() == name.lower() and _is_table(lake, each)]
-    if name in found:
-        return name
-    return found[0] if len(found) == 1 else None
+def _is_plain(reference: Reference) -> bool:
+    """Whether Spark looks this name up among the WITH clauses and the views."""
+    return "." not in reference.name and reference.version is None
 
 
-def _unknown_table(lake: Lake, name: str) -> OptionError:
-    similar = difflib.get_close_matches(name, _folders(lake))
-    hint = f" Similar names: {', '.join(similar)}." if similar else ""
-    return OptionError(f"the lake has no table {name!r}.{hint} SHOW TABLES lists all")
+def _explanation(result: DataFrame, mode: str) -> list[str]:
+    jvm = result.sparkSession._jvm
+    assert jvm is not None
+    text: str = jvm.PythonSQLUtils.explainString(result._jdf.queryExecution(), mode)
+    return text.rstrip().split("\n")
 
 
-def _with_quoted_qualifiers(query: str, tables: Collection[str]) -> str:
+def _with_quoted_qualifiers(query: str, views: Mapping[str, str]) -> str:
     """Quote the table in a column such as `imu.data._time`, which could also be a nested field."""
-    names = "|".join(map(re.escape, sorted(tables, key=len, reverse=True)))
+    names = "|".join(map(re.escape, sorted(views, key=len, reverse=True)))
     return re.sub(
-        rf"{_TEXT_OR_COMMENT}|`[^`]*`|(?<![\w.])({names})(?=\.)",
-        lambda found: f"`{found[1]}`" if found[1] else found[0],
+        rf"{_TEXT_OR_COMMENT}|`[^`]*`|(?<![\w.])((?a:{names}))(?=\.)",
+        lambda found: f"`{views[found[1].lower()]}`" if found[1] else found[0],
         query,
         flags=re.IGNORECASE | re.DOTALL,
     )

@@ -20,6 +20,7 @@ FAILURES = (OrderwireError, PySparkException, Py4JJavaError, DeltaError, OSError
 
 MISUSED = (
     "OptionError",
+    "UnknownTableError",
     "UnknownTopicError",
     "LocalProtocolError",
     "LakeLocationError",

@@ -21,6 +21,7 @@ from pyspark.sql import functions as F
 from pyspark.sql.pandas.types import from_arrow_schema
 from pyspark.sql.types import StructType
 
+from orderwire.pipeline.spark.janino import compiled_class
 from orderwire.pipeline.spark.shipping import prepare_executors
 from orderwire.pipeline.storage import delta_log, features
 from orderwire.pipeline.storage.hadoop import hadoop_path
@@ -137,10 +138,8 @@ class _Consumer:
 @lru_cache(maxsize=1)
 def _compiled(jvm: Any) -> Any:
     """Return the class LakeScan; None if this version of Spark lacks something that it uses."""
-    compiler = jvm.org.codehaus.janino.SimpleCompiler()
     try:
-        compiler.cook(Path(__file__).with_name("LakeScan.java").read_text(encoding="utf-8"))
+        return compiled_class(jvm, Path(__file__).with_name("LakeScan.java"))
     except Py4JJavaError as error:
         _LOG.warning("this Spark cannot skip files by the Delta log: %s", error.java_exception)
         return None
-    return compiler.getClassLoader().loadClass("LakeScan")

@@ -1,0 +1,52 @@
+// Runs a query in one job, and copies its lines from the executors' disks to a file. See results.py.
+
+import java.io.*;
+
+import org.apache.spark.SparkEnv;
+import org.apache.spark.rdd.RDD;
+import org.apache.spark.sql.Dataset;
+import org.apache.spark.sql.catalyst.InternalRow;
+import org.apache.spark.sql.execution.LogicalRDD;
+import org.apache.spark.storage.BlockResult;
+import org.apache.spark.storage.RDDBlockId;
+import org.apache.spark.storage.StorageLevel;
+import scala.Option;
+import scala.collection.Iterator;
+
+public class ResultFile {
+    private long bytes;
+
+    /** Return the limit that the result exceeds, "rows" or "bytes"; null if the file is complete. */
+    public String write(Dataset lines, String path, long rowsMax, long bytesMax) throws Exception {
+        Dataset checkpoint = lines.localCheckpoint(false, StorageLevel.DISK_ONLY());
+        RDD stored = ((LogicalRDD) checkpoint.queryExecution().logical()).rdd();
+        OutputStream file = new BufferedOutputStream(new FileOutputStream(path), 1 << 16);
+        try {
+            if (stored.count() > rowsMax) return "rows";
+            for (int part = 0; part < stored.getNumPartitions(); part++) {
+                copy(stored, part, file, bytesMax);
+                if (bytes > bytesMax) return "bytes";
+            }
+            return null;
+        } finally {
+            // Spark would keep these files until its next full garbage collection.
+            stored.unpersist(false);
+            lines.queryExecution().toRdd().cleanShuffleDependencies(false);
+            file.close();
+        }
+    }
+
+    private void copy(RDD stored, int part, OutputStream file, long bytesMax) throws IOException {
+        RDDBlockId id = new RDDBlockId(stored.id(), part);
+        Option block = SparkEnv.get().blockManager().get(id, stored.elementClassTag());
+        if (block.isEmpty()) throw new IOException("an executor with a part of the result was lost");
+        // A block stays locked until it has been read to its end.
+        for (Iterator rows = ((BlockResult) block.get()).data(); rows.hasNext();) {
+            byte[] line = ((InternalRow) rows.next()).getBinary(0);
+            bytes += line.length + 1;
+            if (bytes > bytesMax) continue;
+            file.write(line);
+            file.write('\n');
+        }
+    }
+}

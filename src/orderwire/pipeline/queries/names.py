@@ -1,0 +1,45 @@
+"""The names by which SQL refers to a lake's tables. This module needs no Spark."""
+
+import difflib
+import re
+from collections.abc import Iterator
+
+from orderwire.pipeline.errors import OptionError
+from orderwire.pipeline.storage.lake import Lake
+
+DATABASE = "lake"
+"""`lake.plant` also names the table `plant`, because SQL tools expect a database."""
+SHOW_TABLES = re.compile(r"\s*show\s+tables[\s;]*", re.IGNORECASE)
+
+
+def table_names(lake: Lake) -> Iterator[str]:
+    """Yield the names of a lake's tables, without opening them."""
+    return (name for name in _folders(lake) if _is_table(lake, name))
+
+
+def find_table(lake: Lake, name: str) -> str | None:
+    """Return the table with this name, or else the only one that differs from it in case."""
+    alike = (each for each in _folders(lake) if each.lower() == name.lower())
+    found = [each for each in alike if _is_table(lake, each)]
+    if name in found:
+        return name
+    return found[0] if len(found) == 1 else None
+
+
+class UnknownTableError(OptionError):
+    """A statement names a table that the lake does not have."""
+
+
+def unknown_table(lake: Lake, name: str) -> UnknownTableError:
+    """Return the error for a name, with similar ones."""
+    similar = difflib.get_close_matches(name, _folders(lake))
+    hint = f" Similar names: {', '.join(similar)}." if similar else ""
+    return UnknownTableError(f"the lake has no table {name!r}.{hint} SHOW TABLES lists all")
+
+
+def _folders(lake: Lake) -> list[str]:
+    return sorted(each.name for each in lake.root.glob("*") if each.name[0].isalnum())
+
+
+def _is_table(lake: Lake, name: str) -> bool:
+    return (lake.root / name / "_delta_log").is_dir()

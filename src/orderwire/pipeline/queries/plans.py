@@ -1,0 +1,67 @@
+"""Parses a query with Spark, and describes its plan before Spark analyses it.
+
+Analysis already runs commands, evaluates some expressions and opens paths.
+"""
+
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+from pyspark.sql import DataFrame, SparkSession
+
+from orderwire.pipeline.errors import OptionError
+from orderwire.pipeline.spark.janino import compiled_class
+
+READ_ONLY = (
+    "a lake is read-only in SQL; give one SELECT, EXPLAIN SELECT, SHOW TABLES or DESCRIBE TABLE_NAME"
+)
+_SOURCE = Path(__file__).with_name("ParsedQuery.java")
+
+
+class Reference(NamedTuple):
+    """A table's name in a query, with its position in the text."""
+
+    start: int
+    end: int
+    name: str
+    version: str | None
+    """The value of `VERSION AS OF`. It is empty for `TIMESTAMP AS OF`."""
+
+
+class Call(NamedTuple):
+    """A call of a function by its name."""
+
+    name: str
+    literals: list[str | None]
+    """The text of each argument that is a literal."""
+
+
+class Outline(NamedTuple):
+    """What occurs in a plan, including its subqueries."""
+
+    is_query: bool
+    plans: list[str]
+    """The simple class names of the plan's nodes."""
+    expressions: list[str]
+    """The qualified class names of its expressions."""
+    calls: list[Call]
+    references: list[Reference]
+    defined: list[str]
+    """The names that WITH clauses define."""
+
+
+class ParsedQuery:
+    """A query that has not been analysed yet."""
+
+    def __init__(self, session: SparkSession, text: str) -> None:
+        """Raises ParseException, or OptionError for any other kind of statement."""
+        self._session = session
+        self._java = compiled_class(session._jvm, _SOURCE).newInstance()
+        outline = self._java.parse(session._jsparkSession, text)
+        self.outline = msgspec.json.decode(outline, type=Outline)
+        if not self.outline.is_query:
+            raise OptionError(READ_ONLY)
+
+    def analyse(self) -> DataFrame:
+        """Resolve the names. Raises AnalysisException."""
+        return DataFrame(self._java.analyse(), self._session)
