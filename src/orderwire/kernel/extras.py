@@ -16,7 +16,8 @@ EXTRAS: Mapping[str, str] = {
         "mqtt": "paho",
         "persistent": "confluent_kafka",
         "schemas": "google rosbags ruamel",
-        "spark": "deltalake fastavro matplotlib obstore pandas py4j pyspark rich scipy",
+        "spark": "deltalake fastavro matplotlib mysql_mimic obstore pandas py4j pyspark rich scipy "
+        "sqlglot",
         "tls": "cryptography",
         "trace": "numpy pyarrow",
         "web": "plotly starlette uvicorn",

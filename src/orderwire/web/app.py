@@ -32,7 +32,7 @@ from orderwire.web.following import Follower, Following
 from orderwire.web.gauges.selection import Selection as GaugeSelection
 from orderwire.web.gauges.watch import Gauges
 from orderwire.web.log import UnknownTopicError
-from orderwire.web.logins import BrokerLogin
+from orderwire.web.logins import Logins
 from orderwire.web.messages import Selection, read_page, read_value
 from orderwire.web.participants import Participants
 from orderwire.web.polling import METRICS_POLL_S, Poller, Row, Snapshot, Source, UnavailableError
@@ -180,14 +180,16 @@ class Console:
         """By source and principal."""
         self._gauges: Gauges | None = None
         self._audits: dict[tuple[str | None, str], TraceAudit | HistoryAudit] = {}
-        self._logins = {
-            user: BrokerLogin(self._brokers(user))
-            for user in settings.users
-            if self._principal(user)
-        }
+        self._logins = Logins(
+            settings.users,
+            settings.table_users,
+            settings.client_config,
+            settings.brokers,
+            settings.discovery.address,
+        )
         self._reading = ThreadPoolExecutor(READERS_MAX)
         self._auditing = ThreadPoolExecutor(1)  # Matplotlib's settings are global
-        self._tables = Tables(settings.lakes, self._may_see_tables)
+        self._tables = Tables(settings.lakes, self._logins.may_see_tables)
         self._lakes, self._no_lakes = Poller(Lakes(settings.lakes)), Poller(Lakes(()))
         plotly, cached = _plotly(), {"Cache-Control": "private, max-age=3600"}
         self.app = Starlette(
@@ -243,46 +245,25 @@ class Console:
         self, user: str | None, selection: GaugeSelection, series_max: int, path: Path | None
     ) -> Callable[[], list[Family]]:
         """Internal: like `watch_fleet`, for the latest values of the selected fields."""
-        self._gauges = Gauges(self._brokers(user), selection, series_max, path)
+        self._gauges = Gauges(self._logins.brokers(user), selection, series_max, path)
         self._pollers["gauges", user] = poller = Poller(self._gauges)
         poller.keep_polling()
         return self._gauges.families
 
     async def is_revoked(self, user: str) -> bool:
         """Internal: whether logins are passed to the brokers, and these refuse this user's."""
-        return user in self._logins and await self._logins[user].is_refused()
-
-    def _principal(self, user: str | None) -> str | None:
-        """Return the user as which to connect to the brokers, or None for the console's own."""
-        config = self._settings.client_config
-        sasl = config.get("security.protocol", "").lower().startswith("sasl")
-        mechanism = config.get("sasl.mechanism") or config.get("sasl.mechanisms", "")
-        forwards = (
-            sasl and mechanism.startswith(("PLAIN", "SCRAM")) and "sasl.username" not in config
-        )
-        return user if forwards else None
-
-    def _may_see_tables(self, user: str | None) -> bool:
-        if allowed := self._settings.table_users:
-            return "*" in allowed or user in allowed
-        return self._principal(user) is None
-
-    def _brokers(self, login: str | None) -> Brokers:
-        settings, config = self._settings, dict(self._settings.client_config)
-        if (user := self._principal(login)) is not None:
-            config |= {"sasl.username": user, "sasl.password": settings.users[user]}
-        return Brokers(settings.brokers, settings.discovery.address, config)
+        return await self._logins.is_revoked(user)
 
     def _poller(self, source: str, user: str | None) -> Poller:
         if source == "live":
             return self._participants
         if source == "lakes":
-            return self._lakes if self._may_see_tables(user) else self._no_lakes
+            return self._lakes if self._logins.may_see_tables(user) else self._no_lakes
         if source not in _FROM_BROKERS:
             raise HTTPException(404)
-        key = source, self._principal(user)
+        key = source, self._logins.principal(user)
         if key not in self._pollers:
-            self._pollers[key] = Poller(_FROM_BROKERS[source](self._brokers(user)))
+            self._pollers[key] = Poller(_FROM_BROKERS[source](self._logins.brokers(user)))
         return self._pollers[key]
 
     async def _snapshot(self, request: Request) -> Snapshot:
@@ -300,16 +281,16 @@ class Console:
 
     async def _read(self, request: Request, read: Callable[[Row, Selection], T]) -> T:
         selection = _parse(request.query_params, Selection)
-        settings = await self._brokers(request.user).settings()
+        settings = await self._logins.brokers(request.user).settings()
         return await asyncio.wrap_future(self._reading.submit(read, settings, selection))
 
     async def _decoded(
         self, request: Request, kind: type[Q], read: Callable[[Row, Q, SchemaOf], Row]
     ) -> Response:
         query = _parse(request.query_params, kind)
-        settings = await self._brokers(request.user).settings()
+        settings = await self._logins.brokers(request.user).settings()
         schemas = LogSchemas(settings)
-        schemas.known = self._schemas.setdefault(self._principal(request.user), {})
+        schemas.known = self._schemas.setdefault(self._logins.principal(request.user), {})
         failed = False
 
         def schema_of(headers: Headers) -> Schema | None:
@@ -363,8 +344,8 @@ class Console:
         client = None
         if query.source not in self._settings.audits:
             _parse({"topic": query.source}, _KafkaTopic)
-            client = await self._brokers(request.user).settings()
-        result = partial(self._result, self._principal(request.user), query, client)
+            client = await self._logins.brokers(request.user).settings()
+        result = partial(self._result, self._logins.principal(request.user), query, client)
         return await asyncio.wrap_future(self._auditing.submit(lambda: use(result(), query)))
 
     def _result(

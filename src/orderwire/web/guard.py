@@ -8,8 +8,6 @@ its address has failed too often (429).
 
 import base64
 import hmac
-import time
-from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from urllib.parse import urlsplit
 
@@ -17,9 +15,9 @@ from starlette.datastructures import Headers, MutableHeaders
 from starlette.responses import PlainTextResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-FAILURES_MAX = 10
-FAILURE_WINDOW_S = 60.0
-"""A client address may fail to log in `FAILURES_MAX` times per window."""
+from orderwire.web.logins import FAILURE_WINDOW_S as FAILURE_WINDOW_S
+from orderwire.web.logins import FAILURES_MAX as FAILURES_MAX
+from orderwire.web.logins import FailedLogins
 
 _EMPTY_STYLE = "'sha256-47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU='"
 """Plotly creates an empty style element and fills it through the CSS object model."""
@@ -51,9 +49,7 @@ class Guard:
         self._is_revoked = is_revoked
         self._hosts = {host.lower() for host in hosts}
         self._users = users
-        self._failures: Counter[str] = Counter()
-        """Failed logins per client address. All counts restart at `_window_end`."""
-        self._window_end = 0.0
+        self._failures = FailedLogins()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Refuse the request or pass it on."""
@@ -90,17 +86,14 @@ class Guard:
         return self._log_in(scope, headers.get("authorization")) if self._users else None
 
     def _log_in(self, scope: Scope, authorization: str | None) -> Response | None:
-        if (now := time.monotonic()) >= self._window_end:
-            self._failures.clear()
-            self._window_end = now + FAILURE_WINDOW_S
         client = (scope.get("client") or ("",))[0]
-        if self._failures[client] >= FAILURES_MAX:
+        if self._failures.is_blocked(client):
             return PlainTextResponse("too many failed logins; retry in a minute", 429)
         if authorization is not None:
             scope["user"] = self._user(authorization)
             if scope["user"] is not None:
                 return None
-            self._failures[client] += 1
+            self._failures.add(client)
         return PlainTextResponse("log in as a user of the --users file", 401, _CHALLENGE)
 
     def _user(self, authorization: str) -> str | None:

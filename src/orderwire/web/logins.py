@@ -1,8 +1,9 @@
-"""Checks that the brokers still accept a login of the console."""
+"""The logins of the console and the SQL service: their permissions, revocation and failures."""
 
 import asyncio
 import time
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -13,6 +14,74 @@ from orderwire.web.direct_requests import LoginRefusedError, log_in
 
 RECHECK_S = 2.0
 _DEFAULT_PORT = 9092
+FAILURES_MAX = 10
+FAILURE_WINDOW_S = 60.0
+"""A client address may fail to log in `FAILURES_MAX` times per window."""
+
+
+class FailedLogins:
+    """Counts per client address, which all restart at the end of a window."""
+
+    def __init__(self) -> None:
+        self._counts: Counter[str] = Counter()
+        self._window_end = 0.0
+
+    def is_blocked(self, client: str) -> bool:
+        """Return whether an address has failed too often."""
+        if (now := time.monotonic()) >= self._window_end:
+            self._counts.clear()
+            self._window_end = now + FAILURE_WINDOW_S
+        return self._counts[client] >= FAILURES_MAX
+
+    def add(self, client: str) -> None:
+        """Count a failure."""
+        self._counts[client] += 1
+
+
+class Logins:
+    """What each user may do. The arguments are those of `ConsoleSettings`."""
+
+    def __init__(
+        self,
+        users: Mapping[str, str],
+        table_users: Collection[str],
+        client_config: Mapping[str, str],
+        brokers: str | None = None,
+        address: str | None = None,
+    ) -> None:
+        self.users = users
+        self._table_users, self._config = table_users, client_config
+        self._servers, self._address = brokers, address
+        self._passed_on = {
+            user: BrokerLogin(self.brokers(user)) for user in users if self.principal(user)
+        }
+
+    def principal(self, user: str | None) -> str | None:
+        """Return the user as which to connect to the brokers, or None for the service's own."""
+        config = self._config
+        sasl = config.get("security.protocol", "").lower().startswith("sasl")
+        mechanism = config.get("sasl.mechanism") or config.get("sasl.mechanisms", "")
+        forwards = (
+            sasl and mechanism.startswith(("PLAIN", "SCRAM")) and "sasl.username" not in config
+        )
+        return user if forwards else None
+
+    def brokers(self, login: str | None) -> Brokers:
+        """Return how to connect on behalf of a user."""
+        config = dict(self._config)
+        if (user := self.principal(login)) is not None:
+            config |= {"sasl.username": user, "sasl.password": self.users[user]}
+        return Brokers(self._servers, self._address, config)
+
+    def may_see_tables(self, user: str | None) -> bool:
+        """Tables bypass the brokers' ACLs, so a user of the brokers must be listed."""
+        if allowed := self._table_users:
+            return "*" in allowed or user in allowed
+        return self.principal(user) is None
+
+    async def is_revoked(self, user: str) -> bool:
+        """Return whether logins are passed to the brokers, and these refuse this user's."""
+        return user in self._passed_on and await self._passed_on[user].is_refused()
 
 
 class BrokerLogin:

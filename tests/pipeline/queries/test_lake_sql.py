@@ -18,7 +18,6 @@ from deltalake import write_deltalake
 from orderwire.cli.lake import formats
 from orderwire.cli.main import main
 from orderwire.pipeline import Lake
-from orderwire.pipeline.queries import results
 from orderwire.pipeline.spark import session
 
 pytestmark = [pytest.mark.spark, pytest.mark.extended]
@@ -85,8 +84,7 @@ def test_values_are_exact(sql):
     assert list(json.loads(printed, parse_float=Decimal).values()) == list(VALUES.values())
 
 
-def test_a_large_result_arrives_whole_and_in_order(sql, monkeypatch):
-    monkeypatch.setattr(results, "CHUNK_BYTES", 60_000)
+def test_a_large_result_arrives_whole_and_in_order(sql):
     printed = sql("SELECT id, 0.00000001 AS d FROM range(3000) ORDER BY id DESC", "--format=csv")
     assert printed.split() == ["id,d", *(f"{n},0.00000001" for n in reversed(range(3_000)))]
 

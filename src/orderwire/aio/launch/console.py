@@ -30,16 +30,23 @@ def _security(settings: SupervisorSettings, users: Path | None) -> list[str]:
     """Return the options for a secured deployment. A browser logs in as a user of the brokers."""
     tls = settings.tls
     options = [f"--tls-{name}={getattr(tls, name)}" for name in ("cert", "key", "ca") if tls]
+    if users is not None:
+        options.append(f"--users={users}")
+    return options + client_options(settings, users, "web") + ["--insecure"] * settings.insecure
+
+
+def client_options(settings: SupervisorSettings, users: Path | None, service: str) -> list[str]:
+    """Return the option with which a service passes its users' logins to the brokers."""
+    tls = settings.tls
     client = {"security.protocol": "SSL", "ssl.ca.location": tls.ca} if tls else {}
     if users is not None:
         protocol = "SASL_SSL" if tls else "SASL_PLAINTEXT"
         client |= {"security.protocol": protocol, "sasl.mechanism": "SCRAM-SHA-256"}
-        options.append(f"--users={users}")
-    if client:
-        path = settings.data / "web.properties"
-        path.write_text("".join(f"{key}={value}\n" for key, value in client.items()))
-        options.append(f"--client-config={path}")
-    return options + ["--insecure"] * settings.insecure
+    if not client:
+        return []
+    path = settings.data / f"{service}.properties"
+    path.write_text("".join(f"{key}={value}\n" for key, value in client.items()))
+    return [f"--client-config={path}"]
 
 
 async def start_console(

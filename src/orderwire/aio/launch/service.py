@@ -40,6 +40,8 @@ LOG_BYTES_MAX = 16 << 20
 LOG_CHECK_S = 1.0
 INGEST_OOM_SCORE = 800
 """Out of memory, Linux kills an ingest or its JVM first. Their records stay in the log."""
+_OOM_SCORES = {"ingest": INGEST_OOM_SCORE, "lake": 1_000}
+"""The SQL service goes even before an ingest."""
 
 
 def rotate(log: Path) -> None:
@@ -134,9 +136,9 @@ class Service:
         self._process = process = await spawn_async(
             launch.command, self._log, pass_fds=(self._lock,), **launch.streams
         )
-        if self._arguments[0] == "ingest":
+        if score := _OOM_SCORES.get(self._arguments[0]):
             with suppress(OSError):
-                Path(f"/proc/{process.pid}/oom_score_adj").write_text(str(INGEST_OOM_SCORE))
+                Path(f"/proc/{process.pid}/oom_score_adj").write_text(str(score))
         assert process.stdout is not None
         try:
             async with asyncio.timeout(START_S):

@@ -297,7 +297,7 @@ class Supervisor:
 
     def _service(self, name: str, command: str, *options: str, has_http: bool = False) -> Service:
         needs_http = self._settings.monitored and not has_http
-        arguments = [command, *[CHILD_OPTION] * needs_http, *options]
+        arguments = [*command.split(), *[CHILD_OPTION] * needs_http, *options]
         service = Service(name, arguments, self._data, self._lock, self.reserve.prepare_start)
         self._services[name] = service
         return service

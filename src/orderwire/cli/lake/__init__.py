@@ -11,7 +11,7 @@ from deltalake.exceptions import DeltaError
 from pyarrow import ArrowException
 from rich.table import Table
 
-from orderwire.cli.lake import causes, explain, gaps, sql
+from orderwire.cli.lake import causes, explain, gaps, serve, sql
 from orderwire.cli.options.paths import StoragePath
 from orderwire.cli.options.spark import JSON, session
 from orderwire.cli.options.times import TIME_HELP, time_ns
@@ -37,12 +37,13 @@ _TABLES = click.option(
 
 @click.group()
 def command() -> None:
-    """Query, inspect or maintain a lake, or erase rows from it. `sql` and `causes` need Java."""
+    """Query, inspect or maintain a lake, or erase rows from it. Queries need Java."""
 
 
 command.add_command(gaps.command)
 command.add_command(explain.command)
 command.add_command(sql.command)
+command.add_command(serve.command)
 command.add_command(causes.command)
 
 

@@ -1,19 +1,24 @@
 """`orderwire lake sql`: query a lake's tables by name."""
 
 import codecs
-import errno
 import sys
 from collections.abc import Iterable
+from contextlib import closing
 
 import click
 
 from orderwire.cli.lake.formats import FORMATS
 from orderwire.cli.options.paths import StoragePath
-from orderwire.cli.options.spark import JSON, MASTER, session
+from orderwire.cli.options.spark import JSON, MASTER, fail, has_session_options, session
 from orderwire.cli.shell.help import SectionedCommand
-from orderwire.cli.shell.output import escape_controls
+from orderwire.cli.shell.output import escape_controls, progress
 from orderwire.kernel import OrderwireError
+from orderwire.pipeline.errors import OptionError
+from orderwire.pipeline.queries.names import SHOW_TABLES, checked_time_zone, table_names
+from orderwire.pipeline.queries.rows import Rows
 from orderwire.pipeline.storage.lake import Lake
+from orderwire.sql.errors import QueryError
+from orderwire.sql.local import from_service
 
 
 @click.command("sql", cls=SectionedCommand)
@@ -32,39 +37,72 @@ from orderwire.pipeline.storage.lake import Lake
     type=click.Choice(list(FORMATS)),
     help="How to print the rows. jsonl is one JSON object per row. Default: table.",
 )
+@click.option(
+    "--time-zone",
+    default="UTC",
+    show_default=True,
+    metavar="ZONE",
+    help="Zone of the times and days in the query and its result, such as Europe/Berlin.",
+)
 @JSON
 @MASTER
 def command(
-    query: str, location: str, output_format: str | None, as_json: bool, master: str
+    query: str,
+    location: str,
+    output_format: str | None,
+    as_json: bool,
+    master: str,
+    time_zone: str = "UTC",
 ) -> None:
     """Run a Spark SQL query over the lake's tables, and print all its rows. Needs Java.
 
-    QUERY is a SELECT, SHOW TABLES or DESCRIBE TABLE_NAME; or - to read it from standard input.
-    Times are in UTC. Put a table's name in backquotes if it has a hyphen.
+    QUERY is a SELECT, EXPLAIN SELECT, SHOW TABLES or DESCRIBE TABLE_NAME; or - to read it from
+    standard input. Put a table's name in backquotes if it has a hyphen. A running `lake serve`
+    saves the start of Spark, unless you give a Spark option.
 
     Exit status: 0 on success, 1 if the query fails while it runs, 2 if it is invalid.
 
     Example: orderwire lake sql 'SELECT _robot, max(_time) FROM imu.data GROUP BY _robot'
     """
-    from orderwire.pipeline.queries.results import json_rows
-    from orderwire.pipeline.queries.statements import disable_error_logs, run_statement, table_names
-
     if as_json and output_format not in (None, "json"):
         raise click.UsageError(f"give --json or --format {output_format}, not both")
     format_lines = FORMATS["json" if as_json else output_format or "table"]
     statement = _statement(query)
     try:
+        time_zone = checked_time_zone(time_zone)
+    except OptionError as error:
+        raise click.UsageError(f"--time-zone: {error}") from None
+    try:
         lake = Lake(location)
         if not any(table_names(lake)):
             raise click.UsageError(f"{lake.root} has no tables; name a lake, not one of its tables")
+        rows = _without_spark(lake, statement, time_zone)
+        with closing(rows or _with_spark(lake, statement, time_zone, master)) as rows:
+            _print(format_lines([name for name, _ in rows.columns], rows))
+    except QueryError as error:
+        fail(error.kind, str(error))
+    except KeyboardInterrupt:
+        progress("interrupted")
+        sys.exit(130)
+    except BrokenPipeError:
+        raise  # click exits quietly
     except (OrderwireError, OSError) as error:
         raise click.ClickException(str(error)) from None
+
+
+def _without_spark(lake: Lake, statement: str, time_zone: str) -> Rows | None:
+    if SHOW_TABLES.fullmatch(statement):
+        return Rows.of([("table", "string")], ([name] for name in table_names(lake)))
+    return None if has_session_options() else from_service(lake, statement, time_zone)
+
+
+def _with_spark(lake: Lake, statement: str, time_zone: str, master: str) -> Rows:
+    from orderwire.pipeline.queries.results import stored_rows
+    from orderwire.pipeline.queries.statements import disable_error_logs, run_statement
+
     with session("sql", master) as spark:
         disable_error_logs(spark)
-        result = run_statement(spark, lake, statement)
-        is_complete = _print(format_lines(result.columns, json_rows(result)))
-    if not is_complete:
-        raise BrokenPipeError(errno.EPIPE, "the reader has closed the pipe")  # click exits quietly
+        return stored_rows(run_statement(spark, lake, statement, time_zone), time_zone)
 
 
 def _statement(query: str) -> str:
@@ -79,15 +117,11 @@ def _statement(query: str) -> str:
     return statement
 
 
-def _print(lines: Iterable[str]) -> bool:
-    """Write exact UTF-8 to a file or pipe. Return False if its reader has closed it."""
+def _print(lines: Iterable[str]) -> None:
+    """Write exact UTF-8 to a file or pipe."""
     is_terminal = sys.stdout.isatty()
     encoding = sys.stdout.encoding if is_terminal else "utf-8"
-    try:
-        for line in lines:
-            shown = escape_controls(line) if is_terminal else line
-            sys.stdout.buffer.write(f"{shown}\n".encode(encoding, "backslashreplace"))
-        sys.stdout.buffer.flush()
-    except BrokenPipeError:
-        return False
-    return True
+    for line in lines:
+        shown = escape_controls(line) if is_terminal else line
+        sys.stdout.buffer.write(f"{shown}\n".encode(encoding, "backslashreplace"))
+    sys.stdout.buffer.flush()

@@ -4,7 +4,7 @@ import os
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import click
 from click.core import ParameterSource
@@ -50,17 +50,19 @@ def session(
     advice: Mapping[str, str] | None = None,
     *,
     failure_is_usage: bool = False,
+    more: Mapping[str, str] | None = None,
 ) -> Iterator[Any]:
     """Start a SparkSession for a command; end the command with one sentence when the work fails.
 
     `advice` adds a way forward per error class. Invalid arguments raise click.UsageError, and
     so does every failure with `failure_is_usage`, for commands whose status 1 is a verdict.
+    `more` has further settings of Spark.
     """
-    from orderwire.pipeline.spark.failures import FAILURES, MISUSED, cause_of
+    from orderwire.pipeline.spark.failures import FAILURES, cause_of
     from orderwire.pipeline.spark.session import SessionSettings, spark_session
 
     progress("starting Spark …")
-    settings = SessionSettings(name=f"orderwire-{name}", master=master)
+    settings = SessionSettings(name=f"orderwire-{name}", master=master, more=more or {})
     context = click.get_current_context(silent=True)
     is_default = context and context.get_parameter_source("master") is ParameterSource.DEFAULT
     if is_default and master == _TWO_TASKS and _has_one_core():
@@ -74,12 +76,30 @@ def session(
         progress("interrupted")
         sys.exit(130)
     except FAILURES as error:
-        kind, sentence = cause_of(error)
-        if kind == "FileNotFoundError" or "FILE_NOT_EXIST" in sentence:
-            sentence += ". On a cluster, files must be on s3:// or mounted on every executor"
-        if kind in MISUSED or failure_is_usage:
-            raise click.UsageError(sentence) from error
-        if advice and kind in advice:
-            sentence = f"{sentence.rstrip('.')}. {advice[kind]}"
-        progress(f"failed: {sentence} ({kind})")
-        sys.exit(EXIT_FAILED)
+        fail(*cause_of(error), advice, failure_is_usage=failure_is_usage)
+
+
+def fail(
+    kind: str,
+    sentence: str,
+    advice: Mapping[str, str] | None = None,
+    *,
+    failure_is_usage: bool = False,
+) -> NoReturn:
+    """End a command, given the class name and message of what made its Spark work fail."""
+    from orderwire.pipeline.spark.failures import MISUSED
+
+    if kind == "FileNotFoundError" or "FILE_NOT_EXIST" in sentence:
+        sentence += ". On a cluster, files must be on s3:// or mounted on every executor"
+    if kind in MISUSED or failure_is_usage:
+        raise click.UsageError(sentence)
+    if advice and kind in advice:
+        sentence = f"{sentence.rstrip('.')}. {advice[kind]}"
+    progress(f"failed: {sentence} ({kind})")
+    sys.exit(EXIT_FAILED)
+
+
+def has_session_options() -> bool:
+    """Return whether the running command was given --master or --memory-mib."""
+    sources = map(click.get_current_context().get_parameter_source, ("master", "memory_mib"))
+    return any(source not in (None, ParameterSource.DEFAULT) for source in sources)

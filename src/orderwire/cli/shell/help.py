@@ -71,6 +71,7 @@ BRIEFS: Mapping[str, Brief] = {
         "--bootstrap --lake --topic --table --table-per --format --file --follow --config",
         paragraphs=1,
     ),
+    "lake serve": Brief("--lake --listen --tls-cert --tls-key --users --table-user --config"),
     "metrics": Brief("--window-ms --waiting --lake --follow --address --json", paragraphs=3),
     "participant": Brief("--read --write --wait-readers --order --me --address --bootstrap --json"),
     "pub": Brief("--key --header --durability --type --order --address --json"),
@@ -79,7 +80,7 @@ BRIEFS: Mapping[str, Brief] = {
     ),
     "replay": Brief("--speed --source --topic --wait-readers --address --json"),
     "sub": Brief("--exclude --start --position --count --raw --order --address --json"),
-    "up": Brief("--data --listen --replicas --hosts --ingest --config"),
+    "up": Brief("--data --listen --replicas --hosts --ingest --sql --config"),
     "web": Brief("--address --listen --lake --audit --client-config --config"),
 }
 """By the words after `orderwire`. Any other command has the same text in both forms."""

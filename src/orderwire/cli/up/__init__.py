@@ -34,6 +34,7 @@ from orderwire.cli.shell.help import OWN
 from orderwire.cli.shell.output import EXIT_GOOD, emit, emit_json, progress
 from orderwire.cli.shell.running import END_WITH_INPUT, end_with_input, run_until_stopped
 from orderwire.cli.up.ingests import checked_ingests
+from orderwire.cli.up.sql import checked_sql
 from orderwire.web.gauges.selection import SERIES_MAX
 
 LEADERS_S = 20.0
@@ -129,6 +130,18 @@ GAUGE_FILE = "gauges.json"
     help="Also run `orderwire ingest --follow` on these brokers, with this file as its --config. "
     "Repeatable. With --hosts, give it on one host.",
 )
+@click.option(
+    "--sql",
+    metavar="HOST:PORT",
+    help="Serve the lake of --ingest to MySQL clients here, with the console's logins.",
+)
+@click.option(
+    "--sql-option",
+    "sql_options",
+    multiple=True,
+    metavar="--OPTION=VALUE",
+    help="Pass this option to `orderwire lake serve`. Repeatable.",
+)
 @gauge_options
 @END_WITH_INPUT
 @click.option("--json", "as_json", is_flag=True, help="Print the addresses as JSON once ready.")
@@ -154,6 +167,8 @@ def command(
     change_hosts: bool = False,
     gauges: tuple[str, ...] = (),
     gauges_max: int = SERIES_MAX,
+    sql: str | None = None,
+    sql_options: tuple[str, ...] = (),
 ) -> None:
     """Run brokers, discovery, ZooKeeper and total-order relays, and restart any that exits.
 
@@ -168,6 +183,14 @@ def command(
     broker_options = (*login_options(users, super_users, authorize=authorize), *broker_options)
     ingests = checked_ingests(ingest_files, secured=users is not None or tls_cert is not None)
     lake_disks = LakeDisks(ingest.lake for ingest in ingests)
+    sql_service = None
+    if sql is not None:
+        files = {"https-cert": tls_cert, "https-key": tls_key, "users": users}
+        console = [f"--{name}={file}" for name, file in files.items() if file]
+        console += [*_console_users(users, broker_options), *web_options]
+        sql_service = checked_sql(sql, sql_options, console, [ingest.lake for ingest in ingests])
+    elif sql_options:
+        raise click.UsageError("--sql-option needs --sql HOST:PORT")
     if checked_gauges(gauges).gauges:
         web_options = (
             *(f"--gauge={text}" for text in gauges),
@@ -221,8 +244,11 @@ def command(
                 lakes = [f"--lake={ingest.lake}" for ingest in ingests]
                 options = (*_console_users(users, broker_options), *lakes, *web_options)
                 url = await start_console(supervisor, settings, found, page, users, options)
+            brokers, sql_address = address if listed else found.brokers, None
             for ingest in ingests:
-                await ingest.start(supervisor, address if listed else found.brokers)
+                await ingest.start(supervisor, brokers)
+            if sql_service is not None:
+                sql_address = await sql_service.start(supervisor, settings, brokers, users)
             http = monitor(supervisor.source(lake_disks.metrics), stop)
             offline = await supervisor.offline_partitions(LEADERS_S)
             if offline:
@@ -235,11 +261,13 @@ def command(
                     {"address": address}
                     | http
                     | msgspec.structs.asdict(found)
-                    | {"web": url, "offline": offline}
+                    | {"web": url, "sql": sql_address, "offline": offline}
                 )
             else:
                 if url is not None:
                     progress(f"web console: {url}")
+                if sql_address is not None:
+                    progress(f"SQL service: {sql_address}")
                 if is_wildcard(host):
                     progress(f"other hosts use port {ports.brokers[0]} of any address of this one")
                 state = "degraded" if offline else "ready"

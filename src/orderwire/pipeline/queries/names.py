@@ -1,8 +1,10 @@
-"""The names by which SQL refers to a lake's tables. This module needs no Spark."""
+"""The names of a lake's tables and of time zones in SQL. This module needs no Spark."""
 
 import difflib
 import re
 from collections.abc import Iterator
+from functools import cache
+from zoneinfo import available_timezones
 
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.storage.lake import Lake
@@ -10,6 +12,7 @@ from orderwire.pipeline.storage.lake import Lake
 DATABASE = "lake"
 """`lake.plant` also names the table `plant`, because SQL tools expect a database."""
 SHOW_TABLES = re.compile(r"\s*show\s+tables[\s;]*", re.IGNORECASE)
+_OFFSET = re.compile(r"UTC|[+-](0[0-9]|1[0-4]):[0-5][0-9]")
 
 
 def table_names(lake: Lake) -> Iterator[str]:
@@ -35,6 +38,21 @@ def unknown_table(lake: Lake, name: str) -> UnknownTableError:
     similar = difflib.get_close_matches(name, _folders(lake))
     hint = f" Similar names: {', '.join(similar)}." if similar else ""
     return UnknownTableError(f"the lake has no table {name!r}.{hint} SHOW TABLES lists all")
+
+
+def checked_time_zone(name: str) -> str:
+    """Return a zone's name or offset as both Spark and Python read it. Raises OptionError."""
+    spelled = "UTC" if name.upper() == "UTC" else re.sub(r"^([+-])(\d:)", r"\g<1>0\2", name)
+    if not _OFFSET.fullmatch(spelled) and spelled not in _zones():
+        raise OptionError(
+            f"unknown time zone {name!r}; expected a name such as Europe/Berlin, or +01:00"
+        )
+    return spelled
+
+
+@cache
+def _zones() -> set[str]:
+    return available_timezones() - {"localtime", "Factory"}
 
 
 def _folders(lake: Lake) -> list[str]:

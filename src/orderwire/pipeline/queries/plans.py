@@ -12,8 +12,8 @@ from pyspark.sql import DataFrame, SparkSession
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.spark.janino import compiled_class
 
-READ_ONLY = (
-    "a lake is read-only in SQL; give one SELECT, EXPLAIN SELECT, SHOW TABLES or DESCRIBE TABLE_NAME"
+_READ_ONLY = (
+    "a lake is read-only in SQL; give one SELECT, EXPLAIN, SHOW TABLES or DESCRIBE TABLE_NAME"
 )
 _SOURCE = Path(__file__).with_name("ParsedQuery.java")
 
@@ -60,7 +60,7 @@ class ParsedQuery:
         outline = self._java.parse(session._jsparkSession, text)
         self.outline = msgspec.json.decode(outline, type=Outline)
         if not self.outline.is_query:
-            raise OptionError(READ_ONLY)
+            raise OptionError(_READ_ONLY)
 
     def analyse(self) -> DataFrame:
         """Resolve the names. Raises AnalysisException."""

@@ -12,6 +12,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -36,6 +37,7 @@ _SMALL_JVM = (
 _EXIT_OUT_OF_MEMORY = 52
 _EXIT_SECONDS = 30
 """Longest wait for the exit status of a JVM that is shutting down."""
+_killed = threading.Event()
 
 
 class SessionSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -132,13 +134,21 @@ def spark_session(settings: SessionSettings | None = None) -> Iterator[SparkSess
                 yield session
         finally:
             try:
-                with _explaining_jvm_failure(session):
-                    for query in session.streams.active:
-                        query.stop()
-                    session.stop()
+                if not _killed.is_set():
+                    with _explaining_jvm_failure(session):
+                        for query in session.streams.active:
+                            query.stop()
+                        session.stop()
             finally:
                 if settings.scratch is None:
                     shutil.rmtree(scratch, ignore_errors=True)
+
+
+def kill_jvm() -> None:
+    """Internal: end a JVM that is stuck, and the calls that wait for it. The process must exit."""
+    if process := getattr(SparkContext._gateway, "proc", None):
+        _killed.set()
+        process.kill()
 
 
 @contextmanager

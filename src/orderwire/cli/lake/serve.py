@@ -1,0 +1,199 @@
+"""`orderwire lake serve`: SQL over the network."""
+
+import asyncio
+import logging
+import socket
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from orderwire.aio.monitoring.families import Source
+from orderwire.aio.net.addresses import is_loopback, join_address, looked_up, split_address
+from orderwire.aio.waiting import first_of
+from orderwire.cli.options.broker_security import read_users
+from orderwire.cli.options.client_config import CLIENT_CONFIG
+from orderwire.cli.options.paths import StoragePath
+from orderwire.cli.options.protection import FILE
+from orderwire.cli.options.server import monitor, server_command
+from orderwire.cli.options.spark import MASTER, session
+from orderwire.cli.shell.help import OWN
+from orderwire.cli.shell.output import EXIT_FAILED, EXIT_GOOD, emit, emit_json, progress
+from orderwire.cli.shell.running import END_WITH_INPUT, end_with_input, run_until_stopped
+from orderwire.kernel import LocalProtocolError
+from orderwire.kernel.extras import optional_imports
+from orderwire.pipeline.queries.names import DATABASE
+from orderwire.pipeline.storage.lake import Lake
+from orderwire.sql.limits import Limits
+
+if TYPE_CHECKING:
+    from orderwire.sql.handshake import Access
+
+_DEFAULTS = Limits()
+
+
+@server_command(
+    "lake serve",
+    epilog="Example:  orderwire lake serve --lake lake --listen 127.0.0.1:3306",
+    sections={OWN: "--listen", "Limits": "--max-*", "Security": "--table-user --brokers"},
+)
+@click.option(
+    "--lake",
+    "location",
+    default="lake",
+    show_default=True,
+    type=StoragePath(file_okay=False),
+    help="Folder or s3:// URL of the lake. It need not exist yet.",
+)
+@click.option(
+    "--listen",
+    default="127.0.0.1:3306",
+    show_default=True,
+    metavar="HOST:PORT",
+    help="Address of the service. Port 0 picks a free port. Beyond loopback it requires "
+    "--tls-cert, --tls-key and --users.",
+)
+@click.option("--tls-cert", type=FILE, help="Server certificate (PEM); enables TLS.")
+@click.option("--tls-key", type=FILE, help="Private key (PEM) for --tls-cert.")
+@click.option(
+    "--users", type=FILE, help="File of NAME=PASSWORD lines (mode 0600); requires a login."
+)
+@click.option(
+    "--table-user",
+    "table_users",
+    multiple=True,
+    metavar="NAME",
+    help="User who may read the tables, or * for all. Repeatable. Default: all users, but none if "
+    "logins are passed to the brokers.",
+)
+@click.option(
+    "--brokers",
+    metavar="HOST:PORT,…",
+    help="Brokers that must also accept each login, if --client-config selects SASL but no user.",
+)
+@CLIENT_CONFIG
+@click.option(
+    "--max-seconds",
+    type=click.IntRange(1, 86_400),
+    default=int(_DEFAULTS.seconds),
+    show_default=True,
+    help="Time limit of a query, including its wait for others.",
+)
+@click.option(
+    "--max-rows",
+    type=click.IntRange(1, 10**12),
+    default=_DEFAULTS.rows,
+    show_default=True,
+    help="A result with more rows is an error.",
+)
+@click.option(
+    "--max-mib",
+    type=click.IntRange(1, 1 << 20),
+    default=_DEFAULTS.mib,
+    show_default=True,
+    help="A larger result is an error.",
+)
+@click.option(
+    "--max-queries",
+    type=click.IntRange(1, 64),
+    default=_DEFAULTS.queries,
+    show_default=True,
+    help="Queries that run at the same time. Others wait.",
+)
+@MASTER
+@click.option("--json", "as_json", is_flag=True, help="Print the address as JSON once ready.")
+@END_WITH_INPUT
+def command(
+    location: str, listen: str, master: str, as_json: bool, tied: bool, **given: Any
+) -> None:
+    """Serve read-only SQL over MySQL's protocol, for Grafana, Excel or pandas. Needs Java.
+
+    The database is named lake. Runs until SIGINT or SIGTERM, and exits with 1 if Spark fails.
+    """
+    with optional_imports("spark"):
+        from orderwire.pipeline.queries.statements import disable_error_logs
+        from orderwire.pipeline.spark.session import kill_jvm
+        from orderwire.sql.engine import SPARK_SETTINGS, Engine
+        from orderwire.sql.server import Server
+
+    limits = Limits(**{name: given[f"max_{name}"] for name in Limits.__struct_fields__})
+    check_options(listen=listen, **given)
+    try:
+        lake, access = Lake(location), _access(listen, **given)
+        family, address = asyncio.run(looked_up(listen))
+        listener = socket.create_server(address, family=family)
+    except LocalProtocolError as error:
+        raise click.UsageError(str(error)) from None
+    except OSError as error:
+        raise click.ClickException(f"cannot listen on {listen}: {error}") from None
+    listen = join_address(split_address(listen)[0], listener.getsockname()[1])
+    if isinstance(lake.root, Path) and not lake.root.exists():
+        progress(f"{lake.root} does not exist yet; its tables will appear as they are created")
+    for library in ("py4j", "sqlglot"):
+        logging.getLogger(library).setLevel(logging.CRITICAL)
+
+    async def serve(engine: Engine, stop: asyncio.Event) -> None:
+        await engine.warm_up()
+        server = Server(engine, access, listener)
+        http = monitor(Source(server.metrics), stop)
+        if as_json:
+            emit_json({"listen": listen, "database": DATABASE} | http)
+        else:
+            emit(f"SQL service: {listen}, database {DATABASE}")
+        await server.serve()
+
+    async def work(stop: asyncio.Event) -> int:
+        if tied:
+            end_with_input(asyncio.get_running_loop(), stop)
+        engine = Engine(spark, lake, limits)
+        failure = asyncio.create_task(engine.failure())
+        await first_of(serve(engine, stop), asyncio.wait([failure]), stop.wait())
+        has_failed = not failure.cancel()
+        await engine.close()
+        if has_failed:
+            progress(f"error: {failure.result()}; restart the service")
+        if has_failed or engine.running:
+            kill_jvm()
+        return EXIT_FAILED if has_failed else EXIT_GOOD
+
+    with listener, session("sql", master, more=SPARK_SETTINGS) as spark:
+        disable_error_logs(spark)
+        run_until_stopped(work)
+
+
+def check_options(
+    listen: str,
+    tls_cert: Path | None,
+    tls_key: Path | None,
+    users: Path | None,
+    table_users: tuple[str, ...],
+    **_: Any,
+) -> None:
+    """Find mistakes before anything starts. Raises click.UsageError."""
+    try:
+        host, _port = split_address(listen)
+    except LocalProtocolError as error:
+        raise click.UsageError(str(error)) from None
+    if (tls_cert is None) != (tls_key is None):
+        raise click.UsageError("--tls-cert and --tls-key must be given together")
+    accounts = read_users(users) if users else {}
+    if users and not accounts:
+        raise click.UsageError(f"--users {users} lists no user; add a NAME=PASSWORD line")
+    if unknown := set(table_users) - {"*", *accounts}:
+        raise click.UsageError(f"--table-user: --users does not list {min(unknown)!r}")
+    if not (is_loopback(host) or (tls_cert and accounts)):
+        raise click.UsageError(
+            f"{listen} is reachable from other machines, which requires TLS and a login: give "
+            "--tls-cert, --tls-key and --users, or listen on 127.0.0.1"
+        )
+
+
+def _access(listen: str, **given: Any) -> "Access":
+    from orderwire.aio.net.renewal import TlsFiles
+    from orderwire.sql.handshake import Access
+    from orderwire.web.logins import Logins
+
+    accounts = read_users(given["users"]) if given["users"] else {}
+    logins = Logins(accounts, given["table_users"], given["client_config"], given["brokers"])
+    tls = TlsFiles(given["tls_cert"], given["tls_key"]).server if given["tls_cert"] else None
+    return Access(logins, tls, requires_tls=not is_loopback(split_address(listen)[0]))

@@ -1,0 +1,89 @@
+"""The SQL service of `orderwire up --sql`."""
+
+import socket
+from collections.abc import Sequence
+from importlib.util import find_spec
+from pathlib import Path
+from typing import NamedTuple
+
+import click
+from click.core import ParameterSource
+
+from orderwire.aio.launch.console import client_options
+from orderwire.aio.launch.supervisor import Supervisor, SupervisorSettings
+from orderwire.aio.net.addresses import join_address, looked_up, split_address
+from orderwire.kernel.extras import advice
+from orderwire.kernel.java import JavaMissingError, find_java
+
+_FROM_CONSOLE = {
+    "--https-cert": "--tls-cert",
+    "--https-key": "--tls-key",
+    "--users": "--users",
+    "--table-user": "--table-user",
+}
+
+
+class SupervisedSql(NamedTuple):
+    """Checked options of `orderwire lake serve`."""
+
+    listen: str
+    options: Sequence[str]
+    has_http: bool
+
+    async def start(
+        self, supervisor: Supervisor, settings: SupervisorSettings, brokers: str, users: Path | None
+    ) -> str:
+        """Start it, and restart it whenever it exits. Returns its address. Raises OSError."""
+        host, port = split_address(self.listen)
+        if port == 0:  # a restart must keep the port
+            family, address = await looked_up(self.listen)
+            with socket.create_server(address, family=family) as probe:
+                port = probe.getsockname()[1]
+        listen = join_address(host, port)
+        options = [f"--brokers={brokers}", *client_options(settings, users, "sql"), *self.options]
+        await supervisor.require(
+            "sql", "lake serve", *options, f"--listen={listen}", has_http=self.has_http
+        )
+        return listen
+
+
+def checked_sql(
+    listen: str, options: Sequence[str], console_options: Sequence[str], lakes: Sequence[str]
+) -> SupervisedSql:
+    """Find mistakes before any service starts. Raises click.UsageError.
+
+    The service gets the console's certificate, users and permissions.
+    """
+    try:
+        return _checked(listen, [*_inherited(console_options), *options], lakes)
+    except click.UsageError as error:
+        raise click.UsageError(f"--sql: {error.format_message()}") from None
+    except JavaMissingError as error:
+        raise click.UsageError(f"--sql: {error}") from None
+
+
+def _inherited(console_options: Sequence[str]) -> list[str]:
+    pairs = (option.partition("=") for option in console_options)
+    return [f"{_FROM_CONSOLE[flag]}={value}" for flag, _, value in pairs if flag in _FROM_CONSOLE]
+
+
+def _checked(listen: str, options: list[str], lakes: Sequence[str]) -> SupervisedSql:
+    for module in ("pyspark", "mysql_mimic"):
+        if find_spec(module) is None:
+            raise click.UsageError(str(advice(ModuleNotFoundError(name=module), "spark")))
+    from orderwire.cli.lake.serve import check_options, command
+
+    with command.make_context("orderwire lake serve", [*options, f"--listen={listen}"]) as context:
+        check_options(**context.params)
+        has_lake, has_http = (
+            context.get_parameter_source(name) is not ParameterSource.DEFAULT
+            for name in ("location", "http")
+        )
+    if not has_lake:
+        if (count := len(set(lakes))) != 1:
+            raise click.UsageError(
+                f"it serves one lake, but --ingest names {count}; add --sql-option=--lake=LAKE"
+            )
+        options.append(f"--lake={lakes[0]}")
+    find_java("Spark")
+    return SupervisedSql(listen, options, has_http)

@@ -1,0 +1,173 @@
+"""One client's commands, from its login until it leaves."""
+
+import asyncio
+import struct
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, suppress
+
+from mysql_mimic import packets
+from mysql_mimic.errors import MysqlError, get_sqlstate
+from mysql_mimic.prepared import PreparedStatement
+from mysql_mimic.types import Commands, uint_len
+
+from orderwire.aio.waiting import first_of
+from orderwire.kernel import LocalProtocolError, OrderwireError
+from orderwire.pipeline.queries.rows import Rows
+from orderwire.sql.catalog import columns_of
+from orderwire.sql.engine import Engine
+from orderwire.sql.errors import Code, SqlError
+from orderwire.sql.handshake import CAPABILITIES, STATUS, Access
+from orderwire.sql.limits import IDLE_S, LOGIN_S
+from orderwire.sql.prepared import PreparedStatements, decoded
+from orderwire.sql.session import SqlSession
+from orderwire.sql.stream import Stream
+from orderwire.sql.values import binary_packets, column_packet, text_packets
+
+_OK = packets.make_ok(CAPABILITIES, STATUS)
+_EOF = packets.make_eof(CAPABILITIES, STATUS)
+_MESSAGE_CHARACTERS_MAX = 2_000
+_SEND_BYTES = 64 << 10
+"""Other connections are served after each such part of a result."""
+
+
+def error_packet(error: Exception) -> bytes:
+    """Return an ERR packet. mysql-mimic's own accepts only a few of MySQL's error numbers."""
+    default = Code.INVALID if isinstance(error, LocalProtocolError) else Code.FAILED
+    code = getattr(error, "code", default)
+    message = error.msg if isinstance(error, MysqlError) else str(error)
+    text = message[:_MESSAGE_CHARACTERS_MAX].encode(errors="backslashreplace")
+    return struct.pack("<BHc5s", 0xFF, code, b"#", get_sqlstate(code)) + text
+
+
+class Connection:
+    """A client's connection."""
+
+    def __init__(
+        self,
+        stream: Stream,
+        host: str,
+        number: int,
+        engine: Engine,
+        access: Access,
+        others: Mapping[int, "Connection"],
+    ) -> None:
+        self._stream, self._host, self._number = stream, host, number
+        self._engine, self._access, self._others = engine, access, others
+        self._session = SqlSession(engine, number, self._kill)
+        self._prepared = PreparedStatements()
+        self._killed = asyncio.Event()
+
+    async def serve(self) -> None:
+        """Return once the client has left, which also cancels its query."""
+        with suppress(OSError, EOFError):
+            await first_of(self._serve(), self._stream.closed.wait())
+
+    async def _serve(self) -> None:
+        stream, session = self._stream, self._session
+        try:
+            async with asyncio.timeout(LOGIN_S):
+                version = session.variables["version"]
+                user = await self._access.log_in(stream, self._host, self._number, version)
+            session.username = user
+            await stream.write(_OK)
+            while True:
+                await self._next_command()
+        except SqlError as error:
+            await stream.write(error_packet(error))
+
+    async def _next_command(self) -> None:
+        """Raises SqlError if the connection must end."""
+        try:
+            async with asyncio.timeout(IDLE_S):
+                packet = await self._stream.read()
+            await self._handle(packet[0] if packet else None, packet[1:])
+        except struct.error:
+            raise SqlError("the command is incomplete", Code.MALFORMED_PACKET) from None
+        except (OrderwireError, MysqlError, UnicodeError) as error:
+            if isinstance(error, SqlError) and error.code == Code.ACCESS_DENIED:
+                raise
+            await self._stream.write(error_packet(error))
+
+    async def _handle(self, command: int | None, data: bytes) -> None:
+        session, write = self._session, self._stream.write
+        await self._access.check(session.username)
+        match command:
+            case Commands.COM_QUERY:
+                await self._execute(decoded(data), text_packets)
+            case Commands.COM_STMT_PREPARE:
+                number, count = await asyncio.to_thread(self._prepared.prepare, data)
+                parameters = [*[column_packet("?", "string")] * count, _EOF] if count else []
+                statement = PreparedStatement(number, "", count)
+                await write(packets.make_com_stmt_prepare_ok(statement), *parameters)
+            case Commands.COM_STMT_EXECUTE:
+                text = await asyncio.to_thread(self._prepared.bind, data)
+                await self._execute(text, binary_packets)
+            case Commands.COM_STMT_SEND_LONG_DATA:
+                self._prepared.add_data(data)
+            case Commands.COM_STMT_RESET:
+                self._prepared.reset(data)
+                await write(_OK)
+            case Commands.COM_STMT_CLOSE:
+                self._prepared.close(data)
+            case Commands.COM_FIELD_LIST:
+                table = decoded(data.partition(b"\0")[0])
+                columns = await asyncio.to_thread(columns_of, self._engine.lake, table)
+                await write(*(column_packet(*column, table) for column in columns), _EOF)
+            case Commands.COM_INIT_DB:
+                await session.use(decoded(data))
+                await write(_OK)
+            case Commands.COM_CHANGE_USER:
+                async with asyncio.timeout(LOGIN_S):
+                    session.username = await self._access.change_user(
+                        self._stream, self._host, data
+                    )
+                await self._reset()
+            case Commands.COM_RESET_CONNECTION:
+                await self._reset()
+            case Commands.COM_PING:
+                await write(_OK)
+            case Commands.COM_QUIT:
+                raise EOFError
+            case _:
+                raise SqlError(f"command {command} is not supported", Code.UNKNOWN_COMMAND)
+
+    async def _reset(self) -> None:
+        await self._session.reset()
+        self._prepared = PreparedStatements()
+        await self._stream.write(_OK)
+
+    async def _execute(self, text: str, encoded: Callable[[Rows], Iterator[bytes]]) -> None:
+        last = error_packet(SqlError("KILL has ended the query", Code.INTERRUPTED))
+
+        async def respond() -> None:
+            nonlocal last
+            if (rows := await self._session.execute(text)) is None:
+                last = _OK
+                return
+            with closing(rows):
+                await self._send(rows, encoded(rows))
+            last = _EOF
+
+        self._killed.clear()
+        await first_of(respond(), self._killed.wait())
+        await self._stream.write(last)
+
+    async def _send(self, rows: Rows, encoded: Iterator[bytes]) -> None:
+        if not rows.columns:
+            raise SqlError("the query selects no column")
+        described = (column_packet(*column) for column in rows.columns)
+        batch, size = [uint_len(len(rows.columns)), *described, _EOF], 0
+        for packet in encoded:
+            batch.append(packet)
+            size += len(packet)
+            if size >= _SEND_BYTES:
+                await self._stream.write(*batch)
+                await asyncio.sleep(0)
+                batch, size = [], 0
+        await self._stream.write(*batch)
+
+    def _kill(self, number: int, only_query: bool) -> None:
+        other = self._others.get(number)
+        if other is None or other._session.username != self._session.username:
+            raise SqlError(f"this user has no connection {number}", Code.UNKNOWN_CONNECTION)
+        (other._killed if only_query else other._stream.closed).set()

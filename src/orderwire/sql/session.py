@@ -1,0 +1,193 @@
+"""The statements of one connection. Those about the connection and the catalog need no Spark."""
+
+import asyncio
+import fnmatch
+import glob
+import re
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from datetime import datetime
+from typing import TypeVar
+
+import pyarrow as pa
+import sqlglot
+from msgspec.structs import replace
+from mysql_mimic import Session
+from mysql_mimic.session import Query as Intercepted
+from sqlglot import exp
+from sqlglot.errors import SqlglotError
+
+from orderwire.pipeline.decoding.spellings import zone_named
+from orderwire.pipeline.queries.names import DATABASE
+from orderwire.pipeline.queries.rows import Rows
+from orderwire.pipeline.queries.statements import VirtualTables
+from orderwire.sql import catalog, dialect
+from orderwire.sql.dialect import Token
+from orderwire.sql.engine import Engine, Query
+from orderwire.sql.errors import SqlError
+from orderwire.sql.variables import new_variables
+
+_COMMAND_CHARACTERS_MAX = 8_192
+"""The length of a SET or a SHOW, which sqlglot parses on the event loop."""
+_UTC_OFFSET = "selecttimediff(now(),utc_timestamp())"
+"""Connector/NET, which Power BI and Excel use, sends this when it connects."""
+_TRANSACTION = re.compile(r"(begin|commit|rollback)( work)?|start transaction[ a-z,]*")
+_OTHER_QUOTING = re.compile("ansi|no_backslash_escapes", re.IGNORECASE)
+_SPARK_LIMIT_MAX = 2**31 - 1
+_Statement = TypeVar("_Statement", exp.Set, exp.Show)
+
+
+class SqlSession(Session):
+    """It uses the base class only to handle SET."""
+
+    def __init__(self, engine: Engine, number: int, kill: Callable[[int, bool], None]) -> None:
+        """`kill` takes a connection's number, and whether to end only its query."""
+        super().__init__(new_variables())
+        self._engine, self._number, self._kill = engine, number, kill
+
+    async def reset(self) -> None:
+        """Restore the variables, as a connection pool requests."""
+        self.variables = new_variables()
+
+    async def use(self, database: str) -> None:
+        """Accept only the lake."""
+        catalog.check_database(database)
+
+    async def execute(self, text: str) -> Rows | None:
+        """Return a statement's rows, if it has any. Raises OrderwireError, MysqlError."""
+        tokens = await asyncio.to_thread(dialect.tokens, text)
+        words = [each.word for each in tokens]
+        if not words or _TRANSACTION.fullmatch(" ".join(words)):
+            return None
+        match words:
+            case ["set", "time", "zone", _]:
+                self.variables.set("time_zone", tokens[3].value or tokens[3].text)
+            case ["set", *_]:
+                await self._set(tokens)
+            case ["use", name]:
+                await self.use(name.strip("`"))
+            case ["kill", number] | ["kill", "query" | "connection", number]:
+                if not re.fullmatch("[0-9]{1,10}", number):
+                    raise SqlError(f"KILL needs a result of CONNECTION_ID(), not {number}")
+                self._kill(int(number), words[1] == "query")
+            case ["show", *_]:
+                return await self._show_statement(tokens)
+            case ["describe" | "desc", _, *rest] if set(rest[::2]) <= {"."}:
+                table = "".join(each.text.strip("`") for each in tokens[1:])
+                lake = self._engine.lake
+                return _rows(await asyncio.to_thread(catalog.shown, lake, "COLUMNS", table))
+            case _ if "".join(words) == _UTC_OFFSET:
+                offset = f"{datetime.now(zone_named(self.variables['time_zone'])):%z}"
+                return Rows.of(
+                    [("offset", "time")], [[f"{offset[:3].lstrip('+')}:{offset[3:]}:00"]]
+                )
+            case _:
+                virtual = catalog.information_schema(self._engine.lake)
+                return self._constants(tokens) or await self._on_spark(tokens, virtual)
+        return None
+
+    def _variable(self, reference: str) -> object:
+        value = self.variables.get_variable(reference.removeprefix("@@").rpartition(".")[2])
+        return int(value) if isinstance(value, bool) else value
+
+    def _functions(self) -> dict[str, object]:
+        return {
+            **dict.fromkeys(("database", "schema"), DATABASE),
+            **dict.fromkeys(("user", "current_user", "session_user"), self.username),
+            "connection_id": self._number,
+            "version": self.variables["version"],
+        }
+
+    def _constants(self, tokens: Sequence[Token]) -> Rows | None:
+        """Answer `SELECT 1` or `SELECT @@version`, so that clients connect while Spark is busy."""
+        if tokens[0].word != "select":
+            return None
+        has_limit = [each.word for each in tokens[-2:]] == ["limit", "1"]
+        functions, columns, row = self._functions(), [], []
+        for item in dialect.items(tokens[1:-2] if has_limit else tokens[1:]):
+            name = dialect.joined(item).strip()
+            if len(item) > 2 and item[-2].word == "as" and item[-1].text.isidentifier():
+                name, item = item[-1].text, item[:-2]
+            match [each.word for each in item]:
+                case ["1"]:
+                    value: object = 1
+                case [reference] if reference.startswith("@@"):
+                    value = self._variable(reference)
+                case [function, "(", ")"] if function in functions:
+                    value = functions[function]
+                case _:
+                    return None
+            columns.append((name, "bigint" if isinstance(value, int) else "string"))
+            row.append(value)
+        return Rows.of(columns, [row]) if row else None
+
+    async def _on_spark(self, tokens: Sequence[Token], virtual: VirtualTables) -> Rows:
+        text = await asyncio.to_thread(dialect.for_spark, tokens, self._variable, self._functions())
+        limits = self._engine.limits
+        if 0 < (milliseconds := self.variables["max_execution_time"]) < limits.seconds * 1_000:
+            limits = replace(limits, seconds=milliseconds / 1_000)
+        first_rows = self.variables["sql_select_limit"]
+        if first_rows is not None and (first_rows > _SPARK_LIMIT_MAX or _has_limit(tokens)):
+            first_rows = None
+        query = Query(text, self.variables["time_zone"], virtual, limits, first_rows)
+        return await self._engine.run(query)
+
+    async def _set(self, tokens: Sequence[Token]) -> None:
+        statement = _parsed(tokens, exp.Set)
+        try:
+            await self._set_middleware(Intercepted(statement, "", {}, [], self.query))
+        except (KeyError, ValueError, AttributeError) as error:
+            raise SqlError(f"SET cannot use this value: {error}") from None
+
+    def _set_variable(self, setitem: exp.SetItem) -> None:
+        """Drivers add modes for writing, with an expression. Those need not be evaluated."""
+        if setitem.this.left.name.lower() != "sql_mode":
+            super()._set_variable(setitem)
+        elif mode := _OTHER_QUOTING.search(setitem.this.right.sql()):
+            raise SqlError(f"the sql_mode {mode[0]} is not supported; use MySQL's default quoting")
+
+    async def _show_statement(self, tokens: Sequence[Token]) -> Rows:
+        where = next((at for at, each in enumerate(tokens) if each.word == "where"), len(tokens))
+        show = _parsed(tokens[:where], exp.Show)
+        kind, table, database = show.name.upper(), show.text("target"), show.text("db")
+        if table and database and database.lower() != DATABASE:
+            table, database = f"{database}.{table}", ""  # such as imu.data
+        catalog.check_database(database)
+        if kind == "VARIABLES":
+            names = sorted(self.variables)
+            values = ["" if (v := self._variable(name)) is None else str(v) for name in names]
+            listed = pa.table({"Variable_name": names, "Value": values})
+        else:
+            lake, full = self._engine.lake, bool(show.args.get("full"))
+            listed = await asyncio.to_thread(catalog.shown, lake, kind, table, full=full)
+        if condition := tokens[where:]:
+            select = dialect.tokens("SELECT * FROM information_schema.shown")
+            virtual = {"information_schema.shown": lambda: listed}
+            return await self._on_spark([*select, *condition], virtual)
+        return _rows(listed, show.text("like") or "%")
+
+
+def _has_limit(tokens: Sequence[Token]) -> bool:
+    """Whether a query ends with a LIMIT, which takes precedence over `sql_select_limit`."""
+    return any(each.word == "limit" for each in tokens[-4:]) and tokens[-1].text.isdigit()
+
+
+def _parsed(tokens: Sequence[Token], kind: type[_Statement]) -> _Statement:
+    text = dialect.joined(tokens)
+    if len(text) <= _COMMAND_CHARACTERS_MAX:
+        with suppress(SqlglotError, RecursionError):
+            first, *others = sqlglot.parse(text, "mysql")
+            if isinstance(first, kind) and not others:
+                return first
+    raise SqlError(f"the SQL service does not support the statement {text.strip()[:80]!r}")
+
+
+def _rows(listed: pa.Table, like: str = "%") -> Rows:
+    """Return the rows whose first value matches. Unlike `re`, fnmatch never backtracks for long."""
+    wildcards = {"%": "*", "_": "?"}
+    parts = re.findall(r"(?s)\\?.", like.lower())
+    pattern = "".join(wildcards.get(each) or glob.escape(each[-1]) for each in parts)
+    rows = zip(*(column.to_pylist() for column in listed.columns), strict=True)
+    columns = [(f.name, "bigint" if f.type == pa.int64() else "string") for f in listed.schema]
+    matches = re.compile(fnmatch.translate(pattern)).match
+    return Rows.of(columns, (row for row in rows if matches(row[0].lower())))
