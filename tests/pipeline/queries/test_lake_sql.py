@@ -14,6 +14,7 @@ import pyarrow as pa
 import pytest
 from click.testing import CliRunner
 from deltalake import write_deltalake
+from lake_harness.sql_service import serving
 
 from orderwire.cli.lake import formats
 from orderwire.cli.main import main
@@ -169,3 +170,43 @@ def test_a_result_may_exceed_the_heap_and_its_reader_may_leave(lake):
         process.stdout.close()
         errors = process.stderr.read().decode()
     assert not any(word in errors for word in ("failed", "Error", "Exception")), errors
+
+
+def test_listing_the_tables_starts_no_spark(sql, monkeypatch):
+    monkeypatch.delattr(session, "spark_session")
+    assert sql("SHOW TABLES", "--format=csv").split()[:3] == ["table", *TABLES[:2]]
+
+
+def test_versions_plans_and_time_zones(sql, tmp_path):
+    for n in (1, 2):
+        write_deltalake(tmp_path / "big", pa.table({"n": [n]}), mode="overwrite")
+    options = f"--lake={tmp_path}", "--format=csv", "--time-zone=Asia/Kolkata"
+    query = """SELECT big.n, old.n, (SELECT max(n) FROM lake.big), timestamp_seconds(0)
+        FROM big VERSION AS OF 0 old, big"""
+    assert sql(query, *options).splitlines()[1] == "2,1,2,1970-01-01T05:30:00.000000+05:30"
+    assert "GreaterThan(n,1)" in sql("EXPLAIN FORMATTED SELECT * FROM big WHERE n > 1", *options)
+    assert "no version 2" in sql("FROM big VERSION AS OF 2", *options, status=2)
+    assert "give VERSION AS OF" in sql("FROM big TIMESTAMP AS OF '2026'", *options, status=2)
+    assert "unknown time zone" in sql("SELECT 1", "--time-zone=Berlin", status=2)
+
+
+def test_a_running_service_gives_the_same_output(sql, spark, lake, monkeypatch):
+    statuses = {
+        f"SELECT {', '.join(VALUES)} FROM range(2)": 0,
+        "DESCRIBE imu.data": 0,
+        "SELECT 1 / (n - 1) FROM imu": 1,
+        "SELECT * FROM t1": 1,
+        "SELECT * FROM imus": 2,
+        "DROP TABLE imu": 2,
+    }
+
+    def outputs():
+        printed = (sql(q, "--time-zone=Asia/Tokyo", status=s) for q, s in statuses.items())
+        return [each.removeprefix("starting Spark …\n") for each in printed]
+
+    expected = outputs()
+    with serving(spark, lake, rows=1):
+        refused = "SELECT reflect('java.lang.Math', 'abs', -1) AS n"
+        assert sql(refused, "--format=csv") == "n\n1\n"
+        monkeypatch.delattr(session, "spark_session")
+        assert outputs() == expected

@@ -1,0 +1,59 @@
+"""The SQL service on a thread of the test process, so that tests share one Spark."""
+
+import asyncio
+import socket
+import threading
+from contextlib import contextmanager
+from typing import NamedTuple
+
+import pymysql
+import pytest
+
+from orderwire.aio.waiting import first_of
+from orderwire.pipeline import Lake
+from orderwire.sql.engine import Engine
+from orderwire.sql.handshake import Access
+from orderwire.sql.limits import Limits
+from orderwire.sql.server import Server
+from orderwire.web.logins import Logins
+
+
+class Service(NamedTuple):
+    port: int
+    engine: Engine
+
+    def connect(self, **options):
+        return pymysql.connect(host="127.0.0.1", port=self.port, **{"user": "ana", **options})
+
+
+@contextmanager
+def serving(spark, root, access=None, **limits):
+    """Yield a `Service`, whose time limit by default exceeds that of a test."""
+    engine = Engine(spark, Lake(root), Limits(**{"seconds": 3_600, **limits}))
+    listener, stop = socket.create_server(("127.0.0.1", 0)), threading.Event()
+    server = Server(engine, access or Access(Logins({}, (), {})), listener)
+
+    async def serve():
+        await first_of(server.serve(), asyncio.to_thread(stop.wait))
+        await engine.close()
+
+    thread = threading.Thread(target=asyncio.run, args=(serve(),))
+    thread.start()
+    try:
+        yield Service(listener.getsockname()[1], engine)
+    finally:
+        stop.set()
+        thread.join()
+
+
+def fetch(connection, statement, *parameters):
+    with connection.cursor() as cursor:
+        cursor.execute(statement, parameters or None)
+        return list(cursor.fetchall())
+
+
+def refusal(call, *arguments, **options):
+    """Return the number and the text of the error that a call gets."""
+    with pytest.raises(pymysql.MySQLError) as raised:
+        call(*arguments, **options)
+    return "{} {}".format(*raised.value.args)
