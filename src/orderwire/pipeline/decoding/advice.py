@@ -1,6 +1,6 @@
 """What tasks notice while they decode, and the warnings that the driver makes of it.
 
-A task counts notes. Each is one of the prefixes below, followed by the name of a field.
+A task counts notes. Each is one of the prefixes below, followed by the name of a field or topic.
 """
 
 import logging
@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.kernel.names import NAME_BYTES_MAX
 from orderwire.pipeline.decoding.kinds import VALUE_TEXT, Kind, is_stored, split_key
 from orderwire.trace.locations import Location, parquet_dataset
 
@@ -31,12 +32,13 @@ _WARNINGS = {
     "the other fields, and the record in _raw",
     AMBIGUOUS: "{count} local times in {names} were repeated or skipped by a change of the clocks. "
     "They have the offset from before the change, and their rows have the record in _raw",
-    OVERSIZED: "{count} records have more fields than the table has room for, and are kept in "
-    "_raw. Declare the fields that you need with --schema, or leave out their topics with "
-    "--exclude",
+    OVERSIZED: "{count} records have more fields than the table has room for, or names or arrays "
+    "that are too long, and are kept in _raw. Their topics are {names}. Declare the fields that "
+    "you need with --schema, or store each reading as a row, in a new table with --format tags",
     STRAY: "{count} values are placeholders, or have another type than their field's column, and "
     "are stored beside it in {names}. If a column has the wrong type, declare it with --schema and "
-    "--bad-fields null",
+    "--bad-fields null. If devices use one name for different types, ingest them into a new table "
+    "with --format tags instead",
     LONE_HEADER: "{count} records are a CSV header that differs from --schema: {names}. A header "
     "applies only within its record, so the values of later records may be in the wrong columns. "
     "Ingest into a new table with --schema in the header's order, or import the file with --file",
@@ -53,6 +55,11 @@ NO_KEY = (
     "--format json or avro and without --upsert"
 )
 """The reason of a change event's dead letter that no retry can decode."""
+
+
+def oversized(topic: bytes) -> str:
+    """Return the note for a record of which some fields get no column."""
+    return OVERSIZED + (topic[:NAME_BYTES_MAX].decode(errors="replace") or "unknown")
 
 
 def note_text_columns(rows: pa.Table, record: Kind, notes: Counter[str]) -> None:
@@ -139,6 +146,8 @@ def warn_of_dead_letters(
     retry = " After correcting the options, decode them again with --retry-dead-letters."
     if first.startswith("$."):
         retry += " --bad-fields null keeps the other fields if a declared one does not fit."
+    elif first.startswith("invalid JSON"):
+        retry += " A new table with --format tags takes any payload, also Sparkplug B and images."
     _LOG.warning(
         "%d records of %s are undecodable; see column reason of table %s.%s The first: %s",
         *(count, origin, dead_table, "" if first == NO_KEY else retry),

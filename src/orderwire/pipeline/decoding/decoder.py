@@ -1,6 +1,7 @@
 """Many records at a time: Arrow's JSON parser where it is exact, and `values` for the rest."""
 
 import re
+import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
@@ -13,16 +14,17 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.json
 
-from orderwire.pipeline.decoding import column_limit, kinds
-from orderwire.pipeline.decoding.advice import OVERSIZED, STRAY
+from orderwire.persistence.names import split_key
+from orderwire.pipeline.decoding import column_limit, kinds, unexpected
+from orderwire.pipeline.decoding.advice import STRAY, oversized
 from orderwire.pipeline.decoding.evolution import Writer, with_writer
 from orderwire.pipeline.decoding.inference import bare_payloads, screening
+from orderwire.pipeline.decoding.inference.layouts import count_new_fields
 from orderwire.pipeline.decoding.inference.places import Places
 from orderwire.pipeline.decoding.inference.rules import Inference, is_placeholder
 from orderwire.pipeline.decoding.kinds import (
     DECIMAL_DIGITS,
     EPOCH_MICROSECONDS,
-    FIELDS_MAX,
     SCALARS,
     VALUE_TEXT,
     Kind,
@@ -34,10 +36,19 @@ from orderwire.pipeline.decoding.kinds import (
 )
 from orderwire.pipeline.decoding.numbers import joined_lines, rounded_records
 from orderwire.pipeline.decoding.text_values import parse_text
-from orderwire.pipeline.decoding.values import Converter, UndecodableError, parse, parse_leniently
+from orderwire.pipeline.decoding.values import (
+    ARRAY_CELLS_MAX,
+    Converter,
+    NewFields,
+    UndecodableError,
+    parse,
+    parse_leniently,
+)
 
 PIECES = 8
 _BULK_ROWS_MIN = 64
+_NARROW_FIELDS = 16
+"""Arrays of objects with up to this many fields take a small multiple of their text's memory."""
 _PLAIN_NAME = re.compile(r"\w+", re.ASCII)
 _ZONE_RULES_END = "2038"
 """From this year on, Arrow may not apply daylight saving time."""
@@ -121,6 +132,7 @@ class Decoder:
         self._schema = pa.schema([*arrow_fields(kind), ("_raw", pa.binary())])
         self._configure_parser()
         parts = list(_parts(kind))
+        self._array_width = max((field_count(each) for each in parts if each.element), default=0)
         self._has_comma = any(each.comma for each in parts)
         self._is_provisional = any(each.since for each in parts)
         self._has_strays = any(kinds.strays_of(each) for each in parts if each.fields)
@@ -128,16 +140,18 @@ class Decoder:
         self._takes_text = declared == [only] and not only.fields and not only.element
 
     def _convert_as(self, kind: Kind) -> None:
-        self.kind, self._converter = kind, self._converter_of(kind)
-        # Without room for large records, it would be a waste to infer the type of each.
-        is_full = not self._declared_only and field_count(kind) >= column_limit.LARGE_FIELDS_MAX
-        self._of_large = Converter(kind, "raw", self.inference) if is_full else None
+        self.kind, self._shares = kind, column_limit.Shares(kind)
+        new_fields: NewFields = "ignore" if self._declared_only else "refuse"
+        self._converter = Converter(kind, new_fields, self.inference)
+        self._without_room = Converter(kind, "raw", self.inference)
+        self._without_room.respelled = self._converter.respelled
 
-    def _converter_of(self, kind: Kind) -> Converter:
-        if self._declared_only:
-            return Converter(kind, "ignore", self.inference)
-        has_room = field_count(kind) < FIELDS_MAX
-        return Converter(kind, "refuse" if has_room else "raw", self.inference)
+    def _converter_for(self, record: dict[str, Any]) -> Converter:
+        """Without room for a record's new fields, it would be a waste to infer their types."""
+        share = self.inference.share
+        is_large = len(record) > column_limit.LARGE_FIELDS
+        has_room = share.total < (share.large_fields_max if is_large else share.fields_max)
+        return self._converter if has_room or self._declared_only else self._without_room
 
     def _configure_parser(self) -> None:
         is_stored = kinds.is_stored(self.kind)
@@ -205,6 +219,8 @@ class Decoder:
             if not pc.all(pc.and_(pc.starts_with(text, "{"), pc.ends_with(text, "}"))).as_py():
                 return None
             joined = joined_lines(text)
+            if self._may_exceed_cells(joined):
+                return None
             if self._has_doubles:
                 lossy[rounded_records(text, joined, self._exact_fields)] = True
                 if self._declared_only and lossy.any():  # perhaps in an ignored field
@@ -232,15 +248,25 @@ class Decoder:
             self.notes.update({STRAY + c: n for c, n in screening.counted(columns, self.kind)})
         return pa.table([*columns, pc.if_else(lossy, whole, None)], self._schema)
 
+    def _may_exceed_cells(self, joined: pa.Array) -> bool:
+        if self._array_width <= _NARROW_FIELDS:
+            return False
+        elements = sum(pc.count_substring(joined, each)[0].as_py() for each in ("{", "null"))
+        return bool(elements * self._array_width > ARRAY_CELLS_MAX)
+
     def _singly(self, batch: _Batch) -> pa.Table:
         before, rows = self.kind, []
         records = batch.indexes.tolist(), batch.values.to_pylist(), batch.places.each()
-        for index, value, place in zip(*records, strict=True):
+        for index, value, place, topic in zip(*records, batch.places.topics(), strict=True):
             self.inference.place = place
             try:
-                rows.append({} if value is None else self._row(value, batch))
+                rows.append({} if value is None else self._row(value, topic, batch))
             except UndecodableError as error:
                 batch.reasons[index] = str(error)
+            except Exception as error:  # this spares `RowMaker` the search for the record
+                if not topic or unexpected.fails_the_task(error):
+                    raise
+                batch.reasons[index] = unexpected.reason_for(error, split_key(topic)[0])
         if self.kind is not before:
             self._use(self.kind)
             return pa.table({})  # `decode` starts again
@@ -268,7 +294,7 @@ class Decoder:
                     return parse_text(value.strip(), kind)  # 1e3 and 1.234 as they are spelled
         return record, True
 
-    def _row(self, value: bytes, batch: _Batch) -> dict[str, Any]:
+    def _row(self, value: bytes, topic: bytes, batch: _Batch) -> dict[str, Any]:
         notes: list[str] = []
         if batch.text:
             record, exact = parse_text(value, of_value(self.kind))
@@ -282,51 +308,49 @@ class Decoder:
                 kinds.field_kind(self.kind, VALUE_TEXT)
             ):
                 text = struct_of([(VALUE_TEXT, Kind("string", widens=True))])
-                self._convert_as(widen(self.kind, text, FIELDS_MAX + 1))
-        converter = self._converter
-        if self._of_large and len(record) > column_limit.LARGE_FIELDS:
-            converter = self._of_large
-            if not record.keys() <= self.kind.fields.keys():
-                notes.append(OVERSIZED)
+                self._convert_as(widen(self.kind, text, sys.maxsize))
+        owner = column_limit.owner_id(topic)
+        self.inference.share = self._shares.of(owner)
+        converter = self._converter_for(record)
         try:
             row, complete = converter.convert(record)
         except UndecodableError as error:
             if self._declared_only:
                 raise
-            row, complete = self._widen_for(record, error, notes)
-        else:
-            notes += converter.notes
+            row, complete, converter = self._widen_for(record, owner, error)
+        notes += converter.notes
+        if converter.lacked_room:
+            notes.append(oversized(topic))
         if notes:
             self.notes.update(notes)
         return row if complete and exact else row | {"_raw": value}
 
     def _widen_for(
-        self, record: dict[str, Any], refusal: UndecodableError, notes: list[str]
-    ) -> tuple[dict[str, Any], bool]:
+        self, record: dict[str, Any], owner: int, refusal: UndecodableError
+    ) -> tuple[dict[str, Any], bool, Converter]:
         """Convert a record that the type has refused. The type changes only if that succeeds."""
-        kind = self.kind
+        kind, inference, share = self.kind, self.inference, self.inference.share
+        room = max(column_limit.LARGE_FIELDS, share.large_fields_max - share.total)
+        inference.is_oversized = count_new_fields([record], kind) > room
         while True:
-            inferred = self.inference.infer(record, kind)
-            if oversized := column_limit.is_oversized(kind, inferred):
-                wider = column_limit.with_oversized(kind, inferred)
-                converter = Converter(wider, "raw", self.inference)
-            elif (wider := widen(kind, inferred, FIELDS_MAX)) == kind:
+            inferred = inference.infer(record, kind)
+            if inference.is_oversized or column_limit.is_oversized(kind, inferred, share):
+                wider, has_room = column_limit.with_oversized(kind, inferred, share), False
+            elif (wider := widen(kind, inferred, share.fields_max)) == kind:
                 raise refusal
             else:
-                converter = self._converter_of(wider)
+                has_room = field_count(wider) < share.fields_max
+            converter = Converter(wider, "refuse" if has_room else "raw", inference)
             try:
-                converted = converter.convert(record)
+                row, complete = converter.convert(record)
                 break
             except UndecodableError as error:
                 if wider == kind:
                     raise
                 kind, refusal = wider, error
         if wider != self.kind:
-            self._convert_as(wider)
-        notes += converter.notes
-        if oversized and OVERSIZED not in notes:
-            notes.append(OVERSIZED)
-        return converted
+            self._convert_as(column_limit.charged(wider, self.kind, owner))
+        return row, complete, converter
 
 
 def _parts(kind: Kind) -> Iterator[Kind]:

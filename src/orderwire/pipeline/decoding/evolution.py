@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from orderwire.pipeline.decoding import kinds, versions
+from orderwire.pipeline.decoding import column_limit, kinds, versions
 from orderwire.pipeline.decoding.kinds import INTEGERS, TEMPORAL, UNKNOWN, Kind
 
 UNWRAPPED = Kind("json", union=True)
@@ -37,13 +37,16 @@ class Writer(NamedTuple):
 def with_writer(stored: Kind, writer: Writer, *, declared_only: bool = False) -> Kind:
     """Return the type of a table that also holds a writer's records."""
     written = kinds.as_written(writer.keyed_for(stored))
-    evolved = _evolved(stored, written, kinds.RESERVED)
+    evolved = _evolved(
+        stored, written, column_limit.writers_share(stored).fields_max, kinds.RESERVED
+    )
     return kinds.declared_part(evolved) if declared_only else evolved
 
 
 def joined(one: Kind, other: Kind) -> Kind:
     """Combine the types that a transform has received from two topics."""
-    return _evolved(one, kinds.as_inferred(other), _reserved(other))
+    both = _evolved(one, kinds.as_inferred(other), column_limit.TABLE_FIELDS_MAX, _reserved(other))
+    return replace(both, owners=other.owners | one.owners)
 
 
 def redeclared(committed: Kind, declared: Kind) -> Kind:
@@ -58,9 +61,9 @@ def _reserved(committed: Kind) -> set[str]:
     return kinds.RESERVED - {column.lower() for column, _ in committed.fields.values()}
 
 
-def _evolved(stored: Kind, written: Kind, reserved: Iterable[str]) -> Kind:
+def _evolved(stored: Kind, written: Kind, fields_max: int, reserved: Iterable[str]) -> Kind:
     stored = _adapted(stored, written)
-    return kinds.evolve(stored, aligned(written, stored), kinds.FIELDS_MAX, reserved)
+    return kinds.evolve(stored, aligned(written, stored), fields_max, reserved)
 
 
 def _adapted(stored: Kind, written: Kind) -> Kind:
@@ -243,11 +246,12 @@ def written_part(kind: Kind, earlier: Kind) -> Kind:
         fields = {n: f for n, f in each.fields.items() if f[1].written or f[1].declared}
         return replace(each, fields=fields, widens=False)
 
-    return kinds.widen(kinds.transformed(kind, change), earlier, sys.maxsize, ())
+    given = kinds.widen(kinds.transformed(kind, change), earlier, sys.maxsize, ())
+    return replace(given, owners=earlier.owners | column_limit.stored_owners(kind, kind.owners))
 
 
 def annotated(stored: Kind, known: Kind) -> Kind:
-    """Add to the type of columns what an earlier run knew about their writers."""
+    """Add to the type of columns what an earlier run knew about their writers and topics."""
     if stored.name in INTEGERS and known.name in INTEGERS:
         stored = replace(stored, unit=stored.unit or known.unit)
     if stored.name != known.name or stored.union > known.union:
@@ -265,6 +269,7 @@ def annotated(stored: Kind, known: Kind) -> Kind:
         unit=stored.unit or known.unit,
         branch=known.branch,
         union=known.union,
+        owners=column_limit.stored_owners(stored, known.owners),
     )
 
 

@@ -20,6 +20,9 @@ from orderwire.pipeline.log.order_columns import CAUSAL, ORDER
 from orderwire.schemas import FieldType, Schema, SchemaError
 
 FIELDS_MAX = 1_000
+"""The fields that one topic can add to a table; see `column_limit`."""
+NAME_LENGTH_MAX = 255
+"""A field with a longer name gets no new column. Every data file repeats its columns' names."""
 DEPTH_MAX = 16
 DECIMAL_DIGITS = 38
 VALUE = "value"
@@ -194,6 +197,8 @@ class Kind(msgspec.Struct, frozen=True, omit_defaults=True):
     """The time zone of text without an offset in this timestamp; by default UTC."""
     notation: Notation | None = None
     """Only the type of a whole record has one."""
+    owners: dict[int, int] = {}
+    """In that type: the topic that has added each inferred field; see `column_limit.charged`."""
 
 
 UNKNOWN, EMPTY, JSON = Kind("unknown"), Kind("struct"), Kind("json")
@@ -273,6 +278,22 @@ def widen(old: Kind, new: Kind, fields_max: int, reserved: Iterable[str] = RESER
 def evolve(old: Kind, new: Kind, fields_max: int, reserved: Iterable[str] = RESERVED) -> Kind:
     """Like `widen`, for a writer's schema. It can change every type that is not declared."""
     return _merge(old, new, reserved, iter(range(fields_max - field_count(old))), evolving=True)
+
+
+def includes(old: Kind, new: Kind) -> bool:
+    """Return True only if `widen` would change nothing. It visits only the fields of `new`."""
+    if "unknown" in (old.name, new.name):
+        return new.name == "unknown"
+    if (old.widens or old.since) and _decided(old, new) != old:
+        return False
+    if old.name != new.name:
+        return True
+    if old.element and new.element:
+        return includes(old.element, new.element)
+    return all(
+        key in old.fields and includes(old.fields[key][1], kind)
+        for key, (_, kind) in new.fields.items()
+    )
 
 
 def _common(old: Kind, new: Kind) -> Kind:
@@ -369,6 +390,8 @@ def _merged_fields(
             if field_kind(new, name).since != fields[name][1].since:
                 continue
         elif suffix and name not in fields and name in new.fields:  # there was no room for it
+            continue
+        if evolving and key not in fields and len(name) > NAME_LENGTH_MAX and new.written:
             continue
         if key not in fields and room is not None and next(room, None) is None:
             continue
@@ -570,7 +593,7 @@ def declared_part(kind: Kind) -> Kind:
     def change(each: Kind, _: object) -> Kind:
         return replace(each, fields={n: f for n, f in each.fields.items() if f[1].declared})
 
-    return transformed(kind, change)
+    return replace(transformed(kind, change), owners={})
 
 
 def holds(wider: Kind, kind: Kind) -> bool:

@@ -3,6 +3,7 @@
 import math
 from decimal import Decimal
 from struct import pack, unpack
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -32,6 +33,25 @@ def exact_integer(bound: int, value: int | Decimal | float) -> int:
     if not -bound <= value < bound or value != int(value):
         raise OverflowError
     return int(value)
+
+
+def plain_longs(array: list[Any]) -> list[int] | None:
+    """Return an array if it has only integers of 64 bits."""
+    is_plain = {*map(type, array)} == {int} and max(map(abs, array)) < 1 << 63
+    return array if is_plain else None
+
+
+def plain_doubles(array: list[Any]) -> list[float] | None:
+    """Convert an array of numbers. Return None unless that is evidently exact."""
+    if not {*map(type, array)} <= {int, Decimal}:
+        return None
+    doubles = []
+    for text in map(str, array):
+        doubles.append(nearest := float(text))
+        is_short = len(text) < _SAFE_LENGTH and "E" not in text
+        if not is_short and repr(nearest) != text and Decimal(repr(nearest)) != Decimal(text):
+            return None
+    return doubles
 
 
 def joined_lines(texts: pa.Array) -> pa.Array:

@@ -37,7 +37,7 @@ class Remembered(_Versioned, frozen=True, omit_defaults=True):
     """The content of `PROPERTY`."""
 
     written: Kind = EMPTY
-    """The fields whose type a writer's schema gave."""
+    """The fields whose type a writer's schema gave, and the `Kind.owners` of the others."""
     keys: KeyDecoding = KeyDecoding()
     own: dict[str, str] | None = None
     """The columns that an ingest has added; see `ownership.column_types`. None means all."""

@@ -15,8 +15,9 @@ import numpy as np
 
 from orderwire._moved import keep_released_names
 from orderwire.pipeline.decoding.advice import AMBIGUOUS, STRAY, UNREADABLE
+from orderwire.pipeline.decoding.inference.layouts import Layout
 from orderwire.pipeline.decoding.inference.places import is_earlier
-from orderwire.pipeline.decoding.inference.rules import NOT_TEXT, Inference, given_spellings
+from orderwire.pipeline.decoding.inference.rules import NOT_TEXT, Inference
 from orderwire.pipeline.decoding.json_repair import repaired
 from orderwire.pipeline.decoding.json_text import to_json as to_json
 from orderwire.pipeline.decoding.kinds import (
@@ -27,12 +28,18 @@ from orderwire.pipeline.decoding.kinds import (
     SCALARS,
     TEMPORAL,
     Kind,
+    field_count,
     is_stored,
     stray_key,
     takes_strays,
     type_name,
 )
-from orderwire.pipeline.decoding.numbers import exact_integer, nearest_float
+from orderwire.pipeline.decoding.numbers import (
+    exact_integer,
+    nearest_float,
+    plain_doubles,
+    plain_longs,
+)
 from orderwire.pipeline.decoding.spellings import (
     is_non_finite,
     is_number,
@@ -44,7 +51,13 @@ from orderwire.pipeline.decoding.spellings import (
 
 DOUBLE_DIGITS = 17
 """Significant digits that identify a double. A number with more was not a double."""
+ARRAY_CELLS_MAX = 20_000_000
+"""Per record. Each object in an array takes memory for all fields, also for those that it lacks."""
 _SHOWN_MAX = 80
+_PLAIN_ARRAYS: dict[str, Callable[[list[Any]], list[Any] | None]] = {
+    "long": plain_longs,
+    "double": plain_doubles,
+}
 CHARSET_ADVICE = "declare its character set, such as --charset cp1252"
 _ANY_VALUE = (bool, int, Decimal, float, str, list, dict)
 _NUMBER = re.compile(r"-?\d+(\.\d+)?")
@@ -132,6 +145,9 @@ class Converter:
         self._new_fields, self._inference = new_fields, inference or Inference()
         self._complete = True
         self._nulls_bad_fields = bool(record.notation and record.notation.bad_fields == "null")
+        self._cells = 0
+        self.lacked_room = False
+        """Whether a limit has kept a value of the last record out of the columns."""
         self.notes: list[str] = []
         """What the last record's columns do not hold as it was meant; see `advice`."""
         self.respelled: dict[str, str] = {}
@@ -140,7 +156,7 @@ class Converter:
 
     def convert(self, record: dict[str, Any]) -> tuple[dict[str, Any], bool]:
         """Return the columns, and whether they hold all of the record. Raises UndecodableError."""
-        self._complete = True
+        self._complete, self.lacked_room, self._cells = True, False, 0
         self.notes.clear()
         return self._convert(record), self._complete
 
@@ -174,12 +190,30 @@ class Converter:
         self._complete = False
         self.notes.append(prefix + path.removeprefix("$."))
 
+    def _leave_out(self) -> None:
+        self._complete, self.lacked_room = False, True
+
+    def _of_array(self, element: Kind, convert_element: Convert) -> Convert:
+        width = 0 if element.element else field_count(element)
+        at_once = _PLAIN_ARRAYS.get(element.name)
+
+        def convert(array: list[Any]) -> list[Any] | None:
+            if at_once and (numbers := at_once(array)) is not None:
+                return numbers
+            if self._cells + width * len(array) > ARRAY_CELLS_MAX:
+                self._leave_out()
+                return None
+            self._cells += width * len(array)
+            return list(map(convert_element, array))
+
+        return convert
+
     def _conversion(self, kind: Kind, path: str, column: str) -> tuple[tuple[type, ...], Convert]:
         if kind.element:
             element = self._of(kind.element, f"{path}[]", column)
             if kind.name == "map":
                 return (dict,), lambda value: [(k.encode(), element(v)) for k, v in value.items()]
-            return (list,), lambda value: list(map(element, value))
+            return (list,), self._of_array(kind.element, element)
         match kind.name:
             case "struct":
                 return (dict,), self._of_struct(kind, path, f"{column}.")
@@ -217,7 +251,7 @@ class Converter:
     def _of_struct(self, kind: Kind, path: str, prefix: str) -> Convert:
         """Paths consist of the names of fields, and `prefix` of those of the enclosing columns."""
         fields: dict[str, tuple[str, Kind, Convert]] = {}  # on demand: the type may change often
-        spellings, inference = given_spellings(kind), self._inference
+        layout, inference = Layout(kind, is_nested=bool(prefix)), self._inference
         own_fields: set[str] = set()
         """Those that need no search for a field in another case."""
 
@@ -228,12 +262,10 @@ class Converter:
             return fields[key]
 
         def find(given: str, record: dict[str, Any]) -> str | None:
-            if (name := inference.field_of(given, record, kind, spellings)) is None:
-                if self._new_fields == "refuse" and not NOT_TEXT.search(given):
-                    raise UndecodableError(f"{path} has the new field {given[:_SHOWN_MAX]!r}")
-                self._complete &= self._new_fields == "ignore"
+            if (name := inference.field_of(given, record, layout)) is None:
+                self._without_column(given, path, layout)
                 return None
-            if name == given == spellings.get(given.lower(), given):
+            if name == given == layout.spellings.get(given.lower(), given):
                 own_fields.add(given)
             elif name != given and not kind.fields[name][1].declared:  # it may be another field
                 self._complete = False
@@ -248,7 +280,7 @@ class Converter:
             elif (key := stray_key(name, suffix)) not in kind.fields:
                 if self._new_fields != "raw":
                     raise _misfit(f"{path}.{name}", value, "is not of type", kind.fields[name][1])
-                self._complete = False
+                self._leave_out()
             else:
                 column, field, convert_field = prepared(key, name)
                 if field.since and inference.overrules(value, field):
@@ -279,6 +311,16 @@ class Converter:
             return row
 
         return convert
+
+    def _without_column(self, name: str, path: str, layout: Layout) -> None:
+        if self._new_fields == "ignore":
+            return
+        if NOT_TEXT.search(name):
+            self._complete = False
+        elif self._new_fields == "refuse" and layout.admits(name, self._inference.share):
+            raise UndecodableError(f"{path} has the new field {name[:_SHOWN_MAX]!r}")
+        else:
+            self._leave_out()
 
     def _text(self, kind: Kind, value: Any) -> bytes | None:
         if not isinstance(value, str):

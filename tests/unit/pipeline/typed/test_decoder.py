@@ -218,7 +218,7 @@ def test_nanoseconds_are_kept_in_the_raw_record():
 
 
 def test_new_keys_are_accepted_up_to_the_limit(monkeypatch):
-    monkeypatch.setattr("orderwire.pipeline.decoding.decoder.FIELDS_MAX", 70)
+    monkeypatch.setattr("orderwire.pipeline.decoding.column_limit.TABLE_FIELDS_MAX", 140)
     rows, reasons = decode([json.dumps({f"k{n}": n}) for n in (*range(72), 0)])
     beyond = [{"_raw": b'{"k%d": %d}' % (n, n)} for n in (70, 71)]
     assert (rows, reasons) == ([*({f"k{n}": n} for n in range(70)), *beyond, {"k0": 0}], {})

@@ -103,6 +103,15 @@ def test_a_failure_of_the_environment_fails_the_task(poison, error):
         decode(batch(["1", "poison"]))
 
 
+def test_a_json_record_needs_no_search(poison, monkeypatch):
+    sizes = poison(None)
+    monkeypatch.setattr("orderwire.pipeline.decoding.inference.bare_payloads.to_json", float)
+    _, found, reasons = decode(batch(["21.5", "[1]"] * 50), shared=True)
+    assert (len(found), len(reasons), sizes) == (50, 50, [50])
+    assert "TypeError" in reasons[1]
+    assert "'plant/boiler'" in reasons[1]
+
+
 def test_numbers_that_json_lacks_are_kept():
     _, found, reasons = decode(batch(["21.5", "[20.1, NaN]", '{"a": ["x", {"b": -Infinity}]}']))
     assert reasons == {}

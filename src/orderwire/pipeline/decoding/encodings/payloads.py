@@ -76,7 +76,7 @@ class PayloadDecoder(Decoder):
             reasons: dict[int, str] = {}
             for group in groups:
                 pieces += self._group(values, group, reasons)
-            if self.kind is before:
+            if self.kind is before or _is_only_text(groups):
                 break
         table = pa.concat_tables([self._schema.empty_table(), *(piece for piece, _ in pieces)])
         if len(pieces) > 1:
@@ -147,6 +147,7 @@ class PayloadDecoder(Decoder):
             return
         if not self._declared_only and kinds.exceeds(written, self.kind):
             found.lossy[:] = True
+            self.notes.update(map(advice.oversized, self._places.take(rows).topics()))
         try:
             fields = _fields(records, written, self.kind)
         except (pa.ArrowException, ValueError, OverflowError):
@@ -187,6 +188,12 @@ class PayloadDecoder(Decoder):
             raw = pc.if_else(keep, whole.take(kept), None)
             table = table.set_column(table.num_columns - 1, "_raw", raw)
         return table, rows[kept]
+
+
+def _is_only_text(groups: Sequence[Group]) -> bool:
+    """If so, `Decoder.decode` has already given all rows the final type."""
+    readers = [group.reader for group in groups if isinstance(group.reader, Reader)]
+    return len(readers) == 1 and readers[0].read is None
 
 
 def _by_definition(

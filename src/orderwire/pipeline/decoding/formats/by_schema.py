@@ -10,7 +10,7 @@ from orderwire.pipeline.decoding.encodings.keys import key_columns
 from orderwire.pipeline.decoding.encodings.payloads import Group
 from orderwire.pipeline.decoding.formats.base import PayloadFormat, Rows
 from orderwire.pipeline.decoding.inference.places import Places
-from orderwire.pipeline.decoding.name_columns import header_arrays
+from orderwire.pipeline.decoding.name_columns import header_arrays, topic_keys
 from orderwire.pipeline.decoding.records import header_values
 from orderwire.pipeline.decoding.source_columns import header_texts
 from orderwire.pipeline.log.arrow import UNREADABLE_HEADERS
@@ -55,7 +55,8 @@ class BySchema(PayloadFormat):
         if refused:
             others = [each._replace(rows=np.setdiff1d(each.rows, list(refused))) for each in groups]
             groups = [each for each in others if len(each.rows)]
-        fields, reasons = self.decoder.decode_groups(records["value"], groups, Places.of(records))
+        places = Places.of(records, topic_keys(records, shared=self.shared))
+        fields, reasons = self.decoder.decode_groups(records["value"], groups, places)
         return fields, reasons | refused
 
 

@@ -31,15 +31,17 @@ class Places(NamedTuple):
     times: np.ndarray
     logs: np.ndarray
     offsets: np.ndarray
+    topic_keys: "pa.Array | None" = None
+    """See the function of this name. Without them, all records count as one topic's."""
 
     @classmethod
-    def of(cls, records: pa.RecordBatch) -> "Places":
+    def of(cls, records: pa.RecordBatch, topic_keys: "pa.Array | None" = None) -> "Places":
         """Read batches that begin with the topic, partition, offset and timestamp."""
         topics = records.column(0).fill_null("").dictionary_encode()
         partitions, offsets, times = (c.fill_null(0).to_numpy() for c in records.columns[1:4])
         numbers = [zlib.crc32(name.encode()) << 31 for name in topics.dictionary.to_pylist()]
         logs = np.array(numbers, np.int64)[topics.indices.to_numpy()] + partitions
-        return cls(times, logs, offsets)
+        return cls(times, logs, offsets, topic_keys)
 
     @classmethod
     def counted(cls, first: int, count: int) -> "Places":
@@ -49,11 +51,21 @@ class Places(NamedTuple):
 
     def take(self, rows: np.ndarray | slice) -> "Places":
         """Select some records."""
-        return Places(self.times[rows], self.logs[rows], self.offsets[rows])
+        keys = self.topic_keys
+        if keys is not None:
+            keys = keys[rows] if isinstance(rows, slice) else keys.take(rows)
+        return Places(self.times[rows], self.logs[rows], self.offsets[rows], keys)
 
     def each(self) -> list[Place]:
         """Return the place of every record."""
-        return list(zip(*(column.tolist() for column in self), strict=True))
+        columns = self.times, self.logs, self.offsets
+        return list(zip(*(column.tolist() for column in columns), strict=True))
+
+    def topics(self) -> list[bytes]:
+        """Return the name of every record's topic."""
+        if self.topic_keys is None:
+            return [b""] * len(self.offsets)
+        return [key.partition(b" ")[0] for key in self.topic_keys.to_pylist()]
 
     def earlier_than(self, other: Place) -> np.ndarray:
         """Apply `is_earlier` to every record."""

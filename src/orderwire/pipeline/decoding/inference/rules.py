@@ -10,20 +10,21 @@ decided it, and an earlier record overrules it. Once the tasks agree, the rows a
 batch per record would have given.
 """
 
+import dataclasses
 import re
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
 from decimal import Decimal
 from typing import Any
 
 from msgspec.structs import replace
 
 from orderwire.pipeline.decoding import kinds
+from orderwire.pipeline.decoding.column_limit import TABLE_FIELDS_MAX, Share
+from orderwire.pipeline.decoding.inference.layouts import Layout
 from orderwire.pipeline.decoding.inference.places import Place, is_earlier, overrules
 from orderwire.pipeline.decoding.kinds import (
     DEPTH_MAX,
-    FIELDS_MAX,
     INTEGERS,
     NUMBERS,
     SCALARS,
@@ -42,6 +43,8 @@ PLACEHOLDERS = frozenset(
 NOT_TEXT = re.compile("[\0\ud800-\udfff]")
 """A field with one of these in its name gets no column."""
 _CLASSES = {bool: "boolean", str: "text", dict: "object", list: "array"}
+_EXACT_MAX = 1 << 53
+_LAYOUTS_MAX = 256
 _TYPES = {"text": "string", "object": "struct", "whole": "long"}
 _SUFFIXES = {"whole": "double", "array": "json"}
 _SHAPES: dict[type, tuple[str, ...]] = {
@@ -80,19 +83,14 @@ def suits(value: Any, declared: Kind) -> bool:
     return is_base64 or is_number(value) or is_number(value, comma=True)
 
 
-def given_spellings(struct: Kind) -> dict[str, str]:
-    """Return the fields whose type no value has decided, by their names in lower case."""
-    return {
-        name.lower(): name
-        for name, (_, kind) in reversed(struct.fields.items())
-        if kind.declared or kind.written or not (kind.widens or kind.name in ("unknown", "json"))
-    }
-
-
 def _class_of(value: Any) -> str:
     """A number is `whole` if both `long` and `double` hold it, and `json` if neither does."""
     if found := _CLASSES.get(type(value)):
         return found
+    if type(value) is int and abs(value) <= _EXACT_MAX:
+        return "whole"
+    if type(value) is Decimal and float(value) % 1 > 0:
+        return "double"
     holders = []
     with suppress(ArithmeticError, ValueError):
         exact_integer(1 << 63, value)
@@ -111,9 +109,23 @@ def _is_hollow(value: Any, depth: int = 0) -> bool:
     return value is None
 
 
+def _examples(array: list[Any]) -> list[Any]:
+    """Shorten an array of scalars to those that can affect its type, in their order."""
+    types = {*map(type, array)}
+    if not types.isdisjoint((list, dict)):
+        return array
+    if types == {int} and max(map(abs, array)) <= _EXACT_MAX:
+        return array[:1]
+    found: dict[tuple[type, object], Any] = {}
+    for each in array:
+        sort = each is None or (is_non_finite(each) if type(each) is str else _class_of(each))
+        found.setdefault((type(each), sort), each)
+    return list(found.values())
+
+
 def _is_uniform(array: list[Any], depth: int = 0) -> bool:
     """Return whether one type holds all elements."""
-    present = [each for each in array if each is not None]
+    present = [each for each in _examples(array) if each is not None]
     classes = {"nan" if is_non_finite(each) else _class_of(each) for each in present}
     if classes == {"array"}:
         inner = [each for part in present for each in part]
@@ -122,7 +134,7 @@ def _is_uniform(array: list[Any], depth: int = 0) -> bool:
     return classes in ({"boolean"}, {"object"}) or any(classes <= each for each in families)
 
 
-@dataclass
+@dataclasses.dataclass
 class Inference:
     """Applies the rules to the values of one record at a time."""
 
@@ -134,16 +146,20 @@ class Inference:
     """Fields get no new columns."""
     place: Place = (0, 0, 0)
     """The current record's."""
+    share: Share = dataclasses.field(default_factory=Share)
+    """That of the current record's topic."""
+    is_oversized: bool = False
+    """The current record has too many new fields, so only its top-level scalars are added."""
+    _layouts: dict[tuple[int, int], Layout] = dataclasses.field(default_factory=dict)
 
-    def field_of(
-        self, name: str, record: dict[str, Any], struct: Kind, spellings: dict[str, str]
-    ) -> str | None:
+    def field_of(self, name: str, record: dict[str, Any], layout: Layout) -> str | None:
         """Return the field of this name; in another case if that has a given type that suits."""
         if NOT_TEXT.search(name):
             return None
+        struct = layout.struct
         value, own = record[name], name if name in struct.fields else None
-        field = spellings.get(folded := name.lower(), name)
-        if field == name or list(map(str.lower, record)).count(folded) > 1:
+        field = layout.spellings.get(name.lower(), name)
+        if field == name or layout.is_ambiguous(name, record):
             return own
         if own:
             kind = struct.fields[own][1]
@@ -191,7 +207,10 @@ class Inference:
             return True
         own = "double" if kind.name in NUMBERS and is_non_finite(value) else _class_of(value)
         if kind.name == own == "array":
-            return all(self._fits(each, kind.element or UNKNOWN) for each in value)
+            element = kind.element or UNKNOWN
+            is_narrow = element.name in INTEGERS and element.name != "long"
+            parts = value if is_narrow else _examples(value)
+            return all(self._fits(each, element) for each in parts)
         if kind.name in INTEGERS and own in ("whole", "long"):
             bound = 1 << SCALARS[kind.name].bit_width - 1
             return bool(-bound <= value < bound)
@@ -226,18 +245,32 @@ class Inference:
         return replace(kind, name=_TYPES.get(own, own))
 
     def _element(self, parts: list[Any], known: Kind, depth: int) -> Kind:
-        for each in sorted(parts, key=is_non_finite):  # such text is a number among numbers
-            known = kinds.widen(known, self.infer(each, known, depth), FIELDS_MAX, [""])
+        # Text such as "nan" is a number among numbers.
+        for each in sorted(_examples(parts), key=is_non_finite):
+            if not kinds.includes(known, inferred := self.infer(each, known, depth)):
+                known = kinds.widen(known, inferred, TABLE_FIELDS_MAX, [""])
         return known
+
+    def _layout(self, struct: Kind, depth: int) -> Layout:
+        """The elements of an array share one. It keeps its struct alive, so no id is reused."""
+        if (key := (id(struct), depth)) not in self._layouts:
+            if len(self._layouts) >= _LAYOUTS_MAX:
+                self._layouts.clear()
+            self._layouts[key] = Layout(struct, is_nested=depth > 1)
+        return self._layouts[key]
 
     def _fields(
         self, record: dict[str, Any], known: Kind, depth: int
     ) -> Iterator[tuple[str, Kind]]:
-        spellings = given_spellings(known)
+        layout = self._layout(known, depth)
         for given, value in record.items():
             if NOT_TEXT.search(given):
                 continue
-            name = self.field_of(given, record, known, spellings) or given
+            name = self.field_of(given, record, layout) or given
+            if name not in known.fields:
+                is_nested = depth > 1 or isinstance(value, dict | list)
+                if (self.is_oversized and is_nested) or not layout.admits(name, self.share):
+                    continue
             kind = kinds.field_kind(known, name)
             if (suffix := self.stray_suffix(value, kind)) == "":
                 yield name, self.infer(value, kind, depth)

@@ -269,12 +269,6 @@ class Landing:
         """Start the next batch with this type."""
         for each in sorted(set(kinds.shadowed(kind)) - set(kinds.shadowed(self.kind))):
             _LOG.warning("table %s: %s", self.table, each)
-        if kinds.field_count(kind) >= kinds.FIELDS_MAX > kinds.field_count(self.kind):
-            _LOG.warning(
-                "table %s has %d fields, so records with further ones are kept in _raw. In a new "
-                "table, declare maps or variants, or use --declared-only",
-                *(self.table, kinds.FIELDS_MAX),
-            )
         self.kind = kind
 
     def prepare(self, schema: pa.Schema, kind: Kind) -> ColumnPath:
