@@ -1,8 +1,9 @@
 """Compares an ingest's account with its tables, and reads them only if the two may differ."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 
 from orderwire.pipeline.account import horizon
+from orderwire.pipeline.account.dead_letters import DeadLetters, RowFile
 from orderwire.pipeline.account.evidence import Withheld
 from orderwire.pipeline.account.holdings import Holdings, changed
 from orderwire.pipeline.account.ledger import rebuilt
@@ -14,7 +15,6 @@ from orderwire.pipeline.sequences.scans import (
     DataFile,
     RunTasks,
     scan,
-    scan_dead_letters,
     scan_staged,
 )
 from orderwire.pipeline.sequences.segments import Account, Segments, load_erased
@@ -31,6 +31,7 @@ class Contents:
     Attributes:
         arrived (Numbers): See `Evidence`.
         withheld (list[Withheld]): See `Evidence`.
+        dead_letters (DeadLetters): Those of all its tables.
         rows (Numbers | None): See `Evidence`.
         changes (list[Account]): The accounts of the tables that other programs have changed.
         may_be_compacted (bool): Whether no account or change explains the offsets without rows.
@@ -41,6 +42,7 @@ class Contents:
         self.warnings: list[str] = []
         self._data: list[DataFile] = []
         self._letters: list[str] = []
+        self._beside_letters: list[RowFile] = []
         account = holdings.after_expiry(holdings.account())
         arrivals = self._recorded(holdings, account)
         staged = holdings.staged_files()
@@ -53,19 +55,19 @@ class Contents:
             if each.changed_ms is not None and not has_expired(each.changed_ms, expired_ms)
         ]
         self.may_be_compacted = arrivals is None and not self.changes
-        waiting, letters = scan_staged(staged or ()), scan_dead_letters(self._letters, run)
+        waiting = scan_staged(staged or ())
+        self.dead_letters = DeadLetters(self._letters, self._beside_letters, run)
         rows = None
         if not account.is_derived and (recompute or self.changes or arrivals is None):
-            rows = scan(self._data, run)
+            letters = [DataFile(path, is_typed=False) for path in self._letters]
+            rows = scan([*self._data, *letters], run)
         if arrivals is None:
-            stored = union([NOTHING if rows is None else rows, waiting, *letters.values()])
+            stored = union([NOTHING if rows is None else rows, waiting])
             arrivals = rebuilt(holdings, account, stored)
             if account.is_derived:
                 self.warnings.append("its account begins with its next ingest")
         self.arrived = union([arrivals, load_erased(holdings.root)]).numbers()
         self.withheld = [Withheld("pending", NOT_INGESTED, waiting.numbers())]
-        for reason, each in letters.items():
-            self.withheld.append(Withheld("dead_letter", reason, each.numbers()))
         self.rows = None if rows is None else rows.numbers()
 
     def _recorded(self, holdings: Holdings, account: Account) -> Arrivals | None:
@@ -86,13 +88,25 @@ class Contents:
         damaged = _damaged(lake, member.table, [file.path for file in data])
         if letters:
             damaged |= _damaged(lake, member.table + DEAD_SUFFIX, letters)
-        self._data += [file for file in data if file.path not in damaged]
+        intact = [file for file in data if file.path not in damaged]
+        self._data += intact
+        if letters:
+            self._beside_letters += _with_statistics(lake, member.table, intact)
         self._letters += sorted(letters.keys() - damaged)
         if damaged:
             self.warnings.append(f"data file {min(damaged)} is missing or truncated")
         if damaged or sum(letters.values()) + member.expired_letters() < account.dead_letters:
             return changed(account)
         return account
+
+
+def _with_statistics(lake: Lake, table: str, files: Collection[DataFile]) -> Iterator[RowFile]:
+    statistics = lake.statistics(table)
+    for file in files:
+        known = statistics.get(file.path, {})
+        bounds = (known.get(f"{side}._timestamp_ms") for side in ("min", "max"))
+        first_ms, last_ms = (each if isinstance(each, int) else None for each in bounds)
+        yield RowFile(file, known.get("num_records") or 0, first_ms, last_ms)
 
 
 def _damaged(lake: Lake, table: str, paths: Collection[str]) -> set[str]:

@@ -13,7 +13,7 @@ from orderwire.persistence.names import parse_shared
 from orderwire.persistence.status.records import Drop, StreamStatus
 from orderwire.persistence.status.runs import Source
 from orderwire.pipeline.account.report import Gap, State
-from orderwire.pipeline.sequences.spans import Numbers, Span
+from orderwire.pipeline.sequences.spans import Numbers, Series, Span
 
 
 class Settled(msgspec.Struct, frozen=True, array_like=True):
@@ -68,6 +68,18 @@ class Withheld(NamedTuple):
     numbers: Numbers
 
 
+class LetterRun(NamedTuple):
+    """Successive dead letters of one topic."""
+
+    topic: str
+    """Empty for the topic or the pattern of their series."""
+    span: Span
+    """From the first to the last. Other topics may have numbers in between."""
+    records: int
+    reason: str
+    """That of the first."""
+
+
 class Backfill(NamedTuple):
     """One topic of a robot's bag, all of whose messages have a row."""
 
@@ -94,8 +106,10 @@ class Evidence:
     logs: Mapping[str, TopicLog]
     arrived: Numbers
     withheld: Sequence[Withheld] = ()
+    dead_letters: Callable[[Series, Sequence[Span]], Sequence[LetterRun]] = lambda *_: ()
+    """Returns those among some numbers of a series."""
     rows: Numbers | None = None
-    """What the tables hold now, if they were read."""
+    """What the tables and their dead letters hold now, if they were read."""
     sources: Sequence[Source] = ()
     read_ms: int = 0
     """When the status records were read."""

@@ -43,8 +43,8 @@ def find_gaps(
 ) -> GapReport:
     """Return what the lake is missing of the topics that it ingests. Needs no Spark session.
 
-    It reads the account that each ingest keeps, and the dead letters. It reads a table's rows only
-    if another program has changed the table, or no ingest has given it an account yet.
+    It reads the account that each ingest keeps, and the dead letters. It reads a whole table
+    only if another program has changed the table, or no ingest has given it an account yet.
 
     Args:
         lake: The lake. Its ingests may be running.
@@ -163,6 +163,7 @@ def _derived(
         logs=logs,
         arrived=contents.arrived,
         withheld=contents.withheld,
+        dead_letters=contents.dead_letters.runs,
         rows=contents.rows,
         sources=reading.sources(),
         read_ms=reading.read_ms,

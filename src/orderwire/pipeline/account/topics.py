@@ -232,6 +232,8 @@ class TopicAccount:
                 found = within(numbers[series], spans)
                 holes += [Hole(source, topic, span, state, span.size, reason) for span in found]
                 spans = without(spans, found)
+        for name, span, count, reason in evidence.dead_letters(series, spans):
+            holes.append(Hole(source, name or topic, span, "dead_letter", count, reason))
         if evidence.rows is None:
             return holes, []
         erased = evidence.arrived.get(series.erased(), ())

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import suppress
+from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -69,8 +70,24 @@ class Collector:
 
 def sample_numbers(records: pa.RecordBatch) -> Iterator[tuple[int, np.ndarray, np.ndarray]]:
     """Yield a stream's id, some of its rows and their sequence numbers, for all numbered rows."""
+    for series, rows, numbers, _ in numbered(records):
+        if series.kind == "stream":
+            yield series.stream, rows, numbers
+
+
+class Numbered(NamedTuple):
+    """The records of a batch that belong to one stream, or to one partition's plain records."""
+
+    series: Series
+    rows: np.ndarray
+    numbers: np.ndarray
+    times_ms: np.ndarray
+
+
+def numbered(records: pa.RecordBatch) -> Iterator[Numbered]:
+    """Yield every record once. A stream has an item for each of its partitions."""
     if len(records):
-        yield from _Batch(records).sample_numbers()
+        yield from _Batch(records).numbered()
 
 
 class _Sorted:
@@ -131,12 +148,18 @@ class _Batch:
                 found += self._of_publishers(name)
         return found + self._of_plain_records()
 
-    def sample_numbers(self) -> Iterator[tuple[int, np.ndarray, np.ndarray]]:
+    def numbered(self) -> Iterator[Numbered]:
         """See the function of this name."""
-        self.arrivals()
+        found = self.arrivals()
         for index, series in enumerate(self._streams):
             rows = np.flatnonzero(self._stream_of_row == index)
-            yield series.stream, rows, self._stream_numbers(rows)[1]
+            times_ms = self._stamps(rows) // NS_PER_MS  # before the next call resets `_stamp_at`
+            yield Numbered(series, rows, self._stream_numbers(rows)[1], times_ms)
+        for series in (each for part in found for each in part.series if each.kind == "offsets"):
+            is_own_log = self._topic_codes == self._topics.index(series.kafka_topic)
+            is_own_log &= self._partitions == series.partition
+            rows = np.flatnonzero(is_own_log & (self._stream_of_row < 0))
+            yield Numbered(series, rows, self._offsets[rows], self._timestamps_ms()[rows])
 
     def _find(self, name: str) -> np.ndarray:
         """Return for each record the index of a header in `_values`, or -1."""
@@ -258,11 +281,13 @@ class _Batch:
         rows = found.rows[found.group_ends]
         names = zip(self._topic_codes[rows].tolist(), self._partitions[rows].tolist(), strict=True)
         series = [Series("offsets", self._topics[topic], partition) for topic, partition in names]
+        return [Arrivals(series, found.fields(self._timestamps_ms(), self._offsets))]
+
+    def _timestamps_ms(self) -> np.ndarray:
         times = self._records["timestamp_ms"]
         if times.null_count:
             times = times.fill_null(NO_TIME)
-        times = times.to_numpy().clip(NO_TIME, _TIME_MS_MAX)
-        return [Arrivals(series, found.fields(times, self._offsets))]
+        return np.asarray(times).clip(NO_TIME, _TIME_MS_MAX)
 
 
 def _distinct(values: pa.Array) -> tuple[list[str], np.ndarray]:

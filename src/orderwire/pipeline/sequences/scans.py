@@ -1,11 +1,9 @@
 """Reads the numbers of the records that data files hold."""
 
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from orderwire.pipeline.decoding.formats.tags.columns import METADATA as TAG_METADATA
 from orderwire.pipeline.decoding.formats.tags.columns import is_tag_table
@@ -17,9 +15,6 @@ from orderwire.pipeline.storage.parts import PartitionValues, file_batches, file
 from orderwire.pipeline.storage.staged_files import Extent, read_extents
 from orderwire.pipeline.storage.tables import TABLES
 
-REASONS_MAX = 32
-"""Reasons of dead letters that are kept apart. Each may quote a value."""
-OTHER_REASON = "undecodable"
 _RECORD = pa.schema(map(TABLES["raw_messages"].schema.field, COLUMNS))
 
 RunTasks = Callable[[Callable[[Any], Any], Sequence[Any]], Iterable[Any]]
@@ -74,28 +69,6 @@ def _scan_file(file: DataFile) -> list[Parcel]:
     for rows in file_batches(file.path, columns, file.partition):
         collector.add(as_records(rows))
     return collector.parcels()
-
-
-def scan_dead_letters(files: Sequence[str], run: RunTasks = map) -> dict[str, Arrivals]:
-    """Return the records in files of dead letters, by reason."""
-    found: dict[str, list[Parcel]] = defaultdict(list)
-    for report in run(_scan_letters, files):
-        for reason, parcels in report.items():
-            fits = reason in found or len(found) < REASONS_MAX
-            found[reason if fits else OTHER_REASON] += parcels
-    return {reason: gathered(parcels) for reason, parcels in found.items()}
-
-
-def _scan_letters(file: str) -> dict[str, list[Parcel]]:
-    collectors: dict[str, Collector] = defaultdict(Collector)
-    for rows in file_batches(file, _RECORD.append(pa.field("reason", pa.string()))):
-        reasons, records = rows["reason"].fill_null(OTHER_REASON), rows.select(COLUMNS)
-        if len(reasons.unique()) > REASONS_MAX:
-            collectors[OTHER_REASON].add(as_records(records))
-            continue
-        for reason in reasons.unique():
-            collectors[reason.as_py()].add(as_records(records.filter(pc.equal(reasons, reason))))
-    return {reason: collector.parcels() for reason, collector in collectors.items()}
 
 
 def scan_staged(extents: Iterable[Extent]) -> Arrivals:

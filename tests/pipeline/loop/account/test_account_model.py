@@ -6,6 +6,7 @@ from collections import Counter
 from random import Random
 
 import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 from lake_harness.recorders import at, listed, totals
 
@@ -13,8 +14,9 @@ from orderwire.persistence.records import RecordHeader, Spread, SpreadHeader, en
 from orderwire.persistence.status.fold import TopicStatus
 from orderwire.persistence.status.records import Heartbeat, Page, StreamStatus
 from orderwire.persistence.status.runs import Run, Source
+from orderwire.pipeline.account.dead_letters import DeadLetters
 from orderwire.pipeline.account.derive import derive
-from orderwire.pipeline.account.evidence import Evidence, TopicLog, Withheld
+from orderwire.pipeline.account.evidence import Evidence, TopicLog
 from orderwire.pipeline.account.readings import Reading, Readings
 from orderwire.pipeline.account.window import Window
 from orderwire.pipeline.sequences import arrivals, numbering, segments
@@ -88,12 +90,14 @@ def test_the_gaps_are_those_of_a_naive_count(seed, tmp_path, monkeypatch):
             ]
         account = Segments(tmp_path).added(account, [collected(batch)], 0)
         read += batch
-        letters = collected([each for each in read if each["fate"] == "dead_letter"])
+        letters = [each for each in read if each["fate"] == "dead_letter"]
+        file = str(tmp_path / "letters.parquet")
+        pq.write_table(pa.Table.from_pylist(letters, record_columns(is_typed=False)), file)
         evidence = Evidence(
             logs={"t": TopicLog(positions, ends, "compacted" in fates)},
             arrived=Segments(tmp_path).load(account).numbers(),
-            withheld=[Withheld("dead_letter", "bad", letters.numbers())],
-            rows=collected([r for r in read if r["fate"] in ("row", "duplicate")]).numbers(),
+            dead_letters=DeadLetters([file], []).runs,
+            rows=collected([r for r in read if r["fate"] != "deleted"]).numbers(),
             sources=sources,
         )
         report = derive(evidence)

@@ -1,0 +1,200 @@
+"""The dead letters of an ingest as runs: those of one topic, with none of its rows in between.
+
+A topic with its own stream has a run wherever the numbers are consecutive. In a shared Kafka topic,
+other topics take numbers too, so only the rows show where a run ends. If those are too many to read
+for a query, a pause ends it instead. Counts are exact in either case.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from functools import reduce
+from typing import NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from orderwire.kernel.names import overlap
+from orderwire.persistence.names import split_key
+from orderwire.pipeline.account.evidence import LetterRun, shown_topic
+from orderwire.pipeline.sequences.arrivals import groups
+from orderwire.pipeline.sequences.numbering import COLUMNS, numbered
+from orderwire.pipeline.sequences.scans import DataFile, RunTasks, record_columns
+from orderwire.pipeline.sequences.spans import NO_TIME, Series, Span
+from orderwire.pipeline.storage.parts import file_batches, file_columns
+
+ROWS_MAX, FILES_MAX = 5_000_000, 500
+"""What a query reads at most to find the ends of runs."""
+PAUSE_MS = 5 * 60_000
+RUNS_MAX = 1_000
+"""Per topic and stream. Beyond that, only the longest pauses end a run."""
+REASONS_MAX = 256
+"""Reasons that are kept per batch of a file. Each may quote a value."""
+OTHER_REASON = "undecodable"
+_STORED = record_columns(is_typed=False).append(pa.field("reason", pa.string()))
+_OF_ROWS = pa.schema([("_key", pa.binary()), ("_stream", pa.int64()), ("_sequence", pa.int64())])
+_UNNAMED = 0
+"""The code of the records whose keys name no topic."""
+
+
+class RowFile(NamedTuple):
+    """A data file with its statistics."""
+
+    file: DataFile
+    rows: int
+    first_ms: int | None
+    last_ms: int | None
+
+
+class _Found(NamedTuple):
+    """Some dead letters of one series."""
+
+    series: Series
+    numbers: np.ndarray
+    times_ms: np.ndarray
+    reasons: np.ndarray
+    names: pa.DictionaryArray
+    logged_ms: tuple[int, int]
+    """The range of their Kafka timestamps, which data files have in their statistics."""
+
+
+class DeadLetters:
+    """Reads the files when it is created. Raises PipelineError or FileNotFoundError."""
+
+    def __init__(self, files: Sequence[str], data: Sequence[RowFile], run: RunTasks = map) -> None:
+        found = defaultdict(list)
+        for report in run(_read_letters, files):
+            for each in report:
+                found[_identity(each.series)].append(each)
+        self._series = {series: _Letters(parts) for series, parts in found.items()}
+        shared = {series.stream: each for series, each in self._series.items() if each.needs_rows}
+        if shared and not _split_at_rows(shared, data):
+            for letters in shared.values():
+                letters.split_at_pauses()
+
+    def runs(self, series: Series, arrived: Sequence[Span]) -> list[LetterRun]:
+        """Return the runs among these numbers of a series."""
+        letters = self._series.get(_identity(series))
+        return list(letters.runs(arrived)) if letters and arrived else []
+
+
+def _identity(series: Series) -> Series:
+    """Some records of a stream may lack the prefix, for example."""
+    return series._replace(topic="", source="")
+
+
+def _read_letters(file: str) -> list[_Found]:
+    found = []
+    for batch in file_batches(file, _STORED):
+        has_origin = (batch[name].is_valid() for name in ("topic", "partition", "offset"))
+        stored = batch.filter(reduce(pc.and_, has_origin))
+        reasons = stored["reason"].fill_null(OTHER_REASON).dictionary_encode()
+        texts = np.array([*reasons.dictionary[:REASONS_MAX].to_pylist(), OTHER_REASON], object)
+        of_row = texts.take(reasons.indices, mode="clip")
+        records = stored.select(COLUMNS)
+        timestamps_ms = records["timestamp_ms"].fill_null(NO_TIME).to_numpy()
+        for series, rows, numbers, times_ms in numbered(records):
+            is_shared = "*" in series.topic
+            keys = records["key"].take(rows) if is_shared else pa.nulls(len(rows), pa.binary())
+            logged = timestamps_ms[rows].min(), timestamps_ms[rows].max()
+            found.append(_Found(series, numbers, times_ms, of_row[rows], _names(keys), logged))
+    return found
+
+
+def _names(keys: pa.Array) -> pa.DictionaryArray:
+    """Return the topic in each key, or an empty name."""
+    distinct = keys.fill_null(b"").dictionary_encode()
+    starts = pc.list_element(pc.split_pattern(distinct.dictionary, " ", max_splits=1), 0)
+    encoded = starts.dictionary_encode()
+    names = [split_key(each)[0] for each in encoded.dictionary.to_pylist()]
+    return pa.DictionaryArray.from_arrays(encoded.indices.take(distinct.indices), names)
+
+
+class _Letters:
+    """The dead letters of one series, sorted by topic and number. Each record counts once."""
+
+    def __init__(self, parts: Sequence[_Found]) -> None:
+        pattern = shown_topic(parts[0].series.topic)
+        names = {name for part in parts for name in part.names.dictionary.to_pylist()}
+        # A writer cannot give a gap to a topic outside its own pattern.
+        self._names = ["", *sorted(name for name in names if name and overlap(pattern, name))]
+        self._code_of = {name: code for code, name in enumerate(self._names)}
+        numbers = np.concatenate([part.numbers for part in parts])
+        codes = np.concatenate([self._coded(part.names) for part in parts])
+        self._ascending, unique = np.unique(numbers, return_index=True)
+        order = unique[codes[unique].argsort(kind="stable")]
+        self._numbers, self._codes = numbers[order], codes[order]
+        self._ranks = self._ranked(self._codes, self._numbers)
+        self._times_ms = np.concatenate([part.times_ms for part in parts])[order]
+        self._reasons = np.concatenate([part.reasons for part in parts])[order]
+        self.first_ms = min(part.logged_ms[0] for part in parts)
+        self.last_ms = max(part.logged_ms[1] for part in parts)
+        self._jumps = np.diff(self._numbers) > 1
+        self._ends = (np.diff(self._codes) > 0) | (self._jumps & (self._codes[1:] == _UNNAMED))
+        """For each letter but the last, whether its run ends with it."""
+        self.needs_rows = bool((self._jumps & ~self._ends).any())
+
+    def _coded(self, names: pa.DictionaryArray) -> np.ndarray:
+        codes = [self._code_of.get(name, _UNNAMED) for name in names.dictionary.to_pylist()]
+        return np.array(codes, np.int64).take(np.asarray(names.indices))
+
+    def _ranked(self, codes: np.ndarray, numbers: np.ndarray) -> np.ndarray:
+        """Return integers that sort by topic, and then by number."""
+        return np.asarray(
+            codes * (len(self._ascending) + 1) + self._ascending.searchsorted(numbers)
+        )
+
+    def split_at_rows(self, keys: pa.Array, numbers: np.ndarray) -> None:
+        """End the runs that these rows of the stream interrupt."""
+        codes = self._coded(_names(keys))
+        is_named = codes != _UNNAMED
+        before = self._ranks.searchsorted(self._ranked(codes[is_named], numbers[is_named])) - 1
+        self._ends[before[(before >= 0) & (before < len(self._ends))]] = True
+
+    def split_at_pauses(self) -> None:
+        """End the runs wherever the topic has probably had rows."""
+        self._ends |= self._jumps & (abs(np.diff(self._times_ms)) > PAUSE_MS)
+
+    def runs(self, arrived: Sequence[Span]) -> Iterator[LetterRun]:
+        """Yield the runs within at least one span."""
+        firsts, lasts = np.array([(span.first, span.last) for span in arrived]).T
+        at = firsts.searchsorted(self._numbers, "right") - 1
+        if not len(kept := np.flatnonzero((at >= 0) & (self._numbers <= lasts[at]))):
+            return
+        run_of = np.concatenate(([0], self._ends.cumsum()))
+        for own in np.split(kept, np.flatnonzero(np.diff(self._codes[kept])) + 1):
+            times_ms = self._times_ms[own]
+            ends = _limited(np.diff(run_of[own]) > 0, abs(np.diff(times_ms)))
+            for start, end in zip(*groups(ends), strict=True):
+                first, last, during = own[start], own[end], times_ms[start : end + 1]
+                bounds = self._numbers[first], self._numbers[last], during.min(), during.max()
+                name, count = self._names[self._codes[first]], int(end - start + 1)
+                yield LetterRun(name, Span(*map(int, bounds)), count, self._reasons[first])
+
+
+def _limited(ends: np.ndarray, pauses_ms: np.ndarray) -> np.ndarray:
+    if np.count_nonzero(ends) < RUNS_MAX:
+        return ends
+    return np.asarray(ends & (pauses_ms > np.sort(pauses_ms[ends])[-RUNS_MAX]))
+
+
+def _split_at_rows(streams: dict[int, _Letters], data: Sequence[RowFile]) -> bool:
+    """Return False if the rows are too many, or if a transform has removed their numbers."""
+    first_ms = min(each.first_ms for each in streams.values())
+    last_ms = max(each.last_ms for each in streams.values())
+    concurrent = [
+        each
+        for each in data
+        if (each.first_ms or first_ms) <= last_ms and first_ms <= (each.last_ms or last_ms)
+    ]
+    if len(concurrent) > FILES_MAX or sum(each.rows for each in concurrent) > ROWS_MAX:
+        return False
+    for path, _, partition in (each.file for each in concurrent):
+        stored = file_columns(path, partition)
+        if not all(column in stored for column in _OF_ROWS):
+            return False
+        for rows in file_batches(path, _OF_ROWS, partition):
+            for stream in streams.keys() & rows["_stream"].unique().to_pylist():
+                if len(own := rows.filter(pc.equal(rows["_stream"], stream)).drop_null()):
+                    streams[stream].split_at_rows(own["_key"], own["_sequence"].to_numpy())
+    return True
