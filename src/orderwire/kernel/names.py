@@ -48,6 +48,11 @@ def instances(pattern: str) -> list[str]:
     return [name.replace("*", "\0") for name in names]
 
 
+def includes(pattern: str, other: str) -> bool:
+    """Whether a pattern matches a name, or all topics of another pattern."""
+    return all(overlap(pattern, name) for name in instances(other))
+
+
 def escape(level: str) -> str:
     """Percent-encode the characters that a level cannot have."""
     return "".join(

@@ -104,6 +104,17 @@ def test_the_command_takes_the_options(table, spark):
     assert table.column("at") == [datetime(2024, 7, 1, 10, tzinfo=UTC)] * 2
 
 
+def test_a_table_remembers_each_topics_share_of_the_columns(table, new_topic, monkeypatch, caplog):
+    monkeypatch.setattr("orderwire.pipeline.decoding.column_limit.TABLE_FIELDS_MAX", 40)
+    for run in range(4):
+        table.ingest(json.dumps({f"key{10 * run + n}": n for n in range(10)}))
+    assert sum(name.startswith("key") for name in table.lake.schema("t").names) == 20
+    assert table.topic in warnings(caplog, "--format tags")[0]
+    table.topic = new_topic("compressor", 1)
+    table.ingest('{"bar": 7.25}')
+    assert 7.25 in table.column("bar")
+
+
 def test_large_documents_of_two_tasks_leave_columns(table, caplog):
     for partition, name in enumerate(("info", "definitions")):
         table.publish(json.dumps({name: dict.fromkeys(range(510), 1)}), partition=partition)

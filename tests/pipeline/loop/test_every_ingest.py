@@ -18,9 +18,9 @@ from orderwire.pipeline import (
     DataLossError,
     Lake,
     LakeError,
-    OptionError,
     Recovery,
     TopicChangedError,
+    find_gaps,
     ingest_files,
     status,
     vacuum,
@@ -267,11 +267,12 @@ def test_an_operator_removes_an_alias(plant, bridge):
     bridge(f"{plant.site}/r1")
     bridge(f"mis{plant.site}")
     wrong = f"mis{plant.site}/** in all-{plant.site}"
-    with pytest.raises(OptionError, match="no topic matches"):
-        plant.ingest()
+    assert plant.ingest().rows == 1
     assert f"'{wrong}': all-{plant.site}" in aliases().stdout
     assert json.loads(aliases("--remove", wrong, "--json").stdout)["removed"] == [wrong]
     assert "has no alias" in aliases("--remove", wrong).stderr
+    assert (plant.ingest().rows, find_gaps(Lake(plant.root)).gaps) == (0, ())
+    plant.root = plant.root.with_name("new")
     assert plant.ingest().rows == 2
 
 

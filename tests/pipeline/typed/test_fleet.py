@@ -207,20 +207,20 @@ def test_one_table_is_partitioned_by_robot_or_topic(
 
 
 @pytest.mark.spark
-def test_sparkplug_devices_in_one_kafka_topic(spark, servers, publish, lake, site, caplog):
+def test_sparkplug_devices_in_one_kafka_topic(spark, servers, publish, lake, site):
     def send(kind, node, *metrics):
         publish("hall", f"spBv1.0/g/{kind}/{node}", payload(*metrics), shared=True, schema=None)
 
-    def ingest(pattern):
-        options = {"topics": pattern, "table": "t", "payload_format": "sparkplug"}
+    def ingest(pattern, table="t"):
+        options = {"topics": pattern, "table": table, "payload_format": "sparkplug"}
         return ingest_table(spark, TopicSource(bootstrap=servers), lake, **options).rows
 
     send("NBIRTH", "x", metric("a", 1, 3, 0))
     send("NBIRTH", "y", metric("b", 1, 3, 0))
     send("NDATA", "x", metric(None, 1, None, 5))
-    with pytest.raises(OptionError, match="no topic matches"):
-        ingest(f"{site}/hall/spBv1.0/g/+/x")
-    assert f"not reading the Kafka topic all-{site}" in caplog.text
+    assert ingest(f"{site}/hall/spBv1.0/g/+/x", "node") == 2
+    assert ingest(f"{site}/hall/spBv1.0/g/NDATA/x", "data") == 1
+    assert rows(lake, "data", "name", "long_value") == [("a", 5)]
     assert ingest(f"{site}/#") == 3
     send("NDATA", "y", metric(None, 1, None, 6))
     assert ingest(f"all-{site}") == 1

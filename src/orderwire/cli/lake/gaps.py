@@ -206,7 +206,7 @@ def report_json(report: GapReport) -> dict[str, Any]:
 
 
 def _interval_json(interval: Coverage | Assumption) -> dict[str, Any]:
-    fields = msgspec.structs.asdict(interval)
+    fields: dict[str, Any] = msgspec.to_builtins(interval)
     fields["start"] = time_text(fields.pop("start_ns"))
     fields["end"] = time_text(fields.pop("end_ns"))
     return fields

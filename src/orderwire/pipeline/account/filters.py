@@ -7,8 +7,9 @@ from functools import cache
 from msgspec.structs import replace
 
 from orderwire.kernel.names import EMPTY, escape, overlap
+from orderwire.kernel.names import topic_name as bridged_name
 from orderwire.persistence.names import topic_name
-from orderwire.pipeline.account.report import Gap, GapReport
+from orderwire.pipeline.account.report import Gap, GapReport, Scope
 
 _WILDCARDS = {"+": "*", "#": "**", "*": "*", "**": "**"}
 
@@ -31,11 +32,14 @@ def select(
         return not names or any(source == name or fnmatchcase(source, name) for name in names)
 
     @cache
-    def has_topic(source: str, topic: str) -> bool:
-        if not patterns or any(overlap(each, topic) for each in patterns):
+    def has_topic(source: str, topic: str, scope: Scope | None = None) -> bool:
+        if not patterns:
             return True
         prefixes = [source] if source else known_sources
-        return any(overlap(f"{prefix}/{each}", topic) for each in relative for prefix in prefixes)
+        prefixed = (f"{prefix}/{each}" for each in relative for prefix in prefixes)
+        matching = [each for each in patterns if overlap(each, topic)]
+        matching = matching or [each for each in prefixed if overlap(each, topic)]
+        return any(scope is None or scope.may_have(each) for each in matching)
 
     @cache
     def is_covered(topic: str) -> bool:
@@ -56,12 +60,12 @@ def select(
     coverage = [
         each
         for each in report.coverage
-        if has_source(each.source) and has_topic(each.source, each.topic)
+        if has_source(each.source) and has_topic(each.source, each.topic, each.scope)
     ]
     gaps = [
         gap
         for gap in report.gaps
-        if gap.overlaps(start_ns, end_ns) and has_topic(gap.source, gap.topic)
+        if gap.overlaps(start_ns, end_ns) and has_topic(gap.source, gap.topic, gap.scope)
         if has_source(gap.source) or (not gap.source and is_covered(gap.topic))
         if not is_backfilled(gap)
     ]
@@ -79,4 +83,6 @@ def spellings(pattern: str) -> set[str]:
     levels = [_WILDCARDS.get(level) or escape(level) or EMPTY for level in pattern.split("/")]
     if pattern.startswith("/"):
         return {"/".join(levels), "/".join(levels[1:])}
-    return {"/".join(levels), topic_name(pattern) or pattern}
+    if _WILDCARDS.keys().isdisjoint(pattern.split("/")):
+        return {"/".join(levels), topic_name(pattern) or bridged_name(pattern)}
+    return {"/".join(levels)}

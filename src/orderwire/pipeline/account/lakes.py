@@ -16,6 +16,7 @@ from orderwire.pipeline.account.filters import select
 from orderwire.pipeline.account.holdings import Holdings
 from orderwire.pipeline.account.readings import Reading, Readings, status_folder
 from orderwire.pipeline.account.report import Coverage, Gap, GapReport
+from orderwire.pipeline.account.subsets import restricted
 from orderwire.pipeline.account.topics import DELETED
 from orderwire.pipeline.errors import FencedError, InterferenceError, LakeError
 from orderwire.pipeline.journal import fleet_layout
@@ -176,7 +177,7 @@ def _derived(
         has_upserts=holdings.has_upserts,
         rereads_batches=holdings.journal.is_typed and not holdings.has_upserts,
     )
-    report, warnings = derive(evidence), []
+    report, warnings = restricted(derive(evidence), evidence, holdings.states), []
     if reading.problem:
         warnings.append(f"the ingest cannot read status records ({reading.problem})")
     if silent := _without_status(report.coverage):

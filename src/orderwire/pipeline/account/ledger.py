@@ -111,13 +111,24 @@ class Ledger:
 
     def known_samples(self, kafka_topics: Collection[str]) -> KnownSamples:
         """Return the samples of these topics that the tables have, or have removed on purpose."""
-        holdings, arrivals = Holdings(self.journal), None
+        holdings = Holdings(self.journal)
+        arrivals = union([self._arrivals(holdings), load_erased(holdings.root)])
+        return KnownSamples(arrivals, kafka_topics)
+
+    def latest_times_ms(self) -> dict[str, dict[str, int]]:
+        """Return for each Kafka topic and source the time of the latest record that was read."""
+        found: dict[str, dict[str, int]] = {}
+        for series, spans in self._arrivals(Holdings(self.journal)).numbers().items():
+            if series.kind == "stream":
+                times = found.setdefault(series.kafka_topic, {})
+                times[series.source] = max(times.get(series.source, NO_TIME), spans[-1].last_ms)
+        return found
+
+    def _arrivals(self, holdings: Holdings) -> Arrivals:
         if holdings.has_account:
             with suppress(CorruptAccountError):  # the next commit reports it
-                arrivals = self._segments.load_evidence(holdings.account())
-        if arrivals is None:
-            arrivals = scan(_all_files(holdings))
-        return KnownSamples(union([arrivals, load_erased(holdings.root)]), kafka_topics)
+                return self._segments.load_evidence(holdings.account())
+        return scan(_all_files(holdings))
 
     def _marks(self, topics: Collection[str]) -> Arrivals:
         """Mark the topics that are compacted, or whose settings the ingest may not read."""

@@ -5,6 +5,8 @@ from typing import Literal
 
 import msgspec
 
+from orderwire.kernel.names import includes, overlap
+
 State = Literal[
     "lost",
     "dead_letter",
@@ -35,6 +37,18 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
     entered_ns: int
 
 
+class Scope(msgspec.Struct, frozen=True):
+    """The part of a shared Kafka topic that a table takes, as Orderwire names and patterns."""
+
+    selected: tuple[str, ...] = ("**",)
+    excluded: tuple[str, ...] = ()
+
+    def may_have(self, pattern: str) -> bool:
+        """Return whether a topic, or one of a pattern's, may belong to it."""
+        is_selected = any(overlap(each, pattern) for each in self.selected)
+        return is_selected and not any(includes(each, pattern) for each in self.excluded)
+
+
 class Gap(msgspec.Struct, frozen=True, kw_only=True):
     """Samples without a row, or with several. Their times lie from `start_ns` to `end_ns`."""
 
@@ -57,6 +71,8 @@ class Gap(msgspec.Struct, frozen=True, kw_only=True):
     backfilled: tuple[str, ...] = ()
     """The topics of its pattern that bags have supplied, so that it no longer concerns them."""
     explanation: Explanation | None = None
+    scope: Scope | None = None
+    """If it concerns only some topics of its pattern: their `selected` and `excluded` patterns."""
 
     @property
     def is_failure(self) -> bool:
@@ -118,6 +134,8 @@ class Coverage(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the source has stopped in order. Unlike a bridge, an application then misses none."""
     has_ended: bool = False
     """Whether the source was retired or renamed, so that nothing later is expected of it."""
+    scope: Scope | None = None
+    """As in `Gap`. The totals still count all topics of the pattern."""
 
 
 class GapReport(msgspec.Struct, frozen=True, kw_only=True):

@@ -28,7 +28,7 @@ def topic_keys(records: pa.RecordBatch, *, shared: bool) -> pa.Array:
         names = records[NAME_COLUMNS[0].name].cast(pa.binary())
     elif shared:
         names = records["key"]
-    return pc.coalesce(names, kafka_topics) if names.null_count else names
+    return pc.coalesce(names, kafka_topics, b"") if names.null_count else names
 
 
 def _owners(records: pa.RecordBatch) -> pa.Array:

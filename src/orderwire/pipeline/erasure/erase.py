@@ -239,6 +239,8 @@ class _Erasure:
             for topic in list(filter(self.device.has_topic, journal.topics)):
                 del journal.topics[topic]
         states = {topic: replace(state, skipped=()) for topic, state in journal.topics.items()}
+        if self.forget_offsets:
+            states = {t: each.without_names(self.device.covers) for t, each in states.items()}
         if name == RAW:
             kept = {path: table.files[path] for path in table.files.keys() - self.files}
             tallies = tally_topics(kept, {topic: {} for topic in states})

@@ -109,4 +109,7 @@ class IngestOptions:
 
     def wanted(self, *, may_appear: bool = False) -> Wanted:
         """Return the selected topics, apart from `trace_topics`. Raises OptionError."""
-        return Wanted(self.topics, self.topic_pattern, may_appear, Exclusion(self.exclude))
+        is_strict = self.payload.payload_format == "sparkplug"  # others would be dead letters
+        return Wanted(
+            self.topics, self.topic_pattern, may_appear, Exclusion(self.exclude), is_strict
+        )

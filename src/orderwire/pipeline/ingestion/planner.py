@@ -75,7 +75,7 @@ class Planner:
         unrecorded (set[str]): The topics whose state the next commit must record.
         must_commit (bool): Whether that commit is needed even without new records.
         shared (frozenset[str]): The Kafka topics that are keyed by topic names.
-        record_filter (RecordFilter): Leaves out the excluded topics in those.
+        record_filter (RecordFilter): Leaves out the unwanted topics in those.
         surveyed (Survey): The latest topic ids and watermarks. No batch ends beyond these.
     """
 

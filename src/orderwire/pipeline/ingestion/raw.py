@@ -98,8 +98,8 @@ class RawMessages(Destination):
                 self._copy(batch)
             elif self.planner.ledger.is_filtered:
                 raise OptionError(
-                    "excluding topics within a shared Kafka topic needs format orderwire and a "
-                    "session with its own JVM; exclude them in the bridge instead"
+                    "excluding topics within a shared Kafka topic, or selecting only some, needs "
+                    "format orderwire and a session with its own JVM; choose them in the bridge"
                 )
             else:
                 self.land_frame(batch, self.source.read_ranges(self.spark, batch.ranges))

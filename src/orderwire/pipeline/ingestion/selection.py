@@ -4,14 +4,15 @@ Patterns are matched again whenever the brokers' catalog of topics changes. The 
 position applies to the topics of the first run. A topic that a pattern matches later is read from
 offset 0, so that records which have already expired are reported instead of being skipped.
 
+A shared Kafka topic that also holds other topics is read too, and its records are filtered.
+
 A missing named topic raises UnknownTopicError, unless it may appear later. A selection that matches
 nothing raises OptionError in a single run, and causes a warning in a following ingest.
 """
 
 import hashlib
 import logging
-from collections.abc import Iterable, Sequence
-from functools import partial
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -21,10 +22,11 @@ from orderwire.persistence.names import any_name, split_key, topic_name
 from orderwire.pipeline.errors import OptionError, UnknownTopicError
 from orderwire.pipeline.ingestion.planner import Planner
 from orderwire.pipeline.ingestion.resume import Resume
-from orderwire.pipeline.ingestion.topic_source import TopicSource
-from orderwire.pipeline.journal.journal import Journal
+from orderwire.pipeline.ingestion.subsets import added_topics, apply_subsets, stored_subset
+from orderwire.pipeline.ingestion.topic_source import OWN_FORMAT, TopicSource
+from orderwire.pipeline.journal.journal import EVENTS, Journal
 from orderwire.pipeline.log import names
-from orderwire.pipeline.log.exclusion import Exclusion
+from orderwire.pipeline.log.exclusion import Exclusion, Subset
 from orderwire.pipeline.storage.conditional_put import put_if_absent
 from orderwire.trace.locations import Location
 
@@ -34,7 +36,9 @@ NO_MATCH = (
 )
 ALL_EXCLUDED = "--exclude leaves out all of the selected topics"
 STARTED = "_selected"
-"""A folder in the table's, with an empty file for each selection that an ingest has started."""
+"""A folder in the table's, with a file for each selection that an ingest has started."""
+_TAKES_PARTS = b"2"
+"""That file's content. An empty one is from a release that read shared Kafka topics only whole."""
 
 
 class Wanted(NamedTuple):
@@ -48,6 +52,19 @@ class Wanted(NamedTuple):
     """Whether to wait for a named topic, as for those of a pattern."""
     excluded: Exclusion = Exclusion()
     """The topics to leave out. They are no part of `id`, so a change continues the account."""
+    is_strict: bool = False
+    """Whether to leave out the other topics that a wholly selected Kafka topic gains later.
+
+    By default they are stored, because their writer may only have a wrong prefix.
+    """
+
+    @property
+    def in_shared(self) -> tuple[str, ...]:
+        """The names and patterns that can select a part of a shared Kafka topic."""
+        found = {name for name in self.names if not names.KAFKA_NAME.fullmatch(name)}
+        if self.pattern is not None and names.has_wildcard(self.pattern):
+            found.add(self.pattern)
+        return tuple(sorted(found))
 
     @property
     def id(self) -> str:
@@ -65,6 +82,8 @@ class Selection:
         self._source, self._wanted, self._catalog, self._follows = source, wanted, catalog, follows
         self.named: set[str] = set()
         self.patterns = [] if wanted.pattern is None else [wanted.pattern]
+        self._absent: dict[str, str] = {}
+        """The names that have no Kafka topic of their own, with the one that they would have."""
         for name in wanted.names:
             topic = names.resolve(name, catalog.names) if catalog else any_name(name)
             if catalog is None or topic in catalog.names:
@@ -72,11 +91,13 @@ class Selection:
             elif names.has_wildcard(name):
                 self.patterns.append(name)
             else:
-                catalog.warn_of_shared(name)
+                self._absent[name] = topic
                 self.named.add(topic)
         self._topics: set[str] | None = None
         """The Kafka topics that are selected now; None before the first survey."""
-        self._has_started = self._is_marked = False
+        self._parts: set[str] = set()
+        """The shared ones among them that are selected only in part."""
+        self._has_started = self._is_marked = self._predates_parts = False
         self._has_other_topics = self._is_outdated = False
         self._filled: set[str] = set()
         """The topics for whose first new records the catalog has been refreshed."""
@@ -85,8 +106,9 @@ class Selection:
         """Let the planner survey the topics that are selected now. Raises PipelineError."""
         catalog, journal = self._catalog, planner.journal
         if self._topics is None:
+            self._is_marked = (marker := self._marker(journal)).exists()
+            self._predates_parts = self._is_marked and not marker.read_bytes()
             self._topics = self._select(planner, is_first=True)
-            self._is_marked = self._marker(journal).exists()
             self._has_started = self._is_marked or any(map(journal.knows, self._topics))
             has_topics = bool(journal.topics or journal.earlier_ingests)
             self._has_other_topics = journal.is_typed and has_topics
@@ -100,12 +122,14 @@ class Selection:
             self._is_outdated = catalog.refresh()
             self._filled |= filled
         planner.shared = frozenset(catalog.shared if catalog else ())
-        if excluded := self._wanted.excluded:
-            if self._is_outdated:  # the new alias may be an excluded name
-                return plans | self.survey(planner)
-            if shared := planner.shared & self._topics:
-                planner.record_filter = partial(excluded.kept, shared=shared)
-                planner.ledger.is_filtered = True
+        if self._wanted.excluded and self._is_outdated:  # the new alias may be an excluded name
+            return plans | self.survey(planner)
+        if catalog:
+            whole = Subset(None, self._wanted.excluded.patterns)
+            part = Subset(self._wanted.in_shared, whole.excluded)
+            shared = planner.shared & self._topics
+            subsets = {topic: part if topic in self._parts else whole for topic in shared}
+            apply_subsets(planner, subsets, catalog.shared)
         missing = (self.named & self._topics) - planner.surveyed.bounds.keys()
         if missing and not self._wanted.may_appear:
             raise UnknownTopicError(
@@ -140,25 +164,70 @@ class Selection:
         return kept
 
     def _matching(self, planner: Planner, *, is_first: bool) -> set[str]:
-        def was_read(topic: str) -> bool:
-            return topic in planner.states or planner.journal.knows(topic)
+        def stays_whole(topic: str) -> bool:
+            if self._wanted.is_strict and not self._predates_parts:
+                return False
+            return (stored := stored_subset(planner, topic)) is not None and stored.wanted is None
 
         if (catalog := self._catalog) is None:
             return self.named
-        topics, unmatched = set(self.named), []
+        whole = {pattern: set(catalog.matching(pattern, stays_whole)) for pattern in self.patterns}
+        whole |= {name: {topic} & catalog.names.keys() for name, topic in self._absent.items()}
+        topics = (self.named & catalog.names.keys()).union(*whole.values())
+        self._parts = self._select_parts(planner, catalog, whole, topics)
+        topics |= self._parts
+        for given in whole:
+            catalog.warn_of_shared(given, topics)
+        held = {given for given in self._wanted.in_shared if catalog.sharing(given) & topics}
+        missing = self.named - topics - {self._absent.get(name) for name in held}
+        unmatched = [each for each in self.patterns if not whole[each] and each not in held]
         if self._wanted.may_appear:
-            topics &= catalog.names.keys()
-            unmatched = sorted(self.named - topics)
-        for pattern in self.patterns:
-            if matched := catalog.matching(pattern, was_read):
-                topics.update(matched)
-            else:
-                unmatched.append(pattern)
+            unmatched = sorted(missing) + unmatched
+        else:
+            topics |= missing
         for name in unmatched if is_first else ():
             if not self._follows and (not topics or name in self.named):
                 raise OptionError(NO_MATCH.format(name))
             _LOG.warning("so far, %s", NO_MATCH.format(name))
         return topics
+
+    def _select_parts(
+        self,
+        planner: Planner,
+        catalog: names.Catalog,
+        whole: Mapping[str, set[str]],
+        selected: set[str],
+    ) -> set[str]:
+        """Return the shared Kafka topics to filter, given those that each name selects whole."""
+        if planner.journal.table == EVENTS or self._source.format != OWN_FORMAT:
+            return set()
+        wanted, parts = self._wanted.in_shared, set()
+        for given in wanted:
+            is_unmatched = whole.get(given) == set()
+            takes_new = is_unmatched or (given in self.patterns and not self._predates_parts)
+            for topic in catalog.sharing(given) - self.named:
+                stored = stored_subset(planner, topic)
+                if stored and stored.wanted == wanted:  # also once the others' alias is removed
+                    if not any(names.matcher(each)(topic, None) for each in self.patterns):
+                        parts.add(topic)
+                elif topic in selected or not (takes_new or (stored and stored.wanted)):
+                    continue
+                elif not stored or self._may_replace(stored, planner, catalog.shared[topic]):
+                    parts.add(topic)
+                elif is_unmatched:
+                    raise OptionError(
+                        f"this table takes {', '.join(stored.wanted or ['all topics'])} from the "
+                        f"Kafka topic {topic}, and reading only {given!r} would skip their "
+                        "records. Select both in one ingest, or use another table"
+                    )
+        return parts
+
+    def _may_replace(self, stored: Subset, planner: Planner, aliases: set[str]) -> bool:
+        """Return False if two ingests may be taking turns at the table's one position."""
+        old, new = Subset(stored.wanted), Subset(self._wanted.in_shared)
+        if not added_topics(new, old, aliases):
+            return True
+        return planner.journal.is_typed and not added_topics(old, new, aliases)
 
     def _start_of(self, topic: str) -> str | None:
         """A topic that joins an existing ingest owes all of its records, from offset 0."""
@@ -171,7 +240,7 @@ class Selection:
     def mark_started(self, planner: Planner) -> None:
         """Remember that the ingest has started, which a table without topics cannot show."""
         if not self._is_marked and not planner.has_unrecorded_offsets:
-            put_if_absent(self._marker(planner.journal), b"")
+            put_if_absent(self._marker(planner.journal), _TAKES_PARTS)
             self._is_marked = True
 
     def _marker(self, journal: Journal) -> Location:

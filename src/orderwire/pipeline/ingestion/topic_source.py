@@ -141,7 +141,9 @@ class TopicSource(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         """
         names.matcher(pattern)  # fails before connecting
         with closing(KafkaClient(self.native_settings().items())) as client:
-            return names.Catalog(client).matching(pattern)
+            catalog = names.Catalog(client)
+        catalog.warn_of_shared(pattern, found := catalog.matching(pattern))
+        return found
 
     def is_shared(self, topic: str) -> bool:
         """Return whether a Kafka topic holds many topics, keyed by their names."""

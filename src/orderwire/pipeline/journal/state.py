@@ -1,13 +1,16 @@
 """How far a table has ingested one topic."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from itertools import filterfalse
 from typing import Literal, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from orderwire.pipeline.decoding.kinds import Kind
 from orderwire.pipeline.journal.key_order import KeyOrder
 from orderwire.pipeline.log import anchors
+from orderwire.pipeline.log.exclusion import WHOLE, Subset
 from orderwire.pipeline.log.offsets import Bounds, TopicPartition
 from orderwire.pipeline.log.topic_probe import RecordDigest
 
@@ -85,6 +88,17 @@ class TypedBatch(msgspec.Struct, frozen=True, omit_defaults=True):
     keys: KeyOrder | None = None
 
 
+class Period(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A time in which a table took the same topics from a shared Kafka topic."""
+
+    subset: Subset
+    offsets: int = 0
+    """The sum of the partitions' positions at its start."""
+    since_ms: int | None = None
+    """A record time, or None for the start of the ingest."""
+    until_ms: int | None = None
+
+
 class IngestCommit(msgspec.Struct, frozen=True, kw_only=True):
     """One topic's part of a commit, with everything needed to continue after it."""
 
@@ -102,6 +116,29 @@ class IngestCommit(msgspec.Struct, frozen=True, kw_only=True):
     """Rows that each trace or typed table holds at least; used when its history has expired."""
     skipped: tuple[Skipped, ...] = ()
     typed: TypedBatch | msgspec.UnsetType = msgspec.UNSET
+    periods: tuple[Period, ...] | msgspec.UnsetType = msgspec.UNSET
+    """Only if records have been left out. The last one continues."""
+
+    @property
+    def history(self) -> tuple[Period, ...]:
+        """`periods`, or a single one with all topics."""
+        return (Period(WHOLE),) if self.periods is msgspec.UNSET else self.periods
+
+    @property
+    def subset(self) -> Subset:
+        """The topics that the table takes from it now."""
+        return self.history[-1].subset
+
+    def without_names(self, is_erased: Callable[[str], bool]) -> "IngestCommit":
+        """Remove an erased device from the subsets."""
+        if self.periods is msgspec.UNSET:
+            return self
+        periods = []
+        for each in self.periods:
+            wanted = each.subset.wanted and tuple(filterfalse(is_erased, each.subset.wanted))
+            excluded = tuple(filterfalse(is_erased, each.subset.excluded))
+            periods.append(replace(each, subset=Subset(wanted, excluded)))
+        return replace(self, periods=tuple(periods))
 
 
 def named(by_topic: Mapping[str, Mapping[int, T]]) -> dict[TopicPartition, T]:

@@ -1,16 +1,17 @@
-"""The topics that a reader of the log leaves out, although it has selected them."""
+"""The topics that a reader of the log leaves out, although it has selected their Kafka topics."""
 
 import re
-from collections.abc import Callable, Collection, Iterable
-from functools import lru_cache
+from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import lru_cache, partial
 
+import msgspec
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from orderwire.kernel import names as bridged
 from orderwire.persistence.names import kafka_name, split_key, topic_name
 from orderwire.pipeline.errors import OptionError
-from orderwire.pipeline.log.names import Catalog, has_wildcard, matcher
+from orderwire.pipeline.log.names import Catalog, has_wildcard, matcher, spellings
 
 _EXPRESSION = re.compile(r"[\\*+?\[\](){}|^$]")
 """A dot alone does not make a regular expression, because Kafka's names have dots."""
@@ -59,30 +60,57 @@ class Exclusion:
         named = {topic for topic, name in catalog.names.items() if self.has(topic, name)}
         return named | {t for t, own in catalog.shared.items() if all(map(self.covers, own))}
 
-    def kept(self, records: pa.RecordBatch, shared: Collection[str]) -> pa.RecordBatch:
-        """Return records without those of excluded topics in the `shared` Kafka topics."""
-        if not (self.patterns and shared):
-            return records
-        is_shared = pc.is_in(records["topic"], pa.array(list(shared), pa.string()))
-        keys = records["key"].filter(is_shared).unique().drop_null().to_pylist()
-        excluded = [key for key in keys if _is_excluded(self.patterns, split_key(key)[0])]
-        if not excluded:
-            return records
-        is_excluded = pc.is_in(records["key"], pa.array(excluded, records["key"].type))
-        return records.filter(pc.invert(pc.and_(is_shared, is_excluded)))
+
+class Subset(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The topics that a reader takes from a shared Kafka topic."""
+
+    wanted: tuple[str, ...] | None = None
+    """Names and patterns with wildcards, in any notation. None means all."""
+    excluded: tuple[str, ...] = ()
+    """See `Exclusion`."""
+
+    def has(self, key: bytes | None) -> bool:
+        """Return whether a record belongs to it. One whose key names no topic always does."""
+        name, _ = split_key(key)
+        return not name or _has(self, name)
+
+
+WHOLE = Subset()
+
+
+def within(subsets: Mapping[Subset, Collection[str]], records: pa.RecordBatch) -> pa.RecordBatch:
+    """Filter records, given the Kafka topics to which each subset applies."""
+    for subset, kafka_topics in subsets.items():
+        applies = pc.is_in(records["topic"], pa.array(list(kafka_topics), pa.string()))
+        keys = records["key"].filter(applies).unique().to_pylist()
+        if others := [key for key in keys if not subset.has(key)]:
+            is_other = pc.is_in(records["key"], pa.array(others, records["key"].type))
+            records = records.filter(pc.invert(pc.and_(applies, is_other)))
+    return records
 
 
 @lru_cache(65_536)  # every batch has the same names
-def _is_excluded(patterns: tuple[str, ...], name: str) -> bool:
-    return bool(name) and Exclusion(patterns).covers(name)
+def _has(subset: Subset, name: str) -> bool:
+    is_wanted = subset.wanted is None or any(_wanted(each)(name) for each in subset.wanted)
+    return is_wanted and not Exclusion(subset.excluded).covers(name)
+
+
+@lru_cache(1_024)
+def _wanted(given: str) -> Callable[[str], bool]:
+    return partial(matcher(given), "\0") if has_wildcard(given) else spellings(given).__contains__
+
+
+def is_expression(pattern: str) -> bool:
+    """Return whether an excluded pattern may be a regular expression."""
+    return not has_wildcard(pattern) and _EXPRESSION.search(pattern) is not None
 
 
 @lru_cache(1_024)
 def _matcher(pattern: str) -> Callable[[str, str | None], bool]:
-    spellings = {pattern, *map(bridged.topic_name, (pattern, pattern.removeprefix("/")))}
-    matches = matcher(pattern) if has_wildcard(pattern) or _EXPRESSION.search(pattern) else None
+    names = {pattern, *map(bridged.topic_name, (pattern, pattern.removeprefix("/")))}
+    matches = matcher(pattern) if has_wildcard(pattern) or is_expression(pattern) else None
 
     def is_excluded(topic: str, name: str | None) -> bool:
-        return topic == pattern or name in spellings or bool(matches and matches(topic, name))
+        return topic == pattern or name in names or bool(matches and matches(topic, name))
 
     return is_excluded

@@ -4,7 +4,7 @@ import logging
 import re
 from collections.abc import Callable, Container
 from functools import lru_cache
-from itertools import chain
+from itertools import chain, product
 
 from orderwire.kernel import names as bridged
 from orderwire.persistence.names import ALIASES_TOPIC, kafka_name, parse_shared, topic_name
@@ -17,6 +17,7 @@ KAFKA_NAME = re.compile(r"[A-Za-z0-9._-]+")
 _ONE, _ANY = "[^/]+(/|$)", "([^/]+(/|$))*"
 _READER = {"*": _ONE, "**": _ANY}
 _MQTT = {"+": _ONE, "#": _ANY}
+_AS_READER = {"+": "*", "#": "**", "*": "*", "**": "**"}
 
 
 def has_wildcard(name: str) -> bool:
@@ -117,24 +118,41 @@ class Catalog:
             elif others != written and was_read(topic):
                 found.append(topic)
                 _warn_of_others(pattern, topic, min(others))
-        self.warn_of_shared(pattern, set(found))
         return found
+
+    def sharing(self, wanted: str) -> set[str]:
+        """Return the shared Kafka topics that may hold a topic, or some of a pattern's."""
+        return {
+            topic
+            for topic, written in self.shared.items()
+            if any(bridged.overlap(*pair) for pair in product(spellings(wanted), written))
+        }
 
     def warn_of_shared(self, pattern: str, selected: Container[str] = ()) -> None:
         """Warn about the other shared topics that hold some of a pattern's topics."""
-        levels = pattern.removeprefix("/").split("/")
-        wanted = "/".join({"+": "*", "#": "**"}.get(level, level) for level in levels)
-        for topic, written in self.shared.items():
-            if topic not in selected and any(bridged.overlap(wanted, each) for each in written):
+        for topic in sorted(self.sharing(pattern)):
+            if topic not in selected:
                 _warn_of_part(pattern, topic)
+
+
+@lru_cache(1_024)
+def spellings(wanted: str) -> frozenset[str]:
+    """Return the Orderwire names or patterns that an Orderwire, MQTT or ROS 2 one may mean."""
+    is_mqtt = not _MQTT.keys().isdisjoint(wanted.split("/"))
+    is_own = not is_mqtt and bridged.is_name(wanted.replace("*", "x"))
+    found = {wanted} if is_own else set()
+    for each in (wanted, wanted.removeprefix("/")):
+        levels = (_AS_READER.get(level) or _bridged_level(level) for level in each.split("/"))
+        found.add("/".join(levels) if has_wildcard(each) else bridged.topic_name(each))
+    return frozenset(found)
 
 
 @lru_cache(1_024)  # a continuous ingest repeats the call
 def _warn_of_part(pattern: str, topic: str) -> None:
     _LOG.warning(
-        "not reading the Kafka topic %s, which holds %r together with other topics; name that "
-        "Kafka topic, and filter by the column _topic_name. If the others are a mistake, remove "
-        "them with `orderwire topic aliases`",
+        "not reading the Kafka topic %s, which holds %r together with other topics; ingest a "
+        "pattern with wildcards, such as 'shop/#', into a new table with --table. If the others "
+        "are a mistake, remove them with `orderwire topic aliases`",
         *(topic, pattern),
     )
 
@@ -143,7 +161,8 @@ def _warn_of_part(pattern: str, topic: str) -> None:
 def _warn_of_others(pattern: str, topic: str, other: str) -> None:
     _LOG.warning(
         "still reading all of the Kafka topic %s, although it now holds %r, which is outside %r. "
-        "If that is a mistake, correct the writer's prefix and see `orderwire topic aliases`",
+        "Leave it out with --exclude, or correct the writer's prefix and see `orderwire topic "
+        "aliases`",
         *(topic, other, pattern),
     )
 

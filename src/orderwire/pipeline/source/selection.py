@@ -1,27 +1,18 @@
 """The source's option `topics`: names in any notation, and patterns with wildcards."""
 
 import logging
-from collections.abc import Callable, Collection, Sequence
-from functools import lru_cache
-from itertools import product
+from collections.abc import Collection, Sequence
 
-from orderwire.kernel import names as bridged
-from orderwire.persistence.names import split_key
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.log import names
 from orderwire.pipeline.log.client import Message, TopicClient
-from orderwire.pipeline.log.exclusion import Exclusion
+from orderwire.pipeline.log.exclusion import Exclusion, Subset
 
 _LOG = logging.getLogger(__name__)
-_WILDCARDS = {"+": "*", "#": "**", "*": "*", "**": "**"}
 
 
 class NamedTopics:
-    """Finds the Kafka topics that hold the wanted topics, and their records in shared ones.
-
-    An ingest records one position per Kafka topic, so it reads a shared one only as a whole. A
-    query has its own position, so the source reads every shared topic that has a wanted one.
-    """
+    """Finds the Kafka topics that hold the wanted topics, and their records in shared ones."""
 
     def __init__(self, wanted: Sequence[str], excluded: Sequence[str]) -> None:
         self._wanted, self._exclusion = tuple(wanted), Exclusion(excluded)
@@ -46,11 +37,7 @@ class NamedTopics:
         return sorted(set().union(*self._found.values()))
 
     def _holding(self, wanted: str, catalog: names.Catalog) -> set[str]:
-        shared = {
-            topic
-            for topic, written in catalog.shared.items()
-            if any(bridged.overlap(*pair) for pair in product(_spellings(wanted), written))
-        }
+        shared = catalog.sharing(wanted)
         topic = names.resolve(wanted, catalog.names)
         if topic not in catalog.names and names.has_wildcard(wanted):
             matches = names.matcher(wanted)
@@ -79,28 +66,7 @@ class NamedTopics:
     def kept(self, kafka_topic: str, messages: Sequence[Message]) -> Sequence[Message]:
         """Leave out the records of a shared Kafka topic whose keys name other topics."""
         is_whole = any(names.resolve(each, [kafka_topic]) == kafka_topic for each in self._wanted)
-
-        def is_kept(name: str) -> bool:
-            is_wanted = is_whole or any(_matcher(each)(name) for each in self._wanted)
-            return not name or (is_wanted and not self._exclusion.covers(name))
-
+        subset = Subset(None if is_whole else self._wanted, self._exclusion.patterns)
         keys = [each.key() for each in messages]
-        kept = {key for key in set(keys) if is_kept(split_key(key)[0])}
+        kept = set(filter(subset.has, set(keys)))
         return [each for each, key in zip(messages, keys, strict=True) if key in kept]
-
-
-def _spellings(wanted: str) -> set[str]:
-    """Return the Orderwire names or patterns that an Orderwire, MQTT or ROS 2 one may mean."""
-    found = {wanted}
-    for each in (wanted, wanted.removeprefix("/")):
-        levels = (_WILDCARDS.get(level) or bridged.encode(level) for level in each.split("/"))
-        found.add("/".join(levels) if names.has_wildcard(each) else bridged.topic_name(each))
-    return found
-
-
-@lru_cache(1_024)
-def _matcher(wanted: str) -> Callable[[str], bool]:
-    if not names.has_wildcard(wanted):
-        return _spellings(wanted).__contains__
-    matches = names.matcher(wanted)
-    return lambda name: matches("\0", name)
