@@ -2,6 +2,8 @@
 // with Spark's own Janino, which has neither generics nor lambdas. Executors never load it.
 
 import java.io.*;
+import java.time.Instant;
+import java.time.zone.ZoneRules;
 import java.util.*;
 import java.util.function.Consumer;
 import java.util.zip.InflaterInputStream;
@@ -33,9 +35,11 @@ public class LakeScan implements FileIndex {
     private static final ObjectMapper JSON = new ObjectMapper();
     private static final String LAST_CHARACTER = new String(Character.toChars(0x10FFFF));
     private static final int TRUNCATED_LENGTH_MIN = 16;
+    private static final int ROW_OVERHEAD_BYTES = 8;
 
     private String root;
     private StructType partitionSchema;
+    private long decodedBytes;
     private final List files = new ArrayList();
 
     /** `listing` has the path, size, time, partition and statistics of each file, as deflated JSON. */
@@ -47,6 +51,11 @@ public class LakeScan implements FileIndex {
         for (int at = 0; at < all.size(); at++) {
             files.add(new DataFile(at, (List) all.get(at), partitionSchema));
         }
+    }
+
+    /** Spark broadcasts a table that seems small, and a row may take under a byte in a file. */
+    public void estimateSize(long rows, StructType schema) {
+        decodedBytes = rows * (ROW_OVERHEAD_BYTES + schema.defaultSize());
     }
 
     /** For files that the JVM can open: Spark's Parquet reader prunes the columns. */
@@ -91,7 +100,7 @@ public class LakeScan implements FileIndex {
     public long sizeInBytes() {
         long total = 0;
         for (Object file : files) total += ((DataFile) file).size;
-        return total;
+        return Math.max(total, decodedBytes);
     }
 
     public StructType partitionSchema() { return partitionSchema; }
@@ -148,7 +157,7 @@ public class LakeScan implements FileIndex {
         return kept;
     }
 
-    private static Seq seq(List items) {
+    static Seq seq(List items) {
         return scala.collection.immutable.List$.MODULE$.from(CollectionConverters.asScala(items));
     }
 
@@ -251,6 +260,7 @@ public class LakeScan implements FileIndex {
 
         /** Return the least or greatest value that the column may have; null if it is unknown. */
         private Object bound(Expression column, boolean upper) {
+            if (!(column instanceof Attribute)) return derivedBound(column, upper);
             Object logged = logged(upper ? "maxValues" : "minValues", column);
             if (logged == null) return null;
             String text = logged.toString();
@@ -275,6 +285,17 @@ public class LakeScan implements FileIndex {
             // Spark truncates a time to milliseconds, and its zone's offset to minutes.
             long margin = type instanceof TimestampType && !text.endsWith("Z") ? 60000000L : 0L;
             return Long.valueOf(((Long) value).longValue() + (upper ? margin + 999 : -margin));
+        }
+
+        /** The same for a function of a time, such as its local day. */
+        private Object derivedBound(Expression function, boolean upper) {
+            TimeFunction time = TimeFunction.of(function);
+            Object bound = time == null ? null : bound(time.argument, upper);
+            try {
+                return bound == null ? null : time.bound(bound, upper);
+            } catch (Exception error) {
+                return null;  // the query reports it, if any row reaches the function
+            }
         }
 
         /** Return a column's entry in the statistics, if its type has exact bounds. */
@@ -320,6 +341,88 @@ public class LakeScan implements FileIndex {
             }
             parser.close();
             return found;
+        }
+    }
+
+    /** A function that keeps the order of times or dates, except where clocks are put back. */
+    static class TimeFunction {
+        private static final long DAY_S = 86400L;
+        private static final long US_PER_S = 1000000L;
+        private static final String SORTABLE_FORMAT = "yyyy(-MM(-dd( HH(:mm(:ss)?)?)?)?)?";
+
+        Expression function;
+        Expression argument;
+
+        /** Return null for any other expression. */
+        static TimeFunction of(Expression function) {
+            if (!keepsOrder(function)) return null;
+            TimeFunction found = new TimeFunction();
+            found.function = function;
+            for (Object child : CollectionConverters.asJava(function.children())) {
+                if (child instanceof Literal) continue;
+                if (found.argument != null || !isTime((Expression) child)) return null;
+                found.argument = (Expression) child;
+            }
+            return found.argument == null ? null : found;
+        }
+
+        private static boolean keepsOrder(Expression function) {
+            if (function instanceof DateFormatClass) {
+                return function.dataType().equals(DataTypes.StringType)
+                    && ((DateFormatClass) function).right().toString().matches(SORTABLE_FORMAT);
+            }
+            return isShift(function) || function instanceof Cast && isTime(function)
+                || function instanceof TruncInstant || function instanceof Year
+                || function instanceof TimestampToLongBase
+                || function instanceof UnixTimestamp
+                    && ((UnixTimestamp) function).left().dataType() instanceof TimestampType;
+        }
+
+        private static boolean isTime(Expression value) {
+            return hasClock(value) || value.dataType() instanceof DateType;
+        }
+
+        private static boolean hasClock(Expression value) {
+            DataType type = value.dataType();
+            return type instanceof TimestampType || type instanceof TimestampNTZType;
+        }
+
+        private static boolean isShift(Expression function) {
+            return function instanceof UTCTimestamp || function instanceof ConvertTimezone
+                || function instanceof Cast && hasClock(function) && hasClock(((Cast) function).child());
+        }
+
+        /** Return a bound of the results. Clocks may have changed within a day of the argument's. */
+        Object bound(Object given, boolean upper) {
+            if (!hasClock(argument)) return at(given);
+            long time = ((Long) given).longValue();
+            long inwards = upper ? -DAY_S : DAY_S;
+            if (isShift(function)) {
+                long here = shiftAt(time), before = shiftAt(time + inwards * US_PER_S);
+                return Long.valueOf(time + (upper ? Math.max(here, before) : Math.min(here, before)));
+            }
+            if (function instanceof TimeZoneAwareExpression) {
+                ZoneRules zone = ((TimeZoneAwareExpression) function).zoneId().getRules();
+                Instant instant = Instant.ofEpochSecond(Math.floorDiv(time, US_PER_S));
+                long change = US_PER_S * Math.abs(zone.getOffset(instant).getTotalSeconds()
+                    - zone.getOffset(instant.plusSeconds(inwards)).getTotalSeconds());
+                time += upper ? change : -change;
+            }
+            Object result = at(Long.valueOf(time));
+            boolean isSignedYear = result instanceof UTF8String && result.toString().matches("[+-].*");
+            return isSignedYear ? null : result;
+        }
+
+        private long shiftAt(long time) {
+            return ((Long) at(Long.valueOf(time))).longValue() - time;
+        }
+
+        private Object at(Object value) {
+            List children = new ArrayList();
+            for (Object child : CollectionConverters.asJava(function.children())) {
+                children.add(child == argument ? (Object) new Literal(value, argument.dataType()) : child);
+            }
+            return ((Expression) function.withNewChildren(LakeScan.seq(children))).eval(null);
         }
     }
 

@@ -108,12 +108,14 @@ def _scan(
         session.parseDataType(partition_columns.json()),
         zlib.compress(json.dumps(listing).encode(), 1),  # Py4J passes long texts slowly
     )
+    java_columns, rows = session.parseDataType(columns.json()), table.files.column("num_records")
+    index.estimateSize(sum(rows[path] or 0 for path in files), java_columns)
     if local:
-        relation = index.parquet(session, session.parseDataType(columns.json()))
+        relation = index.parquet(session, java_columns)
     else:
         ensure_callback_server_started(spark.sparkContext._gateway)  # type: ignore[no-untyped-call]
         reader = _Consumer(partial(_plan, spark, schema, files))
-        relation = index.delegated(session, session.parseDataType(columns.json()), reader)
+        relation = index.delegated(session, java_columns, reader)
     return DataFrame(session.baseRelationToDataFrame(relation), spark)
 
 

@@ -1,0 +1,193 @@
+"""The SQL service with PyMySQL, pandas, the mariadb client and Grafana's driver."""
+
+import json
+import math
+import shutil
+import subprocess
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+
+import pandas as pd
+import pyarrow as pa
+import pytest
+from certificates import Authority
+from deltalake import write_deltalake
+from isolation import host_network
+from lake_harness.sql_service import fetch, refusal, serving
+from snippets import ROOT
+
+from orderwire.aio.net.renewal import TlsFiles
+from orderwire.sql.handshake import Access
+from orderwire.web.logins import Logins
+
+pytestmark = [pytest.mark.spark, pytest.mark.extended]
+START = datetime(2026, 10, 25, 0, 30, tzinfo=UTC)
+"""Berlin's clocks show 02:30 at this time, and again an hour later."""
+START_S = int(START.timestamp())
+TEXT = "🤖 ' \" \\ \\' ? `\n\x0012 \\u0041 ${java.home} -- \\"
+VALUES = {  # with what PyMySQL returns, and the type and value in Go
+    "0.1d + 0.2d": (0.1 + 0.2, "DOUBLE", "0.30000000000000004"),
+    "4.9e-324": (5e-324, "DOUBLE", "5e-324"),
+    "double('-inf')": (-math.inf, "DOUBLE", "-Inf"),
+    "double('nan')": (math.nan, "DOUBLE", "NaN"),
+    "float(0.1)": (0.1, "FLOAT", "0.1"),
+    "-128y": (-128, "TINYINT", "-128"),
+    "-5s": (-5, "SMALLINT", "-5"),
+    "true": (1, "TINYINT", "1"),
+    "9223372036854775807": (2**63 - 1, "BIGINT", "9223372036854775807"),
+    "0.000000000000000000010": (Decimal("1.0e-20"), "DECIMAL", "0.000000000000000000010"),
+    "timestamp'0001-01-02 03:04:05.000006'": (
+        datetime(1, 1, 2, 3, 4, 5, 6),
+        *("DATETIME", "0001-01-02T03:04:05.000006Z"),
+    ),
+    "date'1582-10-10'": (date(1582, 10, 10), "DATE", "1582-10-10T00:00:00Z"),
+    "x'00ff'": (b"\x00\xff", "BLOB", "00ff"),
+    "'null🤖'": ("null🤖", "VARCHAR", "null🤖"),
+    "''": ("", "VARCHAR", ""),
+    "int(null)": (None, "INT", None),
+    "map('a', array(1, null))": ('{"a":[1,null]}', "JSON", '{"a":[1,null]}'),
+}
+SELECT_VALUES = f"SELECT {', '.join(VALUES)}"
+
+
+@pytest.fixture(scope="module")
+def authority(tmp_path_factory):
+    return Authority(tmp_path_factory.mktemp("certificates"), "plant")
+
+
+@pytest.fixture(scope="module")
+def service(spark, authority, tmp_path_factory):
+    root = tmp_path_factory.mktemp("lake")
+    times = [START + timedelta(minutes=minutes) for minutes in (0, 4, 60)]
+    rows = {"_time": times, "topic": ["plant/boiler"] * 3, "tag": ["celsius"] * 3}
+    write_deltalake(root / "plant", pa.table(rows | {"number": [1.0, 2.0, 4.0]}))
+    write_deltalake(root / "imu.data", pa.table({"n": [1]}))
+    tls = TlsFiles(*authority.issue("sql")).server
+    access = Access(Logins({"ana": "secret"}, (), {}), tls, requires_tls=True)
+    with serving(spark, root, access) as service:
+        yield service
+
+
+@pytest.fixture
+def client(service, authority):
+    with service.connect(password="secret", ssl={"ca": authority.ca}, database="lake") as client:
+        yield client
+
+
+@pytest.fixture(scope="module")
+def go(service, tmp_path_factory):
+    assert shutil.which("go"), "go is missing: install Go 1.26 or newer"
+    program = tmp_path_factory.mktemp("go") / "client"
+    quickly = ["-gcflags=all=-N -l -dwarf=false", "-ldflags=-s -w", "-buildvcs=false"]
+    with host_network():
+        source = ROOT / "tests/interop/clients/go_mysql"
+        subprocess.run(["go", "build", *quickly, "-o", program], cwd=source, check=True)
+    grafana = "collation=utf8mb4_unicode_ci&parseTime=true&loc=UTC&allowNativePasswords=true"
+    address = f"ana:secret@tcp(127.0.0.1:{service.port})/lake?{grafana}&tls=skip-verify"
+
+    def run(*statements, options=""):
+        given = json.dumps(statements).encode()
+        return json.loads(subprocess.check_output([program, address + options], input=given))
+
+    return run
+
+
+def test_values_and_types_are_exact(client):
+    with client.cursor() as cursor:
+        cursor.execute(SELECT_VALUES)
+        assert repr(cursor.fetchall()) == repr((tuple(each[0] for each in VALUES.values()),))
+        described = cursor.description
+        assert cursor.execute(f"{SELECT_VALUES} WHERE false") == 0
+        assert cursor.description == described
+    given = (TEXT, b"\xff'\0\\", -3)
+    assert fetch(client, "SELECT %s, %s, 1-%s", *given) == [(*given[:2], 4)]
+    assert "no year" in refusal(fetch, client, "SELECT make_date(10000, 1, 1)")
+
+
+def test_a_row_may_fill_a_packet(client):
+    size = 0xFFFFFF - 4
+    rows = fetch(client, f"SELECT repeat('x', {size} + int(id)) FROM range(2)")
+    assert [len(text) for (text,) in rows] == [size, size + 1]
+
+
+def test_go_gets_the_same_values_in_both_protocols(go):
+    long = "é" * 1_000  # the driver sends it ahead, in parts
+    text, prepared, echoed = go(
+        [SELECT_VALUES],
+        [f"{SELECT_VALUES} WHERE ? = 1", True],
+        ["SELECT '?', ?, /* ? */ ?, 1-?, ?", TEXT, None, -0.1, long],
+        options="&maxAllowedPacket=1024",
+    )
+    _, types, values = map(list, zip(*VALUES.values(), strict=True))
+    assert text == prepared == {"types": types, "rows": [values]}
+    assert echoed["rows"] == [["?", TEXT, None, "1.1", long]]
+
+
+def test_the_statements_of_grafana(go):
+    since = f"_time BETWEEN FROM_UNIXTIME({START_S}) AND FROM_UNIXTIME({START_S + 3_600})"
+    means = [[str(START_S), "celsius", "1.5"], [str(START_S + 3_600), "celsius", "4"]]
+    series = f'tag AS metric, AVG(number) AS "mean" FROM lake.plant WHERE {since} GROUP BY'
+    expected = {
+        # The query builder.
+        "SELECT DISTINCT TABLE_SCHEMA from information_schema.TABLES "
+        "where TABLE_TYPE != 'SYSTEM VIEW' ORDER BY TABLE_SCHEMA": [["lake"]],
+        "SELECT table_name FROM information_schema.tables WHERE table_schema = database() "
+        "ORDER BY table_name": [["imu.data"], ["plant"]],
+        "SELECT column_name, data_type FROM information_schema.columns WHERE table_schema = 'lake' "
+        "AND table_name = 'plant' ORDER BY column_name": [
+            *(["_time", "datetime"], ["number", "double"]),
+            *(["tag", "longtext"], ["topic", "longtext"]),
+        ],
+        "SELECT n FROM lake.`imu.data` LIMIT 50 ": [["1"]],
+        # $__timeGroupAlias as Grafana expands it, and $__timeGroup as its manual does.
+        f'SELECT UNIX_TIMESTAMP(_time) DIV 300 * 300 AS "time", {series} 1, 2 '
+        "ORDER BY UNIX_TIMESTAMP(_time) DIV 300 * 300": means,
+        "SELECT cast(cast(UNIX_TIMESTAMP(_time)/(300) as signed)*300 as signed) AS time, "
+        f"{series} time, metric ORDER BY time": means,
+        # $__time, $__timeFrom, a variable's query, and $__timeFilter from before 1970.
+        "SELECT UNIX_TIMESTAMP(_time) as time_sec, FROM_UNIXTIME(0), tag AS __text FROM plant WHERE "
+        "_time BETWEEN DATE_ADD(FROM_UNIXTIME(0), INTERVAL -86400 SECOND) AND "
+        f"FROM_UNIXTIME({START_S})": [[str(START_S), "1970-01-01T01:00:00Z", "celsius"]],
+    }
+    results = go(*([each] for each in expected), options="&time_zone='Europe%2FBerlin'")
+    assert [each["rows"] for each in results] == list(expected.values())
+
+
+def test_the_mariadb_client(service, authority):
+    assert shutil.which("mariadb"), "mariadb is missing: install mariadb-client"
+    command = ["mariadb", "--no-defaults", "-h127.0.0.1", f"-P{service.port}", "-uana", "-psecret"]
+    command += [f"--ssl-ca={authority.ca}", "--default-auth=caching_sha2_password", "-N"]
+    script = (
+        "USE lake; SHOW TABLES LIKE 'p%'; DESC imu.data; SELECT sum(number), '温🤖' FROM plant;"
+    )
+    printed = subprocess.check_output(command, input=script.encode()).decode()
+    assert printed.splitlines() == ["plant", "n\tbigint\tYES\t\tNULL\t", "7.0\t温🤖"]
+
+
+@pytest.mark.filterwarnings("ignore:pandas only supports SQLAlchemy")
+def test_pandas_in_a_time_zone(client):
+    fetch(client, "SET time_zone = '-5:00'")
+    query = "SELECT _time, number, DATE_FORMAT(_time, '%m/%d at %H:%i') AS 'at' FROM plant"
+    frame = pd.read_sql(f"{query} ORDER BY 1 LIMIT 1, 1", client)
+    assert frame.values.tolist() == [[pd.Timestamp("2026-10-24 19:34"), 2.0, "10/24 at 19:34"]]
+    assert fetch(client, "SELECT TIMEDIFF(NOW(), UTC_TIMESTAMP())") == [(timedelta(hours=-5),)]
+    assert "unknown time zone 'Berlin'" in refusal(fetch, client, "SET TIME ZONE 'Berlin'")
+
+
+def test_what_drivers_send_when_they_connect(client):
+    for statement, rows in {
+        "set autocommit=1, sql_mode = concat(@@sql_mode,',STRICT_TRANS_TABLES')": [],
+        "SET character_set_results=NULL": [],
+        "SET SESSION TRANSACTION ISOLATION LEVEL READ UNCOMMITTED": [],
+        "START TRANSACTION READ ONLY": [],
+        "/* a driver */ SELECT @@session.autocommit AS a, @@time_zone, user()": [(1, "UTC", "ana")],
+        "SHOW VARIABLES LIKE 'time\\_zone'": [("time_zone", "UTC")],
+        "SHOW DATABASES": [("lake",)],
+        "SHOW WARNINGS": [],
+        "SET SQL_SELECT_LIMIT=1": [],
+        "SHOW FULL TABLES FROM `lake` WHERE Table_type != 'VIEW'": [("imu.data", "BASE TABLE")],
+    }.items():
+        assert fetch(client, statement) == rows, statement
+    assert "`_time` datetime(6)," in fetch(client, "SHOW CREATE TABLE plant")[0][1]
+    assert "use utf8mb4" in refusal(fetch, client, "SET NAMES latin1")
+    assert refusal(client.select_db, "plant") == "1049 unknown database 'plant'; use 'lake'"
