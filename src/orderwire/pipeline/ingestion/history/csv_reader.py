@@ -73,7 +73,9 @@ class CsvReader(RowReader):
         if number is None and _DECORATED.fullmatch(cell) and cell.count(".") < 2:
             warning = "the value {} is more than a number, so it was stored as text"
             self.warnings.append(LineError(warning, cell))
-        return number, text and cell
+        # `100,200,255` may be a colour, so only a plain number loses its spelling.
+        is_plain = plain == (cell if self._has_points else cell.replace(",", "."))
+        return number, None if text is None and is_plain else cell
 
     def _columns_of(self, context: Context) -> Columns:
         names = context.header

@@ -104,6 +104,8 @@ def _with_delimiter(
     marks = decimal_marks(values)
     if delimiter == "," and "." in marks:
         marks = "."
+    elif delimiter == ";" and marks == ".":
+        marks = ""  # with this delimiter, one version number does not make `1,234` a thousand
     return is_named, Dialect("csv", delimiter, line, names[time], marks)
 
 

@@ -8,11 +8,15 @@ from orderwire.pipeline.ingestion.history.findings import LineError
 _SPACES = " \u00a0\u202f'\u2019"
 _EITHER = re.compile(r"[-+]?[1-9]\d{0,2}([.,])\d{3}", re.ASCII)
 """Its mark may precede a fraction, or the last three digits."""
+_NEGATIVE = re.compile(r"\((\d[^()]*)\)|(\d[^-]*)-")
+_FULL_WIDTH_OFFSET = 0xFEE0
+_TO_ASCII = {ord(each) + _FULL_WIDTH_OFFSET: each for each in "0123456789.,+-"}
+_TO_ASCII[ord("\N{MINUS SIGN}")] = "-"
 _ADDRESS = re.compile(r"\d{1,3}(\.[012]\d\d){3}", re.ASCII)
 
 
 def _written_with(mark: str, grouping: str) -> re.Pattern[str]:
-    whole = rf"(?:\d*|[1-9]\d{{0,2}}(?:[{grouping}{_SPACES}]\d{{3}})+)"
+    whole = rf"(?:\d*|[1-9]\d{{0,2}}([{grouping}{_SPACES}])\d{{3}}(?:\1\d{{3}})*)"
     return re.compile(rf"[-+]?{whole}(?:[{mark}]\d+)?(?:[eE][-+]?\d+)?", re.ASCII)
 
 
@@ -39,7 +43,9 @@ def respelled(cell: str, marks: str, *, decimal_comma: bool) -> str:
 
     `marks` are the `decimal_marks` of the file's first lines.
     """
-    text = cell.replace("\N{MINUS SIGN}", "-")
+    text = cell.translate(_TO_ASCII)
+    if found := _NEGATIVE.fullmatch(text):
+        text = f"-{found[1] or found[2]}"
     if found := _EITHER.fullmatch(text):
         return text.translate(_TO_PLAIN[_decimal_mark(found, marks, decimal_comma)])
     for mark, pattern in _PATTERNS.items():
