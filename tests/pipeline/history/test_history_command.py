@@ -133,7 +133,7 @@ def test_retention_is_announced(plant, live):
 def test_an_erased_import_can_be_repeated_in_another_zone(plant):
     local = OLD.replace("Z", "")
     plant.load(local, topic="old/boiler")
-    erased = plant.command("lake", "erase", "--prefix=old")
+    erased = plant.command("lake", "erase", "--topic=old/boiler")
     assert erased.exit_code == 0, erased.output
     assert plant.load(local, topic="old/boiler", time_zone="-01:00").errors == []
     assert plant.rows("_time") == [("2024-01-01 01:00:00",)]

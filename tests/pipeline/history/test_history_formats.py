@@ -54,7 +54,8 @@ LAYOUTS = {
     "influx 1 shell": (f'name,tags,time,temp\nboiler,"x=,line=1,site=a b",{NS},21.5\n', SERIES),
     "influx 2": (
         "#datatype,string,long,dateTime,double,string,string,string,string\n"
-        f",result,table,_time,_value,_field,_measurement,site,line\n,,0,{AT},21.5,temp,boiler,a b,1\n",
+        ",result,table,_time,_value,_field,_measurement,site,line\n"
+        f",,0,{AT},21.5,temp,boiler,a b,1\n",
         SERIES,
     ),
     "influx 2 pivoted": (

@@ -80,9 +80,9 @@ class CsvReader(RowReader):
     def _columns_of(self, context: Context) -> Columns:
         names = context.header
         time = time_columns(names, self.options.time_field)
-        if not time and self.options.time_field:
-            raise LineError("its header lacks the column of --time-field; correct either")
-        time = time or [[name.lower() for name in names].index(self.dialect.time_name.lower())]
+        time = time or time_columns(names, [self.dialect.time_name])
+        if not time:
+            raise LineError("no header with the time's column precedes it; add one")
         return columns_of(names, time, self.placeholders, context.grouped)
 
     def _fit(self, cells: list[str | None]) -> None:

@@ -27,7 +27,7 @@ READERS: dict[str, Callable[..., Reader]] = {
 }
 _IMPORTED_BEFORE = (
     "the table has this line as an import with other options read it ({}), and it was not added "
-    "again. To replace such readings, first remove them with `orderwire lake erase`"
+    "again. Keep those options, or first erase the earlier readings"
 )
 _time_tag_and_number = itemgetter(0, 2, 3)
 
