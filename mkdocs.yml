@@ -38,9 +38,12 @@ nav:
       - guides/mqtt.md
       - guides/durability.md
       - guides/mcap.md
+      - guides/import.md
   - Ask:
       - guides/lake.md
       - guides/queries.md
+      - guides/readings.md
+      - guides/sql.md
       - guides/gaps.md
       - guides/incidents.md
       - guides/audit.md

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import tarfile
 import time
+from collections import Counter
 from contextlib import ExitStack, nullcontext
 from datetime import UTC, datetime, timedelta
 from threading import Event
@@ -15,13 +16,14 @@ from urllib.parse import parse_qsl
 
 import paho.mqtt.publish as paho
 import psutil
+import pymysql
 import pytest
 from bridge_harness.processes import Mosquitto
 from broker_harness.monitoring import Scrape, get
 from click.testing import CliRunner
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
-from lake_harness import device_payloads
+from lake_harness import device_payloads, gap_commands, reference_plant
 from lake_harness.inline_spark import inline_spark
 from loopback import free_members
 from process_harness.systemd_unit import TEMPLATE, Unit, relocated
@@ -49,14 +51,17 @@ import sys
 import duckdb
 from deltalake import DeltaTable
 
-plant = DeltaTable(sys.argv[1]).scan(["_topic_name", "power", "value"])
+plant = DeltaTable(sys.argv[1]).scan(["topic", "tag", "number"])
 query = '''
-    SELECT _topic_name, max(coalesce(power, value)) AS watts FROM plant
-    WHERE power IS NOT NULL OR _topic_name LIKE 'shellies/%/power' GROUP BY 1 ORDER BY 1
+    SELECT topic, max(number) AS watts FROM plant
+    WHERE (topic = 'zigbee2mqtt/plug' AND tag = 'power') OR topic LIKE 'shellies/%0A1B2C/%/power'
+    GROUP BY 1 ORDER BY 1
 '''
 for topic, watts in duckdb.sql(query).fetchall():
     print(topic, watts)
 """
+LAST_MESSAGE = "zigbee2mqtt/bridge/state", "online", 1, False
+"""Its acknowledgement shows that the MQTT server has the QoS 0 messages before it."""
 WATTS = "shellies/shelly1pm-0A1B2C/relay/0/power 118.25\nzigbee2mqtt/plug 26.0\n"
 
 
@@ -199,8 +204,30 @@ def has_added(http, rows):
 
 
 def publish(server, messages):
+    """Each message has a topic, a payload, a QoS and the retain flag."""
     host, port = server.address.split(":")
-    paho.multiple([(topic, payload, 1, False) for topic, payload in messages], host, int(port))
+    paho.multiple(messages, host, int(port))
+
+
+def served_readings(address):
+    """Return each row's topic and `reference_plant.Row`, as a MySQL client receives them."""
+    host, port = address.split(":")
+    query = "SELECT topic, _timestamp_ms, tag, number, text, _time, quality, bytes FROM plant"
+    with pymysql.connect(host=host, port=int(port)) as client, client.cursor() as cursor:
+        cursor.execute(query)
+        stored = cursor.fetchall()
+    readings = []
+    for topic, recorded_ms, *values in stored:
+        row = reference_plant.Row(*values)
+        at = row.time.replace(tzinfo=UTC)
+        is_own = abs(at.timestamp() - recorded_ms / 1_000) > 0.002
+        readings.append((topic, row._replace(time=at if is_own else None)))
+    return readings
+
+
+def has_topics(lake, topics):
+    lake = Lake(lake)
+    return "plant" in lake.tables() and {*lake.read_arrow("plant")["topic"].to_pylist()} == topics
 
 
 def log_an_old_record(servers):
@@ -230,31 +257,37 @@ def test_the_plants_two_services(tmp_path, monkeypatch, killed):
     began = datetime.now(UTC).replace(microsecond=0) - timedelta(hours=3)
     monkeypatch.setattr(device_payloads, "START", began)
     messages = [*device_payloads.messages(), ("zigbee2mqtt/boiler", b'{"temperature": 95}')]
-    kept = [topic for topic, _ in messages if not topic.startswith("zigbee2mqtt/bridge/")]
-    kept.append("plant/boiler")
+    kept = {topic for topic, _ in messages if not topic.startswith("zigbee2mqtt/bridge/")}
+    kept.add("plant/boiler")
+    reference = list(reference_plant.messages(start=began))
+    published = Counter((each.topic, row) for each in reference for row in each.rows)
     assert str(TEMPLATE.relative_to(ROOT)) in GUIDE
     [queue] = [each.code for each in snippets(GUIDE) if each.file.startswith("/etc/mosquitto")]
     with ExitStack() as stack:
         settings = "allow_anonymous true", f"persistence_location {tmp_path}/", queue
         plant = Mosquitto(stack, tmp_path, *settings)
-        ports = free_members("8092", "9092", "9100", "9101") | {"1883": plant.address}
+        ports = free_members("3307", "8092", "9092", "9100", "9101") | {"1883": plant.address}
         for each in local_blocks(GUIDE, tmp_path, ports):
             if each.file.startswith(str(tmp_path)):
                 (tmp_path / each.file).write_text(each.code)
         bridge, up = Unit(stack, tmp_path, "bridge"), Unit(stack, tmp_path, "up")
-        stack.callback(lambda: print(*(log.read_text() for log in up.state.glob("*/ingest.log"))))
+        stack.callback(lambda: print(*(log.read_text() for log in up.state.glob("*/*.log"))))
         lake, prometheus = up.state / "lake", Prometheus(stack, tmp_path / "prometheus.yml")
         wait(bridge, lambda: "connected to" in bridge.journal.read_text())
-        publish(plant, messages)
+        publish(plant, [(*each, 1, False) for each in messages])
+        publish(plant, [each[:4] for each in reference[: len(reference) // 3]])
         wait(up, lambda: "web console" in up.journal.read_text())
         log_an_old_record(ports["9092"])
+        wait(up, lambda: get(ports["9100"], "/readyz")[0] == 200)
+        publish(plant, [each[:4] for each in reference[len(reference) // 3 :]] + [LAST_MESSAGE])
         run_section("See the history", tmp_path, ports)
-        wait(up, lambda: has_added(ports["9100"], len(kept) + 1))
-        wait(up, lambda: Lake(lake).rows("plant") == len(kept))
-        rows = Lake(lake).read_arrow("plant").select(["_topic_name", "_time"]).to_pylist()
-        assert sorted(row["_topic_name"] for row in rows) == sorted(kept)
-        first = min(row["_time"] for row in rows if row["_topic_name"].startswith("v3/"))
+        wait(up, lambda: has_topics(lake, kept | {each.topic for each in reference}))
+        wait(up, lambda: has_added(ports["9100"], Lake(lake).rows("plant") + 1))  # one has expired
+        rows = served_readings(ports["3307"])
+        assert Counter(each for each in rows if each[0] not in kept) == published
+        first = min(row.time for topic, row in rows if topic in kept and topic.startswith("v3/"))
         assert first.replace(microsecond=0) == began
+        gap_commands.run("lake", "gaps", f"--lake={lake}", status=0)
 
         run = subprocess.run(
             [sys.executable, "-c", DUCKDB_QUERY, lake / "plant"], capture_output=True, text=True
@@ -262,7 +295,7 @@ def test_the_plants_two_services(tmp_path, monkeypatch, killed):
         assert (run.returncode, run.stdout) == (0, WATTS), run.stderr
         console = f"http://{ports['8092']}/"
         assert max(charted_series(console, lake)["max"]) == 95
-        series = charted_series(console, lake, column="power", device="zigbee2mqtt/plug")
+        series = charted_series(console, lake, tag="power", topic="zigbee2mqtt/plug")
         assert (min(series["min"]), max(series["max"]), sum(series["count"])) == (0, 26, 4)
         alerts = {"plant/boiler is at 95 °C.", "zigbee2mqtt/boiler is at 95 °C."}
         wait(up, lambda: alerts <= prometheus.firing())
@@ -279,7 +312,7 @@ def test_the_plants_two_services(tmp_path, monkeypatch, killed):
             wait(up, lambda: has_added(ports["9100"], 1))
         assert (bridge.stop(), up.stop()) == (0, 0)
         until(lambda: not any(is_running(child.pid) for child in children))
-    assert Lake(lake).rows("plant") == len(kept) + killed
+    assert Lake(lake).rows("plant") == len(rows) + killed
     run_section("Back up and upgrade", tmp_path, ports)
     with tarfile.open(tmp_path / "orderwire-backup.tar.gz") as backup:
         assert {f"{lake}/plant", f"{up.state}/data"} <= {f"/{name}" for name in backup.getnames()}
