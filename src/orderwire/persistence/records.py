@@ -1,5 +1,6 @@
 """The Kafka record of a persistent sample: its key and payload unchanged, plus these headers."""
 
+from collections.abc import Sequence
 from functools import lru_cache
 from typing import Annotated, Any, Literal, NamedTuple
 
@@ -194,6 +195,14 @@ def decode_header(value: bytes | None) -> RecordHeader | None:
         return _decode_spread(value) if value[1] == _TWO else _decode(value)
     except (IndexError, *UNREADABLE):
         return None
+
+
+def decode_headers(values: Sequence[Any]) -> list[RecordHeader | None]:
+    """Like `decode_header` for each value. Usually all are valid, and have version 1."""
+    try:
+        return list(map(_decode, values))
+    except (TypeError, *UNREADABLE):
+        return list(map(decode_header, values))
 
 
 def decode_header_cached(value: bytes) -> RecordHeader | None:

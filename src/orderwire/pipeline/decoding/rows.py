@@ -50,7 +50,11 @@ class RowMaker:
     def sliced(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         """Cut batches to the size that `decode` takes."""
         for batch in batches:
-            yield from sliced(batch, self._format.batch_bytes)
+            for records in sliced(batch):
+                start = 0
+                for values in sliced(records["value"], self._format.batch_bytes):
+                    yield records.slice(start, len(values))
+                    start += len(values)
 
     def decode(self, batch: pa.RecordBatch) -> list[pa.Table | Refused]:
         """Return the rows and the refused records. They are incomplete if `grouper.missing`."""

@@ -10,7 +10,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from orderwire.persistence.enrolled import believed_stream_name, owner_of
-from orderwire.persistence.records import HEADER, RecordHeader, decode_header
+from orderwire.persistence.records import HEADER, RecordHeader, decode_headers
 from orderwire.pipeline.log.arrays import by_row, distinct_rows
 
 _CAUSE = pa.struct(
@@ -44,7 +44,7 @@ def order_columns(topics: pa.Array, partitions: pa.Array, headers: pa.Array) -> 
     keys, values = entries.flatten()
     wanted = pc.equal(keys, HEADER)
     rows = pc.list_parent_indices(headers).filter(wanted)
-    decoded = list(map(decode_header, values.filter(wanted).to_numpy(zero_copy_only=False)))
+    decoded = decode_headers(values.filter(wanted).to_numpy(zero_copy_only=False))
     valid = list(filter(None, decoded))
     if not valid:
         return {field.name: pa.nulls(len(topics), field.type) for field in ORDER}

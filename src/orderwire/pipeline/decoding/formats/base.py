@@ -95,7 +95,7 @@ class PayloadFormat(ABC):
     libraries: ClassVar[tuple[str, ...]] = ()
     """Modules that an ingest must send to a cluster's executors."""
     batch_bytes: ClassVar[int] = BATCH_BYTES
-    """The size of the batches that `decode` takes."""
+    """The most bytes of payload that `decode` takes at once."""
     needs_context: ClassVar[bool] = False
     """Whether decoding depends on other records; see `read_contexts`."""
     context_delay_s: ClassVar[float] = 0.0
