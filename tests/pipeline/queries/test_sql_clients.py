@@ -14,7 +14,7 @@ from certificates import Authority
 from deltalake import write_deltalake
 from isolation import host_network
 from lake_harness.sql_service import fetch, refusal, serving
-from snippets import ROOT
+from snippets import ROOT, section, snippets
 
 from orderwire.aio.net.renewal import TlsFiles
 from orderwire.sql.handshake import Access
@@ -24,6 +24,8 @@ pytestmark = [pytest.mark.spark, pytest.mark.extended]
 START = datetime(2026, 10, 25, 0, 30, tzinfo=UTC)
 """Berlin's clocks show 02:30 at this time, and again an hour later."""
 START_S = int(START.timestamp())
+TIME_FILTER = f"_time BETWEEN FROM_UNIXTIME({START_S}) AND FROM_UNIXTIME({START_S + 3_600})"
+TIME_GROUP = 'UNIX_TIMESTAMP(_time) DIV 300 * 300 AS "time"'
 TEXT = "🤖 ' \" \\ \\' ? `\n\x0012 \\u0041 ${java.home} -- \\"
 VALUES = {  # with what PyMySQL returns, and the type and value in Go
     "0.1d + 0.2d": (0.1 + 0.2, "DOUBLE", "0.30000000000000004"),
@@ -124,9 +126,8 @@ def test_go_gets_the_same_values_in_both_protocols(go):
 
 
 def test_the_statements_of_grafana(go):
-    since = f"_time BETWEEN FROM_UNIXTIME({START_S}) AND FROM_UNIXTIME({START_S + 3_600})"
     means = [[str(START_S), "celsius", "1.5"], [str(START_S + 3_600), "celsius", "4"]]
-    series = f'tag AS metric, AVG(number) AS "mean" FROM lake.plant WHERE {since} GROUP BY'
+    series = f'tag AS metric, AVG(number) AS "mean" FROM lake.plant WHERE {TIME_FILTER} GROUP BY'
     expected = {
         # The query builder.
         "SELECT DISTINCT TABLE_SCHEMA from information_schema.TABLES "
@@ -140,13 +141,12 @@ def test_the_statements_of_grafana(go):
         ],
         "SELECT n FROM lake.`imu.data` LIMIT 50 ": [["1"]],
         # $__timeGroupAlias as Grafana expands it, and $__timeGroup as its manual does.
-        f'SELECT UNIX_TIMESTAMP(_time) DIV 300 * 300 AS "time", {series} 1, 2 '
-        "ORDER BY UNIX_TIMESTAMP(_time) DIV 300 * 300": means,
+        f"SELECT {TIME_GROUP}, {series} 1, 2 ORDER BY UNIX_TIMESTAMP(_time) DIV 300 * 300": means,
         "SELECT cast(cast(UNIX_TIMESTAMP(_time)/(300) as signed)*300 as signed) AS time, "
         f"{series} time, metric ORDER BY time": means,
         # $__time, $__timeFrom, a variable's query, and $__timeFilter from before 1970.
-        "SELECT UNIX_TIMESTAMP(_time) as time_sec, FROM_UNIXTIME(0), tag AS __text FROM plant WHERE "
-        "_time BETWEEN DATE_ADD(FROM_UNIXTIME(0), INTERVAL -86400 SECOND) AND "
+        "SELECT UNIX_TIMESTAMP(_time) as time_sec, FROM_UNIXTIME(0), tag AS __text FROM plant "
+        "WHERE _time BETWEEN DATE_ADD(FROM_UNIXTIME(0), INTERVAL -86400 SECOND) AND "
         f"FROM_UNIXTIME({START_S})": [[str(START_S), "1970-01-01T01:00:00Z", "celsius"]],
     }
     results = go(*([each] for each in expected), options="&time_zone='Europe%2FBerlin'")
@@ -172,6 +172,17 @@ def test_pandas_in_a_time_zone(client):
     assert frame.values.tolist() == [[pd.Timestamp("2026-10-24 19:34"), 2.0, "10/24 at 19:34"]]
     assert fetch(client, "SELECT TIMEDIFF(NOW(), UTC_TIMESTAMP())") == [(timedelta(hours=-5),)]
     assert "unknown time zone 'Berlin'" in refusal(fetch, client, "SET TIME ZONE 'Berlin'")
+
+
+@pytest.mark.filterwarnings("ignore:pandas only supports SQLAlchemy")
+def test_the_examples_of_the_guide(service, authority, client):
+    [panel], [program] = (snippets(section("docs/guides/sql.md", h)) for h in ("Grafana", "pandas"))
+    query = panel.code.replace("$__timeFilter(_time)", TIME_FILTER)
+    query = query.replace("$__timeGroupAlias(_time, '5m')", TIME_GROUP)
+    assert fetch(client, query) == [(START_S, 1.5), (START_S + 3_600, 4.0)]
+    names = {"login": {"user": "ana", "password": "secret", "ssl": {"ca": authority.ca}}}
+    exec(program.code.replace("3307", f"{service.port}, **login"), names)
+    assert names["days"].values.tolist() == [[START.date(), 4.0]]
 
 
 def test_what_drivers_send_when_they_connect(client):

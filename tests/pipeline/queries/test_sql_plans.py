@@ -1,4 +1,4 @@
-"""What Spark learns from a table's log: the files of a local day, and the size of a join's input."""
+"""What Spark learns from a table's log: the files of a local day, and the size of the table."""
 
 from datetime import UTC, datetime, timedelta
 

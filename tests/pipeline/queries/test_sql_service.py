@@ -113,7 +113,7 @@ def test_the_syntax_of_queries_is_allowed(spark, client):
     """Spark reports the unknown column only after the check."""
     for query in [
         "WITH RECURSIVE r(k) AS (SELECT 1 UNION ALL SELECT k + 1 FROM r) SELECT x FROM r LIMIT ALL",
-        "SELECT DISTINCT * EXCEPT (n), x[0].y, x::int, x LIKE ANY ('a'), x COLLATE UTF8_LCASE FROM t",
+        "SELECT DISTINCT * EXCEPT (n), x[0].y, x::int, x LIKE ANY ('a'), x COLLATE UNICODE FROM t",
         "SELECT x FROM t GROUP BY ROLLUP (1) HAVING count(*) FILTER (WHERE x IS TRUE) > 0 OFFSET 1",
         "SELECT lag(x) IGNORE NULLS OVER w FROM t WINDOW w AS (ORDER BY n) QUALIFY x ORDER BY ALL",
         "SELECT x FROM t, LATERAL explode(array(n)) a(b) JOIN (VALUES (1)) c(d) EXCEPT TABLE t",
@@ -133,7 +133,7 @@ def test_a_large_result_or_statement_is_an_error(spark, client):
     for query, message in {
         "SELECT * FROM range(0, 11, 1, 2)": "1104 the result exceeds the limit of 10 rows",
         "SELECT * FROM range(1000000000000000)": "1104 the result exceeds the limit of 10 rows",
-        "SELECT space(600000 + int(id)) FROM range(2)": "1104 the result exceeds the limit of 1 MiB",
+        "SELECT space(600000) FROM range(2)": "1104 the result exceeds the limit of 1 MiB",
         f"SELECT '{'x' * 17 * STATEMENT_BYTES_MAX}'": "1153 the statement exceeds",
         "SELECT " + "(" * 10_000: "1064 the query has over 200 levels",
         "SELECT 1 / (n - 1) FROM t": "1105 [DIVIDE_BY_ZERO]",
