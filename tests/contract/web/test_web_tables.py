@@ -3,12 +3,14 @@
 import asyncio
 import csv
 import io
+import json
 import math
 import random
 import shutil
 import subprocess
 import sys
 from collections import defaultdict
+from contextlib import closing
 from decimal import Decimal
 from http.client import IncompleteRead
 from threading import Event
@@ -17,17 +19,20 @@ from types import SimpleNamespace
 import pyarrow as pa
 import pytest
 from deltalake import WriterProperties, write_deltalake
-from lake_harness.recorders import EPOCH
+from lake_harness.plant import Plant
+from lake_harness.recorders import EPOCH, Recorder
 from web_harness.console import Api, console
 from web_harness.lakes import delete_by_vector, ingest_with_a_gap, times, write_tags
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.cli.up import _console_users
 from orderwire.participant.discovery.domain_settings import DomainSettings
+from orderwire.pipeline.log.kafka_client import CLIENTS
 from orderwire.web.app import ConsoleSettings
 from orderwire.web.polling import UnavailableError
 from orderwire.web.server import serving
-from orderwire.web.tables import routes
+from orderwire.web.tables import lakes, routes
+from orderwire.web.tables.view import View
 
 pytestmark = [pytest.mark.network, pytest.mark.extended]
 START, HOUR = 1_740_000_000_000, 3_600_000
@@ -185,6 +190,27 @@ def test_gaps_belong_to_their_table_devices_and_times(site, tmp_path):
         assert site.get("gaps", table, start=began, end=began + 9_000)["shades"] == []
     write_deltalake(site.lake / "foreign", pa.table({"_time": times([began]), "n": [1]}))
     assert site.get("gaps", "foreign")["has_account"] is False
+
+
+def test_an_ingested_tag_from_an_array_is_listed_and_held_until_a_loss(tmp_path):
+    lake, began = tmp_path / "lake", EPOCH // 10**6
+    with (
+        BrokerProcess.start(tmp_path / "broker") as broker,
+        closing(Plant(broker.address, lake, "typed")) as plant,
+    ):
+        bridge = Recorder(plant, shared=True)
+        reading = {"id": "Press.Force", "v": 7.5, "q": True, "t": began}
+        bridge.write(1, sensor="Hall%201", value=json.dumps({"values": [reading]}))
+        bridge.write(2, 3, 4, 9, 10)
+        bridge.announce(10)
+        plant.ingest(topics=[bridge.kafka_topic], format="tags")
+    CLIENTS.sweep(0)
+    where = {"lake": str(lake), "table": "plant", "start": began, "end": began + 10_000}
+    (tag,) = lakes.read([str(lake)], "tags", View(q="force", **where))["rows"]
+    assert (tag["topic"], tag["number"]) == (f"{bridge.source}/Hall 1", 7.5)
+    view = View(topic=(tag["topic"],), tag=(tag["tag"],), **where)
+    ((series,),) = lakes.read([str(lake)], "history", view)["charts"]
+    assert (set(series["mean"]), sum(series["held_ms"])) == ({7.5}, 4_000)
 
 
 def downloaded(site, table, **view):

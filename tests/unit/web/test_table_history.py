@@ -115,7 +115,7 @@ def test_random_readings_agree_with_a_model(
     else:
         write_tags(tmp_path / "t", stored)
         found = [series for (series,) in read(topic=names, tag=("n",) * 4, **view)["charts"]]
-    for name, series in zip(names, map(dict, found), strict=True):
+    for name, series in zip(names, found, strict=True):
         own = [(at, None if bad == "Bad" else value) for at, it, value, bad in rows if it == name]
         states = {state["text"]: sum(state["held_ms"]) for state in series.pop("states")}
         assert (series, states) == expected(own, set().union(*outages), minutes)
@@ -135,6 +135,26 @@ def test_only_a_gap_of_its_own_topic_ends_a_value_from_last_year(tmp_path, read,
     found = read("gaps", topic=topics[:2], tag=("n", "n"))
     assert found["tag_shades"] == [[[START, START + 5]], []]
     assert [gap["topic"] for gap in found["gaps"]] == ["hall/Living room"]
+
+
+def test_a_sparkplug_metric_holds_from_its_birth_until_a_death(tmp_path, read):
+    events = [
+        (-2, "DBIRTH/node/pump", "n", 1),
+        (-2, "DBIRTH/node/pump", "m", 7),
+        (1, "DDATA/node/pump", "n", 2),
+        (2, "DDEATH/node/fan", "value", None),
+        (3, "NDEATH/node", "bdSeq", 99),
+        (6, "DBIRTH/node/pump", "n", 3),
+        (10, "DDEATH/node/pump", "value", None),
+    ]
+    group = "site/spBv1.0/hall"
+    write_tags(
+        tmp_path / "t", [(START + at * HOUR, f"{group}/{to}", *it) for at, to, *it in events]
+    )
+    topics = f"{group}/DDATA/node/pump", f"{group}/DBIRTH/node/pump"
+    charts = read(topic=topics, tag=("n", "m"))["charts"]
+    assert [Counter(series["mean"]) for (series,) in charts] == [{1: 30, 2: 60, 3: 120}, {7: 90}]
+    assert held_ms(read, topics[0], start=START + 4 * HOUR) == 4 * HOUR
 
 
 def test_the_reading_that_ends_a_gap_holds_although_its_clock_has_seconds(tmp_path, read, account):

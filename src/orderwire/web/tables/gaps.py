@@ -1,6 +1,7 @@
 """The gaps that `orderwire lake gaps` reports, for one view of one table."""
 
 from collections.abc import Iterable, Sequence
+from itertools import chain
 from math import inf
 
 from msgspec.structs import replace
@@ -17,7 +18,7 @@ from orderwire.pipeline.errors import PipelineError
 from orderwire.web.polling import Row
 from orderwire.web.tables.scans import Scanner
 from orderwire.web.tables.schema import is_topic_column
-from orderwire.web.tables.selection import selection_of
+from orderwire.web.tables.selection import related_topics, selection_of
 from orderwire.web.tables.view import TIME_US_MAX, View
 
 LISTED_MAX = 100
@@ -78,10 +79,11 @@ def _interval_us(gap: Gap) -> Interval:
 
 def _concerning(report: GapReport, table: Scanner, view: View, start_ms: int) -> GapReport:
     """Keep what may concern the view's tags or devices, from this time to the view's end."""
-    by, topics = table.grouping(view), tuple(map(topic_name, view.topic))
+    by = table.grouping(view)
+    topics = [topic_name(each) for topic in view.topic for each in chain(*related_topics(topic))]
     # The account may know a Kafka topic under another name. Its gaps must then not be hidden.
     if is_topic_column(by) and all(select(report, topics=name).coverage for name in view.device):
-        topics += tuple(view.device)
+        topics += view.device
     return select(
         report,
         topics=topics,

@@ -50,7 +50,7 @@ class HeldSeries:
         return int(self._gap_ends[self._gap_starts <= self._start].max(initial=0))
 
     def add(self, times: _Integers, numbers: _Doubles, texts: pa.ChunkedArray | None) -> None:
-        """Add the next readings. The first may precede the start."""
+        """Add the next readings. They may precede the start."""
         states = np.full(len(times), _NO_STATE) if texts is None else self._numbered(texts)
         is_inside = times >= self._start
         np.add.at(self._state_count, states[is_inside & (states != _NO_STATE)], 1)

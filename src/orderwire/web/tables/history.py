@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from orderwire.web.polling import Row
 from orderwire.web.tables.gaps import unknown_times
 from orderwire.web.tables.held import HeldSeries
-from orderwire.web.tables.scans import Scanner
+from orderwire.web.tables.scans import ORDER, Scanner
 from orderwire.web.tables.selection import Selection, any_of, selection_of
 from orderwire.web.tables.view import View
 
@@ -49,9 +49,7 @@ def read_history(table: Scanner, view: View) -> Row:
 
 def _held(table: Scanner, view: View, interval_ms: int) -> tuple[int, list[list[Row]]]:
     selection = selection_of(table, view)
-    conditions = [source.condition for source in selection.sources]
-    sources = list(map(conditions.index, conditions))  # a view may repeat one
-    numbers = range(len(selection.numbers))
+    sources, numbers = range(len(selection.sources)), range(len(selection.numbers))
     gaps = unknown_times(table, [source.view for source in selection.sources], time.time_ns())
     series = {
         _Key(source, number): HeldSeries(*view.range_us, interval_ms * 1_000, gaps[source])
@@ -71,8 +69,7 @@ def _held(table: Scanner, view: View, interval_ms: int) -> tuple[int, list[list[
 
 
 def _columns(selection: Selection) -> list[str]:
-    cases = (f"WHEN {each.condition} THEN {at}" for at, each in enumerate(selection.sources))
-    columns = [f"CAST(CASE {' '.join(cases)} END AS TINYINT) AS source"]
+    columns = [f"{each.condition} AS s{at}" for at, each in enumerate(selection.sources)]
     columns += (f"{number} AS v{at}" for at, number in enumerate(selection.numbers))
     return [*columns, f"{selection.state} AS state"] if selection.state else columns
 
@@ -80,7 +77,7 @@ def _columns(selection: Selection) -> list[str]:
 def _add(series: HeldSeries, key: _Key, rows: pa.Table) -> bool:
     """Give a series its readings among these rows, and return whether there were any."""
     numbers = rows[f"v{key.number}"]
-    is_own = pc.and_(pc.equal(rows["source"], key.source), numbers.is_valid())
+    is_own = pc.and_(rows[f"s{key.source}"], numbers.is_valid())
     if len(times := rows["micros"].filter(is_own)):
         texts = rows["state"].filter(is_own) if "state" in rows.column_names else None
         series.add(times.to_numpy(), numbers.filter(is_own).to_numpy(), texts)
@@ -91,16 +88,18 @@ def _add_earlier_readings(
     table: Scanner, view: View, selection: Selection, series: dict[_Key, HeldSeries]
 ) -> None:
     """Give each series its last reading before the range, unless a gap lies between them."""
+    sources = ", ".join(f"s{at}" for at in range(len(selection.sources)))
     for number, sql in enumerate(selection.numbers):
         lacking = [key for key in series if key.number == number]
-        names = ["micros", f"v{number}", *(["state"] if selection.state else [])]
+        names = ["micros", "position", f"v{number}", *(["state"] if selection.state else [])]
         last = ", ".join(f"last_value({it} ORDER BY micros, position) AS {it}" for it in names)
         for start, end in _earlier_ranges(table, view):
             if not (lacking := [key for key in lacking if series[key].carried_since < end]):
                 break
             conditions = [any_of(selection.sources[key.source].condition for key in lacking)]
             rows = table.rows(start, end, _columns(selection), [*conditions, f"{sql} IS NOT NULL"])
-            found = table.run(f"SELECT source, {last} FROM {rows} GROUP BY source")
+            found = table.run(f"SELECT {sources}, {last} FROM {rows} GROUP BY {sources}")
+            found = found.sort_by(ORDER)
             lacking = [key for key in lacking if not _add(series[key], key, found)]
 
 

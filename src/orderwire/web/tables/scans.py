@@ -25,10 +25,11 @@ from orderwire.web.tables.view import DEVICE_BYTES_MAX, TIME_US_MAX, View
 
 THREADS_MAX = 4
 """Of one query."""
-SORTED_BYTES_MAX = 16 << 20
+SORTED_BYTES_MAX = 32 << 20
 """More rows than this are sorted in several time ranges."""
 POSITION = "_offset"
 """The column that orders a topic's rows of the same time."""
+ORDER = [("micros", "ascending"), ("position", "ascending")]
 _HISTOGRAM_SLOTS = 1_000
 _SESSION = {
     "datafusion.execution.target_partitions": str(min(THREADS_MAX, os.cpu_count() or 1)),
@@ -112,7 +113,7 @@ class Scanner:
     def rows(
         self, start: int, end: int, selected: Sequence[str], conditions: Sequence[str] = ()
     ) -> str:
-        """Return a subquery of the rows in a time range, whose order is `micros, position`.
+        """Return a subquery of the rows in a time range, with the columns of `ORDER`.
 
         Each time column has its own scan, so that the one for older rows skips most files.
         """
@@ -188,4 +189,4 @@ def _plain(schema: pa.Schema) -> pa.Schema:
 
 def _sorted(batches: Sequence[pa.RecordBatch]) -> pa.Table:
     rows = pa.Table.from_batches(batches).combine_chunks()
-    return rows.sort_by([("micros", "ascending"), ("position", "ascending")])
+    return rows.sort_by(ORDER)

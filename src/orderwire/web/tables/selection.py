@@ -1,5 +1,6 @@
 """The readings that a view selects, as SQL: tags of a tag table, or columns of some devices."""
 
+import re
 from collections.abc import Iterable
 from typing import NamedTuple
 
@@ -13,10 +14,7 @@ from orderwire.web.tables.view import TEXT_CHARACTERS_MAX, View
 
 _IS_GOOD = "coalesce(t.quality, 'replayed') = 'replayed'"
 """A replayed value has a time only if its payload has one, and was valid at that time."""
-_TAG_NUMBER = f"coalesce(CASE WHEN {_IS_GOOD} THEN t.number END, CAST('NaN' AS DOUBLE))"
-_TAG_STATE = (
-    f"CASE WHEN {_IS_GOOD} AND t.number IS NULL THEN left(t.text, {TEXT_CHARACTERS_MAX}) END"
-)
+_SPARKPLUG = re.compile(r"((?:.*/)?spBv1\.0/[^/]+)/([ND])(?:BIRTH|DATA)/([^/]+)(/[^/]+)?")
 
 
 class Source(NamedTuple):
@@ -46,12 +44,26 @@ class Selection(NamedTuple):
 
 def any_of(conditions: Iterable[str]) -> str:
     """Return a condition that holds if one of these does."""
-    return f"({' OR '.join(conditions)})"
+    return f"({' OR '.join(conditions) or 'false'})"
 
 
 def selection_of(table: Scanner, view: View) -> Selection:
     """Look up the view's names. Raises LocalProtocolError."""
     return _tags(table, view) if view.tag else _columns(table, view)
+
+
+def related_topics(topic: str) -> tuple[list[str], list[str]]:
+    """Return the topics with the readings of this topic's tags, and those that end their values.
+
+    Sparkplug sends a metric's first value in a birth, and then only its changes, until a death.
+    """
+    if (found := _SPARKPLUG.fullmatch(topic)) is None:
+        return [topic], []
+    group, level, node, device = found.groups("")
+    birth, data, death = (
+        f"{group}/{level}{it}/{node}{device}" for it in ("BIRTH", "DATA", "DEATH")
+    )
+    return [birth, data], [death, f"{group}/NDEATH/{node}"]
 
 
 def require_tags(table: Scanner) -> None:
@@ -64,15 +76,22 @@ def require_tags(table: Scanner) -> None:
 
 def _tags(table: Scanner, view: View) -> Selection:
     require_tags(table)
-    sources = [
-        Source(
-            f"t.topic = {text_literal(topic)} AND t.tag = {text_literal(tag)}",
-            replace(view, topic=(topic,), tag=(tag,)),
-        )
-        for topic, tag in zip(view.topic, view.tag, strict=True)
-    ]
-    stored = [(name, f't."{name}"') for name in READING.fields]
-    return Selection(sources, [_TAG_NUMBER], _TAG_STATE, stored)
+    sources, all_deaths = [], []
+    for topic, tag in zip(view.topic, view.tag, strict=True):
+        topics, deaths = related_topics(topic)
+        condition = f"{_has_topic(topics)} AND t.tag = {text_literal(tag)} OR {_has_topic(deaths)}"
+        sources.append(Source(f"({condition})", replace(view, topic=(topic,), tag=(tag,))))
+        all_deaths += deaths
+    is_valid = f"{_IS_GOOD} AND NOT {_has_topic(all_deaths)}"
+    number = f"coalesce(CASE WHEN {is_valid} THEN t.number END, CAST('NaN' AS DOUBLE))"
+    state = (
+        f"CASE WHEN {is_valid} AND t.number IS NULL THEN left(t.text, {TEXT_CHARACTERS_MAX}) END"
+    )
+    return Selection(sources, [number], state, [(name, f't."{name}"') for name in READING.fields])
+
+
+def _has_topic(topics: Iterable[str]) -> str:
+    return any_of(f"t.topic = {text_literal(topic)}" for topic in topics)
 
 
 def _columns(table: Scanner, view: View) -> Selection:
