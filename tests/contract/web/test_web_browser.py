@@ -295,7 +295,7 @@ def test_tags_are_found_drawn_in_local_time_and_downloaded(page, system):
     page.goto(f"{system.url}#tables?table=tagged&from=2025-10-25T22:00&to=2025-10-26T23:00")
     tags = card(page, "Tags")
     first = tags.locator("tbody tr").first.locator("td")
-    expect(first).to_have_text(["Camvalue", "binary 3 B replayed", "unknown"])
+    expect(first).to_have_text(["Camvalue", "3 B replayed", "unknown"])
     expect(tags).to_contain_text("of 23")
     tags.get_by_placeholder("Filter").fill("living")
     expect(tags.locator("td[data-label='Last value']")).to_have_text(["OFF", "0"])

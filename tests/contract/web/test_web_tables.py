@@ -203,7 +203,7 @@ def test_an_ingested_tag_from_an_array_is_listed_and_held_until_a_loss(tmp_path)
         bridge.write(1, sensor="Hall%201", value=json.dumps({"values": [reading]}))
         bridge.write(2, 3, 4, 9, 10)
         bridge.announce(10)
-        plant.ingest(topics=[bridge.kafka_topic], format="tags")
+        plant.ingest(topics=[bridge.kafka_topic], payload_format="tags")
     CLIENTS.sweep(0)
     where = {"lake": str(lake), "table": "plant", "start": began, "end": began + 10_000}
     (tag,) = lakes.read([str(lake)], "tags", View(q="force", **where))["rows"]

@@ -178,7 +178,7 @@ function explorer(view, tables, { columns, groupings, time, has_tags }, clockOff
     const others = withoutTag(view, at);
     return {
       heading: [h("small", { class: "line" }, view.topic[at]), view.tag[at]],
-      controls: h("button", { "aria-label": "Remove", title: "Remove", onclick: () => change(others) }, "×"),
+      controls: h("button", { class: "remove", "aria-label": "Remove", title: "Remove", onclick: () => change(others) }, "×"),
       subject: "Tag",
       names: [view.tag[at]],
     };

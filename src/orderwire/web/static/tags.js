@@ -7,7 +7,7 @@ const REFRESH_MS = 10_000;
 const CONTINUE_MS = 1000;
 
 function value(_, { number, text, size_bytes, quality }) {
-  const shown = size_bytes != null ? [badge("binary"), " ", bytes(size_bytes)] : text ?? number ?? "–";
+  const shown = size_bytes != null ? badge(bytes(size_bytes)) : text ?? number ?? "–";
   return [shown === "" ? h("span", { class: "muted" }, "empty") : shown, quality != null && [" ", badge(quality, quality === "replayed" ? "" : "bad")]];
 }
 
