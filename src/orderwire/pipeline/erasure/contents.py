@@ -70,8 +70,8 @@ class Texts:
         if pa.types.is_nested(kind):
             return self.are_in(values.values)
         if is_text(kind) or is_bytes(kind):
-            return self._in_strings(values.cast(pa.large_binary()), 0)
-        if pa.types.is_integer(kind) and self._has_words(values.cast(pa.string())):
+            return self._in_strings(values.cast(pa.large_binary()).unique(), 0)
+        if pa.types.is_integer(kind) and self._has_words(values.unique().cast(pa.string())):
             return True
         return any(value.is_in(values).any() for value in self._values)
 

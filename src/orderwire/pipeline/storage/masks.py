@@ -15,5 +15,7 @@ def as_mask(found: pa.Array | pa.ChunkedArray) -> np.ndarray:
 
 def where(values: pa.Array | pa.ChunkedArray, accepts: Callable[[Any], bool]) -> np.ndarray:
     """Return which values a function accepts. It is called once for each distinct one."""
-    accepted = filter(accepts, values.unique().drop_null().to_pylist())
+    accepted = list(filter(accepts, values.unique().drop_null().to_pylist()))
+    if not accepted:
+        return np.zeros(len(values), bool)
     return as_mask(pc.is_in(values, pa.array(accepted, values.type)))
