@@ -97,6 +97,8 @@ def test_imported_readings_equal_live_ones(plant, live, topic):
     for content in (lines, PAYLOADS[-2]):  # the table remembers the flags
         done = plant.load(content, topic=topic)
         assert (done.rows, done.errors) == (0, [])
+    done = plant.load("time,ENERGY.Power\n24.10.2024 10:15,5\n", topic=topic)
+    assert (done.duplicates, "Europe/Berlin" in done.warnings[0]) == (1, True)
 
 
 @pytest.mark.extended

@@ -52,7 +52,7 @@ class CsvReader(RowReader):
             if (cell := cells[at]) and (at or not cell.isdigit()):  # pandas numbers its rows
                 raise LineError("{} is in a column without a name; complete the header", cell)
         if columns.stored:
-            for exact in (columns.topic, columns.tag, columns.stored.get("text")):
+            for exact in (columns.topic, columns.tag, *map(columns.stored.get, ("text", "bytes"))):
                 if exact is not None:
                     cells[exact] = _unprotected(written[exact]) or None
         return self.read_row(columns, cells)

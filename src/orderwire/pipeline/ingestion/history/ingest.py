@@ -99,7 +99,8 @@ def import_history(
             field, and `{file}` is the file's name without its extension.
         time_field: The column or field with the time, unless it has a usual name. `A+B` joins two
             columns with the date and the time of day.
-        time_zone: The zone of the times without an offset. Default: UTC.
+        time_zone: The zone of the times without an offset. Default: that of the table's ingest,
+            or else UTC.
         date_order: `dmy`, `mdy` or `ymd`, for dates such as `03/04/2026`.
         epoch_unit: `d`, `s`, `ms`, `us` or `ns`, for times since 1970. By default, their number of
             digits decides.
@@ -186,7 +187,7 @@ class _Run:
             self._ledger.record(heads)
             self._commit(waiting)
             self.readings += sum(each.rows for each in waiting)
-            _LOG.info("imported %d readings, up to file %s", self.readings, blocks[-1].file)
+            _LOG.info("%d readings are done, up to file %r", self.readings, blocks[-1].file.name)
         remove_folder(folder)
 
     def _target(self) -> Target:

@@ -4,8 +4,6 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import Any
 
-import msgspec
-
 from orderwire.pipeline.decoding.formats.tags import documents
 from orderwire.pipeline.decoding.formats.tags.payloads import named_reader, read_payload
 from orderwire.pipeline.decoding.formats.tags.settings import TagSettings
@@ -15,7 +13,6 @@ from orderwire.pipeline.ingestion.history.findings import LineError
 from orderwire.pipeline.ingestion.history.headers import Columns, columns_of, time_columns
 from orderwire.pipeline.ingestion.history.reader import Row, rows_of
 from orderwire.pipeline.ingestion.history.row_reader import RowReader, Value, text_of
-from orderwire.pipeline.ingestion.history.times import TimeReader
 
 _KEY_SETS_MAX = 1_024
 _ROW_KEYS = (
@@ -31,8 +28,6 @@ class JsonReader(RowReader):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        in_zone = msgspec.structs.replace(self.options, time_zone=self.settings.time_zone)
-        self._payload_times = TimeReader(in_zone, self.now_us, self.warnings)
         self._columns_of = lru_cache(_KEY_SETS_MAX)(self._find_columns)
         self._settings_for = lru_cache(_KEY_SETS_MAX)(self._find_settings)
 
@@ -82,7 +77,7 @@ class JsonReader(RowReader):
         fields = self.settings.time_fields
         if not self.options.time_field:
             fields += tuple(keys[at] for at in time_columns(keys, ())[-1:])
-        return replace(self.settings, time_fields=fields, time_reader=self._payload_times.read)
+        return replace(self.settings, time_fields=fields, time_reader=self.time_of)
 
 
 def _parsed(text: str) -> Any:

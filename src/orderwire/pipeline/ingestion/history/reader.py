@@ -1,4 +1,4 @@
-"""What the readers of all formats share: a line's topic and time, and the payload of a message."""
+"""What the readers of all formats share: a line's topic, its time and its rows."""
 
 import re
 from abc import ABC, abstractmethod

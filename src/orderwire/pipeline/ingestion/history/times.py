@@ -9,8 +9,8 @@ from orderwire.pipeline.decoding.spellings import parse_moment
 from orderwire.pipeline.ingestion.history.findings import LineError
 from orderwire.pipeline.ingestion.history.options import ImportOptions
 
-EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-MICROSECOND = timedelta(microseconds=1)
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_MICROSECOND = timedelta(microseconds=1)
 _DAY_US = 86_400_000_000
 _EARLIEST_US = 365 * _DAY_US
 """A clock that shows 1970 was not set."""
@@ -40,13 +40,15 @@ _WRITTEN = re.compile(
     r" ?(?P<utc>Z|UTC|GMT)?(?P<offset>[+-]\d\d(?::?\d\d)?)?(?(offset)(?: [a-z]{3,5})?)",
     _FLAGS,
 )
+_is_iso = re.compile(
+    r"\d{4}-?\d\d-?\d\d(?:[T ]\d\d(?::?\d\d)*(?:(?<=:\d\d)[.,]\d+)?)?(?:Z|[+-][\d:]+)?(?:\[.*\])?"
+).fullmatch
 _STARTS_WITH_DATE = re.compile(r"\s*\d{1,4}([-/.])(\d\d?|[a-z]{3})\1\d{2,4}(?![\d.])", _FLAGS)
 NO_TIME = "it has no time; add one, or name its field with --time-field"
 _UNREADABLE = (
     "the time {} cannot be read; write it like 2026-10-24 08:15:00+02:00, or name the right "
     "field with --time-field"
 )
-_NO_ZONE = "the time {} has no offset and was read as UTC; --time-zone names another zone"
 
 
 def has_date(text: str) -> bool:
@@ -61,6 +63,9 @@ class TimeReader:
         self._options = options
         self._latest_us = now_us + _DAY_US
         self._warnings = warnings
+        self._zone = options.tag_settings().time_zone or "Z"
+        assumed = "UTC" if self._zone == "Z" else f"the table's zone, {self._zone}"
+        self._zone_warning = f"the time {{}} was read in {assumed}; --time-zone names another zone"
 
     def read(self, text: str, unit: str = "") -> int:
         """Read a date with an optional time of day, or a number since 1970."""
@@ -97,12 +102,12 @@ class TimeReader:
         return int(Decimal(text.replace(",", ".")) * EPOCH_MICROSECONDS[unit])
 
     def _calendar(self, text: str) -> int:
-        zone = self._options.time_zone
         try:
-            try:
-                moment = parse_moment(text if text[:4].isdigit() else self._as_iso(text), zone)
-            except ValueError:
-                moment = parse_moment(self._as_iso(text), zone)
+            iso = text if _is_iso(text) else self._as_iso(text)
+            moment = parse_moment(iso, self._options.time_zone)
+            if moment.value.tzinfo is None:
+                self._warnings.append(LineError(self._zone_warning, text))
+                moment = parse_moment(iso, self._zone)
         except (ValueError, OverflowError):
             raise LineError(_UNREADABLE, text) from None
         if moment.ambiguous:
@@ -111,11 +116,7 @@ class TimeReader:
                 "such as +02:00. For a clock without summer time, pass an offset as --time-zone",
                 text,
             )
-        value = moment.value
-        if value.tzinfo is None:
-            self._warnings.append(LineError(_NO_ZONE, text))
-            value = value.replace(tzinfo=UTC)
-        return (value - EPOCH) // MICROSECOND
+        return (moment.value - _EPOCH) // _MICROSECOND
 
     def _as_iso(self, text: str) -> str:
         """Respell a time as people and spreadsheets write it. Also raises ValueError."""
