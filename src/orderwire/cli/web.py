@@ -161,6 +161,7 @@ def command(
     gauge_file: Path | None = None,
     lakes: tuple[str, ...] = (),
     table_users: tuple[str, ...] = (),
+    gauge_lists: tuple[str, ...] = (),
     **discovery: Any,
 ) -> None:
     """Serve a live, read-only page about participants, the fleet, brokers, messages and tables.
@@ -181,7 +182,7 @@ def command(
         raise click.UsageError(f"--table-user: --users does not list {min(unknown)!r}")
     if metrics_only and not is_monitored():
         raise click.UsageError("--metrics-only needs --http HOST:PORT")
-    selection = checked_gauges(gauges)
+    selection = checked_gauges(gauges, gauge_lists)
 
     async def work(stop: asyncio.Event) -> int:
         settings = ConsoleSettings(

@@ -13,6 +13,8 @@ from broker_harness.monitoring import Scrape, free_address, until
 from click.testing import CliRunner
 from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
+from lake_harness import reference_plant
+from registry_harness import sparkplug
 from snippets import ROOT, section, snippets
 from web_harness.console import serving
 from web_harness.prometheus import Prometheus
@@ -20,6 +22,8 @@ from web_harness.prometheus import Prometheus
 from orderwire import Fifo, Persistent, Schema, Topic
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.cli.main import main
+from orderwire.kernel.names import topic_name
+from orderwire.persistence.names import kafka_name
 from orderwire.sync import Participant
 from orderwire.web.client import Brokers
 from orderwire.web.gauges import watch
@@ -65,8 +69,9 @@ class Exporter:
 
 
 @contextmanager
-def exporting(broker, *gauges, file=None, limit=100):
-    exporter = Exporter(watch.Gauges(Brokers(broker, None, {}), Selection(gauges), limit, file))
+def exporting(broker, *gauges, file=None, limit=100, lists=()):
+    selection = Selection(gauges, lists)
+    exporter = Exporter(watch.Gauges(Brokers(broker, None, {}), selection, limit, file))
     try:
         yield exporter
     finally:
@@ -104,6 +109,50 @@ def test_the_latest_numbers_of_shared_aliased_and_typed_topics(broker, site):
             f"{site}/{HOSTILE} celsius": 1,
             f"{site}/arm celsius": 4,
         }
+
+
+def test_every_number_of_a_tag_table_can_be_a_gauge(broker, site):
+    expected, gauges = {}, []
+    with Participant("ana", brokers=broker, restarted=False) as ana:
+        shared = ana.writer(Topic(f"{site}/**", Fifo(), durability=Persistent(kafka_topic=site)))
+        for message in reference_plant.messages(topics=40):
+            shared.write(message.payload, key=(name := topic_name(f"{site}/{message.topic}")))
+            for row in message.rows:
+                gauges.append(f"{name}={row.tag}")
+                if row.number is not None and row.quality is None:
+                    expected[f"{name} {row.tag}"] = row.number
+        ana.flush()
+    with exporting(broker, *gauges, limit=1_000) as exporter:
+        assert exporter.read() == expected
+
+
+def test_a_further_list_gives_its_newest_reading_and_keeps_its_paths(broker, site):
+    listed = [{"k": "a=b", "x": 2, "at": 1_700_000_009}, {"k": "a=b", "x": 1, "at": 1_700_000_000}]
+    send(broker, site, json.dumps(listed))
+    with exporting(broker, f'{site}="a=b",[1].x', lists=["name=k,value=x,time=at"]) as exporter:
+        assert exporter.read() == {f'{site} "a=b"': 2, f"{site} [1].x": 1}
+
+
+def test_a_sparkplug_alias_follows_rebirths_and_outlasts_its_births_record(broker, site, tmp_path):
+    def publish(kind, *metric, ago_s):
+        topic = kafka_name(f"spBv1.0/{site}/{kind}/edge")
+        send(broker, topic, sparkplug.payload(sparkplug.metric(*metric)), ago_s=ago_s)
+        return topic
+
+    data, file = f"spBv1.0/{site}/NDATA/edge", tmp_path / "gauges.json"
+    with exporting(broker, f"{data}=Heat,Flow", file=file) as exporter:
+        publish("NBIRTH", "Heat", 1, 3, 0, ago_s=4 * HOUR_S)
+        publish("NDATA", None, 1, None, 70, ago_s=3 * HOUR_S)
+        assert exporter.read() == {f"{data} Heat": 70}
+        births = publish("NBIRTH", "Flow", 1, 3, 0, ago_s=2 * HOUR_S)
+        publish("NDATA", None, 1, None, 5, ago_s=HOUR_S)
+        assert exporter.read() == {f"{data} Heat": 70, f"{data} Flow": 5}
+    admin = AdminClient({"bootstrap.servers": broker})
+    for done in admin.delete_records([TopicPartition(births, 0, 2)]).values():
+        done.result(60)
+    publish("NDATA", None, 1, None, 6, ago_s=0)
+    with exporting(broker, f"{data}=Heat,Flow", file=file) as exporter:
+        assert exporter.read() == {f"{data} Heat": 70, f"{data} Flow": 6}
 
 
 def test_the_limit_keeps_the_known_series_and_a_tombstone_frees_one(broker, site, caplog):
@@ -175,6 +224,7 @@ def test_values_outlast_an_outage_and_a_replaced_log(tmp_path, site, monkeypatch
     [
         (["--gauge=a=b"], "--gauge needs --http"),
         (["--gauge=plant/#", "--http=127.0.0.1:0"], "expected PATTERN=FIELD"),
+        (["--gauge=a=b", "--gauge-list=name=n", "--http=127.0.0.1:0"], "both name and value"),
     ],
 )
 def test_up_refuses_a_wrong_gauge_before_it_starts_anything(tmp_path, options, message):

@@ -25,6 +25,8 @@ FIXTURE = Path(__file__).with_name("fixtures") / "gauges_v1.json"
         ("/hall 1/+=a", "%/hall%201/x", ["a"]),
         ("%/hall%201/**=a", "%/hall%201/x", ["a"]),
         ('id=7/#=["a=b,c"],d', "id=7/x", ['["a=b,c"]', "d"]),
+        ("p=Oven A.heat,cpu.idle{a=1,b=2}", "p", ["Oven A.heat", "cpu.idle{a=1,b=2}"]),
+        ('p="ns=2;s=Flow",d', "p", ['"ns=2;s=Flow"', "d"]),
         ("#=a", "not a name", []),
     ],
 )
@@ -32,7 +34,7 @@ def test_a_gauge_selects_fields(gauge, topic, paths):
     assert [field.path for field in Selection([gauge]).fields(topic)] == paths
 
 
-@pytest.mark.parametrize("gauge", ["plant/#", "=a", "p=", "p=a,", "p= ", "p=a b", "p*=a", "p=a\n"])
+@pytest.mark.parametrize("gauge", ["plant/#", "=a", "p=", "p=a,", "p= ", "p=a[1", "p*=a", "p=a\n"])
 def test_a_wrong_gauge_is_named(gauge):
     with pytest.raises(LocalProtocolError, match=r"--gauge '"):
         Selection([gauge])

@@ -11,7 +11,7 @@ from orderwire.web.gauges.selection import SERIES_MAX, Selection
 
 
 def gauge_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add --gauge and --gauges-max."""
+    """Add --gauge, --gauge-list and --gauges-max."""
     command = click.option(
         "--gauges-max",
         type=click.IntRange(1),
@@ -20,22 +20,29 @@ def gauge_options(command: Callable[..., Any]) -> Callable[..., Any]:
         metavar="N",
         help="Limit on the pairs of a topic and a field that --gauge exports.",
     )(command)
+    command = click.option(
+        "--gauge-list",
+        "gauge_lists",
+        multiple=True,
+        metavar="PATHS",
+        help="A further list of named readings for --gauge, like ingest's --tag-list. Repeatable.",
+    )(command)
     return click.option(
         "--gauge",
         "gauges",
         multiple=True,
         metavar="PATTERN=FIELD",
-        help="Export the latest value and the age of this numeric field on --http, for each "
-        "stored topic that matches: 'plant/#=celsius,motor.rpm'. '(value)' is a payload that is "
+        help="Export the latest value and the age of this field or tag on --http, for each "
+        "stored topic that matches: 'plant/#=celsius,motor.rpm'. 'value' is a payload that is "
         "a bare number. Repeatable.",
     )(command)
 
 
-def checked_gauges(gauges: tuple[str, ...]) -> Selection:
+def checked_gauges(gauges: tuple[str, ...], lists: tuple[str, ...] = ()) -> Selection:
     """Parse the values of --gauge. Raises click.UsageError."""
     if gauges and not is_monitored():
         raise click.UsageError("--gauge needs --http HOST:PORT, which serves the metrics")
     try:
-        return Selection(gauges)
+        return Selection(gauges, lists)
     except LocalProtocolError as error:
         raise click.UsageError(str(error)) from None

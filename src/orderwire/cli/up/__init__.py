@@ -169,6 +169,7 @@ def command(
     gauges_max: int = SERIES_MAX,
     sql: str | None = None,
     sql_options: tuple[str, ...] = (),
+    gauge_lists: tuple[str, ...] = (),
 ) -> None:
     """Run brokers, discovery, ZooKeeper and total-order relays, and restart any that exits.
 
@@ -191,9 +192,10 @@ def command(
         sql_service = checked_sql(sql, sql_options, console, [ingest.lake for ingest in ingests])
     elif sql_options:
         raise click.UsageError("--sql-option needs --sql HOST:PORT")
-    if checked_gauges(gauges).gauges:
+    if checked_gauges(gauges, gauge_lists).gauges:
         web_options = (
             *(f"--gauge={text}" for text in gauges),
+            *(f"--gauge-list={text}" for text in gauge_lists),
             f"--gauges-max={gauges_max}",
             f"--gauge-file={data.absolute() / GAUGE_FILE}",
             *web_options,

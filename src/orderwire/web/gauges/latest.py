@@ -1,17 +1,18 @@
 """Keeps the latest number of each selected field, given the records in log order."""
 
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from msgspec.structs import replace
 
 from orderwire.aio.monitoring.families import Family, counter, gauge
 from orderwire.persistence.bridged import SUPERSEDED, replay_mark
-from orderwire.web.gauges.selection import Field, Selection
+from orderwire.pipeline.decoding.formats.tags.paths import WHOLE
+from orderwire.web.gauges.selection import Field, Selection, is_sparkplug
 from orderwire.web.gauges.state import Pass, Reading
 from orderwire.web.numbers import number_at
-from orderwire.web.rows import Content, headers_of
+from orderwire.web.rows import DECODED_BYTES_MAX, Content, headers_of
 
 _LOG = logging.getLogger(__name__)
 
@@ -40,11 +41,13 @@ class Latest:
         content_of: Callable[[Any], Content],
         current: Pass,
         known_before: int,
+        tags_of: Callable[[Any], Mapping[str, float]] | None = None,
     ) -> None:
         """Take a topic's next records from one partition.
 
         They are decoded newest first, and only until each field has a number. The saved state
         already covers the offsets below `known_before`, but not for fields that are newly selected.
+        A field is first read as a path, and then looked up in the result of `tags_of`.
         """
         wanted = list(self._selection.fields(topic))
         for record in reversed(records):
@@ -57,11 +60,14 @@ class Latest:
                     self.readings.pop((topic, field.path), None)
                 return
             if _may_have(payload, wanted) and _mark_of(record) != SUPERSEDED:
-                parsed = content_of(record).parsed()
-                for field in tuple(wanted):
-                    if (value := number_at(parsed, field.steps)) is not None:
-                        self._set(topic, field.path, value, record, current)
-                        wanted.remove(field)
+                found = _by_path(content_of(record).parsed(), wanted)
+                left = [each for each in wanted if each not in found]
+                if tags_of and any(_may_have_tag(topic, payload, each) for each in left):
+                    tags = tags_of(record)
+                    found |= {each: tags[each.tag] for each in left if each.tag in tags}
+                for field, value in found.items():
+                    self._set(topic, field.path, value, record, current)
+                    wanted.remove(field)
 
     def _set(self, topic: str, field: str, value: float, record: Any, current: Pass) -> None:
         previous = self.readings.get((topic, field))
@@ -118,11 +124,25 @@ def _mark_of(record: Any) -> bytes | None:
     return replay_mark(dict(headers_of(record)))
 
 
+def _by_path(parsed: Any, fields: Iterable[Field]) -> dict[Field, float]:
+    numbers = {each: number_at(parsed, each.steps) for each in fields if each.steps is not None}
+    return {field: number for field, number in numbers.items() if number is not None}
+
+
+def _may_have_tag(topic: str, payload: bytes, field: Field) -> bool:
+    """SenML may divide a name, and Sparkplug may replace it by an alias."""
+    if field.steps == () or len(payload) > DECODED_BYTES_MAX:
+        return False
+    if field.tag.startswith(WHOLE) or is_sparkplug(topic):
+        return True
+    return any(each in payload for each in (field.marker, b"\\u", b'"bn"'))
+
+
 def _may_have(value: bytes, fields: Iterable[Field]) -> bool:
     """Avoid decoding the JSON objects of topics that match a pattern but lack its fields."""
     if not value.startswith(b"{"):
         return True
     for field in fields:
-        if field.steps and field.marker in value:
+        if field.steps != () and field.marker in value:
             return True
     return b"\\u" in value

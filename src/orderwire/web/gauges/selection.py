@@ -1,38 +1,49 @@
 """Which fields of which topics `--gauge` selects."""
 
+import json
 import re
 from collections.abc import Iterable
+from contextlib import suppress
 from functools import lru_cache
 from typing import NamedTuple
 
 from orderwire.kernel import LocalProtocolError
 from orderwire.kernel.names import encode, is_name, overlap
-from orderwire.web.numbers import WHOLE_VALUE, parse_path
+from orderwire.pipeline.decoding.formats.tags.paths import WHOLE
+from orderwire.pipeline.errors import OptionError
+from orderwire.web.numbers import parse_path
 
 SERIES_MAX = 10_000
 """The default limit on pairs of a topic and a field."""
 _CACHED_NAMES_MAX = 1 << 17
 _WILDCARDS = {"+": "*", "#": "**", "*": "*", "**": "**"}
-_FIELD = r'(?:"(?:[^"\\]|\\.)*"|[^",=])+'
+_QUOTED = r'"(?:[^"\\]|\\.)*"'
+_LABELS = r"\{(?:[^}\\]|\\.)*\}"
+_FIELD = rf'(?:{_QUOTED}|{_LABELS}|[^",={{])+'
+_TAG = re.compile(rf'(?:\[(?:[0-9]+|{_QUOTED})\]|{_LABELS}|[^"\[\]{{])+')
 _GAUGE = re.compile(rf"(.+?)=({_FIELD}(?:,{_FIELD})*)")
-"""A pattern may contain `=`, and a quoted key any character."""
+"""A pattern may contain `=`, and quotes and braces any character."""
 
 
 class Field(NamedTuple):
     """A number in a payload."""
 
     path: str
-    steps: tuple[str | int, ...]
+    """As the user has written it."""
+    tag: str
+    steps: tuple[str | int, ...] | None
+    """If the tag can also be read as a plain path."""
     marker: bytes
     """Bytes that every JSON payload with this field has, unless it escapes letters."""
 
 
 class Selection:
-    """The parsed values of `--gauge`."""
+    """The parsed values of `--gauge` and `--gauge-list`."""
 
-    def __init__(self, gauges: Iterable[str]) -> None:
+    def __init__(self, gauges: Iterable[str], lists: Iterable[str] = ()) -> None:
         """Raises LocalProtocolError."""
         self.gauges = sorted(set(gauges))
+        self.lists = list(map(_checked_list, lists))
         self._chosen = [_parsed(text) for text in self.gauges]
         self.fields = lru_cache(_CACHED_NAMES_MAX)(self._fields)
         """Return the selected fields of a topic."""
@@ -48,13 +59,28 @@ class Selection:
         return tuple(dict.fromkeys(field for fields in matching for field in fields))
 
 
+def is_sparkplug(topic: str) -> bool:
+    """Return whether a topic is in Sparkplug's namespace."""
+    return "/spBv1.0/" in f"/{topic}"
+
+
+def _checked_list(text: str) -> str:
+    from orderwire.pipeline.decoding.formats.tags.settings import TagList
+
+    try:
+        TagList.parse(text)
+    except OptionError as error:
+        raise LocalProtocolError(f"--gauge-list: {error}") from None
+    return text
+
+
 def _parsed(text: str) -> tuple[str, list[Field]]:
     found = _GAUGE.fullmatch(text) if text.isprintable() else None
     paths = [path.strip() for path in re.findall(_FIELD, found[2])] if found else []
     if found is None or not all(paths):
         raise LocalProtocolError(
             f"--gauge {text!r}: expected PATTERN=FIELD, such as 'plant/#=celsius,motor.rpm', or "
-            f"'plant/#={WHOLE_VALUE}' for payloads that are a bare number"
+            f"'plant/#={WHOLE}' for payloads that are a bare number"
         )
     try:
         return "/".join(map(_level, found[1].split("/"))), list(map(_field, paths))
@@ -72,7 +98,24 @@ def _level(level: str) -> str:
 
 
 def _field(path: str) -> Field:
-    steps = parse_path(path)
+    try:
+        steps = tuple(parse_path(path))
+    except LocalProtocolError:
+        tag = _tag(path)
+        words = re.findall(r"[A-Za-z]+", tag.partition("\\")[0])
+        return Field(path, tag, None, words[-1].encode() if words else b"")
     keys = (step for step in reversed(steps) if isinstance(step, str))
     word = re.match(r"[A-Za-z0-9_]*", next(keys, ""))
-    return Field(path, tuple(steps), word[0].encode() if word else b"")
+    return Field(path, path, steps, word[0].encode() if word else b"")
+
+
+def _tag(text: str) -> str:
+    if _TAG.fullmatch(text):
+        return text
+    if re.fullmatch(_QUOTED, text):
+        with suppress(ValueError):
+            return str(json.loads(text))
+    raise LocalProtocolError(
+        f"invalid field {text!r}; write it like pose.x or ranges[3], or put a whole tag in "
+        "double quotes"
+    )

@@ -44,7 +44,7 @@ class Position(msgspec.Struct, array_like=True):
     offset: int
 
 
-class State(msgspec.Struct, kw_only=True):
+class State(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The content of the file."""
 
     version: Literal[1]
@@ -54,6 +54,7 @@ class State(msgspec.Struct, kw_only=True):
     """The host's clock at `saved_ms`."""
     positions: list[Position]
     readings: list[Reading]
+    lists: list[str] = []
 
 
 class Timeline:

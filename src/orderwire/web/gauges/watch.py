@@ -19,7 +19,7 @@ from contextlib import ExitStack, closing
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from orderwire.aio.monitoring.families import Family, gauge
 from orderwire.persistence.enrolled import is_own, owner_of
@@ -33,6 +33,9 @@ from orderwire.web.gauges.selection import Selection
 from orderwire.web.log import Log, Partition, opened
 from orderwire.web.polling import Snapshot, UnavailableError
 from orderwire.web.rows import content_of
+
+if TYPE_CHECKING:
+    from orderwire.web.gauges.tags import TagNumbers
 
 _LOG = logging.getLogger(__name__)
 
@@ -65,7 +68,8 @@ class Gauges:
         """The next offset to read in each partition."""
         self._passed_ms: int | None = None
         """When the last finished pass began, on `_timeline`."""
-        if saved and saved.gauges == selection.gauges:  # other fields are looked up in the log
+        # Other fields are looked up in the log.
+        if saved and (saved.gauges, saved.lists) == (selection.gauges, selection.lists):
             self._offsets, self._passed_ms = dict(self._saved_offsets), saved.saved_ms
         self._has_caught_up = False
         """Whether this process has finished a pass. Nothing is saved before that."""
@@ -78,6 +82,8 @@ class Gauges:
         self._connection = ExitStack()
         self._clients: tuple[Log, LogSchemas] | None = None
         self._aliases_read: range | None = None
+        self._settings: Mapping[str, Any] = {}
+        self._tags: TagNumbers | None = None
 
     def families(self) -> list[Family]:
         """Return the metrics."""
@@ -122,6 +128,7 @@ class Gauges:
                 assert settings is not None
                 log = connection.enter_context(opened(settings, "the topics", "read_committed"))
                 clients = log, LogSchemas(settings)
+                self._settings, self._tags = settings, None
             problem = self._pass(*clients)
             self._clients, self._connection = clients, connection.pop_all()
             return problem
@@ -133,6 +140,8 @@ class Gauges:
         is_live = self._has_caught_up and now_ms - (previous_ms or 0) <= LIVE_MS
         current = state.Pass(now_ms, state.wall_ms(), previous_ms, is_live)
         log.denied.clear()
+        if self._tags is not None:
+            self._tags.begin_pass()
         unread = {key: self._unread(key, whole) for key, whole in bounds.items()}
         with closing(log.read(unread)) as records:
             while chunk := _chunk(records):
@@ -212,10 +221,20 @@ class Gauges:
             name, owner = names[topic] or split_key(key)[0], owner_of(topic)
             if owner is None or is_own(owner, name):
                 known_before = self._saved_offsets.get((topic, partition), 0)
-                self._latest.update(name, group, content, current, known_before)
+                tags_of = partial(self._tags_of, name, is_shared=not names[topic])
+                self._latest.update(name, group, content, current, known_before, tags_of)
         for (topic, partition, _), group in groups.items():  # a failed pass continues from here
             passed = self._offsets.get((topic, partition), 0)
             self._offsets[topic, partition] = max(passed, group[-1].offset() + 1)
+
+    def _tags_of(self, topic: str, record: Any, *, is_shared: bool) -> dict[str, float]:
+        if self._tags is None:
+            from orderwire.web.gauges.tags import TagNumbers
+
+            folder = self._path.with_name(f"{self._path.name}.births") if self._path else None
+            tags = TagNumbers(self._selection.lists, self._settings, folder)
+            self._tags = self._connection.enter_context(closing(tags))
+        return self._tags.numbers(topic, record, is_shared=is_shared)
 
     def _save(self) -> None:
         now_ms = self._timeline.now_ms()
@@ -224,6 +243,7 @@ class Gauges:
             saved = state.State(
                 version=1,
                 gauges=self._selection.gauges,
+                lists=self._selection.lists,
                 saved_ms=now_ms,
                 wall_ms=state.wall_ms(),
                 positions=[state.Position(*key, at) for key, at in self._offsets.items()],

@@ -102,6 +102,7 @@ class BulkReader:
             if named_reader(document, "", self._settings):
                 return None
             message.add("", document)
+            message.check_expansion(layout)
         except (ValueError, LimitError):
             return None
         tags = [each.tag for each in message.readings if each.text is None]

@@ -24,13 +24,23 @@ def matches(shape: TagList, document: Any) -> bool:
     )
 
 
-def read(shape: TagList, message: Message, document: Any) -> None:
-    """Add the readings of the list, and the rest of the document by its paths."""
+def read(shapes: list[TagList], message: Message, document: Any) -> None:
+    """Add the readings of the lists, and the rest of the document by its paths."""
+    is_kepware = KEPWARE in shapes
+    sent_us = message.time_of("timestamp", document.get("timestamp")) if is_kepware else None
+    for shape in shapes:
+        if matches(shape, document):  # an earlier one may have taken its list
+            _read_list(shape, message, document, sent_us)
+            if not shape.path:
+                return
+    if sent_us is not None and any(each.time_us == sent_us for each in message.readings):
+        del document["timestamp"]
+    message.add_members("", document, sent_us)
+
+
+def _read_list(shape: TagList, message: Message, document: Any, sent_us: int | None) -> None:
     time_name = ".".join(shape.time)
-    if shape is KEPWARE:
-        sent_us, unit = message.time_of("timestamp", document.get("timestamp")), ""
-    else:
-        sent_us, unit = None, message.settings.unit_of(time_name)
+    unit = "" if shape is KEPWARE else message.settings.unit_of(time_name)
     items = _items(_take(document, shape.path) if shape.path else document)
     for index, item in enumerate(items):
         if not is_name(at(item, shape.name)):
@@ -43,10 +53,6 @@ def read(shape: TagList, message: Message, document: Any) -> None:
         quality = quality_of(_take(item, shape.quality), shape.good) if shape.quality else None
         message.add(name, _take(item, shape.value), own_us or sent_us, quality)
         message.add_members(name, item, own_us or sent_us)
-    if sent_us is not None and any(each.time_us == sent_us for each in message.readings):
-        del document["timestamp"]
-    if shape.path:
-        message.add_members("", document, sent_us)
 
 
 def _items(listed: Any) -> list[Any]:

@@ -88,7 +88,8 @@ def _read_data_set(message: Message, header: dict[str, Any]) -> None:
 def _read_fields(
     message: Message, writer: str, fields: dict[str, Any], sent_us: int | None, status: str | None
 ) -> None:
-    """The data set's `status` applies to the fields that cannot have their own."""
+    """A data set may be uncertain because of one field, but a bad `status` concerns all."""
+    failure = status if status and status.startswith("Bad") else None
     for name, field in fields.items():
         tag = f"{writer}.{name}" if writer else str(name)
         if not is_name(tag):
@@ -96,7 +97,7 @@ def _read_fields(
         elif has_members(field) and field.keys() <= _DATA_VALUE:
             times = (message.take_time(field, key) for key in _TIMES)
             is_variant = field.keys().isdisjoint((*_TIMES, *_STATUSES))
-            quality = status if is_variant else _take_quality(field)
+            quality = status if is_variant else _take_quality(field) or failure
             time_us = next(filter(None, times), sent_us)
             field.pop("UaType", None)
             message.add(tag, _without_type(field.pop("Value", None)), time_us, quality)

@@ -21,6 +21,7 @@ from orderwire.pipeline.decoding.formats.tags.settings import TagSettings
 from orderwire.pipeline.decoding.formats.tags.values import bare_value
 from orderwire.pipeline.decoding.time_fields import MISSING
 
+DIVIDED_CHARACTERS_MAX = 8_000_000
 _CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1a\x1c-\x1f]")
 """Text has no control characters but tabs, line ends, and the escapes of a coloured log."""
 _UTF16_OBJECTS = (codecs.BOM_UTF16_LE + b"{\0", codecs.BOM_UTF16_BE + b"\0{")
@@ -90,6 +91,8 @@ def _is_object(text: str) -> bool:
 
 def _read_structure(message: Message, topic: str, text: str) -> None:
     """Add the readings of JSON or line protocol. Raises ValueError and LimitError."""
+    if len(text) > DIVIDED_CHARACTERS_MAX:
+        raise LimitError
     if text.lstrip().startswith(("{", "[", '"')):
         document = documents.parse(text)
         if read := named_reader(document, topic, message.settings):
@@ -100,6 +103,7 @@ def _read_structure(message: Message, topic: str, text: str) -> None:
     elif "=" in text:
         message.readings_max = NAMED_READINGS_MAX
         line_protocol.read(message, text)
+    message.check_expansion(text)
 
 
 def _read_leaves(message: Message, document: Any, text: str) -> None:
@@ -122,9 +126,9 @@ def named_reader(
 
     Only keys and nesting may decide this, because `bulk` replaces each leaf with 0.
     """
-    for shape in (*settings.lists, lists.KEPWARE):
-        if lists.matches(shape, document):
-            return partial(lists.read, shape)
+    known = (*settings.lists, lists.KEPWARE)
+    if shapes := [each for each in known if lists.matches(each, document)]:
+        return partial(lists.read, shapes)
     if opc_ua.matches(document):
         return opc_ua.read
     if senml.matches(document):

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from dataclasses import dataclass, field
+from itertools import count
 from typing import Any
 
 import msgspec
@@ -21,6 +22,8 @@ WAVEFORM_ELEMENTS_MIN = 128
 LEAVES_MAX = 10_000
 NAMED_READINGS_MAX = 200_000
 """Replaces `LEAVES_MAX` for a payload that names its readings."""
+EXPANSION_MAX = 100
+"""How many times longer than a payload its tags may be together. It bounds a batch's memory."""
 REPLAYED = "replayed"
 
 
@@ -98,6 +101,11 @@ class Message:
             number, text = number_and_text(value, comma=self.settings.decimal_comma)
             self.readings.append(Reading(tag, number, text, time_us, quality))
 
+    def check_expansion(self, payload: str) -> None:
+        """Raise LimitError if many readings repeat a long name."""
+        if sum([len(each.tag) for each in self.readings]) > EXPANSION_MAX * len(payload):
+            raise LimitError
+
     def time_of(self, name: str, value: Any, unit: str = "") -> int | None:
         """Read the value of a field that should hold a time, or else note it in `wrong_times`."""
         if value is None or value == "":
@@ -166,13 +174,15 @@ def _number_repeats(readings: list[Reading]) -> None:
     """
     given = {each.tag for each in readings}
     counts = Counter[tuple[str, int | None]]()
-    timed_counts = Counter[str]()
+    numbers_by_tag: dict[str, list[int]] = {}
     for each in sorted(readings, key=lambda each: each.time_us is None):
-        tag, key = each.tag, (each.tag, each.time_us)
-        count = (counts[key] or (timed_counts[tag] if each.time_us is None else 0)) + 1
-        if count > 1:
-            while f"{tag}#{count}" in given:
-                count += 1
-            each.tag = f"{tag}#{count}"
-        counts[key] = count
-        timed_counts[tag] = max(timed_counts[tag], count)
+        numbers = numbers_by_tag.setdefault(each.tag, [])
+        index = len(numbers) if each.time_us is None else counts[each.tag, each.time_us]
+        counts[each.tag, each.time_us] += 1
+        if not numbers:
+            numbers.append(1)
+        elif index == len(numbers):
+            later = count(numbers[-1] + 1)
+            numbers.append(next(n for n in later if f"{each.tag}#{n}" not in given))
+        if index:
+            each.tag = f"{each.tag}#{numbers[index]}"

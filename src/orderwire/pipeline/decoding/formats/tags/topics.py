@@ -9,6 +9,8 @@ from orderwire.pipeline.log.order_columns import order_columns
 
 _FULL_NAME = "mqtt-topic"
 """The header in which the MQTT bridge keeps a name that it had to shorten."""
+FULL_NAME_BYTES_MAX = 1_024
+"""A longer name stays shortened, because each row repeats it."""
 
 
 def with_names(records: pa.RecordBatch, *, shared: bool) -> pa.RecordBatch:
@@ -38,6 +40,9 @@ def spelt_topics(records: pa.RecordBatch) -> pa.DictionaryArray:
 
 def _unshortened(name: str, prefix: str | None, header: bytes) -> str | None:
     """Any publisher can set the header, so it counts only if it leads to the record's name."""
+    if len(header) > FULL_NAME_BYTES_MAX:
+        return None
     start, full = f"{prefix}/" if prefix else "", header.decode(errors="replace")
     short = topic_name(full)
-    return start + full if name in (start + short, topic_name(start + decode(short))) else None
+    names = start + short, topic_name(start + decode(short)), topic_name(start + full)
+    return start + full if name in names else None

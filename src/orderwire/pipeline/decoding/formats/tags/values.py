@@ -23,6 +23,8 @@ def bare_value(text: str) -> str | None:
     word = text.strip(" \t\r\n")
     if word == "null":
         return None
+    if word in _BOOLEANS:
+        return word
     return Numeral(word) if _is_numeral(word) else text
 
 
