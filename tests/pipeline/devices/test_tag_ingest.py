@@ -83,10 +83,10 @@ def test_births_are_read_only_once_there_is_sparkplug(site, monkeypatch):
     site.publish("spBv1.0/hall/NDATA/unborn", payload(metric(None, 1, None, 5), seq=1))
     assert site.ingest() == (1, 1)
     assert site.ingest(retry_dead_letters=True) == (0, 1)
-    assert site.rows("tag", "number", "_publisher", "_publisher_sequence") == {
-        "boiler": [("value", 70, None, None), ("value", 71, None, None)],
-        "spBv1.0/hall/NBIRTH/edge": [("Heat", 180, "hall/edge", 0)],
-        "spBv1.0/hall/NDATA/edge": [("Heat", 203, "hall/edge", 1)],
+    assert site.rows("tag", "number") == {
+        "boiler": [("value", 70), ("value", 71)],
+        "spBv1.0/hall/NBIRTH/edge": [("Heat", 180)],
+        "spBv1.0/hall/NDATA/edge": [("Heat", 203)],
     }
     (reason,) = site.lake.read_arrow("t_dead_letters")["reason"].to_pylist()
     assert "request a rebirth" in reason

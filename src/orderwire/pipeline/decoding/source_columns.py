@@ -70,9 +70,9 @@ def source_columns(
     if "_log_time_ns" in records.schema.names:
         record.append(_integers(records["_log_time_ns"]) // 1_000)
     record.append(_scaled(timestamps_ms, _MILLISECOND))
-    numbers = [repeated(each, record_of_row) for each in _publisher_numbers(records)]
-    if sourced and sourced.numbers:
-        numbers = list(map(pc.coalesce, sourced.numbers, numbers))
+    numbers = (sourced and sourced.numbers) or [
+        repeated(each, record_of_row) for each in _publisher_numbers(records)
+    ]
     rows = slice(None) if record_of_row is None else record_of_row
     # A replayed value was published at an unknown time before its record.
     is_replayed = has_replay_mark(records, [REPLAYED, SUPERSEDED])

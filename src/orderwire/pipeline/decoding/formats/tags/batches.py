@@ -18,7 +18,6 @@ from orderwire.pipeline.decoding.formats.tags.readings import REPLAYED, Message,
 from orderwire.pipeline.decoding.formats.tags.settings import TagSettings
 from orderwire.pipeline.decoding.formats.tags.topics import spelt_topics
 from orderwire.pipeline.decoding.source_columns import Sourced, has_replay_mark, recorded_times
-from orderwire.pipeline.log.arrays import by_row
 
 _ATTRIBUTES = {
     "tag": pa.string(),
@@ -45,7 +44,6 @@ class Batch:
         self._leaves: Leaves | None = None
         self._readings: list[Reading] = []
         self._record_of_reading: list[int] = []
-        self._numbers: dict[int, tuple[str, int]] = {}
         self._reasons: dict[int, str] = {}
 
     def has_topic(self, is_wanted: Callable[[str], bool]) -> np.ndarray:
@@ -58,13 +56,11 @@ class Batch:
         """Return an empty message for a record."""
         return Message(self._settings, int(self.recorded_us[row]), bool(self.is_replayed[row]))
 
-    def add(self, row: int, message: Message, number: tuple[str, int] | None = None) -> None:
-        """Take a record's readings, and the publisher and sequence number in its payload."""
+    def add(self, row: int, message: Message) -> None:
+        """Take a record's readings."""
         self.is_left[row] = False
         self._readings += message.readings
         self._record_of_reading += [row] * len(message.readings)
-        if number is not None:
-            self._numbers[row] = number
         for name in message.wrong_times:
             self.notes[WRONG_TIME + name] += 1
 
@@ -96,7 +92,8 @@ class Batch:
         *fields, times = columns
         topics = self.topics.take(records).dictionary_decode()
         values = pa.StructArray.from_arrays([topics, *fields], fields=kinds.arrow_fields(READING))
-        return Expanded(values, records, [], self._reasons, self._sourced(times, records))
+        stated = [times] if (pc.max(times).as_py() or 0) > 0 else []
+        return Expanded(values, records, [], self._reasons, Sourced(stated))
 
     def _columns_of(self, leaves: Leaves) -> list[pa.Array]:
         qualities = pa.nulls(len(leaves.records), pa.string())
@@ -105,14 +102,3 @@ class Batch:
         binary = pa.nulls(len(leaves.records), pa.binary())
         times = pa.array(leaves.times_us)
         return [leaves.tags, leaves.numbers, leaves.texts, binary, qualities, times]
-
-    def _sourced(self, times: pa.Array, records: np.ndarray) -> Sourced:
-        stated = [times] if (pc.max(times).as_py() or 0) > 0 else []
-        if not self._numbers:
-            return Sourced(stated)
-        rows = pa.array(list(self._numbers))
-        publishers, sequences = (
-            by_row(len(self.records), rows, pa.array(values)).take(records)
-            for values in zip(*self._numbers.values(), strict=True)
-        )
-        return Sourced(stated, (publishers, sequences))

@@ -104,11 +104,13 @@ class Tags(FixedColumns):
             message = batch.new_message(row)
             decoder = self.contexts[record["topic"]] or MetricRows(None)
             try:
-                batch.add(row, message, read_metrics(message, decoder, record))
+                read_metrics(message, decoder, record)
             except ForeignPayloadError:
                 continue
             except UndecodableError as error:
                 batch.refuse(row, str(error))
+            else:
+                batch.add(row, message)
 
     def _read_typed(self, batch: Batch) -> None:
         records = batch.records

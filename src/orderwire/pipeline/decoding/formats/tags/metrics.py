@@ -18,10 +18,8 @@ _QUALITIES = {"0": "BAD", "500": "STALE"}
 """The specification's words for the property `Quality`, in which 192 is good."""
 
 
-def read_metrics(
-    message: Message, decoder: MetricRows, record: dict[str, Any]
-) -> tuple[str, int] | None:
-    """Add a reading per metric. Return the node and its sequence number, if the message has one.
+def read_metrics(message: Message, decoder: MetricRows, record: dict[str, Any]) -> None:
+    """Add a reading per metric.
 
     Raises:
         ForeignPayloadError: The payload is not Sparkplug's.
@@ -38,10 +36,6 @@ def read_metrics(
         message.readings.clear()
         message.add_whole("", record["value"])
     message.finish()
-    first = rows[0]
-    if "seq" not in first or first["message_type"].endswith("CMD"):
-        return None
-    return f"{first['group_id']}/{first['edge_node_id']}", first["seq"]
 
 
 def _add_metric(message: Message, row: dict[str, Any]) -> None:
