@@ -52,12 +52,12 @@ FORMATS = {
     "protobuf": FormatEntry(f"{__name__}.by_schema:BySchema"),
     "text": FormatEntry(
         f"{__name__}.text:Text",
-        summary="each payload in the field value",
+        summary="in the field value",
         restrictions=(NO_WRITER_SCHEMAS,),
     ),
     "csv": FormatEntry(
         f"{__name__}.csv:Csv",
-        summary="a row per line, with the fields of --schema",
+        summary="a row per line, by --schema",
         restrictions=(NO_WRITER_SCHEMAS,),
         own_options=("csv_delimiter",),
     ),
@@ -69,7 +69,7 @@ FORMATS = {
     ),
     "tags": FormatEntry(
         f"{__name__}.tags.format:Tags",
-        summary="a row per reading, for any payload",
+        summary="a row per reading",
         restrictions=(
             NO_WRITER_SCHEMAS,
             NO_DECLARED_FIELDS,
@@ -80,7 +80,7 @@ FORMATS = {
     ),
     "debezium": FormatEntry(
         f"{__name__}.debezium.format:Debezium",
-        summary="with --upsert, a mirror of the source table",
+        summary="with --upsert, a mirror",
         restrictions=(NO_NOTATION,),
     ),
 }

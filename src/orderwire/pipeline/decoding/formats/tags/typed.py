@@ -10,6 +10,7 @@ import msgspec
 from orderwire.pipeline.decoding.formats.tags.documents import LimitError, Numeral, at
 from orderwire.pipeline.decoding.formats.tags.readings import Message
 from orderwire.pipeline.decoding.time_fields import SECOND, is_plausible
+from orderwire.pipeline.decoding.values import UndecodableError, parse
 from orderwire.schemas import Schema, SchemaError, jsonable
 from orderwire.schemas.fields import Fit
 
@@ -22,8 +23,8 @@ def read_typed(message: Message, payload: bytes, definitions: Sequence[Schema], 
     fits = (Fit.EXACT, Fit.ESTIMATED) if len(definitions) > 1 else (fit,)
     for each, schema in product(fits, definitions):
         try:
-            value, is_complete = schema.reader()(payload, each)
-        except SchemaError:
+            value, is_complete = _decoded(payload, schema, each)
+        except (SchemaError, UndecodableError):
             continue
         try:
             message.add("", as_document(value))
@@ -37,6 +38,10 @@ def read_typed(message: Message, payload: bytes, definitions: Sequence[Schema], 
         return
     message.add_whole("", payload)
     message.finish()
+
+
+def _decoded(payload: bytes, schema: Schema, fit: Fit) -> tuple[Any, bool]:
+    return (parse(payload), True) if schema.encoding == "npy" else schema.reader()(payload, fit)
 
 
 def as_document(value: Any) -> Any:
