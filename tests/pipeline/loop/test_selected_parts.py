@@ -132,6 +132,19 @@ def test_a_sparkplug_table_leaves_out_a_bridge_that_joins_later(site):
     assert [gap.count for gap in find_gaps(Lake(site.plant.root)).gaps] == [2]
 
 
+@pytest.mark.parametrize("is_excluded", [False, True])
+def test_a_pattern_that_also_matches_the_kafka_topics_name_takes_its_part(site, is_excluded):
+    plant, other = site.plant, Recorder(site.plant, "all", shared=True)
+    site.add_alias(f"{other.source}/**")
+    for number in 1, 2:
+        site.publish("a")
+        other.write(10 + number)
+        plant.ingest(**{"exclude" if is_excluded else "topics": [f"{other.source}/#"]})
+    assert site.stored() == ([1, 2] if is_excluded else [11, 12])
+    covered = {each.topic for each in find_gaps(Lake(plant.root)).coverage}
+    assert covered == {f"{(site.bridge if is_excluded else other).source}/**"}
+
+
 def test_expired_records_are_reported(site):
     site.publish("ab")
     site.ingest("a")

@@ -69,6 +69,7 @@ class Run:
             "dds-graph": as_revision_0(graph) if self.prefix == "nav/old" else graph,
         }
         key = f"{self.prefix}/{topic}" + (f" {guid}" if topic in LATCHED else "")
+        key = None if value else key  # a dead letter without a name may be of any topic
         value = value or json.dumps({"text": text or topic})
         record = {"key": key, "value": value, "headers": headers, "partition": 0}
         self.records.append(record | {"timestamp": time_ns // 10**6})

@@ -148,8 +148,11 @@ def _derived(
     topics: Iterable[str], selection: str, reading: Reading, holdings: Holdings, contents: Contents
 ) -> GapReport:
     logs, exclusion = {}, Exclusion(reading.excluded)
-    for topic in sorted(each for each in topics if not exclusion.has(each)):
+    for topic in sorted(topics):
         state, surveyed = holdings.states.get(topic), reading.logs.get(topic)
+        is_filtered = state is not None and state.subset.excluded == reading.excluded
+        if exclusion.has(topic) and not is_filtered:
+            continue
         logs[topic] = TopicLog(
             {number: at.end for number, at in state.partitions.items()} if state else {},
             surveyed.ends if surveyed else None,

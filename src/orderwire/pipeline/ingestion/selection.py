@@ -154,7 +154,8 @@ class Selection:
 
     def _select(self, planner: Planner, *, is_first: bool) -> set[str]:
         topics, excluded = self._matching(planner, is_first=is_first), self._wanted.excluded
-        kept = {topic for topic in topics if not excluded.has(topic)}
+        shared = self._catalog.shared if self._catalog else {}
+        kept = {topic for topic in topics if topic in shared or not excluded.has(topic)}
         if self._catalog and excluded:
             kept -= excluded.kafka_topics(self._catalog)
         if is_first and topics and not kept:
@@ -171,10 +172,13 @@ class Selection:
 
         if (catalog := self._catalog) is None:
             return self.named
-        whole = {pattern: set(catalog.matching(pattern, stays_whole)) for pattern in self.patterns}
-        whole |= {name: {topic} & catalog.names.keys() for name, topic in self._absent.items()}
+        can_filter = planner.journal.table != EVENTS and self._source.format == OWN_FORMAT
+        whole = {name: {topic} & catalog.names.keys() for name, topic in self._absent.items()}
+        for pattern in self.patterns:
+            divided = catalog.divided_by(pattern) if can_filter and not self._predates_parts else ()
+            whole[pattern] = set(catalog.matching(pattern, stays_whole, divided))
         topics = (self.named & catalog.names.keys()).union(*whole.values())
-        self._parts = self._select_parts(planner, catalog, whole, topics)
+        self._parts = self._select_parts(planner, catalog, whole, topics) if can_filter else set()
         topics |= self._parts
         for given in whole:
             catalog.warn_of_shared(given, topics)
@@ -199,17 +203,15 @@ class Selection:
         selected: set[str],
     ) -> set[str]:
         """Return the shared Kafka topics to filter, given those that each name selects whole."""
-        if planner.journal.table == EVENTS or self._source.format != OWN_FORMAT:
-            return set()
         wanted, parts = self._wanted.in_shared, set()
+        named = self.named.union(*(whole[each] for each in self.patterns if each not in wanted))
         for given in wanted:
             is_unmatched = whole.get(given) == set()
             takes_new = is_unmatched or (given in self.patterns and not self._predates_parts)
-            for topic in catalog.sharing(given) - self.named:
+            for topic in catalog.sharing(given) - named:
                 stored = stored_subset(planner, topic)
                 if stored and stored.wanted == wanted:  # also once the others' alias is removed
-                    if not any(names.matcher(each)(topic, None) for each in self.patterns):
-                        parts.add(topic)
+                    parts.add(topic)
                 elif topic in selected or not (takes_new or (stored and stored.wanted)):
                     continue
                 elif not stored or self._may_replace(stored, planner, catalog.shared[topic]):

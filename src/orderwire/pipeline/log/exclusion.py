@@ -57,7 +57,10 @@ class Exclusion:
 
     def kafka_topics(self, catalog: Catalog) -> set[str]:
         """Return the Kafka topics that need not be read."""
-        named = {topic for topic, name in catalog.names.items() if self.has(topic, name)}
+        named = set()
+        for pattern in self.patterns:
+            matched = {t for t, name in catalog.names.items() if _matcher(pattern)(t, name)}
+            named |= matched - catalog.divided_by(pattern)
         return named | {t for t, own in catalog.shared.items() if all(map(self.covers, own))}
 
 

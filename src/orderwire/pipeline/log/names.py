@@ -103,19 +103,24 @@ class Catalog:
         return True
 
     def matching(
-        self, pattern: str, was_read: Callable[[str], bool] = lambda _: False
+        self,
+        pattern: str,
+        was_read: Callable[[str], bool] = lambda _: False,
+        divided: Container[str] = (),
     ) -> list[str]:
         """Return the topics that match, and the shared ones that hold only such topics.
 
-        A shared topic that `was_read` before stays selected when it gains other topics.
+        A shared topic that `was_read` before stays selected when it gains other topics. The
+        `divided` ones do not match by their own names.
         """
         matches, found = matcher(pattern), []
         for topic, name in self.names.items():
             written = self.shared.get(topic, set())
             others = {each for each in written if not _covers(matches, each)}
-            if matches(topic, name) or (written and not others):
+            is_named = matches(topic, name)
+            if (is_named and topic not in divided) or (written and not others):
                 found.append(topic)
-            elif others != written and was_read(topic):
+            elif (is_named or others != written) and was_read(topic):
                 found.append(topic)
                 _warn_of_others(pattern, topic, min(others))
         return found
@@ -126,6 +131,19 @@ class Catalog:
             topic
             for topic, written in self.shared.items()
             if any(bridged.overlap(*pair) for pair in product(spellings(wanted), written))
+        }
+
+    def divided_by(self, pattern: str) -> set[str]:
+        """Return the shared Kafka topics of which a pattern with wildcards has only some topics.
+
+        It may still match their names, as `plant/#` does for `plant`.
+        """
+        if not has_wildcard(pattern) or _covers(matches := matcher(pattern), "**"):
+            return set()
+        return {
+            topic
+            for topic in self.sharing(pattern)
+            if not all(_covers(matches, each) for each in self.shared[topic])
         }
 
     def warn_of_shared(self, pattern: str, selected: Container[str] = ()) -> None:
