@@ -52,9 +52,9 @@ def _required_without_files(
     multiple=True,
     is_eager=True,
     callback=values.paths,
-    help="Read a file, a folder or an s3:// URL instead of topics: MCAP files and ROS bags into "
-    "one table per topic, or CSV, JSON Lines and line protocol into the tag table --table, under "
-    "--topic if they name none. Repeatable.",
+    help="Read a file, folder or s3:// URL: MCAP and ROS bags into a table per topic, or CSV, JSON "
+    "Lines and line protocol into the tag table --table, under --topic if they name none. "
+    "Repeatable.",
 )
 @click.option(
     "--types",
