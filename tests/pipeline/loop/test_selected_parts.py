@@ -93,6 +93,7 @@ def test_two_tables_divide_the_records_and_the_gaps(site):
     for topic, expected in (name, [("plant", 1)]), ("b/#", [("rest", 1), ("rest", 9)]):
         assert [(gap.table, gap.count) for gap in find_gaps(lake, topics=topic).gaps] == expected
     assert len(find_gaps(lake).gaps) == 3
+    assert find_gaps(lake, topics=name.replace(" ", "%20")) == find_gaps(lake, topics=name)
 
 
 @pytest.mark.parametrize("is_excluded", [False, True])

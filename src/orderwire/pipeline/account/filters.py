@@ -6,7 +6,7 @@ from functools import cache
 
 from msgspec.structs import replace
 
-from orderwire.kernel.names import EMPTY, escape, overlap
+from orderwire.kernel.names import EMPTY, escape, is_name, overlap
 from orderwire.kernel.names import topic_name as bridged_name
 from orderwire.persistence.names import topic_name
 from orderwire.pipeline.account.report import Gap, GapReport, Scope
@@ -83,6 +83,8 @@ def spellings(pattern: str) -> set[str]:
     levels = [_WILDCARDS.get(level) or escape(level) or EMPTY for level in pattern.split("/")]
     if pattern.startswith("/"):
         return {"/".join(levels), "/".join(levels[1:])}
-    if _WILDCARDS.keys().isdisjoint(pattern.split("/")):
-        return {"/".join(levels), topic_name(pattern) or bridged_name(pattern)}
-    return {"/".join(levels)}
+    if not _WILDCARDS.keys().isdisjoint(pattern.split("/")):
+        return {"/".join(levels)}
+    if is_name(pattern):
+        return {pattern, topic_name(pattern) or pattern}
+    return {"/".join(levels), bridged_name(pattern)}
