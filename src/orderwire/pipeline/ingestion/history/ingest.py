@@ -257,7 +257,7 @@ class _Run:
         return found
 
     def result(self, other_files: Sequence[Location]) -> HistoryImported:
-        errors = []
+        errors: list[str] = []
         for path, report in self.files.items():
             errors += report.tally.refused.messages(path)
             errors += [report.damage] if report.damage else []
