@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from orderwire.pipeline.decoding.formats.tags.documents import at
+from orderwire.pipeline.decoding.formats.tags.documents import at, has_members
 from orderwire.pipeline.decoding.formats.tags.paths import element, is_name
 from orderwire.pipeline.decoding.formats.tags.readings import Message
 from orderwire.pipeline.decoding.formats.tags.settings import Keys, TagList
@@ -64,9 +64,9 @@ def _take(holder: dict[str, Any], keys: Keys) -> Any:
     """Remove and return a value, and also remove the objects that held nothing else."""
     if len(keys) == 1:
         return holder.pop(keys[0], None)
-    inner = holder.get(keys[0])
-    if type(inner) is not dict or not inner:
+    if not has_members(holder.get(keys[0])):
         return None
+    inner = holder[keys[0]]
     value = _take(inner, keys[1:])
     if not inner:
         del holder[keys[0]]

@@ -41,7 +41,9 @@ def read_metrics(message: Message, decoder: MetricRows, record: dict[str, Any]) 
 def _add_metric(message: Message, row: dict[str, Any]) -> None:
     if not is_name(tag := row.get("name", WHOLE)):
         raise LimitError
-    others = {key: documents.parse(row[key]) for key in ("properties", "metadata") if key in row}
+    others: dict[str, Any] = {
+        key: documents.parse(row[key]) for key in ("properties", "metadata") if key in row
+    }
     code = quality_of(others.get("properties", {}).pop("Quality", None), ("192", "good"))
     time_us = None
     if not _is_will(row):
