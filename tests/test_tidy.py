@@ -7,7 +7,7 @@ from pathlib import Path
 
 SOURCE = Path(__file__).parents[1] / "src" / "orderwire"
 RUNTIMES = {"bridges", "chaos", "aio", "cli", "lab", "participant", "pipeline", "report", "web"}
-RUNTIMES |= {"demo", "doctor", "fleet", "incidents", "recorder"}
+RUNTIMES |= {"demo", "doctor", "fleet", "incidents", "recorder", "sql"}
 """Packages that may read clocks and the machine's chance."""
 BANNED_CALLS = {"hash", "id", "uuid4", "urandom"}
 BANNED_MODULES = {"random": {"Random"}, "time": set(), "secrets": set(), "uuid": {"UUID"}}

@@ -7,13 +7,11 @@ from functools import partial
 import pyarrow as pa
 from mysql_mimic.charset import Collation
 from mysql_mimic.constants import INFO_SCHEMA
-from pyspark.errors import PySparkException
-from pyspark.sql.pandas.types import from_arrow_schema
 
 from orderwire.kernel import OrderwireError
 from orderwire.pipeline.queries.names import DATABASE, find_table, table_names, unknown_table
 from orderwire.pipeline.queries.rows import Columns
-from orderwire.pipeline.queries.statements import VirtualTables
+from orderwire.pipeline.queries.statements import VirtualTables, table_columns
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.sql.dialect import quoted_name
 from orderwire.sql.errors import Code, SqlError
@@ -63,13 +61,7 @@ def columns_of(lake: Lake, name: str) -> Columns:
     table = find_table(lake, name) or find_table(lake, name.removeprefix(f"{DATABASE}."))
     if table is None:
         raise SqlError(str(unknown_table(lake, name)), Code.UNKNOWN_TABLE)
-    return _columns(lake, table)
-
-
-def _columns(lake: Lake, table: str) -> Columns:
-    lake.declare(table)
-    fields = from_arrow_schema(lake.schema(table), prefer_timestamp_ntz=True)
-    return [(field.name, field.dataType.simpleString()) for field in fields]
+    return table_columns(lake, table)
 
 
 def shown(lake: Lake, kind: str, table: str = "", *, full: bool = False) -> pa.Table:
@@ -122,8 +114,8 @@ def _rows(lake: Lake, name: str) -> Iterator[_Row]:
     elif name == "columns":
         for table in table_names(lake):
             # An unreadable table must not hide the others. A query of it reports the cause.
-            with suppress(OrderwireError, PySparkException):
-                yield from _column_rows(table, _columns(lake, table))
+            with suppress(OrderwireError):
+                yield from _column_rows(table, table_columns(lake, table))
     elif name == "character_sets":
         yield {"character_set_name": "utf8mb4", "default_collate_name": _COLLATION, "maxlen": 4}
     elif name == "collations":

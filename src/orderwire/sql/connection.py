@@ -70,7 +70,8 @@ class Connection:
                 user = await self._access.log_in(stream, self._host, self._number, version)
             session.username = user
             await stream.write(_OK)
-            while True:
+            # The task may be cancelled just as a statement ends, which `first_of` does not raise.
+            while (task := asyncio.current_task()) and not task.cancelling():
                 await self._next_command()
         except SqlError as error:
             await stream.write(error_packet(error))
@@ -141,7 +142,11 @@ class Connection:
 
         async def respond() -> None:
             nonlocal last
-            if (rows := await self._session.execute(text)) is None:
+            try:
+                rows = await self._session.execute(text)
+            except OSError as error:
+                raise SqlError(f"cannot read the lake: {error}", Code.FAILED) from None
+            if rows is None:
                 last = _OK
                 return
             with closing(rows):

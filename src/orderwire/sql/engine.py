@@ -6,16 +6,14 @@ short query does not wait for all tasks of a long one. Connections own nothing i
 
 import asyncio
 import time
-import uuid
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import msgspec
-from py4j.protocol import Py4JError  # type: ignore[import-untyped]
-from pyspark.sql import SparkSession
 
 from orderwire.aio.monitoring.families import Family, by, counter, gauge
 from orderwire.pipeline.queries.names import UnknownTableError
@@ -23,6 +21,7 @@ from orderwire.pipeline.queries.results import ResultTooLargeError, stored_rows
 from orderwire.pipeline.queries.rows import Rows
 from orderwire.pipeline.queries.statements import LakeSession, VirtualTables
 from orderwire.pipeline.spark.failures import FAILURES, MISUSED, cause_of
+from orderwire.pipeline.spark.pools import JVM_ERRORS, JobGroup, is_stopped
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.sql import allowed
 from orderwire.sql.errors import Code, QueryError, SqlError
@@ -46,6 +45,7 @@ SPARK_SETTINGS = {
     "spark.sql.parser.parserDfaCacheFlushRatio": "20",
     "spark.cleaner.periodicGC.interval": "5min",
 }
+_FAILURES = (*FAILURES, *JVM_ERRORS)
 _CHECK_S = 1.0
 _TASKS_POLL_S = 0.05
 _WARM_UP = "SELECT id DIV 2, avg(id) FROM range(4) WHERE id > 0 GROUP BY 1 ORDER BY 1"
@@ -63,24 +63,22 @@ class Query(msgspec.Struct, frozen=True):
 
 
 class _Worker:
-    def __init__(self, spark: SparkSession, lake: Lake, name: str) -> None:
+    def __init__(self, spark: Any, lake: Lake, name: str) -> None:
         self.thread = ThreadPoolExecutor(1, name)
-        self._spark, self._lake, self._pool = spark, lake, name
+        self._spark, self._lake, self.name = spark, lake, name
         self._session: LakeSession | None = None
 
-    def run(self, query: Query, group: str) -> Rows:
+    def run(self, query: Query, group: JobGroup) -> Rows:
         """A Java exception gets its text from the JVM, so it must not leave this thread."""
         try:
             return self._run(query, group)
         except SqlError:
             raise
-        except (*FAILURES, Py4JError) as error:
+        except _FAILURES as error:
             raise _explained(error, query) from None
 
-    def _run(self, query: Query, group: str) -> Rows:
-        context = self._spark.sparkContext
-        context.setLocalProperty("spark.scheduler.pool", self._pool)
-        context.setJobGroup(group, "SQL service", interruptOnCancel=True)
+    def _run(self, query: Query, group: JobGroup) -> Rows:
+        group.enter()
         self._session = self._session or LakeSession(self._spark, self._lake, allowed.check)
         result = self._session.run(query.text, query.time_zone, query.virtual)
         if query.first_rows is not None:
@@ -88,11 +86,6 @@ class _Worker:
         if query.limits is None:
             return stored_rows(result, query.time_zone)
         return stored_rows(result, query.time_zone, query.limits.rows, query.limits.mib << 20)
-
-    def has_tasks(self) -> bool:
-        """Whether tasks still run, which they may after their job has been cancelled."""
-        pool = self._spark._jsc.sc().getPoolForName(self._pool)
-        return bool(pool.isDefined() and pool.get().runningTasks())
 
 
 def _explained(error: Exception, query: Query) -> SqlError:
@@ -110,7 +103,7 @@ def _explained(error: Exception, query: Query) -> SqlError:
         return stopped
     try:
         kind, sentence = cause_of(error)
-    except (Py4JError, OSError):
+    except JVM_ERRORS:
         return stopped
     if kind == "SparkMemoryError":
         return SqlError(
@@ -125,10 +118,10 @@ def _explained(error: Exception, query: Query) -> SqlError:
 class Engine:
     """The queries of all clients. Use it on one event loop, and close it."""
 
-    def __init__(self, spark: SparkSession, lake: Lake, limits: Limits) -> None:
+    def __init__(self, spark: Any, lake: Lake, limits: Limits) -> None:
         self.lake, self.limits = lake, limits
         self.waiting = 0
-        self._context: Any = spark._jsc.sc()
+        self._spark = spark
         self._control = ThreadPoolExecutor(1, "sql-control")
         self._workers = [_Worker(spark, lake, f"sql-{each}") for each in range(limits.queries)]
         self._idle = list(self._workers)
@@ -165,7 +158,8 @@ class Engine:
             self._outcomes[outcome] += 1
 
     async def _run(self, query: Query) -> Rows:
-        worker, group = await self._acquire(), uuid.uuid4().hex
+        worker = await self._acquire()
+        group = JobGroup(self._spark, worker.name)
         result = asyncio.wrap_future(worker.thread.submit(worker.run, query, group))
         try:
             await asyncio.wait([result])
@@ -196,23 +190,24 @@ class Engine:
         self._idle.append(worker)
         self._vacancies.release()
 
-    async def _end(self, worker: _Worker, group: str, result: asyncio.Future[Rows]) -> None:
+    async def _end(self, worker: _Worker, group: JobGroup, result: asyncio.Future[Rows]) -> None:
         """Release the worker once nothing of its query runs any more."""
         result.add_done_callback(_discard)
-        with suppress(Py4JError, OSError):  # `failure` reports a dead JVM
-            await self._call(lambda: self._context.cancelJobGroupAndFutureJobs(group))
+        with suppress(*JVM_ERRORS):  # `failure` reports a dead JVM
+            await self._call(group.cancel)
             await asyncio.wait([result])
-            while await self._call(worker.has_tasks):
+            while await self._call(group.has_tasks):
                 await asyncio.sleep(_TASKS_POLL_S)
         self._release(worker)
 
-    async def _call(self, function: Callable[[], bool]) -> bool:
+    async def _call(self, function: Callable[[], object]) -> object:
         return await asyncio.wrap_future(self._control.submit(function))
 
     async def failure(self) -> str:
         """Wait until only a restart can help, and return the reason."""
-        with suppress(Py4JError, OSError):  # including the timeout
-            while not await asyncio.wait_for(self._call(self._context.isStopped), CANCEL_S):
+        has_stopped = partial(is_stopped, self._spark)
+        with suppress(*JVM_ERRORS):  # including the timeout
+            while not await asyncio.wait_for(self._call(has_stopped), CANCEL_S):
                 if any(time.monotonic() > deadline for deadline in self._ending.values()):
                     return f"a cancelled query has not stopped within {CANCEL_S:g} s"
                 await asyncio.sleep(_CHECK_S)

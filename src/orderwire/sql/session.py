@@ -136,7 +136,7 @@ class SqlSession(Session):
         statement = _parsed(tokens, exp.Set)
         try:
             await self._set_middleware(Intercepted(statement, "", {}, [], self.query))
-        except (KeyError, ValueError, AttributeError) as error:
+        except (LookupError, ValueError, ArithmeticError, AttributeError) as error:
             raise SqlError(f"SET cannot use this value: {error}") from None
 
     def _set_variable(self, setitem: exp.SetItem) -> None:

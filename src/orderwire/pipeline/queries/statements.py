@@ -13,11 +13,13 @@ import pyarrow as pa
 from pyspark.errors import AnalysisException
 from pyspark.logger import PySparkLogger
 from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql.pandas.types import from_arrow_schema
 
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.queries.names import DATABASE, SHOW_TABLES, find_table, unknown_table
 from orderwire.pipeline.queries.names import table_names as table_names
 from orderwire.pipeline.queries.plans import Outline, ParsedQuery, Reference
+from orderwire.pipeline.queries.rows import Columns
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.snapshot import Snapshot
 
@@ -50,6 +52,13 @@ def disable_error_logs(spark: SparkSession) -> None:
     """Keep the JVM and PySpark from repeating a query's error with its Java stack trace."""
     spark.sparkContext.setLogLevel("OFF")
     PySparkLogger.getLogger("SQLQueryContextLogger").setLevel(logging.CRITICAL)
+
+
+def table_columns(lake: Lake, table: str) -> Columns:
+    """Return a table's columns as a query sees them, without a session. Raises OrderwireError."""
+    lake.declare(table)
+    fields = from_arrow_schema(lake.schema(table), prefer_timestamp_ntz=True)
+    return [(field.name, field.dataType.simpleString()) for field in fields]
 
 
 def run_statement(

@@ -1,0 +1,36 @@
+"""A pool of Spark's fair scheduler, whose jobs another thread can cancel."""
+
+import uuid
+
+from py4j.protocol import Py4JError  # type: ignore[import-untyped]
+from pyspark.sql import SparkSession
+
+JVM_ERRORS = (Py4JError, OSError)
+"""Any call may raise these once the JVM has ended."""
+
+
+def is_stopped(spark: SparkSession) -> bool:
+    """Return whether Spark has stopped, as it does after some internal errors."""
+    return bool(spark._jsc.sc().isStopped())
+
+
+class JobGroup:
+    """The jobs of one query, in a pool that no other query uses meanwhile."""
+
+    def __init__(self, spark: SparkSession, pool: str) -> None:
+        self._spark, self._pool, self._name = spark, pool, uuid.uuid4().hex
+
+    def enter(self) -> None:
+        """Add the jobs that the calling thread starts from now on."""
+        context = self._spark.sparkContext
+        context.setLocalProperty("spark.scheduler.pool", self._pool)
+        context.setJobGroup(self._name, self._pool, interruptOnCancel=True)
+
+    def cancel(self) -> None:
+        """Cancel the jobs, including those that have not started yet."""
+        self._spark._jsc.sc().cancelJobGroupAndFutureJobs(self._name)
+
+    def has_tasks(self) -> bool:
+        """Return whether tasks still run, which they may after their job has been cancelled."""
+        pool = self._spark._jsc.sc().getPoolForName(self._pool)
+        return bool(pool.isDefined() and pool.get().runningTasks())
