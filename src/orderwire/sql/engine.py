@@ -27,7 +27,7 @@ from orderwire.sql import allowed
 from orderwire.sql.errors import Code, QueryError, SqlError
 from orderwire.sql.limits import CANCEL_S, WAITING_MAX, Limits
 
-SPARK_SETTINGS = {
+_SPARK_SETTINGS = {
     "spark.scheduler.mode": "FAIR",
     "spark.sql.runSQLOnFiles": "false",
     # A task that exhausts the heap fails only its own query.
@@ -49,6 +49,12 @@ _FAILURES = (*FAILURES, *JVM_ERRORS)
 _CHECK_S = 1.0
 _TASKS_POLL_S = 0.05
 _WARM_UP = "SELECT id DIV 2, avg(id) FROM range(4) WHERE id > 0 GROUP BY 1 ORDER BY 1"
+
+
+def spark_settings(master: str) -> dict[str, str]:
+    """Return the settings of the service's Spark. A cluster's executors may lack Orderwire."""
+    daemon = {"spark.python.daemon.module": "orderwire.pipeline.queries.daemon"}
+    return _SPARK_SETTINGS | (daemon if master.partition("[")[0] == "local" else {})
 
 
 class Query(msgspec.Struct, frozen=True):
@@ -79,7 +85,9 @@ class _Worker:
 
     def _run(self, query: Query, group: JobGroup) -> Rows:
         group.enter()
-        self._session = self._session or LakeSession(self._spark, self._lake, allowed.check)
+        self._session = self._session or LakeSession(
+            self._spark, self._lake, allowed.check, lookups=True
+        )
         result = self._session.run(query.text, query.time_zone, query.virtual)
         if query.first_rows is not None:
             result = result.limit(query.first_rows)

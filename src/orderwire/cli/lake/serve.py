@@ -113,7 +113,7 @@ def command(
     with optional_imports("spark"):
         from orderwire.pipeline.queries.statements import disable_error_logs
         from orderwire.pipeline.spark.session import kill_jvm
-        from orderwire.sql.engine import SPARK_SETTINGS, Engine
+        from orderwire.sql.engine import Engine, spark_settings
         from orderwire.sql.server import Server
 
     limits = Limits(**{name: given[f"max_{name}"] for name in Limits.__struct_fields__})
@@ -156,7 +156,7 @@ def command(
             kill_jvm()
         return EXIT_FAILED if has_failed else EXIT_GOOD
 
-    with listener, session("sql", master, more=SPARK_SETTINGS) as spark:
+    with listener, session("sql", master, more=spark_settings(master)) as spark:
         disable_error_logs(spark)
         run_until_stopped(work)
 

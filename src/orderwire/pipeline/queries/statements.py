@@ -21,6 +21,7 @@ from orderwire.pipeline.queries.names import table_names as table_names
 from orderwire.pipeline.queries.plans import Outline, ParsedQuery, Reference
 from orderwire.pipeline.queries.rows import Columns
 from orderwire.pipeline.storage.lake import Lake
+from orderwire.pipeline.storage.scans import LOOKUPS
 from orderwire.pipeline.storage.snapshot import Snapshot
 
 _DESCRIBE = re.compile(
@@ -75,14 +76,23 @@ class LakeSession:
     """
 
     def __init__(
-        self, spark: SparkSession, lake: Lake, check: Callable[[Outline], None] = lambda _: None
+        self,
+        spark: SparkSession,
+        lake: Lake,
+        check: Callable[[Outline], None] = lambda _: None,
+        *,
+        lookups: bool = False,
     ) -> None:
-        """`check` may refuse a query by raising, before any part of it is evaluated."""
+        """`check` may refuse a query by raising, before any part of it is evaluated.
+
+        `lookups` suits a session that runs many queries; see `scans.LOOKUPS`.
+        """
         self._lake = lake
         self._check = check
         self._views: dict[str, Snapshot | None] = {}
         self._session = spark.newSession()
         settings = {
+            LOOKUPS: str(lookups).lower(),
             "spark.sql.variable.substitute": "false",
             "spark.sql.parser.eagerEvalOfUnresolvedInlineTable": "false",
             # To sort into several partitions, Spark reads its input twice. Two cores gain nothing.

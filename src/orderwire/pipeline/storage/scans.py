@@ -18,19 +18,29 @@ from py4j.protocol import Py4JJavaError  # type: ignore[import-untyped]
 from pyspark.java_gateway import ensure_callback_server_started
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
-from pyspark.sql.pandas.types import from_arrow_schema
+from pyspark.sql.pandas.types import from_arrow_schema, to_arrow_schema
 from pyspark.sql.types import StructType
 
+from orderwire.pipeline.decoding.formats.tags.columns import is_tag_table
 from orderwire.pipeline.spark.janino import compiled_class
 from orderwire.pipeline.spark.shipping import prepare_executors
+from orderwire.pipeline.spark.workers import run_partition
 from orderwire.pipeline.storage import delta_log, features
 from orderwire.pipeline.storage.hadoop import hadoop_path
 from orderwire.pipeline.storage.lake_files import read_parquet, spark_path
+from orderwire.pipeline.storage.lookups import Selection, read_matches
 from orderwire.pipeline.storage.parts import PartitionValues
 from orderwire.pipeline.storage.snapshot import Snapshot
 from orderwire.pipeline.storage.statistics import partition_strings
 
 _LOG = logging.getLogger(__name__)
+LOOKUPS = "spark.orderwire.lookups"
+"""Internal: if this setting is true, `lookups` reads the topics and tags that a query names.
+
+That replaces the session's extra optimizer rules, and pays only once Python workers are running.
+"""
+LOOKUP_ROWS_MIN = 1_000_000
+_LOOKUP_TASK_FILES = 100
 _CATALOG = "spark.sql.catalog.spark_catalog"
 _DELTA_CATALOGS = ("DeltaCatalog", "UCSingleCatalog")
 _Partitions = Mapping[str, PartitionValues]
@@ -109,24 +119,49 @@ def _scan(
         zlib.compress(json.dumps(listing).encode(), 1),  # Py4J passes long texts slowly
     )
     java_columns, rows = session.parseDataType(columns.json()), table.files.column("num_records")
-    index.estimateSize(sum(rows[path] or 0 for path in files), java_columns)
-    if local:
-        relation = index.parquet(session, java_columns)
-    else:
+    total_rows = sum(rows[path] or 0 for path in files)
+    index.estimateSize(total_rows, java_columns)
+    has_lookups = (
+        is_tag_table(schema.names)
+        and not partition_columns
+        and total_rows >= LOOKUP_ROWS_MIN
+        and spark.conf.get(LOOKUPS, None) == "true"
+    )
+    if has_lookups or not local:
         ensure_callback_server_started(spark.sparkContext._gateway)  # type: ignore[no-untyped-call]
         reader = _Consumer(partial(_plan, spark, schema, files))
         relation = index.delegated(session, java_columns, reader)
+    if has_lookups:
+        index.lookUpWith(relation)
+    if local:
+        relation = index.parquet(session, java_columns)
     return DataFrame(session.baseRelationToDataFrame(relation), spark)
 
 
 def _plan(spark: SparkSession, schema: pa.Schema, files: _Partitions, request: Any) -> None:
     """Add to a request of the JVM the rows of the columns and files that it lists."""
-    columns, indexes = json.loads(request.get(0))
+    columns, indexes, selection = json.loads(request.get(0))
     # Arrow batches without a column lose their length, so a count reads one that no file has.
     fields = [schema.field(at).with_nullable(True) for at in columns] or [("\0", pa.bool_())]
     listed = list(files.items())
     chosen = dict(listed[at] for at in indexes)
-    request.add(read_parquet(spark, pa.schema(fields), list(chosen), chosen)._jdf)
+    if selection:
+        rows = _look_up(spark, pa.schema(fields), list(chosen), Selection(*selection))
+    else:
+        rows = read_parquet(spark, pa.schema(fields), list(chosen), chosen)
+    request.add(rows._jdf)
+
+
+def _look_up(
+    spark: SparkSession, schema: pa.Schema, files: list[str], selection: Selection
+) -> DataFrame:
+    columns = from_arrow_schema(schema, prefer_timestamp_ntz=True)
+    wanted = to_arrow_schema(columns, timezone="UTC")
+    read = partial(
+        run_partition, partial(read_matches, files=files, schema=wanted, selection=selection)
+    )
+    tasks = max(spark.sparkContext.defaultParallelism, len(files) // _LOOKUP_TASK_FILES)
+    return spark.range(len(files), numPartitions=tasks).mapInArrow(read, columns)
 
 
 class _Consumer:
