@@ -1,8 +1,10 @@
 """What the SQL service refuses, and its limits."""
 
+import asyncio
 import shutil
 import socket
 import struct
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pyarrow as pa
@@ -13,9 +15,12 @@ from lake_harness.sql_service import fetch, refusal, serving
 from polling import Poller
 
 from orderwire.aio.net.renewal import TlsFiles
+from orderwire.pipeline import Lake
+from orderwire.pipeline.queries.rows import Rows
 from orderwire.sql import allowed, engine, server
+from orderwire.sql.errors import SqlError
 from orderwire.sql.handshake import CAPABILITIES, Access
-from orderwire.sql.limits import STATEMENT_BYTES_MAX
+from orderwire.sql.limits import STATEMENT_BYTES_MAX, Limits
 from orderwire.web.logins import FAILURES_MAX, Logins
 
 pytestmark = [pytest.mark.spark, pytest.mark.extended]
@@ -214,3 +219,27 @@ def test_a_refused_or_incomplete_login_ends_the_connection(spark, tmp_path, logi
         received.read(int.from_bytes(received.read(4)[:3], "little"))
         connection.sendall(len(login).to_bytes(3, "little") + b"\1" + login)
         assert received.read()[4] == 0xFF
+
+
+def test_a_query_that_cannot_be_stopped_calls_for_a_restart(spark, tmp_path, monkeypatch):
+    released = threading.Event()
+
+    def stuck(*_):
+        released.wait()
+        return Rows.of([], [])
+
+    monkeypatch.setattr(engine._Worker, "run", stuck)
+
+    async def run():
+        running = engine.Engine(spark, Lake(tmp_path), Limits())
+        with monkeypatch.context() as patched:
+            patched.setattr(engine, "CANCEL_S", 0)
+            with pytest.raises(SqlError, match="time limit"):
+                await running.run(engine.Query("", limits=Limits(seconds=0.01)))
+        try:
+            return await running.failure()
+        finally:
+            released.set()
+            await running.close()
+
+    assert "a cancelled query has not stopped" in asyncio.run(run())
