@@ -31,7 +31,7 @@ _COLUMN_HEADS = {
     "privileges": "Privileges",
     "column_comment": "Comment",
 }
-_SHOWN = {
+_SHOWN: Mapping[str, tuple[str, list[str | None]]] = {
     "CHARACTER SET": ("character_sets", ["Charset", "Default collation", "Description", "Maxlen"]),
     "COLLATION": ("collations", ["Collation", "Charset", "Id", "Default", "Compiled", "Sortlen"]),
     "DATABASES": ("schemata", [None, "Database"]),

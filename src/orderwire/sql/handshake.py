@@ -69,7 +69,7 @@ class Access:
             challenge, proof = await _challenged(stream)
         await self._admit(host, response.username, challenge, proof)
         check_database(response.database)
-        return response.username
+        return str(response.username)
 
     async def change_user(self, stream: Stream, host: str, command: bytes) -> str:
         """Like `log_in`, for COM_CHANGE_USER, with which some pools reset a connection."""

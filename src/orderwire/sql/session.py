@@ -37,7 +37,7 @@ _SPARK_LIMIT_MAX = 2**31 - 1
 _Statement = TypeVar("_Statement", exp.Set, exp.Show)
 
 
-class SqlSession(Session):
+class SqlSession(Session):  # type: ignore[misc]
     """It uses the base class only to handle SET."""
 
     def __init__(self, engine: Engine, number: int, kill: Callable[[int, bool], None]) -> None:

@@ -18,6 +18,7 @@ from orderwire.sql.errors import Code, SqlError
 _NULL = b"\xfb"
 _ANY_DECIMALS = 31
 _LONG = 2**31 - 1
+_with_length: Callable[[bytes], bytes] = str_len
 _unquoted = msgspec.json.Decoder(str).decode
 
 
@@ -48,12 +49,12 @@ def _packed(layout: str, parse: Callable[[bytes], float]) -> Callable[[bytes], b
 
 def _packed_calendar(text: bytes) -> bytes:
     fields = [int(each) for each in re.findall(rb"\d+", text)]
-    return str_len(struct.pack("<HBBBBBI"[: 1 + len(fields)], *fields))
+    return _with_length(struct.pack("<HBBBBBI"[: 1 + len(fields)], *fields))
 
 
 def _packed_time(text: bytes) -> bytes:
     fields = map(int, re.findall(rb"\d+", text))
-    return str_len(struct.pack("<?IBBB", text.startswith(b"-"), 0, *fields))
+    return _with_length(struct.pack("<?IBBB", text.startswith(b"-"), 0, *fields))
 
 
 class MysqlType(NamedTuple):
@@ -116,7 +117,7 @@ def mysql_type(spark_type: str) -> MysqlType:
 def column_packet(name: str, spark_type: str, listed_table: str | None = None) -> bytes:
     """Describe a column of a result, or of a table for COM_FIELD_LIST."""
     kind = mysql_type(spark_type)
-    return make_column_definition_41(
+    packet: bytes = make_column_definition_41(
         server_charset=CharacterSet.utf8mb4,
         table=listed_table,
         name=name,
@@ -127,6 +128,7 @@ def column_packet(name: str, spark_type: str, listed_table: str | None = None) -
         decimals=kind.decimals,
         is_com_field_list=listed_table is not None,
     )
+    return packet
 
 
 def text_packets(rows: Rows) -> Iterator[bytes]:
