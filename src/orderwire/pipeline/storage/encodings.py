@@ -6,6 +6,7 @@ some of its rows. BYTE_STREAM_SPLIT is no candidate, because Spark's vectorised 
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
+from functools import cache
 from inspect import signature
 from typing import NamedTuple
 
@@ -29,9 +30,6 @@ _DICTIONARY_WEIGHT = 0.9
 _RANDOM_ID = "_stream"
 _BATCH_VALUES = 16_384
 """Arrow looks up the bounds of a dictionary column once per batch, by default of 1,024 values."""
-_PAGE_ROWS = "max_rows_per_page"
-_LARGE_PAGES = {_PAGE_ROWS: 1 << 20} if _PAGE_ROWS in signature(pq.ParquetWriter).parameters else {}
-"""Each page is compressed alone, and newer versions of Arrow end one after 20,000 rows."""
 
 Encodings = Mapping[str, str]
 """By the dotted path of a Parquet column."""
@@ -86,8 +84,15 @@ def parquet_writer(output: pa.NativeFile, schema: pa.Schema, chosen: Encodings) 
         store_schema=False,
         write_page_index=False,
         write_batch_size=_BATCH_VALUES if has_dictionaries else None,
-        **_LARGE_PAGES,
+        **_large_pages(),
     )
+
+
+@cache
+def _large_pages() -> dict[str, int]:
+    """Each page is compressed alone, and newer versions of Arrow end one after 20,000 rows."""
+    option = "max_rows_per_page"
+    return {option: 1 << 20} if option in signature(pq.ParquetWriter).parameters else {}
 
 
 def _sizes(rows: pa.Table, chosen: Encodings) -> Counter[str]:
