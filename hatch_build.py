@@ -10,7 +10,8 @@ import sysconfig
 import tempfile
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from itertools import chain, repeat
+from importlib import metadata
+from itertools import repeat
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 SOURCES = Path(__file__).parent / "src"
 COMPILED = runpy.run_path(str(SOURCES / "orderwire" / "_compiled.py"))
+RUNTIME = COMPILED["RUNTIME"]
 # C types come from the .pxd files only: Cython would reject subclasses of annotated types.
 # Bounds checks stay on.
 DIRECTIVES = {
@@ -31,8 +33,6 @@ SIZE_FLAGS = (
     "-s",  # no symbol table
     "-fno-asynchronous-unwind-tables",  # only native debuggers and profilers read them
     "-fcrossjumping",  # merges Cython's repeated error handling, as GCC's -O2 does
-    "--param=min-crossjump-insns=1",  # also where it is short,
-    "--param=max-crossjump-edges=1000",  # and in long functions
     "-fpeephole2",  # shorter instructions, also from -O2
     "-Wl,-z,noseparate-code",  # no padding between segments
 )
@@ -42,9 +42,10 @@ import sys
 from pathlib import Path
 from Cython.Compiler.Main import compile
 from Cython.Compiler.Options import get_directive_defaults
+options = dict(compiler_directives={DIRECTIVES}, shared_utility_qualified_name={RUNTIME!r})
 for source, output in zip(sys.argv[1::2], sys.argv[2::2]):
     get_directive_defaults()["no_gc"] = Path(output).stem in {COMPILED["WITHOUT_GC"]}
-    if compile(source, output_file=output, compiler_directives={DIRECTIVES}).num_errors:
+    if compile(source, output_file=output, **options).num_errors:
         sys.exit(1)
 """
 
@@ -81,14 +82,39 @@ def accepts(flag: str, probe: Path) -> bool:
     return True
 
 
+def translate(modules: Sequence[str], folder: str) -> list[Path]:
+    """Write the C source of each module."""
+    generated = {module: Path(folder, f"{module}.c") for module in modules}
+    arguments = []
+    for module, output in generated.items():
+        if module == RUNTIME:
+            run(sys.executable, "-m", "cython", "generate-shared", "--exclude=MemoryView", output)
+        else:
+            arguments += [COMPILED["source_of"](module).relative_to(SOURCES), output]
+    run(sys.executable, "-c", TRANSLATE, *arguments)
+    return list(generated.values())
+
+
+def remove_incompatible(extensions: dict[str, Path]) -> None:
+    """Remove the extensions of another Cython version, because all must share one runtime."""
+    try:
+        version = metadata.version("cython")
+    except metadata.PackageNotFoundError:
+        raise OSError("Cython is not installed") from None
+    built_with = extensions[RUNTIME].with_suffix(".version")
+    if not built_with.exists() or built_with.read_text() != version:
+        for path in extensions.values():
+            path.unlink(missing_ok=True)
+        built_with.write_text(version)
+
+
 def build() -> list[Path]:
     """Build the extensions that are missing or outdated, and return all. Raises OSError."""
     extensions: dict[str, Path] = COMPILED["extensions"]()
     folder: Path = COMPILED["FOLDER"]
-    missing = [module for module, path in extensions.items() if not path.exists()]
     folder.mkdir(exist_ok=True)
 
-    if missing:
+    if not all(path.exists() for path in extensions.values()):
         with (
             tempfile.TemporaryDirectory(dir=folder) as scratch,
             ThreadPoolExecutor(os.cpu_count()) as pool,
@@ -97,10 +123,9 @@ def build() -> list[Path]:
             probe.write_text("#include <Python.h>\n")
             compile_c(probe)  # fails fast without a compiler or headers
             flags = [flag for flag in SIZE_FLAGS if accepts(flag, probe)]
-            generated = [Path(scratch, f"{module}.c") for module in missing]
-            sources = [COMPILED["source_of"](module).relative_to(SOURCES) for module in missing]
-            run(sys.executable, "-c", TRANSLATE, *chain(*zip(sources, generated, strict=True)))
-            libraries = pool.map(compile_c, generated, repeat(flags))
+            remove_incompatible(extensions)
+            missing = [module for module, path in extensions.items() if not path.exists()]
+            libraries = pool.map(compile_c, translate(missing, scratch), repeat(flags))
             for module, library in zip(missing, libraries, strict=True):
                 library.replace(extensions[module])
     for path in folder.glob(f"*{sysconfig.get_config_var('EXT_SUFFIX')}"):

@@ -59,6 +59,8 @@ MODULES = (
 """A `.pxd` file beside a module declares its C types."""
 WITHOUT_GC = ("orderwire.recorder.record",)
 """The garbage collector skips these modules' objects. Cython ignores `no_gc` in a `.pxd` file."""
+RUNTIME = "orderwire._cython_runtime"
+"""Cython's support code, which the extensions share. It has no source."""
 
 FOLDER = Path(__file__).parent / "_extensions"
 VARIABLE = "ORDERWIRE_INTERPRETED"
@@ -85,10 +87,9 @@ def extensions() -> dict[str, Path]:
         module: source_hash(source_of(module).read_bytes() + _declarations(module))
         for module in MODULES
     }
-    return {
-        module: FOLDER / f"{module}-{digest.hex()}{EXTENSION_SUFFIXES[0]}"
-        for module, digest in hashes.items()
-    }
+    stems = {module: f"{module}-{digest.hex()}" for module, digest in hashes.items()}
+    stems[RUNTIME] = RUNTIME
+    return {module: FOLDER / f"{stem}{EXTENSION_SUFFIXES[0]}" for module, stem in stems.items()}
 
 
 @cache
@@ -109,7 +110,8 @@ def why_interpreted() -> str | None:
 class _Loader(ExtensionFileLoader):
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
-        module.__file__ = str(source_of(self.name))  # for `inspect` and debuggers
+        if self.name != RUNTIME:
+            module.__file__ = str(source_of(self.name))  # for `inspect` and debuggers
 
 
 class CompiledModules:
@@ -117,7 +119,7 @@ class CompiledModules:
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         """Find a module's extension, or leave the module to the next finder."""
-        if name not in MODULES or why_interpreted():
+        if (name not in MODULES and name != RUNTIME) or why_interpreted():
             return None
         location = str(extensions()[name])
         return spec_from_file_location(name, location, loader=_Loader(name, location))
