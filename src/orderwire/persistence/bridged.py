@@ -50,6 +50,8 @@ class System(msgspec.Struct, frozen=True, kw_only=True):
     """Is `1` in a retained message."""
     replay_header: str = ""
     """Marks a retained value that the server has replayed. It is older than its record."""
+    full_name_header: str = ""
+    """Has the publisher's topic, if the bridge had to shorten it."""
     key_latches: bool = False
     """Whether a numbered record with a key is latched. The key ends with the publisher's id."""
     empty_deletes: bool = False
@@ -83,6 +85,7 @@ MQTT = System(
     bridges=("mqtt",),
     retain_header="mqtt-retain",
     replay_header="mqtt-replayed",
+    full_name_header="mqtt-topic",
     empty_deletes=True,
     unmarked_lower_bounds=("lost",),
 )
@@ -103,6 +106,11 @@ def number_headers() -> list[str]:
 def replay_headers() -> list[str]:
     """Return the names of the headers that mark a replayed value."""
     return [system.replay_header for system in SYSTEMS if system.replay_header]
+
+
+def full_name_headers() -> list[str]:
+    """Return the names of the headers with a topic that a bridge has shortened."""
+    return [system.full_name_header for system in SYSTEMS if system.full_name_header]
 
 
 def replay_mark(headers: Headers) -> bytes | None:

@@ -14,7 +14,7 @@ KEY = "orderwire-key"
 """User property with the sample's key."""
 PUBLISHER = "orderwire-bridge"
 """User property with the name of the bridge that published the message."""
-TOPIC = "mqtt-topic"
+TOPIC = MQTT.full_name_header
 """Header with the MQTT name of a topic whose name had to be shortened."""
 RETAIN = MQTT.retain_header
 """Header with a message's retain flag, `1` or `0`."""

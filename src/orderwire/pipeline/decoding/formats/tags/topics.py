@@ -4,11 +4,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from orderwire.kernel.names import decode, topic_name
+from orderwire.persistence.bridged import full_name_headers
 from orderwire.pipeline.decoding.name_columns import header_arrays, name_columns
 from orderwire.pipeline.log.order_columns import order_columns
 
-_FULL_NAME = "mqtt-topic"
-"""The header in which the MQTT bridge keeps a name that it had to shorten."""
 FULL_NAME_BYTES_MAX = 1_024
 """A longer name stays shortened, because each row repeats it."""
 
@@ -29,8 +28,9 @@ def spelt_topics(records: pa.RecordBatch) -> pa.DictionaryArray:
     distinct = names.dictionary.to_pylist()
     spelt = [decode(name) if "%" in name else name for name in distinct]
     indexes = names.indices.to_numpy().copy()
-    if any("~" in name for name in distinct):
-        rows, headers = header_arrays(records, _FULL_NAME)
+    is_shortened = any("~" in name for name in distinct)
+    for header_name in full_name_headers() if is_shortened else ():
+        rows, headers = header_arrays(records, header_name)
         for row, header in dict(zip(rows.to_pylist(), headers.to_pylist(), strict=True)).items():
             if full := _unshortened(distinct[indexes[row]], records["_robot"][row].as_py(), header):
                 indexes[row] = len(spelt)
