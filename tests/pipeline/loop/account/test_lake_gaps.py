@@ -100,6 +100,8 @@ def test_holes_at_the_start_in_the_middle_and_at_the_end(plant, monkeypatch):
 
 
 def test_status_arrives_without_commits_and_an_upload_closes_its_gap(plant, monkeypatch):
+    # The first file also has the status records that other tests have left in the broker.
+    monkeypatch.setattr("orderwire.pipeline.account.readings.SMALL_BYTES", 1 << 30)
     monkeypatch.setattr(status_watch, "INTERVAL_MAX_S", 0)
     robot = Recorder(plant)
     robot.write(1)
