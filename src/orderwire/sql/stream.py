@@ -86,12 +86,17 @@ class Stream:
 
     async def write(self, *packets: bytes) -> None:
         """Send packets, and wait while the client lags."""
-        parts = []
-        for packet in packets:
-            for start in range(0, len(packet) + 1, _PART_BYTES):
-                part = packet[start : start + _PART_BYTES]
-                parts += [(len(part) | self._sequence % 256 << 24).to_bytes(4, "little"), part]
-                self._sequence += 1
+        if max(map(len, packets), default=0) >= _PART_BYTES:
+            packets = tuple(
+                packet[start : start + _PART_BYTES]
+                for packet in packets
+                for start in range(0, len(packet) + 1, _PART_BYTES)
+            )
+        parts = [
+            (len(packet) | sequence % 256 << 24).to_bytes(4, "little") + packet
+            for sequence, packet in enumerate(packets, self._sequence)
+        ]
+        self._sequence += len(parts)
         async with asyncio.timeout(SEND_S):
             if self._writer is None:
                 await asyncio.get_running_loop().sock_sendall(self._socket, b"".join(parts))

@@ -18,8 +18,13 @@ from orderwire.sql.errors import Code, SqlError
 _NULL = b"\xfb"
 _ANY_DECIMALS = 31
 _LONG = 2**31 - 1
-_with_length: Callable[[bytes], bytes] = str_len
+_ONE_BYTE_LENGTH_MAX = 250
 _unquoted = msgspec.json.Decoder(str).decode
+
+
+def _with_length(data: bytes) -> bytes:
+    size = len(data)
+    return size.to_bytes() + data if size <= _ONE_BYTE_LENGTH_MAX else str_len(data)
 
 
 def _number(value: str) -> bytes:
@@ -65,7 +70,7 @@ class MysqlType(NamedTuple):
     length: int
     text: Callable[[str], bytes]
     """Converts JSON to the text protocol."""
-    binary: Callable[[bytes], bytes] = str_len
+    binary: Callable[[bytes], bytes] = _with_length
     """Converts that text to the protocol of prepared statements."""
     decimals: int = 0
     arguments: str = ""
@@ -109,7 +114,7 @@ def mysql_type(spark_type: str) -> MysqlType:
         digits, scale = int(found[2]), int(found[3])
         length = digits + 1 + bool(scale)  # with the sign and the point
         return MysqlType(
-            "decimal", ColumnType.NEWDECIMAL, length, _number, str_len, scale, found[1]
+            "decimal", ColumnType.NEWDECIMAL, length, _number, _with_length, scale, found[1]
         )
     return _TYPES.get(spark_type.partition("<")[0], _TEXT)
 
@@ -134,11 +139,12 @@ def column_packet(name: str, spark_type: str, listed_table: str | None = None) -
 def text_packets(rows: Rows) -> Iterator[bytes]:
     """Yield the rows of a query."""
     converters = [mysql_type(kind).text for _, kind in rows.columns]
-    for row in rows:
-        pairs = zip(converters, row, strict=True)
-        yield b"".join(
-            [_NULL if value == "null" else str_len(text(value)) for text, value in pairs]
-        )
+    for columns in rows.batches():
+        fields = [
+            [_NULL if value == "null" else _with_length(text(value)) for value in column]
+            for text, column in zip(converters, columns, strict=True)
+        ]
+        yield from map(b"".join, zip(*fields, strict=True))
 
 
 def binary_packets(rows: Rows) -> Iterator[bytes]:

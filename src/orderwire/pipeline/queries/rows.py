@@ -3,10 +3,12 @@
 import io
 from collections.abc import Iterable, Iterator, Sequence
 from decimal import Decimal
+from itertools import chain, repeat
 from typing import IO, Self
 
 import msgspec
 
+_BATCH_BYTES = 64 << 10
 _values_of = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 Columns = Sequence[tuple[str, str]]
@@ -27,13 +29,20 @@ class Rows:
         return cls(columns, io.BytesIO(lines))
 
     def __iter__(self) -> Iterator[list[str]]:
+        for columns in self.batches():
+            yield from map(list, zip(*columns, strict=True))
+        yield from ([] for _ in self.file)  # a result without columns
+
+    def batches(self) -> Iterator[list[list[str]]]:
+        """Yield the columns of some rows at a time, which are faster to convert than rows."""
         decimals = [at for at, (_, kind) in enumerate(self.columns) if kind.startswith("decimal")]
-        for line in self.file:
-            values = [str(each, "utf-8") for each in _values_of(line).values()]
+        while self.columns and (lines := self.file.readlines(_BATCH_BYTES)):
+            rows = map(dict.values, map(_values_of, lines))
+            values = list(map(str, chain.from_iterable(rows), repeat("utf-8")))
+            columns = [values[at :: len(self.columns)] for at in range(len(self.columns))]
             for at in decimals:
-                if "E" in values[at]:
-                    values[at] = format(Decimal(values[at]), "f")
-            yield values
+                columns[at] = [format(Decimal(it), "f") if "E" in it else it for it in columns[at]]
+            yield columns
 
     def close(self) -> None:
         """Free the file."""
