@@ -155,10 +155,16 @@ class Site:
     def _start_server(self):
         replace_setting(self._folder / "ingest.toml", "lake", 'lake = "lake"')
         if not self._has_lake:
-            replace_setting(self._folder / "up.toml", "ingest", "")
+            replace_setting(self._folder / "up.toml", "(ingest|sql)", "")
         self._server = self._start(*ORDERWIRE, "up", "--config=up.toml", "--data=up")
         curl = "curl", "-sf", "-o", os.devnull
-        until(lambda: not subprocess.call([*curl, f"{SERVER_METRICS}/readyz"]), "up is not ready")
+
+        def is_ready():
+            if self._server.poll() is not None:
+                sys.exit(f"up has ended:\n{Path(self._output.name).read_text()}")
+            return not subprocess.call([*curl, f"{SERVER_METRICS}/readyz"])
+
+        until(is_ready, "up is not ready")
         scrape = f"{' '.join(curl)} {SERVER_METRICS}/metrics"
         self._start("sh", "-c", f"while sleep {SCRAPE_S[self._source]}; do {scrape}; done")
 
