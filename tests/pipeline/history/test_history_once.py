@@ -58,6 +58,24 @@ def test_only_equal_values_are_duplicates(plant):
     assert [plant.load(content).rows for _ in range(2)] == [6, 0]
 
 
+def test_a_value_that_returns_within_one_time_is_kept_in_order(plant):
+    lines = ["ON,Good", "ON,Good", "OFF,Good", "ON,Good", "ON,Bad"]
+
+    def states(count):
+        rows = "".join(f"1700000000,pump,{each}\n" for each in lines[:count])
+        return "time,tag,value,quality\n" + rows
+
+    copies = [plant.file(states(3), name) for name in ("a.csv", "b.csv")]
+    assert import_history(inline_spark(), plant.lake, copies, "plant", topic="t").rows == 2
+    assert [plant.load(states(count)).rows for count in (5, 5, 4)] == [2, 0, 0]
+    assert set(plant.rows("_offset", "text", "quality")) == {
+        (None, "ON", None),
+        (1, "OFF", None),
+        (2, "ON", None),
+        (3, "ON", "Bad"),
+    }
+
+
 def test_corrected_options_add_only_the_refused_lines(plant):
     assert plant.load(DATES).refused_lines == 1
     done = plant.load(DATES, date_order="dmy")

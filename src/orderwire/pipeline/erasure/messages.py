@@ -46,7 +46,7 @@ class MatchingMessages:
         identities = np.empty(len(rows), _IDENTITY)
         identities["topic"] = [self._topics[topic] for topic in rows["topic"].to_pylist()]
         identities["partition"] = integers("_partition")
-        identities["offset"] = integers("_offset")
-        is_imported = identities["offset"] < 0
+        is_imported = (identities["partition"] < 0) | (integers("_offset") < 0)
+        identities["offset"] = np.where(is_imported, -1, integers("_offset"))
         identities["time"] = np.where(is_imported, integers("_time"), integers("_timestamp_ms"))
         return identities

@@ -91,13 +91,13 @@ def decode(folder: Location, options: ImportOptions, now_us: int, block: Block) 
                 report.tally.warnings.add(warning, line)
             collected += rows
             if len(collected) >= FILE_ROWS:
-                report.waiting.append(_write(collected, folder))
+                report.waiting.append(_write(collected, folder, block.file))
                 collected = []
     if collected:
-        report.waiting.append(_write(collected, folder))
+        report.waiting.append(_write(collected, folder, block.file))
     for each in earlier:
         if each.former:
-            report.former[each.reader.options] = _write(each.evidence(), folder)
+            report.former[each.reader.options] = _write(each.evidence(), folder, block.file)
     return report
 
 
@@ -113,6 +113,6 @@ def _read(reader: Reader, context: Context, text: str) -> tuple[list[Row], LineE
         return [], LineError("it is nested too deeply; correct or remove it")
 
 
-def _write(rows: Sequence[Row], folder: Location) -> Waiting:
+def _write(rows: Sequence[Row], folder: Location, origin: Location) -> Waiting:
     columns = [list(map(itemgetter(at), rows)) for at in range(len(READINGS))]
-    return write_waiting(pa.table(columns, READINGS), folder)
+    return write_waiting(pa.table(columns, READINGS), folder, origin)

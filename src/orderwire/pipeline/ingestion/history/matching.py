@@ -3,6 +3,9 @@
 Two readings are the same if they have the same topic, tag, time and value. Decoded readings wait in
 files that are sorted by time. Each task takes one period from all these files, so it has every copy
 of a reading, and compares them with the table's rows of that period.
+
+With coarse times, a value can change and return within one time, as in ON, OFF, ON. The table then
+gets the value as often as any one file has it, and `_offset` numbers the readings after the first.
 """
 
 import uuid
@@ -34,6 +37,8 @@ class Waiting(NamedTuple):
     """A file of decoded readings."""
 
     path: str
+    origin: str
+    """The file that the readings are from."""
     rows: int
     size_bytes: int
     times_us: np.ndarray
@@ -41,7 +46,7 @@ class Waiting(NamedTuple):
 
     def period(self) -> "Period":
         """Return the period with exactly these readings."""
-        return Period(int(self.times_us[0]), int(self.times_us[-1]), [self.path])
+        return Period(int(self.times_us[0]), int(self.times_us[-1]), {self.path: self.origin})
 
 
 class Period(NamedTuple):
@@ -49,7 +54,8 @@ class Period(NamedTuple):
 
     first_us: int
     last_us: int
-    waiting: list[str]
+    waiting: dict[str, str]
+    """The origin of each waiting file, in the order of their lines."""
     stored: Sequence[str] = ()
 
 
@@ -64,7 +70,7 @@ class Matched(NamedTuple):
     example: str = ""
 
 
-def write_waiting(readings: pa.Table, folder: Location) -> Waiting:
+def write_waiting(readings: pa.Table, folder: Location, origin: Location) -> Waiting:
     """Write at least one row with the columns of `READINGS`."""
     readings = readings.sort_by(TIME.name)
     rows, size = len(readings), readings.nbytes
@@ -73,7 +79,8 @@ def write_waiting(readings: pa.Table, folder: Location) -> Waiting:
         group_rows = max(1, rows * _GROUP_BYTES // size)
         pq.write_table(readings, output, group_rows, write_statistics=[TIME.name])
     sampled = np.linspace(0, rows - 1, 2 + size // _SAMPLE_BYTES).astype(int)
-    return Waiting(str(path), rows, size, readings[TIME.name].cast(pa.int64()).to_numpy()[sampled])
+    times_us = readings[TIME.name].cast(pa.int64()).to_numpy()[sampled]
+    return Waiting(str(path), str(origin), rows, size, times_us)
 
 
 def periods_of(files: Sequence[Waiting]) -> Iterator[Period]:
@@ -85,42 +92,85 @@ def periods_of(files: Sequence[Waiting]) -> Iterator[Period]:
     shares = np.cumsum(weights[order]) // PERIOD_BYTES
     starts = np.unique(times[order][np.diff(shares, prepend=-1) > 0]).tolist()
     for start, end in zip(starts, [*starts[1:], int(times.max()) + 1], strict=True):
-        own = [each.path for each in files if each.times_us[0] < end and start <= each.times_us[-1]]
-        yield Period(start, end - 1, own)
+        own = [each for each in files if each.times_us[0] < end and start <= each.times_us[-1]]
+        yield Period(start, end - 1, {each.path: each.origin for each in own})
 
 
 def write_new(folder: Location, horizon_us: int, period: Period) -> Matched:
     """Write the readings of a period that the table lacks, each once."""
-    readings = _waiting_rows(period)
-    new = _distinct(readings)
-    is_conflict = np.zeros(len(readings), bool)
-    for stored in _stored_rows(period, new):
-        new = new.join(stored, _IDENTITY, join_type="left anti", use_threads=False)
-        if not len(new):
-            return Matched({})
-        same_place = new.join(stored, _PLACE, join_type="left semi", use_threads=False)
-        is_conflict[same_place["row_min"].to_numpy()] = True
-    kept = new.sort_by([(name, "ascending") for name in (*_PLACE, "row_min")])["row_min"]
-    rows = readings.take(kept)
-    is_conflict = is_conflict[kept.to_numpy()]
-    is_conflict[1:] |= np.all([pc.equal(rows[name][1:], rows[name][:-1]) for name in _PLACE], 0)
+    rows, ranks = _new_rows(period)
+    if not len(rows):
+        return Matched({})
+    is_conflict = ranks > 0
     example = ""
     if is_conflict.any():
         topic, tag, time = (rows[name][int(is_conflict.argmax())].as_py() for name in _PLACE)
         example = f"tag {tag!r} of topic {topic!r} at {time.isoformat()}"
     writer = PartWriter(folder, compact=True)
-    nulls = [pa.nulls(len(rows), column.type) for column in METADATA]
-    writer.write(pa.table([*rows.columns, *nulls], STORED))
+    metadata = {column.name: pa.nulls(len(rows), column.type) for column in METADATA}
+    metadata["_offset"] = pa.array(ranks, mask=~is_conflict)
+    writer.write(pa.table([*rows.select(READINGS.names).columns, *metadata.values()], STORED))
     expired = np.count_nonzero(rows[TIME.name].cast(pa.int64()).to_numpy() < horizon_us)
     return Matched(writer.close(), int(expired), int(is_conflict.sum()), example)
 
 
 def is_mostly_stored(period: Period) -> bool:
     """Return whether the table has most of a period's readings. A few may match by chance."""
-    missing = wanted = _distinct(_waiting_rows(period))
+    wanted = _distinct(_identities(_waiting_rows(period)))
+    counts = sum(_counts(wanted, stored, _IDENTITY) for stored in _stored_rows(period, wanted))
+    return bool(2 * np.count_nonzero(counts) >= len(wanted))
+
+
+def _new_rows(period: Period) -> tuple[pa.Table, np.ndarray]:
+    """Return the missing readings in order, and how many of the same time precede each."""
+    readings = _without_repeats(_waiting_rows(period))
+    wanted = _distinct(_identities(readings))
+    starts_place = _changes(readings.select(_PLACE))
+    places = readings.select(_PLACE).filter(starts_place)
+    same_value, same_place = np.zeros(len(wanted), int), np.zeros(len(places), int)
     for stored in _stored_rows(period, wanted):
-        missing = missing.join(stored, _IDENTITY, join_type="left anti", use_threads=False)
-    return 2 * len(missing) <= len(wanted)
+        same_value += _counts(wanted, stored, _IDENTITY)
+        same_place += _counts(places, stored, _PLACE)
+
+    rows = pc.list_flatten(wanted["row_list"]).to_numpy()
+    identities = pc.list_parent_indices(wanted["row_list"]).to_numpy()
+    occurrences = _ranks(identity=identities, origin=readings["origin"].to_numpy()[rows])
+    _, first = np.unique(identities * len(rows) + occurrences, return_index=True)
+    kept = np.sort(rows[first[occurrences[first] >= same_value[identities[first]]]])
+    kept_places = np.cumsum(starts_place)[kept] - 1
+    return readings.take(kept), same_place[kept_places] + _ranks(place=kept_places)
+
+
+def _without_repeats(readings: pa.Table) -> pa.Table:
+    """Sort readings, and drop those that equal their tag's previous one in the same file."""
+    readings = readings.sort_by([(name, "ascending") for name in _PLACE])  # a stable sort
+    others = pa.table({"origin": readings["origin"], "quality": readings["quality"].fill_null("")})
+    return readings.filter(_changes(_identities(readings)) | _changes(others))
+
+
+def _changes(rows: pa.Table) -> np.ndarray:
+    """Return which rows differ from the previous one. No value may be null."""
+    found = np.ones(len(rows), bool)
+    found[1:] = np.any([pc.not_equal(column[1:], column[:-1]) for column in rows.columns], 0)
+    return found
+
+
+def _ranks(**columns: np.ndarray) -> np.ndarray:
+    """Number the rows from 0, and start again wherever a column changes."""
+    starts = _changes(pa.table(columns))
+    indexes = np.arange(len(starts))
+    return indexes - np.maximum.accumulate(indexes * starts)
+
+
+def _counts(distinct: pa.Table, stored: pa.Table, keys: Sequence[str]) -> np.ndarray:
+    """Return the number of stored rows that match each of the distinct ones."""
+    numbered = _numbered(distinct.select(keys))
+    matches = numbered.join(stored.select(keys), keys, join_type="inner", use_threads=False)
+    return np.bincount(matches["row"].to_numpy(), minlength=len(distinct))
+
+
+def _numbered(rows: pa.Table) -> pa.Table:
+    return rows.append_column("row", pa.array(np.arange(len(rows))))
 
 
 def _within(period: Period) -> pc.Expression:
@@ -129,8 +179,14 @@ def _within(period: Period) -> pc.Expression:
 
 
 def _waiting_rows(period: Period) -> pa.Table:
-    batches = _scan(period.waiting, _within(period))
-    return pa.Table.from_batches(batches, READINGS).combine_chunks()
+    """Return a period's readings, with a number for their file in `origin`."""
+    numbers = {origin: number for number, origin in enumerate(period.waiting.values())}
+    batches = (
+        batch.append_column("origin", pa.repeat(numbers[origin], len(batch)))
+        for path, origin in period.waiting.items()
+        for batch in _scan([path], _within(period))
+    )
+    return pa.Table.from_batches(batches).combine_chunks()
 
 
 def _stored_rows(period: Period, wanted: pa.Table) -> Iterator[pa.Table]:
@@ -157,10 +213,10 @@ def _scan(files: Sequence[str], condition: pc.Expression) -> Iterator[pa.RecordB
             yield from filter(len, rows.to_batches())
 
 
-def _distinct(readings: pa.Table) -> pa.Table:
-    """Return each identity, with the index of its first reading in `row_min`."""
-    numbered = _identities(readings).append_column("row", pa.array(np.arange(len(readings))))
-    return numbered.group_by(_IDENTITY, use_threads=False).aggregate([("row", "min")])
+def _distinct(identities: pa.Table) -> pa.Table:
+    """Return each identity once, with the ascending indexes of its rows in `row_list`."""
+    groups = _numbered(identities).group_by(_IDENTITY, use_threads=False)
+    return groups.aggregate([("row", "list")]).combine_chunks()
 
 
 def _identities(rows: pa.Table) -> pa.Table:

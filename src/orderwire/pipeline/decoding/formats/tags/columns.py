@@ -25,8 +25,9 @@ METADATA = pa.schema(
         *("_source", "_stream_topic", "_stream", "_sequence"),
     )
 )
-"""What the account, retention and erasure need of a row's record. Null in an imported row.
+"""What the account, retention and erasure need of a row's record.
 
+They are null in an imported row, except where `_offset` orders readings of the same time.
 `_source` is the bridge's prefix if it has one. `_stream` is null if the record counts as plain.
 """
 STORED = pa.schema([kinds.TIME, *kinds.arrow_fields(READING), *METADATA])
