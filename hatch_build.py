@@ -88,7 +88,7 @@ def translate(modules: Sequence[str], folder: str) -> list[Path]:
     arguments = []
     for module, output in generated.items():
         if module == RUNTIME:
-            run(sys.executable, "-m", "cython", "generate-shared", "--exclude=MemoryView", output)
+            run(sys.executable, "-m", "cython", "generate-shared", output)
         else:
             arguments += [COMPILED["source_of"](module).relative_to(SOURCES), output]
     run(sys.executable, "-c", TRANSLATE, *arguments)
