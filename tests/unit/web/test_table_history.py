@@ -91,6 +91,7 @@ def test_random_readings_agree_with_a_model(
     tmp_path, read, account, monkeypatch, is_wide, sorted_bytes
 ):
     monkeypatch.setattr("orderwire.web.tables.scans.SORTED_BYTES_MAX", sorted_bytes)
+    monkeypatch.setattr("orderwire.web.tables.scans._ONE_STEP_ROWS", sorted_bytes // 100)
     rng, minutes = random.Random(sorted_bytes), range(3, 2_998)
     others = [None, math.nan, -math.inf] if is_wide else [None, "ON", "OFF", b"\xff"]
     qualities = [None] if is_wide else [None, None, None, "replayed", "Bad"]

@@ -23,6 +23,7 @@ _NO_STATE = -1
 
 _Integers: TypeAlias = npt.NDArray[np.int64]
 _Doubles: TypeAlias = npt.NDArray[np.float64]
+_States: TypeAlias = npt.NDArray[np.int8]
 
 
 class HeldSeries:
@@ -42,7 +43,7 @@ class HeldSeries:
         self._states: list[str] = []
         self._state_held = np.zeros((STATES_MAX + 1, size))
         self._state_count = np.zeros(STATES_MAX + 1, np.int64)
-        self._last = 0, np.nan, _NO_STATE
+        self._last = 0, np.nan, np.int8(_NO_STATE)
 
     @property
     def carried_since(self) -> int:
@@ -51,15 +52,17 @@ class HeldSeries:
 
     def add(self, times: _Integers, numbers: _Doubles, texts: pa.ChunkedArray | None) -> None:
         """Add the next readings. They may precede the start."""
-        states = np.full(len(times), _NO_STATE) if texts is None else self._numbered(texts)
+        states = np.full(len(times), _NO_STATE, np.int8)
         is_inside = times >= self._start
-        np.add.at(self._state_count, states[is_inside & (states != _NO_STATE)], 1)
-        is_counted = is_inside & np.isfinite(numbers)
-        slots, values = self._slot(times[is_counted]), numbers[is_counted]
-        self._widen(slots, values)
-        np.add.at(self._count, slots, 1)
-        with np.errstate(over="ignore"):
-            np.add.at(self._sum, slots, values)
+        if texts is not None:
+            states = self._numbered(texts)
+            np.add.at(self._state_count, states[is_inside & (states != _NO_STATE)], 1)
+        counted = _where(is_inside & np.isfinite(numbers))
+        values = numbers[counted]
+        slots, firsts = self._widen(times[counted], values)
+        self._count[slots] += np.diff(firsts, append=len(values))
+        with np.errstate(over="ignore", invalid="ignore"):
+            self._sum[slots] += np.add.reduceat(values, firsts)
         self._hold(times, numbers, states)
 
     def finish(self) -> Row:
@@ -70,7 +73,7 @@ class HeldSeries:
         self._hold(np.array([self._end]), np.array([np.nan]), np.array([_NO_STATE]))
         with np.errstate(all="ignore"):
             weighted = self._area / (self._held / self._interval)
-            means = np.where(self._held > 0, weighted, self._sum / self._count)
+            means = np.where(self._held > 0, weighted, np.nan_to_num(self._sum) / self._count)
         columns = {
             "times_ms": self._slots // 1_000,
             "min": self._min,
@@ -83,40 +86,54 @@ class HeldSeries:
         series = {name: values[has_number].tolist() for name, values in columns.items()}
         return series | {"states": self._state_rows()}
 
-    def _hold(self, times: _Integers, numbers: _Doubles, states: _Integers) -> None:
+    def _hold(self, times: _Integers, numbers: _Doubles, states: _States) -> None:
         """Account for the time from the previous reading to the last of these."""
         times, numbers, states = map(np.append, self._last, (times, numbers, states))
         self._last = times[-1], numbers[-1], states[-1]
-        next_gaps = self._gap_starts[np.searchsorted(self._gap_ends, times, "right")]
-        # Divide that time into pieces, each of which has one reading and lies in one interval.
-        edges = self._slots[(times[0] < self._slots) & (self._slots < times[-1])]
-        following = np.searchsorted(times, edges, "right")
-        points = np.insert(times, following, edges).clip(min=self._start)
-        readings = np.insert(np.arange(len(times)), following, following - 1)[:-1]
-        lengths = (np.minimum(points[1:], next_gaps[readings]) - points[:-1]).astype(float)
-        slots, numbers, states = self._slot(points[:-1]), numbers[readings], states[readings]
+        ends = np.minimum(times[1:], self._next_gaps(times[:-1]))
+        starts, numbers, states = times[:-1].clip(min=self._start), numbers[:-1], states[:-1]
+        # Where a value holds beyond its interval, each further interval gets a piece of its own.
+        edges = self._slots[1:][(times[0] < self._slots[1:]) & (self._slots[1:] < times[-1])]
+        before = np.searchsorted(times, edges) - 1
+        further_ends = np.minimum(ends[before], edges + self._interval)
+        self._add_pieces(edges, further_ends, numbers[before], states[before])
+        np.minimum.at(ends, before, edges)
+        self._add_pieces(starts, ends, numbers, states)
 
-        held = (lengths > 0) & (states != _NO_STATE)
-        np.add.at(self._state_held, (states[held], slots[held]), lengths[held])
-        held = (lengths > 0) & np.isfinite(numbers)
-        slots, numbers, lengths = slots[held], numbers[held], lengths[held]
-        self._widen(slots, numbers)
-        np.add.at(self._held, slots, lengths)
+    def _next_gaps(self, times: _Integers) -> _Integers:
+        """Return the start of the first gap that ends after each of these ascending times."""
+        return self._gap_starts.repeat(np.diff(np.searchsorted(times, self._gap_ends), prepend=0))
+
+    def _add_pieces(
+        self, starts: _Integers, ends: _Integers, numbers: _Doubles, states: _States
+    ) -> None:
+        """Add ascending periods, each of which has one reading and lies in one interval."""
+        lengths = (ends - starts).astype(float)
+        has_length = lengths > 0
+        with_state = np.flatnonzero(has_length & (states != _NO_STATE))
+        slots = (starts[with_state] - self._slots[0]) // self._interval
+        np.add.at(self._state_held, (states[with_state], slots), lengths[with_state])
+        held = _where(has_length & np.isfinite(numbers))
+        numbers, lengths = numbers[held], lengths[held]
+        slots, firsts = self._widen(starts[held], numbers)
+        self._held[slots] += np.add.reduceat(lengths, firsts)
         with np.errstate(over="ignore"):
-            np.add.at(self._area, slots, numbers * (lengths / self._interval))
+            self._area[slots] += np.add.reduceat(numbers * (lengths / self._interval), firsts)
 
-    def _slot(self, times: _Integers) -> _Integers:
-        return (times - int(self._slots[0])) // self._interval
+    def _widen(self, times: _Integers, numbers: _Doubles) -> tuple[_Integers, _Integers]:
+        """Update the extremes. Return the intervals of these times, and the first index in each."""
+        firsts = np.searchsorted(times, self._slots)
+        slots = np.flatnonzero(np.diff(firsts, append=len(times)))
+        firsts = firsts[slots]
+        self._min[slots] = np.minimum(self._min[slots], np.minimum.reduceat(numbers, firsts))
+        self._max[slots] = np.maximum(self._max[slots], np.maximum.reduceat(numbers, firsts))
+        return slots, firsts
 
-    def _widen(self, slots: _Integers, numbers: _Doubles) -> None:
-        np.minimum.at(self._min, slots, numbers)
-        np.maximum.at(self._max, slots, numbers)
-
-    def _numbered(self, texts: pa.ChunkedArray) -> _Integers:
+    def _numbered(self, texts: pa.ChunkedArray) -> _States:
         found = pc.unique(texts).drop_null()[:STATES_MAX].to_pylist()
         self._states = list(dict.fromkeys(self._states + found))[:STATES_MAX]
         indexes = pc.index_in(texts, pa.array(self._states, texts.type)).fill_null(STATES_MAX)
-        return np.asarray(pc.if_else(texts.is_null(), _NO_STATE, indexes), np.int64)
+        return np.asarray(pc.if_else(texts.is_null(), _NO_STATE, indexes), np.int8)
 
     def _state_rows(self) -> list[Row]:
         """The longest state comes first. The one for all further texts has none itself."""
@@ -131,3 +148,8 @@ class HeldSeries:
             for text, held, count in sorted(states, key=lambda state: -state[1].sum())
             if count or held.any()
         ]
+
+
+def _where(mask: npt.NDArray[np.bool_]) -> slice | npt.NDArray[np.bool_]:
+    """Return an index that copies nothing if all values are selected."""
+    return slice(None) if mask.all() else mask

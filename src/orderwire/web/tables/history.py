@@ -3,6 +3,7 @@
 import sys
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
 import pyarrow as pa
@@ -58,14 +59,26 @@ def _held(table: Scanner, view: View, interval_ms: int) -> tuple[int, list[list[
     }
     _add_earlier_readings(table, view, selection, series)
     rows = 0
-    for part in table.in_order(*view.range_us, _columns(selection), [selection.condition]):
+    parts = table.in_order(*view.range_us, _columns(selection), [selection.condition])
+    for part in _read_ahead(parts):
         rows += len(part)
-        for key, each in series.items():
-            _add(each, key, part)
+        for source in sources:
+            own = _rows_of(source, part)
+            for number in numbers:
+                _add(series[_Key(source, number)], number, own)
     found = {key: each.finish() for key, each in series.items()}
     if view.tag:
         return rows, [[found[_Key(source, 0)]] for source in sources]
     return rows, [[found[_Key(source, number)] for source in sources] for number in numbers]
+
+
+def _read_ahead(parts: Iterator[pa.Table]) -> Iterator[pa.Table]:
+    """Scan for the next part while the caller works on one."""
+    with ThreadPoolExecutor(1) as thread:
+        following = thread.submit(next, parts, None)
+        while (part := following.result()) is not None:
+            following = thread.submit(next, parts, None)
+            yield part
 
 
 def _columns(selection: Selection) -> list[str]:
@@ -74,14 +87,21 @@ def _columns(selection: Selection) -> list[str]:
     return [*columns, f"{selection.state} AS state"] if selection.state else columns
 
 
-def _add(series: HeldSeries, key: _Key, rows: pa.Table) -> bool:
-    """Give a series its readings among these rows, and return whether there were any."""
-    numbers = rows[f"v{key.number}"]
-    is_own = pc.and_(rows[f"s{key.source}"], numbers.is_valid())
-    if len(times := rows["micros"].filter(is_own)):
-        texts = rows["state"].filter(is_own) if "state" in rows.column_names else None
-        series.add(times.to_numpy(), numbers.filter(is_own).to_numpy(), texts)
-    return len(times) > 0
+def _rows_of(source: int, rows: pa.Table) -> pa.Table:
+    """Return the times and values of one source."""
+    names = [name for name in rows.column_names if name.startswith(("micros", "v", "state"))]
+    return rows.select(names).filter(rows[f"s{source}"])
+
+
+def _add(series: HeldSeries, number: int, rows: pa.Table) -> bool:
+    """Give a series its readings among its source's rows, and return whether there were any."""
+    name = f"v{number}"
+    if rows[name].null_count:
+        rows = rows.filter(rows[name].is_valid())
+    if len(rows):
+        texts = rows["state"] if "state" in rows.column_names else None
+        series.add(rows["micros"].to_numpy(), rows[name].to_numpy(), texts)
+    return len(rows) > 0
 
 
 def _add_earlier_readings(
@@ -100,7 +120,9 @@ def _add_earlier_readings(
             rows = table.rows(start, end, _columns(selection), [*conditions, f"{sql} IS NOT NULL"])
             found = table.run(f"SELECT {sources}, {last} FROM {rows} GROUP BY {sources}")
             found = found.sort_by(ORDER)
-            lacking = [key for key in lacking if not _add(series[key], key, found)]
+            lacking = [
+                key for key in lacking if not _add(series[key], number, _rows_of(key.source, found))
+            ]
 
 
 def _earlier_ranges(table: Scanner, view: View) -> Iterator[tuple[int, int]]:

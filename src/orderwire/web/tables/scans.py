@@ -31,6 +31,8 @@ POSITION = "_offset"
 """The column that orders a topic's rows of the same time."""
 ORDER = [("micros", "ascending"), ("position", "ascending")]
 _HISTOGRAM_SLOTS = 1_000
+_ONE_STEP_ROWS = 1_000_000
+_STEP_GROWTH = 4
 _SESSION = {
     "datafusion.execution.target_partitions": str(min(THREADS_MAX, os.cpu_count() or 1)),
     # The check fails on a union of columns that differ only in their metadata.
@@ -136,9 +138,25 @@ class Scanner:
     ) -> Iterator[pa.Table]:
         """Yield the `rows` in their order, in parts of a limited size.
 
-        deltalake cannot limit the memory of DataFusion's sort. A range that proves too large is
-        therefore divided, down to a single time.
+        deltalake cannot limit the memory of DataFusion's sort. A long range is therefore read in
+        steps, and the size of each result decides the length of the next step.
         """
+        stored = sum(f.rows for f in self.files if f.first_us < end and start <= f.last_us)
+        step = (end - start) // (_STEP_GROWTH**2 if stored > _ONE_STEP_ROWS else 1)
+        while start < end:
+            step_end, size = min(end, start + step + 1), 1
+            for part in self._sorted_parts(start, step_end, selected, conditions):
+                size += part.nbytes
+                yield part
+            start, step = (
+                step_end,
+                int((step + 1) * min(_STEP_GROWTH, SORTED_BYTES_MAX * 0.8 / size)),
+            )
+
+    def _sorted_parts(
+        self, start: int, end: int, selected: Sequence[str], conditions: Sequence[str]
+    ) -> Iterator[pa.Table]:
+        """A range that proves too large is divided, down to a single time."""
         batches, size = [], 0
         with self._stream(f"SELECT * FROM {self.rows(start, end, selected, conditions)}") as stream:
             schema = _plain(stream.schema)
@@ -154,7 +172,7 @@ class Scanner:
             rows_max = sum(map(len, batches)) * SORTED_BYTES_MAX // size * 7 // 8
             batches.clear()
             for part in self._divided(start, end, conditions, rows_max):
-                yield from self.in_order(*part, selected, conditions)
+                yield from self._sorted_parts(*part, selected, conditions)
         elif batches:
             yield _sorted(batches)
 
@@ -188,5 +206,9 @@ def _plain(schema: pa.Schema) -> pa.Schema:
 
 
 def _sorted(batches: Sequence[pa.RecordBatch]) -> pa.Table:
-    rows = pa.Table.from_batches(batches).combine_chunks()
-    return rows.sort_by(ORDER)
+    """Files are often in order already, but their batches arrive from several threads."""
+    by_start = sorted(batches, key=lambda batch: batch["micros"][:1].to_pylist())
+    rows = pa.Table.from_batches(by_start).combine_chunks()
+    times, positions = (rows[name].to_numpy() for name, _ in ORDER)
+    is_tie_in_order = (times[:-1] == times[1:]) & (positions[:-1] <= positions[1:])
+    return rows if ((times[:-1] < times[1:]) | is_tie_in_order).all() else rows.sort_by(ORDER)
