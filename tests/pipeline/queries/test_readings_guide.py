@@ -164,7 +164,7 @@ def test_the_last_value_of_each_tag(spark, tmp_path):
         ("boiler", "bar", 2, None, "Bad"),
         ("boiler", "state", None, "idle", "replayed"),
     ]
-    query, recent = sql("Each tag's last value")
-    assert [row[:2] + row[3:] for row in run(spark, lake, query)] == expected
-    query = query.replace(query.splitlines()[1], recent)
+    query, whole = sql("Each tag's last value")
     assert [row[:2] + row[3:] for row in run(spark, lake, query)] == expected[:1]
+    query = query.replace(query.splitlines()[1], whole)
+    assert [row[:2] + row[3:] for row in run(spark, lake, query)] == expected
