@@ -156,7 +156,7 @@ def command(
             kill_jvm()
         return EXIT_FAILED if has_failed else EXIT_GOOD
 
-    with listener, session("sql", master, more=spark_settings(master)) as spark:
+    with listener, session("sql", master, more=spark_settings(master), optimizing=True) as spark:
         disable_error_logs(spark)
         run_until_stopped(work)
 

@@ -51,18 +51,21 @@ def session(
     *,
     failure_is_usage: bool = False,
     more: Mapping[str, str] | None = None,
+    optimizing: bool = False,
 ) -> Iterator[Any]:
     """Start a SparkSession for a command; end the command with one sentence when the work fails.
 
     `advice` adds a way forward per error class. Invalid arguments raise click.UsageError, and
     so does every failure with `failure_is_usage`, for commands whose status 1 is a verdict.
-    `more` has further settings of Spark.
+    `more` and `optimizing` are as in `SessionSettings`.
     """
     from orderwire.pipeline.spark.failures import FAILURES, cause_of
     from orderwire.pipeline.spark.session import SessionSettings, spark_session
 
     progress("starting Spark …")
-    settings = SessionSettings(name=f"orderwire-{name}", master=master, more=more or {})
+    settings = SessionSettings(
+        name=f"orderwire-{name}", master=master, more=more or {}, optimizing=optimizing
+    )
     context = click.get_current_context(silent=True)
     is_default = context and context.get_parameter_source("master") is ParameterSource.DEFAULT
     if is_default and master == _TWO_TASKS and _has_one_core():

@@ -49,6 +49,8 @@ class SessionSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     quick: bool = True
     """Use C1, the serial collector and a small initial heap: half the startup CPU and less memory,
     but unsuited to minutes-long jobs."""
+    optimizing: bool = False
+    """With `quick`, also use C2. The JVM warms up more slowly, but then scans twice as fast."""
     memory_mib: int = 768
     """Heap size of the driver's JVM and, on a cluster, of each executor's."""
     shuffle_partitions: int = 2
@@ -70,7 +72,8 @@ def spark_settings(settings: SessionSettings, scratch: Path) -> dict[str, str]:
     flags = [f"-Dlog4j2.configurationFile={_log_settings().as_uri()}"]
     flags += [f"-Djava.io.tmpdir={scratch / 'tmp'}", f"-Dderby.system.home={scratch / 'derby'}"]
     if settings.quick:
-        flags += ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xshare:auto", *_SMALL_JVM]
+        flags += [] if settings.optimizing else ["-XX:TieredStopAtLevel=1"]
+        flags += ["-XX:+UseSerialGC", "-Xshare:auto", *_SMALL_JVM]
     ours = {
         "spark.app.name": settings.name,
         "spark.driver.memory": f"{settings.memory_mib}m",
