@@ -88,7 +88,9 @@ class HeldSeries:
 
     def _hold(self, times: _Integers, numbers: _Doubles, states: _States) -> None:
         """Account for the time from the previous reading to the last of these."""
-        times, numbers, states = map(np.append, self._last, (times, numbers, states))
+        time, number, state = self._last
+        times = np.append(time, times)
+        numbers, states = np.append(number, numbers), np.append(state, states)
         self._last = times[-1], numbers[-1], states[-1]
         ends = np.minimum(times[1:], self._next_gaps(times[:-1]))
         starts, numbers, states = times[:-1].clip(min=self._start), numbers[:-1], states[:-1]
@@ -102,7 +104,8 @@ class HeldSeries:
 
     def _next_gaps(self, times: _Integers) -> _Integers:
         """Return the start of the first gap that ends after each of these ascending times."""
-        return self._gap_starts.repeat(np.diff(np.searchsorted(times, self._gap_ends), prepend=0))
+        counts = np.diff(np.searchsorted(times, self._gap_ends), prepend=0)
+        return np.asarray(self._gap_starts.repeat(counts))
 
     def _add_pieces(
         self, starts: _Integers, ends: _Integers, numbers: _Doubles, states: _States
