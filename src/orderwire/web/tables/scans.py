@@ -148,10 +148,8 @@ class Scanner:
             for part in self._sorted_parts(start, step_end, selected, conditions):
                 size += part.nbytes
                 yield part
-            start, step = (
-                step_end,
-                int((step + 1) * min(_STEP_GROWTH, SORTED_BYTES_MAX * 0.8 / size)),
-            )
+            growth = min(_STEP_GROWTH, SORTED_BYTES_MAX * 0.8 / size)
+            start, step = step_end, int((step + 1) * growth)
 
     def _sorted_parts(
         self, start: int, end: int, selected: Sequence[str], conditions: Sequence[str]
