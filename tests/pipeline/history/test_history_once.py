@@ -76,6 +76,14 @@ def test_a_value_that_returns_within_one_time_is_kept_in_order(plant):
     }
 
 
+def test_readings_of_one_time_may_span_two_commits(plant, small_rounds):
+    content = "time,a\n" + "".join(f"{1_700_000_000 + n // 7},{n % 2}\n" for n in range(100))
+    first, second = (plant.load(content) for _ in range(2))
+    assert (first.rows, first.duplicates, second.rows, second.duplicates) == (100, 0, 0, 100)
+    rows = sorted(plant.rows("_time", "_offset", "number"), key=lambda it: (it[0], it[1] or 0))
+    assert [number for _, _, number in rows] == [0, 1] * 50
+
+
 def test_corrected_options_add_only_the_refused_lines(plant):
     assert plant.load(DATES).refused_lines == 1
     done = plant.load(DATES, date_order="dmy")

@@ -166,14 +166,20 @@ class _Run:
                 self.files[file.path] = report
                 earlier = self._ledger.other_options(report.head)
                 blocks += [each._replace(earlier=earlier) for each in report.blocks]
-            for some in groups_of(blocks, [each.size_bytes for each in blocks], round_bytes):
-                self._import_blocks(some)
+            rounds = groups_of(blocks, [each.size_bytes for each in blocks], round_bytes)
+            preceding: list[Waiting] = []
+            for number, some in enumerate(rounds):
+                preceding = self._import_blocks(some, self.staging / f"round-{number}", preceding)
+                remove_folder(self.staging / f"round-{number - 1}")
             remove_folder(self.staging)
 
-    def _import_blocks(self, blocks: Sequence[Block]) -> None:
-        make_folder(folder := self.staging / "readings")
-        waiting, heads = [], []
-        for block, report in zip(blocks, self._decode(blocks, folder), strict=True):
+    def _import_blocks(
+        self, blocks: Sequence[Block], folder: Location, preceding: Sequence[Waiting]
+    ) -> list[Waiting]:
+        """Return the last block's readings, because the next round may continue their last time."""
+        make_folder(folder)
+        waiting, heads, reports = [], [], self._decode(blocks, folder)
+        for block, report in zip(blocks, reports, strict=True):
             self.files[block.file].tally.extend(report.tally)
             if report.waiting:
                 waiting += report.waiting
@@ -185,10 +191,10 @@ class _Run:
                 with suppress(InterferenceError):  # the table's ingest was first
                     target.create(STORED, kinds.EMPTY)
             self._ledger.record(heads)
-            self._commit(waiting)
+            self._commit([*preceding, *waiting])
             self.readings += sum(each.rows for each in waiting)
             _LOG.info("%d readings are done, up to file %r", self.readings, blocks[-1].file.name)
-        remove_folder(folder)
+        return [each._replace(is_committed=True) for each in reports[-1].waiting]
 
     def _target(self) -> Target:
         return Target(self.lake, self.table, lambda task, items: [], (), upsert=False)

@@ -43,10 +43,12 @@ class Waiting(NamedTuple):
     size_bytes: int
     times_us: np.ndarray
     """The times of evenly spaced rows, including the first and the last."""
+    is_committed: bool = False
+    """Whether they only show which values have preceded the following lines."""
 
     def period(self) -> "Period":
         """Return the period with exactly these readings."""
-        return Period(int(self.times_us[0]), int(self.times_us[-1]), {self.path: self.origin})
+        return Period(int(self.times_us[0]), int(self.times_us[-1]), [self])
 
 
 class Period(NamedTuple):
@@ -54,8 +56,8 @@ class Period(NamedTuple):
 
     first_us: int
     last_us: int
-    waiting: dict[str, str]
-    """The origin of each waiting file, in the order of their lines."""
+    waiting: list[Waiting]
+    """In the order of their lines."""
     stored: Sequence[str] = ()
 
 
@@ -93,7 +95,7 @@ def periods_of(files: Sequence[Waiting]) -> Iterator[Period]:
     starts = np.unique(times[order][np.diff(shares, prepend=-1) > 0]).tolist()
     for start, end in zip(starts, [*starts[1:], int(times.max()) + 1], strict=True):
         own = [each for each in files if each.times_us[0] < end and start <= each.times_us[-1]]
-        yield Period(start, end - 1, {each.path: each.origin for each in own})
+        yield Period(start, end - 1, own)
 
 
 def write_new(folder: Location, horizon_us: int, period: Period) -> Matched:
@@ -137,6 +139,7 @@ def _new_rows(period: Period) -> tuple[pa.Table, np.ndarray]:
     occurrences = _ranks(identity=identities, origin=readings["origin"].to_numpy()[rows])
     _, first = np.unique(identities * len(rows) + occurrences, return_index=True)
     kept = np.sort(rows[first[occurrences[first] >= same_value[identities[first]]]])
+    kept = kept[~readings["is_committed"].to_numpy()[kept]]
     kept_places = np.cumsum(starts_place)[kept] - 1
     return readings.take(kept), same_place[kept_places] + _ranks(place=kept_places)
 
@@ -179,13 +182,14 @@ def _within(period: Period) -> pc.Expression:
 
 
 def _waiting_rows(period: Period) -> pa.Table:
-    """Return a period's readings, with a number for their file in `origin`."""
-    numbers = {origin: number for number, origin in enumerate(period.waiting.values())}
-    batches = (
-        batch.append_column("origin", pa.repeat(numbers[origin], len(batch)))
-        for path, origin in period.waiting.items()
-        for batch in _scan([path], _within(period))
-    )
+    """Return a period's readings, with `is_committed` and a number for their `origin`."""
+    numbers = {file.origin: number for number, file in enumerate(period.waiting)}
+    batches = []
+    for file in period.waiting:
+        for batch in _scan([file.path], _within(period)):
+            rows = batch.append_column("origin", pa.repeat(numbers[file.origin], len(batch)))
+            flags = pa.repeat(file.is_committed, len(batch))
+            batches.append(rows.append_column("is_committed", flags))
     return pa.Table.from_batches(batches).combine_chunks()
 
 
