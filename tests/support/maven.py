@@ -20,8 +20,8 @@ KAFKA_MODULES = (
     "connect-file",
 )
 KAFKA_CLIENTS = "org.apache.kafka:kafka-clients:4.3.0"
-CONNECTOR = "org.apache.spark:spark-sql-kafka-0-10_2.13:4.2.0"
-DELTA_CONNECTOR = "io.delta:delta-spark_4.2_2.13:4.4.1"
+CONNECTOR = "org.apache.spark:spark-sql-kafka-0-10_2.13:4.3.0"
+DELTA_CONNECTOR = "io.delta:delta-spark_4.3_2.13:4.5.0"
 JDBC_DRIVERS = ("com.mysql:mysql-connector-j:9.4.0", "org.mariadb.jdbc:mariadb-java-client:3.5.6")
 TIMEOUT_S = 600
 _IN_PYSPARK = (
