@@ -9,6 +9,7 @@ from importlib.metadata import distribution
 from pathlib import Path
 
 from isolation import exclusive, host_network
+from spark_versions import NEWEST, OLDEST
 
 KAFKA_VERSION = "4.1.1"
 KAFKA_MODULES = (
@@ -20,8 +21,14 @@ KAFKA_MODULES = (
     "connect-file",
 )
 KAFKA_CLIENTS = "org.apache.kafka:kafka-clients:4.3.0"
-CONNECTOR = "org.apache.spark:spark-sql-kafka-0-10_2.13:4.3.0"
-DELTA_CONNECTOR = "io.delta:delta-spark_4.3_2.13:4.5.0"
+CONNECTOR = f"org.apache.spark:spark-sql-kafka-0-10_2.13:{NEWEST}"
+DELTA_CONNECTORS = {
+    "4.0": "io.delta:delta-spark_4.0_2.13:4.4.1",
+    "4.1": "io.delta:delta-spark_4.1_2.13:4.4.1",
+    "4.2": "io.delta:delta-spark_4.2_2.13:4.4.1",
+    "4.3": "io.delta:delta-spark_4.3_2.13:4.5.0",
+}
+ICEBERG_VERSION = "1.11.0"
 JDBC_DRIVERS = ("com.mysql:mysql-connector-j:9.4.0", "org.mariadb.jdbc:mariadb-java-client:3.5.6")
 TIMEOUT_S = 600
 _IN_PYSPARK = (
@@ -79,10 +86,16 @@ def connector_jars() -> list[str]:
     return resolve_jars(CONNECTOR, exclude=_IN_PYSPARK)
 
 
-def delta_jars() -> list[str]:
-    """Return the jars of delta-spark that PySpark lacks."""
-    jars = resolve_jars(DELTA_CONNECTOR, exclude=_IN_PYSPARK)
+def delta_jars(version: str = NEWEST) -> list[str]:
+    """Return the jars of delta-spark that this version of PySpark lacks."""
+    jars = resolve_jars(DELTA_CONNECTORS[_minor(version)], exclude=_IN_PYSPARK)
     return [jar for jar in jars if Path(jar).name.startswith(("delta-", "unitycatalog-"))]
+
+
+def iceberg_jars(version: str) -> list[str]:
+    """Return Iceberg's runtime for this version of PySpark. Only 4.0 and 4.1 have one."""
+    runtime = f"iceberg-spark-runtime-{_minor(version)}_2.13"
+    return resolve_jars(f"org.apache.iceberg:{runtime}:{ICEBERG_VERSION}", exclude=["*:*"])
 
 
 def s3a_jars() -> list[str]:
@@ -94,6 +107,10 @@ def s3a_jars() -> list[str]:
 def jdbc_jars() -> list[str]:
     """Return the jars of the drivers for MySQL and MariaDB, which need no others."""
     return [jar for driver in JDBC_DRIVERS for jar in resolve_jars(driver, exclude=["*:*"])]
+
+
+def _minor(version: str) -> str:
+    return version.rpartition(".")[0]
 
 
 def _resolved(output: Path) -> list[str]:
@@ -113,4 +130,5 @@ if __name__ == "__main__":
     resolve_jars(KAFKA_CLIENTS)
     s3a_jars()
     delta_jars()
+    delta_jars(OLDEST)
     jdbc_jars()
