@@ -130,7 +130,7 @@ class _LazyGroup(click.Group):
         except click.ClickException as error:
             vars(error)["message"] = printable(error.message)
             raise
-        except ModuleNotFoundError as error:
+        except ImportError as error:
             message = advice(error, EXTRA_OF.get(self.loading))
             if message is None:
                 raise

@@ -1,5 +1,6 @@
 """The installed distribution, and the error that names a missing extra."""
 
+import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
@@ -15,9 +16,10 @@ EXTRAS: Mapping[str, str] = {
         "metrics": "prometheus_client",
         "mqtt": "paho",
         "persistent": "confluent_kafka",
+        "pipeline": "deltalake fastavro obstore pandas rich scipy",
+        "registry": "authlib cachetools grpc_tools",
         "schemas": "google rosbags ruamel",
-        "spark": "deltalake fastavro matplotlib mysql_mimic obstore pandas py4j pyspark rich scipy "
-        "sqlglot",
+        "spark": "matplotlib mysql_mimic py4j pyspark sqlglot",
         "tls": "cryptography",
         "trace": "numpy pyarrow",
         "web": "plotly starlette uvicorn",
@@ -27,6 +29,9 @@ EXTRAS: Mapping[str, str] = {
 }
 _SEPARATE = ("dds", "foxglove", "mcap", "mqtt")
 """The extras that neither the full distribution nor a command's extra includes."""
+_IN_PIPELINE = ("confluent_kafka", "cramjam", "crc32c", "google", "numpy", "pyarrow", "rosbags")
+"""The modules of smaller extras that the extra `pipeline` also installs."""
+_PYSPARK_MAJOR_MIN = 4
 
 
 def installed() -> dict[str, str]:
@@ -42,38 +47,62 @@ def release() -> str:
     return next(iter(installed().values()), "unknown")
 
 
-def advice(error: ModuleNotFoundError, extra: str | None = None) -> str | None:
+def outdated_pyspark() -> str | None:
+    """Describe the problem if this process has imported a PySpark that is too old."""
+    version = getattr(sys.modules.get("pyspark"), "__version__", None)
+    if version is None or int(version.partition(".")[0]) >= _PYSPARK_MAJOR_MIN:
+        return None
+    return (
+        f"Orderwire needs PySpark {_PYSPARK_MAJOR_MIN}.0 or later, and this is PySpark {version}; "
+        "upgrade it, or choose a newer runtime of your platform"
+    )
+
+
+def _has_foreign_pyspark() -> bool:
+    """Return whether PySpark is on the path although pip has not installed it."""
+    from importlib.metadata import distributions
+    from importlib.util import find_spec
+
+    return not any(distributions(name="pyspark")) and find_spec("pyspark") is not None
+
+
+def advice(error: ImportError, extra: str | None = None) -> str | None:
     """Describe how to install a missing module, or return None if no extra provides it.
 
     `extra` replaces the module's own extra, for a feature that needs more than this module.
     """
     package = (error.name or "").partition(".")[0]
-    if package not in EXTRAS:
+    if package == "pyspark" and (problem := outdated_pyspark()):
+        return problem
+    if package not in EXTRAS or not isinstance(error, ModuleNotFoundError):
         return None
     if extra is None or EXTRAS[package] in _SEPARATE:
         extra = EXTRAS[package]
+    elif extra == "spark" and _has_foreign_pyspark():  # that extra would install another one
+        extra = "pipeline" if package in _IN_PIPELINE else EXTRAS[package]
     name, folder = ("orderwire", ".")
     if name not in installed():
         name, folder = ("orderwire-core", "./core")
     elif extra not in _SEPARATE:
         return (
             f"the package {package} is not installed, although orderwire includes "
-            f"orderwire-core[{extra}]; install orderwire again, for example with pip install . in "
-            "a clone"
+            f"orderwire-core[{extra}]; install orderwire again, for example with "
+            "pip install . -c constraints.txt in a clone"
         )
+    pins = "" if extra in ("pipeline", "registry") else " -c constraints.txt"  # for platforms
     return (
         f"the package {package} is not installed; install {name}[{extra}], for example with "
-        f"pip install '{folder}[{extra}]' in a clone"
+        f"pip install '{folder}[{extra}]'{pins} in a clone"
     )
 
 
 @contextmanager
 def optional_imports(extra: str | None = None) -> Iterator[None]:
-    """Add the name of the missing extra to a `ModuleNotFoundError` raised in the block."""
+    """Name the missing extra, or an outdated PySpark, if an import in the block fails."""
     try:
         yield
-    except ModuleNotFoundError as error:
+    except ImportError as error:
         message = advice(error, extra)
         if message is None:
             raise
-        raise ModuleNotFoundError(message, name=error.name) from None
+        raise type(error)(message, name=error.name) from None

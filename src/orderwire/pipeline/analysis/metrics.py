@@ -25,12 +25,14 @@ from orderwire.pipeline.analysis.metrics_model import (
     nice_window_ns,
 )
 from orderwire.pipeline.ingestion.trace_records import set_bits
+from orderwire.pipeline.spark import compat
 from orderwire.trace.events import RunSettings
 from orderwire.verify.kernels.columns import NEEDED, columns_of
 from orderwire.verify.kernels.matching import match
 from orderwire.verify.kernels.waiting import waits
 from orderwire.verify.kernels.wellformed import drop_repeats
 
+_WINDOW_QUANTILES = {"delay_p50_us": 0.5, "delay_p99_us": 0.99}
 QUANTILES = (0.5, 0.9, 0.99)
 _US_PER_MS = 1_000
 _NS_PER_MS = 1_000_000
@@ -205,14 +207,14 @@ def window_columns() -> list[Column]:
             F.count_if((F.col("kind") == "discard") & (F.col("reason") == drop)).alias(drop)
             for drop in DROPS
         ),
-        F.kll_sketch_agg_bigint("delay_us").alias("sketch"),
+        *compat.quantile_aggregates("delay_us", _WINDOW_QUANTILES),
     ]
 
 
 def with_quantiles(windows: DataFrame) -> DataFrame:
     """Add the quantiles of each window's sketch, in microseconds; null where it is empty."""
-    for name, rank in (("delay_p50_us", 0.5), ("delay_p99_us", 0.99)):
-        quantile = F.kll_sketch_get_quantile_bigint("sketch", F.lit(rank))
+    for name, rank in _WINDOW_QUANTILES.items():
+        quantile = compat.quantile(name, rank)
         windows = windows.withColumn(name, F.when(F.col("delays") > 0, quantile))
     return windows
 
@@ -358,7 +360,7 @@ def _window(row: Row) -> Window:
         overtaken=row.overtaken,
         delay_p50_ms=None if row.delay_p50_us is None else _ms(row.delay_p50_us, _US_PER_MS),
         delay_p99_ms=None if row.delay_p99_us is None else _ms(row.delay_p99_us, _US_PER_MS),
-        sketch=bytes(row.sketch) if row.delays else None,
+        sketch=bytes(row.sketch) if row.delays and row.sketch else None,
     )
 
 

@@ -129,7 +129,8 @@ class Window(msgspec.Struct, frozen=True, kw_only=True):
     delay_p99_ms: float | None
     """Estimated from a sketch, with a rank error of about 1.3 %."""
     sketch: bytes | None
-    """KLL sketch of the delays in microseconds. The sketches of several windows can be merged."""
+    """KLL sketch of the delays in microseconds. The sketches of several windows can be merged.
+    Spark 4.0 makes none."""
 
 
 class RunMetrics(msgspec.Struct, frozen=True, kw_only=True):

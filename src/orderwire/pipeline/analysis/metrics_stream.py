@@ -16,6 +16,7 @@ from orderwire.pipeline.ingestion.checkpoints import (
     start_checked,
 )
 from orderwire.pipeline.log.topic_probe import TopicProbe
+from orderwire.pipeline.spark import compat
 from orderwire.pipeline.storage.hadoop import hadoop_path
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.trace.locations import Location, locate
@@ -49,6 +50,7 @@ def closed_windows(events: DataFrame, *, window: str, lateness: str) -> DataFram
     later are dropped. The state consists of the open windows and the deduplication keys of the same
     period.
     """
+    compat.require_sketches("a stream of window metrics (metrics --follow)")
     once = (
         events.withColumn("at", F.timestamp_micros(F.expr("time_ns div 1000")))
         .withWatermark("at", lateness)
@@ -142,6 +144,7 @@ def start_window_metrics(
         .option("checkpointLocation", hadoop_path(events.sparkSession, folder))
     )
     if every is None:
+        compat.require_available_now(events.sparkSession)
         writer = writer.trigger(availableNow=True)
     else:
         writer = writer.trigger(processingTime=every)

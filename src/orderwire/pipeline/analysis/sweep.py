@@ -24,6 +24,7 @@ from pyspark.sql import SparkSession
 from orderwire.kernel.files import replacing
 from orderwire.kernel.pipes import wait_readable
 from orderwire.pipeline.source import executors
+from orderwire.pipeline.spark import compat
 
 JOB_SECONDS = 5.0
 """Target duration of a job of cheap rows. Spark's overhead per job is a few tenths of a second."""
@@ -210,7 +211,8 @@ def _job(
         ],
         schema=WORK,
     )
-    frame = spark.createDataFrame(table).repartitionById(len(job), "task")
+    rows = spark.createDataFrame(table)
+    frame = compat.repartition_by_id(rows, len(job), rows["task"])
 
     def each_batch(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         for batch in batches:

@@ -19,6 +19,7 @@ from orderwire.pipeline.analysis.text_count import (
     total,
 )
 from orderwire.pipeline.errors import PipelineError
+from orderwire.pipeline.spark import compat
 from orderwire.pipeline.storage.hadoop import hadoop_path
 from orderwire.trace.locations import locate
 
@@ -180,6 +181,7 @@ def count_stream(
 
     With an existing checkpoint, it resumes and returns only the windows that have changed since.
     """
+    compat.require_available_now(messages.sparkSession)
     latest: dict[int, TextWindow] = {}
     if checkpoint.startswith("s3://"):
         checkpoint = hadoop_path(messages.sparkSession, locate(checkpoint))

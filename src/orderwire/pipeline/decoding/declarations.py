@@ -8,13 +8,13 @@ from typing import Any
 import pyarrow as pa
 from msgspec.structs import replace
 from pyspark.errors import PySparkException
-from pyspark.sql.pandas.types import to_arrow_schema
 from pyspark.sql.types import StructType
 
 from orderwire.pipeline.decoding import kinds
 from orderwire.pipeline.decoding.kinds import BASE64, EPOCH_MICROSECONDS, Kind, Notation
 from orderwire.pipeline.decoding.spellings import zone_named
 from orderwire.pipeline.errors import OptionError
+from orderwire.pipeline.spark import compat
 
 _LOG = logging.getLogger(__name__)
 
@@ -133,7 +133,7 @@ def _parsed(schema: StructType | str | None) -> Kind:
     try:
         parsed = StructType.fromDDL(schema) if isinstance(schema, str) else schema
         if isinstance(parsed, StructType):
-            return kinds.from_arrow(pa.struct(to_arrow_schema(parsed, timezone="UTC")))
+            return kinds.from_arrow(pa.struct(compat.arrow_schema(parsed)))
         problem = "it names no fields"
     except PySparkException as error:
         problem = str(error).strip().splitlines()[0]

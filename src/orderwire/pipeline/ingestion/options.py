@@ -20,6 +20,7 @@ from orderwire.pipeline.ingestion.selection import Wanted
 from orderwire.pipeline.ingestion.topic_source import OWN_FORMAT, TopicSource
 from orderwire.pipeline.log.exclusion import Exclusion
 from orderwire.pipeline.maintenance.settings import Maintenance
+from orderwire.pipeline.spark import compat
 
 Transform = Callable[[DataFrame], DataFrame]
 
@@ -100,7 +101,7 @@ class IngestOptions:
 
     def check_typed(self, spark: SparkSession) -> None:
         """Raise OptionError unless this session can fill typed tables with these options."""
-        if self.source.format != OWN_FORMAT or not hasattr(spark, "_jsc"):
+        if self.source.format != OWN_FORMAT or not compat.has_jvm(spark):
             raise OptionError(
                 "a typed ingest needs format orderwire and a session with its own JVM"
             )

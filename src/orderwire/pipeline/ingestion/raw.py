@@ -11,15 +11,17 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from orderwire.pipeline.errors import InterferenceError, OptionError, PipelineError
-from orderwire.pipeline.ingestion import shares
 from orderwire.pipeline.ingestion.loop import BATCH_ROWS_PER_CORE, Destination, admit_per_topic
 from orderwire.pipeline.ingestion.planner import Batch, Planner
 from orderwire.pipeline.ingestion.resume import Resume
 from orderwire.pipeline.ingestion.selection import Selection
+from orderwire.pipeline.ingestion.shares import copy_records
 from orderwire.pipeline.ingestion.topic_source import OWN_FORMAT, TopicSource
 from orderwire.pipeline.journal.journal import RAW, Append
 from orderwire.pipeline.journal.log import IngestLog
+from orderwire.pipeline.log import shares
 from orderwire.pipeline.log.offsets import Offsets
+from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.jobs import map_tasks
 from orderwire.pipeline.storage import lake_files
 from orderwire.pipeline.storage.lake import Lake
@@ -52,7 +54,7 @@ class RawMessages(Destination):
 
     def __init__(self, spark: SparkSession, source: TopicSource, lake: Lake) -> None:
         self.spark, self.source, self.lake = spark, source, lake
-        has_jvm = hasattr(spark, "_jsc")  # not Spark Connect
+        has_jvm = compat.has_jvm(spark)
         self._is_copied = self.table == RAW and has_jvm and source.format == OWN_FORMAT
         self._cores = spark.sparkContext.defaultParallelism if has_jvm else 1
 
@@ -126,7 +128,7 @@ class RawMessages(Destination):
         folder = journal.folder(number := journal.claim())
         client = tuple(self.source.native_settings().items())
         parts = shares.divide(client, batch.ranges, batch.estimated_bytes, self._cores)
-        task = partial(shares.copy_records, folder, planner.record_filter)
+        task = partial(copy_records, folder, planner.record_filter)
         reports = map_tasks(self.spark, task, planner.without_known(parts))
         rows = {name: count for written, _ in reports for name, count in written.items()}
         batch.arrivals = [parcel for _, parcels in reports for parcel in parcels]

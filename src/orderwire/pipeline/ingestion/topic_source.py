@@ -18,6 +18,7 @@ from orderwire.pipeline.log.offsets import OffsetRange, TopicPartition, encode, 
 from orderwire.pipeline.log.topic_probe import JavaProbe, NativeProbe, TopicProbe
 from orderwire.pipeline.source.executors import source_format
 from orderwire.pipeline.source.options import CLIENT_PREFIX
+from orderwire.pipeline.spark import compat
 
 OWN_FORMAT = "orderwire"
 EXACT_COLUMNS = (
@@ -155,7 +156,7 @@ class TopicSource(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         topic = any_name(topic)
         if self.format == "kafka":
             settings = {"bootstrap.servers": self.bootstrap, **self._settings()}
-            return JavaProbe(spark._jvm, topic, settings)
+            return JavaProbe(compat.jvm(spark), topic, settings)
         return NativeProbe(topic, self.native_settings())
 
     def brokers(self, spark: SparkSession) -> Brokers:

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeGuard, TypeVar
 
 import pyarrow as pa
 from deltalake.exceptions import DeltaError
@@ -52,7 +52,7 @@ class Work(Generic[T]):
 def run(spark: "SparkSession | None", works: Sequence[Work[Any]]) -> None:
     """Run all tasks in one Spark job. Without a session that has a JVM, they run in threads."""
     tasks = [task for work in works for task in work.tasks]
-    if spark is not None and hasattr(spark, "_jsc"):
+    if _has_jvm(spark):
         outcomes = _on_spark(spark, tasks) if tasks else []
     else:
         with ThreadPoolExecutor(min(THREADS_MAX, os.cpu_count() or 1)) as pool:
@@ -83,9 +83,17 @@ def _on_spark(spark: "SparkSession", tasks: Sequence[Task]) -> list[Any]:
         return [PipelineError(f"the Spark job of maintenance failed: {cause}")] * len(tasks)
 
 
+def _has_jvm(spark: "SparkSession | None") -> "TypeGuard[SparkSession]":
+    if spark is None:  # the commands without a session do not import PySpark
+        return False
+    from orderwire.pipeline.spark import compat
+
+    return compat.has_jvm(spark)
+
+
 def cores(spark: "SparkSession | None") -> int:
     """Return how many tasks can run at full speed at the same time."""
-    if spark is None or not hasattr(spark, "_jsc"):
+    if not _has_jvm(spark):
         return 1
     context = spark.sparkContext
     if str(context.master).startswith("local") and hasattr(os, "sched_getaffinity"):

@@ -17,6 +17,7 @@ from pyspark.sql import functions as F
 
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.queries.alignment_inputs import Inputs
+from orderwire.pipeline.spark import compat
 
 TASK_ROWS = 1_000_000
 SLICES_PER_TASK = 32
@@ -111,7 +112,7 @@ def _doubles(values: Sequence[float]) -> Column:
 def _parallelism(rows: DataFrame) -> int:
     spark = rows.sparkSession
     configured = spark.conf.get("spark.sql.shuffle.partitions") or ""
-    cores = spark.sparkContext.defaultParallelism if hasattr(spark, "_jsc") else 1
+    cores = spark.sparkContext.defaultParallelism if compat.has_jvm(spark) else 1
     return max(2, cores, int(configured) if configured.isdigit() else 1)
 
 

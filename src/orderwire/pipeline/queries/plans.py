@@ -10,6 +10,7 @@ import msgspec
 from pyspark.sql import DataFrame, SparkSession
 
 from orderwire.pipeline.errors import OptionError
+from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.janino import compiled_class
 
 _READ_ONLY = (
@@ -56,12 +57,12 @@ class ParsedQuery:
     def __init__(self, session: SparkSession, text: str) -> None:
         """Raises ParseException, or OptionError for any other kind of statement."""
         self._session = session
-        self._java = compiled_class(session._jvm, _SOURCE).newInstance()
-        outline = self._java.parse(session._jsparkSession, text)
+        self._java = compiled_class(compat.jvm(session), _SOURCE).newInstance()
+        outline = self._java.parse(compat.java_session(session), text)
         self.outline = msgspec.json.decode(outline, type=Outline)
         if not self.outline.is_query:
             raise OptionError(_READ_ONLY)
 
     def analyse(self) -> DataFrame:
         """Resolve the names. Raises AnalysisException."""
-        return DataFrame(self._java.analyse(), self._session)
+        return compat.python_frame(self._session, self._java.analyse())

@@ -17,6 +17,7 @@ from pyspark.sql.types import ArrayType, DataType, MapType, StringType, StructFi
 
 from orderwire.pipeline.errors import PipelineError
 from orderwire.pipeline.queries.rows import Rows
+from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.janino import compiled_class
 
 _SOURCE = Path(__file__).with_name("ResultFile.java")
@@ -53,10 +54,10 @@ def stored_rows(
     is_allowed = F.expr(f"{_POSITION_IN_TASK} < {rows_max}")
     checked_line = F.when(is_allowed, line).otherwise(F.raise_error(_TOO_MANY_ROWS))
     lines = result.toDF(*names).select(checked_line.alias("line"))
-    writer = compiled_class(result.sparkSession._jvm, _SOURCE).newInstance()
+    writer = compiled_class(compat.jvm(result.sparkSession), _SOURCE).newInstance()
     with tempfile.NamedTemporaryFile(prefix="orderwire-result-") as file:
         try:
-            exceeded = writer.write(lines._jdf, file.name, rows_max, bytes_max)
+            exceeded = writer.write(compat.java_frame(lines), file.name, rows_max, bytes_max)
         except PySparkException as error:
             if _TOO_MANY_ROWS not in str(error):
                 raise

@@ -13,7 +13,6 @@ import pyarrow as pa
 from pyspark.errors import AnalysisException
 from pyspark.logger import PySparkLogger
 from pyspark.sql import DataFrame, SparkSession
-from pyspark.sql.pandas.types import from_arrow_schema
 from pyspark.sql.types import StringType
 
 from orderwire.pipeline.errors import OptionError
@@ -21,6 +20,7 @@ from orderwire.pipeline.queries.names import DATABASE, SHOW_TABLES, find_table, 
 from orderwire.pipeline.queries.names import table_names as table_names
 from orderwire.pipeline.queries.plans import Outline, ParsedQuery, Reference
 from orderwire.pipeline.queries.rows import Columns
+from orderwire.pipeline.spark import compat
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.scans import LOOKUPS
 from orderwire.pipeline.storage.snapshot import Snapshot
@@ -69,7 +69,7 @@ def disable_error_logs(spark: SparkSession) -> None:
 def table_columns(lake: Lake, table: str) -> Columns:
     """Return a table's columns as a query sees them, without a session. Raises OrderwireError."""
     lake.declare(table)
-    fields = from_arrow_schema(lake.schema(table), prefer_timestamp_ntz=True)
+    fields = compat.spark_schema(lake.schema(table))
     return [(field.name, field.dataType.simpleString()) for field in fields]
 
 
@@ -222,10 +222,7 @@ def _is_plain(reference: Reference) -> bool:
 
 
 def _explanation(result: DataFrame, mode: str) -> list[str]:
-    jvm = result.sparkSession._jvm
-    assert jvm is not None
-    text: str = jvm.PythonSQLUtils.explainString(result._jdf.queryExecution(), mode)
-    return text.rstrip().split("\n")
+    return compat.explanation(result, mode).rstrip().split("\n")
 
 
 def _with_quoted_qualifiers(query: str, views: Mapping[str, str]) -> str:

@@ -7,6 +7,7 @@ from pyspark.errors import AnalysisException
 from pyspark.sql import SparkSession
 
 from orderwire.pipeline.source.datasource import OrderwireDataSource
+from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.shipping import SHIPPED as SHIPPED
 from orderwire.pipeline.spark.shipping import prepare_executors as prepare_executors
 
@@ -24,7 +25,7 @@ def source_format(spark: SparkSession) -> str:
     if prepare_executors(spark):
         spark.dataSource.register(_ShippedSource)
         return _ShippedSource.name()
-    if hasattr(spark, "_jsc") and "PYSPARK_PYTHON" not in os.environ:
+    if compat.has_jvm(spark) and "PYSPARK_PYTHON" not in os.environ:
         # Spark has looked in the `python3` on the PATH, which may be of another environment.
         with suppress(AnalysisException):  # it has found the source there
             spark.dataSource.register(OrderwireDataSource)

@@ -10,15 +10,12 @@ from typing import Any
 
 import pyarrow as pa
 from confluent_kafka import KafkaError, KafkaException, Message, Producer
-from pyspark.sql.datasource import (
-    DataSourceArrowWriter,
-    DataSourceStreamArrowWriter,
-    WriterCommitMessage,
-)
+from pyspark.sql.datasource import DataSourceArrowWriter, WriterCommitMessage
 from pyspark.sql.types import StructType
 
 from orderwire.pipeline.errors import OptionError, PipelineError
 from orderwire.pipeline.source.options import client_settings
+from orderwire.pipeline.spark import compat
 
 _TYPES = {
     "topic": ("string",),
@@ -157,5 +154,5 @@ class OrderwireWriter(_Sink, DataSourceArrowWriter):
     """The writer behind `df.write`."""
 
 
-class OrderwireStreamWriter(_Sink, DataSourceStreamArrowWriter):
+class OrderwireStreamWriter(_Sink, compat.DataSourceStreamArrowWriter):
     """The writer behind `df.writeStream`."""

@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 
 from pyspark.sql import SparkSession
 
+from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.sizes import TASKS_PER_CORE
 from orderwire.pipeline.spark.workers import run_task
 
@@ -27,7 +28,7 @@ def map_tasks(spark: SparkSession, task: Callable[[Any], T], items: Sequence[Any
 @contextmanager
 def described(spark: SparkSession, description: str) -> Iterator[None]:
     """Name this thread's jobs in Spark's UI, and restore the caller's description afterwards."""
-    if not hasattr(spark, "_jsc"):  # Spark Connect has no descriptions
+    if not compat.has_jvm(spark):  # Spark Connect has no descriptions
         yield
         return
     context = spark.sparkContext

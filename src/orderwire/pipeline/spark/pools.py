@@ -5,13 +5,15 @@ import uuid
 from py4j.protocol import Py4JError  # type: ignore[import-untyped]
 from pyspark.sql import SparkSession
 
+from orderwire.pipeline.spark import compat
+
 JVM_ERRORS = (Py4JError, OSError)
 """Any call may raise these once the JVM has ended."""
 
 
 def is_stopped(spark: SparkSession) -> bool:
     """Return whether Spark has stopped, as it does after some internal errors."""
-    return bool(spark._jsc.sc().isStopped())
+    return bool(compat.java_context(spark).isStopped())
 
 
 class JobGroup:
@@ -28,9 +30,9 @@ class JobGroup:
 
     def cancel(self) -> None:
         """Cancel the jobs, including those that have not started yet."""
-        self._spark._jsc.sc().cancelJobGroupAndFutureJobs(self._name)
+        compat.java_context(self._spark).cancelJobGroupAndFutureJobs(self._name)
 
     def has_tasks(self) -> bool:
         """Return whether tasks still run, which they may after their job has been cancelled."""
-        pool = self._spark._jsc.sc().getPoolForName(self._pool)
+        pool = compat.java_context(self._spark).getPoolForName(self._pool)
         return bool(pool.isDefined() and pool.get().runningTasks())

@@ -19,12 +19,14 @@ from pathlib import Path
 
 import msgspec
 from py4j.protocol import Py4JError  # type: ignore[import-untyped]
-from pyspark import SparkConf, SparkContext
+from pyspark import SparkConf
 from pyspark.sql import SparkSession
 
 from orderwire.kernel.java import find_java
 from orderwire.pipeline.errors import OUT_OF_MEMORY, PipelineError, SparkMemoryError
+from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.home import use_installed_pyspark
+from orderwire.pipeline.spark.pools import is_stopped
 from orderwire.pipeline.spark.sizes import BATCH_BYTES
 
 _LOCAL = re.compile(r"local(\[|$|-cluster)")
@@ -100,7 +102,7 @@ def spark_settings(settings: SessionSettings, scratch: Path) -> dict[str, str]:
         }
     else:
         ours["spark.executor.memory"] = f"{settings.memory_mib}m"
-    return ours | dict(settings.more)
+    return ours | compat.SESSION_SETTINGS | dict(settings.more)
 
 
 @contextmanager
@@ -119,7 +121,7 @@ def spark_session(settings: SessionSettings | None = None) -> Iterator[SparkSess
     (scratch / "tmp").mkdir(parents=True, exist_ok=True)
     submitted: dict[str, str] = {}
     if "PYSPARK_GATEWAY_PORT" in os.environ:  # spark-submit has started the JVM
-        SparkContext._ensure_initialized()
+        compat.connect_to_jvm()
         submitted = dict(SparkConf().getAll())
         master = submitted.pop("spark.master")
         if _LOCAL.match(settings.master):
@@ -149,7 +151,7 @@ def spark_session(settings: SessionSettings | None = None) -> Iterator[SparkSess
 
 def kill_jvm() -> None:
     """Internal: end a JVM that is stuck, and the calls that wait for it. The process must exit."""
-    if process := getattr(SparkContext._gateway, "proc", None):
+    if process := compat.jvm_process():
         _killed.set()
         process.kill()
 
@@ -157,14 +159,14 @@ def kill_jvm() -> None:
 @contextmanager
 def _explaining_jvm_failure(session: SparkSession) -> Iterator[None]:
     """Name the cause if the JVM fails. Py4J reports only that its connection is refused."""
-    process = getattr(SparkContext._gateway, "proc", None)  # None under spark-submit
+    process = compat.jvm_process()
     try:
         yield
     except Exception as error:
-        context, text, running = session.sparkContext._jsc, "", False
+        text, running = "", False
         with suppress(Py4JError, OSError):
             text = str(error)  # a Java exception's text comes from the JVM
-            running = context is None or not context.sc().isStopped()
+            running = compat.was_stopped_by_caller(session) or not is_stopped(session)
         if "java.lang.OutOfMemoryError" in text:
             raise SparkMemoryError(OUT_OF_MEMORY) from error
         if running or process is None:

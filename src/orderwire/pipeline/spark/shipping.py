@@ -25,6 +25,7 @@ from py4j.protocol import Py4JJavaError  # type: ignore[import-untyped]
 from pyspark.sql import SparkSession
 
 from orderwire.pipeline.errors import PipelineError
+from orderwire.pipeline.spark import compat
 from orderwire.trace.locations import S3_VARIABLES
 
 SHIPPED = "orderwire-source.zip"
@@ -43,11 +44,12 @@ def prepare_executors(spark: SparkSession, *libraries: str) -> bool:
     It affects the DataFrames that are created afterwards. All executors are assumed to have the
     same packages. Raises PipelineError if they lack one that cannot be sent.
     """
-    if not hasattr(spark, "_jsc"):  # Spark Connect: the server's installation is used
+    if not compat.has_jvm(spark):  # Spark Connect: the server's installation is used
         return False
     context = spark.sparkContext
     with _lock:
-        context.environment.update({n: os.environ[n] for n in S3_VARIABLES if n in os.environ})
+        access = {name: os.environ[name] for name in S3_VARIABLES if name in os.environ}
+        compat.set_worker_variables(context, access)
         if str(context.master).partition("[")[0] == "local" and _use_this_python(spark):
             return False
         if context not in _available:
@@ -71,11 +73,11 @@ def _use_this_python(spark: SparkSession) -> bool:
     environment is not activated.
     """
     context = spark.sparkContext
-    if (python := shutil.which(context.pythonExec)) and _is_this_python(python):
+    if (python := shutil.which(compat.worker_python(context))) and _is_this_python(python):
         return True
     if "PYSPARK_PYTHON" in os.environ:
         return False
-    context.pythonExec = sys.executable
+    compat.set_worker_python(context, sys.executable)
     return True
 
 
@@ -102,12 +104,12 @@ def _missing(context: Any, modules: list[str]) -> list[str]:
     except Py4JJavaError as error:
         if "Cannot run program" not in str(error):
             raise
-        if context.pythonExec != sys.executable:
+        if (command := compat.worker_python(context)) != sys.executable:
             raise PipelineError(
-                f"the executors cannot run {context.pythonExec!r}; set PYSPARK_PYTHON to a Python "
+                f"the executors cannot run {command!r}; set PYSPARK_PYTHON to a Python "
                 f"{sysconfig.get_python_version()} that exists on the driver and all executors"
             ) from None
-        context.pythonExec = "python3"
+        compat.set_worker_python(context, "python3")
         return _missing(context, modules)
     compatible = platform == sysconfig.get_config_var("EXT_SUFFIX")
     if needed := [_DISTRIBUTIONS.get(n, n) for n in missing if n in _REQUIRED or not compatible]:
@@ -127,4 +129,4 @@ def _ship(context: Any, name: str, root: Path, files: Iterable[Path]) -> None:
                 archive.write(root / file, file)
     # Like addPyFile, but unpacked: Python cannot import extension modules from an archive.
     context.addArchive(Path(scratch, name).as_uri())
-    context._python_includes.append(name)
+    compat.extend_worker_path(context, name)

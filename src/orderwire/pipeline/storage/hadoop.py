@@ -3,6 +3,7 @@
 from typing import Any
 
 from orderwire.pipeline.errors import LakeLocationError
+from orderwire.pipeline.spark import compat
 from orderwire.pipeline.storage.lake_files import spark_path
 from orderwire.trace.locations import Location, S3Access, S3Path
 
@@ -16,14 +17,13 @@ def hadoop_path(spark: Any, location: Location) -> str:
     """
     if not isinstance(location, S3Path):
         return spark_path(location)
-    if not hasattr(spark, "_jsc"):  # a Spark Connect server has its own access
+    if not compat.has_jvm(spark):  # a Spark Connect server has its own access
         return f"s3a://{location.key}"
-    apache = spark._jvm.org.apache
-    if not apache.spark.util.Utils.classIsLoadable(f"{_S3A}.S3AFileSystem"):
+    if not compat.has_class(spark, f"{_S3A}.S3AFileSystem"):
         raise LakeLocationError(
             f"Spark needs Hadoop's S3A connector to open {location}; run this through "
             "spark-submit --packages org.apache.hadoop:hadoop-aws:"
-            f"{apache.hadoop.util.VersionInfo.getVersion()}"
+            f"{compat.jvm(spark).org.apache.hadoop.util.VersionInfo.getVersion()}"
         )
     access = S3Access.from_environment()
     provider = f"{_S3A}.{'Temporary' if access.token else 'Simple'}AWSCredentialsProvider"
@@ -39,5 +39,5 @@ def hadoop_path(spark: Any, location: Location) -> str:
     prefix = f"fs.s3a.bucket.{location.key.partition('/')[0]}."
     for name, value in settings.items():
         if value:
-            spark.sparkContext._jsc.hadoopConfiguration().set(prefix + name, value)
+            compat.java_context(spark).hadoopConfiguration().set(prefix + name, value)
     return f"s3a://{location.key}"

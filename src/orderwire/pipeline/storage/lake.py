@@ -532,9 +532,9 @@ class Lake(Catalog):
 
 def spark_schema(name: str) -> "StructType":
     """Return a built-in table's schema in Spark's types."""
-    from pyspark.sql.pandas.types import from_arrow_schema
+    from orderwire.pipeline.spark import compat
 
-    return from_arrow_schema(_settings(name).schema)
+    return compat.spark_schema(_settings(name).schema)
 
 
 def _settings(name: str) -> TableSettings:

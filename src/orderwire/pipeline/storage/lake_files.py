@@ -51,22 +51,21 @@ def read_parquet(
 
     `partitions` supplies the partition columns of files that lack them.
     """
-    from pyspark.sql.pandas.types import from_arrow_schema, to_arrow_schema
-
+    from orderwire.pipeline.spark import compat
     from orderwire.pipeline.spark.shipping import prepare_executors
 
     prepare_executors(spark)
-    columns = from_arrow_schema(schema, prefer_timestamp_ntz=True)
+    columns = compat.spark_schema(schema)
     if not files:
         return spark.createDataFrame([], columns)
     if partitions or isinstance(locate(files[0]), S3Path):
         tasks = len(files)
-        if hasattr(spark, "_jsc"):  # not Spark Connect
+        if compat.has_jvm(spark):
             tasks = min(tasks, TASKS_PER_CORE * spark.sparkContext.defaultParallelism)
         read = partial(
             read_batches,
             files=files,
-            schema=to_arrow_schema(columns, timezone="UTC"),
+            schema=compat.arrow_schema(columns),
             partitions=partitions,
         )
         return spark.range(len(files), numPartitions=tasks).mapInArrow(read, columns)
@@ -76,9 +75,9 @@ def read_parquet(
 
 def arrow_columns(frame: "DataFrame") -> pa.Schema:
     """Return the schema with which a DataFrame is stored: every field is nullable."""
-    from pyspark.sql.pandas.types import to_arrow_schema
+    from orderwire.pipeline.spark import compat
 
-    return to_arrow_schema(frame.schema.toNullable(), timezone="UTC")
+    return compat.arrow_schema(frame.schema.toNullable())
 
 
 def reset_folder(folder: Location) -> None:

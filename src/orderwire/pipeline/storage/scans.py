@@ -16,14 +16,13 @@ from typing import Any
 
 import pyarrow as pa
 from py4j.protocol import Py4JJavaError  # type: ignore[import-untyped]
-from pyspark.java_gateway import ensure_callback_server_started
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
-from pyspark.sql.pandas.types import from_arrow_schema, to_arrow_schema
 from pyspark.sql.types import StructType
 
 from orderwire.pipeline.decoding.formats.tags.columns import is_tag_table
 from orderwire.pipeline.decoding.kinds import TIME
+from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.janino import compiled_class
 from orderwire.pipeline.spark.shipping import prepare_executors
 from orderwire.pipeline.spark.workers import run_partition
@@ -73,7 +72,11 @@ def read_table(
     chosen = sorted(table.files) if files is None else files
     partitions = {path: table.partition(path) for path in chosen if path in table.files}
     is_logged = bool(chosen) and len(partitions) == len(chosen)
-    if is_logged and hasattr(spark, "_jsc") and (source := _compiled(spark._jvm, _SCAN_SOURCE)):
+    if (
+        is_logged
+        and compat.has_jvm(spark)
+        and (source := _compiled(compat.jvm(spark), _SCAN_SOURCE))
+    ):
         return _scan(spark, source.newInstance(), table, schema, partitions)
     ours = f"{table.root}/data/"  # these files hold their partition columns
     lacking = {path: at for path, at in partitions.items() if at and not path.startswith(ours)}
@@ -86,7 +89,7 @@ def _read_with_delta(spark: SparkSession, table: Snapshot, schema: pa.Schema) ->
     if schema.names == table.columns.names:
         return rows
     # A built-in table may be older than some of its columns.
-    wanted = from_arrow_schema(schema, prefer_timestamp_ntz=True)
+    wanted = compat.spark_schema(schema)
     lacking = [field for field in wanted if field.name not in table.columns.names]
     nulls = {field.name: F.lit(None).cast(field.dataType) for field in lacking}
     return rows.withColumns(nulls).select(*schema.names)
@@ -97,9 +100,9 @@ def _scan(
 ) -> DataFrame:
     """Return the rows of these files through `index`, a new LakeScan."""
     prepare_executors(spark)
-    jvm: Any = spark._jvm
-    session = spark._jsparkSession
-    columns = from_arrow_schema(schema, prefer_timestamp_ntz=True).toNullable()
+    jvm = compat.jvm(spark)
+    session = compat.java_session(spark)
+    columns = compat.spark_schema(schema).toNullable()
     utf8 = jvm.System.getProperty("sun.jnu.encoding") == "UTF-8"
     local = all(path.startswith("/") and (utf8 or path.isascii()) for path in files)
     root = table.root
@@ -120,10 +123,10 @@ def _scan(
     partition_columns = StructType([columns[name] for name in next(iter(files.values()))])
     index.open(
         spark_path(root) if isinstance(root, Path) else str(root),
-        session.parseDataType(partition_columns.json()),
+        compat.java_type(spark, partition_columns),
         zlib.compress(json.dumps(listing).encode(), 1),  # Py4J passes long texts slowly
     )
-    java_columns, rows = session.parseDataType(columns.json()), table.files.column("num_records")
+    java_columns, rows = compat.java_type(spark, columns), table.files.column("num_records")
     total_rows = sum(rows[path] or 0 for path in files)
     index.estimateSize(total_rows, java_columns)
     has_lookups = (
@@ -134,14 +137,14 @@ def _scan(
         and spark.conf.get(LOOKUPS, None) == "true"
     )
     if has_lookups or not local:
-        ensure_callback_server_started(spark.sparkContext._gateway)  # type: ignore[no-untyped-call]
+        compat.start_callback_server(spark)
         reader = _Consumer(partial(_plan, spark, schema, files))
         relation = index.delegated(session, java_columns, reader)
     if has_lookups and (rule := _compiled(jvm, _LOOKUPS_SOURCE, _SCAN_SOURCE)):
         rule.newInstance().enable(relation)
     if local:
         relation = index.parquet(session, java_columns)
-    return DataFrame(session.baseRelationToDataFrame(relation), spark)
+    return compat.python_frame(spark, session.baseRelationToDataFrame(relation))
 
 
 def _plan(spark: SparkSession, schema: pa.Schema, files: _Partitions, request: Any) -> None:
@@ -155,14 +158,14 @@ def _plan(spark: SparkSession, schema: pa.Schema, files: _Partitions, request: A
         rows = _look_up(spark, pa.schema(fields), list(chosen), search)
     else:
         rows = read_parquet(spark, pa.schema(fields), list(chosen), chosen)
-    request.add(rows._jdf)
+    request.add(compat.java_frame(rows))
 
 
 def _look_up(
     spark: SparkSession, schema: pa.Schema, files: list[str], search: Mapping[str, Any]
 ) -> DataFrame:
-    columns = from_arrow_schema(schema, prefer_timestamp_ntz=True)
-    wanted = to_arrow_schema(columns, timezone="UTC")
+    columns = compat.spark_schema(schema)
+    wanted = compat.arrow_schema(columns)
     selection = Selection(search["names"], search["times_us"])
     read = partial(read_matches, selection=selection)
     if search["extremes"]:

@@ -39,7 +39,7 @@ def kafka() -> Any:
     try:
         import confluent_kafka.admin
     except ImportError as error:
-        remedy = advice(error) if isinstance(error, ModuleNotFoundError) else None
+        remedy = advice(error)
         raise LocalProtocolError(f"Persistent() needs confluent-kafka: {remedy or error}") from None
     return confluent_kafka
 

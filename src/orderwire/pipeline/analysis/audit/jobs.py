@@ -54,6 +54,7 @@ from orderwire.pipeline.analysis.audit.topic_trace import read_topic
 from orderwire.pipeline.analysis.event_source import file_events, topic_source
 from orderwire.pipeline.analysis.named_source import EVENTS, Named, NamedTopic, named_source
 from orderwire.pipeline.ingestion.builtin import decoded_events
+from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.shipping import prepare_executors
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.trace.errors import TraceError
@@ -190,7 +191,7 @@ def audit_frame(events: DataFrame, options: AuditOptions | None = None) -> Itera
             events = events.withColumn(name, F.lit(None).cast("bigint"))
     spark, splitter = events.sparkSession, None
     with closing(ShuffledRounds(events)) as rounds, ExitStack() as held:
-        if hasattr(spark, "_jsc"):  # Spark Connect has no RDDs
+        if compat.has_jvm(spark):  # Spark Connect has no RDDs
             splitter = LargeRuns(spark, held.enter_context(Engine(spark)), options, events)
         yield audit_in_rounds(spark, plan_frame(events, options), options, rounds, splitter)
 

@@ -28,6 +28,7 @@ from orderwire.kernel import NS_PER_S
 from orderwire.kernel.parsing import UNREADABLE
 from orderwire.pipeline.analysis.audit.tasks import pack, unpack
 from orderwire.pipeline.errors import PipelineError
+from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.shipping import prepare_executors
 from orderwire.pipeline.storage.hadoop import hadoop_path
 from orderwire.trace.locations import Location, locate, open_input, put, remove_folder
@@ -308,6 +309,7 @@ def start_live_audit(
     writer = messages.writeStream.queryName("live audit").foreachBatch(audit.take)
     writer = writer.option("checkpointLocation", hadoop_path(messages.sparkSession, checkpoint))
     if every is None:
+        compat.require_available_now(messages.sparkSession)
         writer = writer.trigger(availableNow=True)
     else:
         writer = writer.trigger(processingTime=every)

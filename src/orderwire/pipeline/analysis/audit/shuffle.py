@@ -25,6 +25,7 @@ from orderwire.pipeline.analysis.audit.tasks import (
     pairs_from_rows,
     rows_of,
 )
+from orderwire.pipeline.spark import compat
 from orderwire.trace.events import EventKind, RunSettings
 from orderwire.trace.schema import arrow_schema
 from orderwire.verify.batch.audit import AuditOptions
@@ -88,7 +89,8 @@ class ShuffledRounds:
             copied = _shared_out(self._events, tasks)
         elif first.group is not None:
             copied = _copy_to_parts(self._events, tasks)
-        return copied.repartitionById(min(len(tasks), PARTITIONS_MAX), F.col("slice").cast("int"))
+        count = min(len(tasks), PARTITIONS_MAX)
+        return compat.repartition_by_id(copied, count, F.col("slice").cast("int"))
 
 
 def plan_frame(events: DataFrame, options: AuditOptions) -> dict[str, Plan]:

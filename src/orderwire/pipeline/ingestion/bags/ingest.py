@@ -41,6 +41,7 @@ from orderwire.pipeline.ingestion.bags.tasks import (
 from orderwire.pipeline.ingestion.typed.dead_letters import SUFFIX
 from orderwire.pipeline.ingestion.typed.landing import Landing, appending
 from orderwire.pipeline.journal.bag_positions import Expected
+from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.jobs import described
 from orderwire.pipeline.spark.shipping import prepare_executors
 from orderwire.pipeline.spark.sizes import TASKS_PER_CORE, groups_of
@@ -102,7 +103,7 @@ def ingest_files(
     Raises:
         PipelineError: An argument is invalid, or the lake cannot be used.
     """
-    if not hasattr(spark, "_jsc"):
+    if not compat.has_jvm(spark):
         raise OptionError("ingesting files needs a session with its own JVM")
     paths, folders = _find([files] if isinstance(files, str | PathLike) else files)
     type_files = paths_of(types)

@@ -37,6 +37,7 @@ from orderwire.pipeline.ingestion.typed.landing import COMMIT_ATTEMPTS_MAX
 from orderwire.pipeline.ingestion.typed.target import Target
 from orderwire.pipeline.maintenance import operations
 from orderwire.pipeline.maintenance.old_rows import bounds_ms
+from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.jobs import described, map_tasks
 from orderwire.pipeline.spark.shipping import prepare_executors
 from orderwire.pipeline.spark.sizes import groups_of
@@ -113,7 +114,7 @@ def import_history(
         PipelineError: An argument is invalid, or the lake cannot be used.
     """
     options = arguments.checked_options(locals())
-    if not hasattr(spark, "_jsc"):
+    if not compat.has_jvm(spark):
         raise OptionError("importing files needs a session with its own JVM")
     arguments.check_table(lake, table)
     found, others = arguments.find_files(files, lake)

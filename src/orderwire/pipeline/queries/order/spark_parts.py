@@ -12,6 +12,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from orderwire.pipeline.queries.order.parts import DRIVER, Keyed, Step, apply_step
+from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.workers import run_partition
 
 _CHUNK_BYTES = 1 << 20
@@ -76,7 +77,7 @@ class SparkParts:
         chunks = self._chunks
         for other in others:
             chunks = chunks.union(other._chunks)
-        return type(self)(chunks.repartitionById(count, "key"))
+        return type(self)(compat.repartition_by_id(chunks, count, F.col("key")))
 
     def keep(self) -> tuple[Self, list[Any]]:
         """See `Parts`. Spark deletes the stored values when no DataFrame needs them any more."""
