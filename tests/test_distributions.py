@@ -25,7 +25,7 @@ def requirements(*extras):
 
 def test_the_extras_add_up_to_the_full_distribution():
     full, extras = set(FULL["project"]["dependencies"]), FULL["project"]["optional-dependencies"]
-    (kafka,) = requirements("persistent") - full  # `spark` adds an extra to it
+    (kafka,) = requirements("persistent") - full  # `registry` adds an extra to it
     assert requirements("spark", "web", "mdns") - {kafka} == full
     assert requirements("all") - {kafka} == full.union(*extras.values())
     for extra, added in extras.items():
@@ -52,6 +52,14 @@ def test_advice_installs_the_missing_package(project, monkeypatch):
         named = re.findall(r"pip install '.*\[(\w+)\]'", message)
         assert set(named) <= project["optional-dependencies"].keys(), message
     assert f"{project['name']}[mcap]" in advice(ModuleNotFoundError(name="mcap"), "spark")
+
+
+def test_the_pipeline_leaves_a_platform_its_own_libraries(monkeypatch):
+    needed = " ".join(requirements("pipeline"))
+    assert not re.findall("pyspark|grpcio|cryptography|schemaregistry|plotly|matplotlib", needed)
+    monkeypatch.setattr("importlib.metadata.distributions", lambda name: [])
+    for module in ("deltalake", "confluent_kafka", "cramjam"):
+        assert "'./core[pipeline]' in" in advice(ModuleNotFoundError(name=module), "spark")
 
 
 @pytest.fixture

@@ -11,6 +11,7 @@ from isolation import host_network
 
 ROOT = Path(__file__).parents[3]
 FULL, CORE = (tomllib.loads((ROOT / d / "pyproject.toml").read_text()) for d in (".", "core"))
+PINS = ROOT / "constraints.txt"
 UV = os.environ.get("UV", "uv")
 GIT = f"git+{ROOT.as_uri()}"
 
@@ -26,7 +27,6 @@ class Environment:
 
     def __init__(self, folder, requirement, *, compiler=True):
         self.folder, self.bin = folder, folder / "venv/bin"
-        (folder / "pins.txt").write_text("\n".join(FULL["tool"]["uv"]["constraint-dependencies"]))
         self.run(UV, "venv", "--python", sys.executable, "venv")
         self.install(requirement, compiler=compiler)
 
@@ -41,7 +41,7 @@ class Environment:
     def install(self, requirement, *, compiler=True):
         more = {} if compiler else {"CC": "false"}
         with host_network():
-            self.run(UV, "pip", "install", "-c", "pins.txt", "-p", "venv", requirement, **more)
+            self.run(UV, "pip", "install", "-c", PINS, "-p", "venv", requirement, **more)
         self.run(UV, "pip", "check", "-p", "venv")
 
     def orderwire(self, *arguments, status=0):
