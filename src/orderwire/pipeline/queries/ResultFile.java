@@ -1,11 +1,14 @@
 // Runs a query in one job, and copies its lines from the executors' disks to a file. See results.py.
 
 import java.io.*;
+import java.lang.invoke.MethodHandles;
+import java.lang.invoke.MethodType;
 
 import org.apache.spark.SparkEnv;
 import org.apache.spark.rdd.RDD;
 import org.apache.spark.sql.Encoders;
 import org.apache.spark.sql.classic.Dataset;
+import org.apache.spark.storage.BlockManager;
 import org.apache.spark.storage.BlockResult;
 import org.apache.spark.storage.RDDBlockId;
 import org.apache.spark.storage.StorageLevel;
@@ -16,7 +19,7 @@ public class ResultFile {
     private long bytes;
 
     /** Return the limit that the result exceeds, "rows" or "bytes"; null if the file is complete. */
-    public String write(Dataset lines, String path, long rowsMax, long bytesMax) throws Exception {
+    public String write(Dataset lines, String path, long rowsMax, long bytesMax) throws Throwable {
         // Spark stores arrays of bytes with Kryo, but rows with Java's slower serialization.
         Dataset bytesOfLines = lines.as(Encoders.BINARY());
         RDD stored = bytesOfLines.rdd().persist(StorageLevel.DISK_ONLY());
@@ -36,9 +39,16 @@ public class ResultFile {
         }
     }
 
-    private void copy(RDD stored, int part, OutputStream file, long bytesMax) throws IOException {
+    /** Janino cannot list the methods of Spark 4.3's SparkEnv, because one needs a missing class. */
+    private static BlockManager blockManager(RDD stored) throws Throwable {
+        return (BlockManager) MethodHandles.publicLookup()
+            .findVirtual(SparkEnv.class, "blockManager", MethodType.methodType(BlockManager.class))
+            .invokeWithArguments(new Object[] {stored.context().env()});
+    }
+
+    private void copy(RDD stored, int part, OutputStream file, long bytesMax) throws Throwable {
         RDDBlockId id = new RDDBlockId(stored.id(), part);
-        Option block = SparkEnv.get().blockManager().get(id, stored.elementClassTag());
+        Option block = blockManager(stored).get(id, stored.elementClassTag());
         if (block.isEmpty()) throw new IOException("an executor with a part of the result was lost");
         // A block stays locked until it has been read to its end.
         for (Iterator rows = ((BlockResult) block.get()).data(); rows.hasNext();) {
