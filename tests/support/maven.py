@@ -88,8 +88,10 @@ def connector_jars() -> list[str]:
 
 def delta_jars(version: str = NEWEST) -> list[str]:
     """Return the jars of delta-spark that this version of PySpark lacks."""
-    jars = resolve_jars(DELTA_CONNECTORS[_minor(version)], exclude=_IN_PYSPARK)
-    return [jar for jar in jars if Path(jar).name.startswith(("delta-", "unitycatalog-"))]
+    # No test uses Unity Catalog, and Maven does not find the client that delta-spark 4.5.0 names.
+    exclude = (*_IN_PYSPARK, "io.unitycatalog:*")
+    jars = resolve_jars(DELTA_CONNECTORS[_minor(version)], exclude)
+    return [jar for jar in jars if Path(jar).name.startswith("delta-")]
 
 
 def iceberg_jars(version: str) -> list[str]:
