@@ -355,6 +355,7 @@ MOVED = {
     "participant.total_settings": "participant.total.settings",
     "participant.total_tracing": "participant.total.tracing",
     "pipeline.account.arrivals": "pipeline.sequences.arrivals",
+    "pipeline.account.frames": "pipeline.queries.completeness.query",
     "pipeline.account.known_samples": "pipeline.sequences.known_samples",
     "pipeline.account.numbering": "pipeline.sequences.numbering",
     "pipeline.account.packing": "pipeline.sequences.packing",

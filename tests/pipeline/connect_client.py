@@ -10,7 +10,7 @@ from pathlib import Path
 
 from pyspark.sql import SparkSession
 
-from orderwire.pipeline import causal_past, replay_order
+from orderwire.pipeline import Lake, causal_past, gaps, replay_order
 from orderwire.pipeline.analysis.audit.jobs import audit_frame
 from orderwire.pipeline.analysis.audit.live import LiveAudit, start_live_audit
 from orderwire.pipeline.ingestion.builtin import TopicSource
@@ -25,6 +25,14 @@ def typed_rows(
     writer = writer.format("memory").queryName("typed").option("checkpointLocation", checkpoint)
     writer.start().awaitTermination()
     return [list(row) for row in spark.sql("select n, string(_raw) from typed").collect()]
+
+
+def gaps_found(spark: SparkSession, servers: str, topic: str, folder: str) -> list[list[object]]:
+    """Return the gaps of an empty lake, and of the table `typed` without its first row."""
+    Path(folder).mkdir()
+    table = spark.table("typed").where("_offset > 0")
+    results = gaps(spark, Lake(folder)), gaps(spark, table, log=servers, topics=topic)
+    return [sorted(row.state for row in each.collect()) for each in results]
 
 
 def main(topic_at: str, trace: str, folder: str, json_topic: str) -> None:
@@ -44,6 +52,7 @@ def main(topic_at: str, trace: str, folder: str, json_topic: str) -> None:
     past = replay_order(causal_past(chain, chain["_stream"] == 3))
     told = {
         "typed": typed_rows(spark, servers, json_topic, f"{folder}-typed"),
+        "gaps": gaps_found(spark, servers, json_topic, f"{folder}-lake"),
         "past": [row["_stream"] for row in past.collect()],
         "session": type(spark).__module__,
         "records": records.count(),

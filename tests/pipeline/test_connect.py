@@ -66,6 +66,7 @@ def test_a_connect_client_reads_a_topic_and_audits_it(
     expected, _ = audit(TableSource(table))
     assert told == {
         "typed": [[1, None], [None, "{"]],
+        "gaps": [[], ["dead_letter", "lost"]],
         "session": "pyspark.sql.connect.session",
         "past": [1, 2],
         "records": records,

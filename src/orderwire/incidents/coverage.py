@@ -6,22 +6,9 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from orderwire.kernel.names import overlap
-from orderwire.pipeline.account.report import AFTER_ACCOUNT, Coverage, Gap, GapReport
+from orderwire.pipeline.account.report import AFTER_ACCOUNT, Coverage, Gap, GapReport, unknown
 
 BEFORE, AFTER = "before_account", AFTER_ACCOUNT
-
-
-def unknown(source: str, topic: str, start_ns: int | None, end_ns: int | None, reason: str) -> Gap:
-    """Return a gap of unknown size."""
-    return Gap(
-        source=source,
-        topic=topic,
-        start_ns=start_ns,
-        end_ns=end_ns,
-        state="unknown",
-        count=None,
-        reason=reason,
-    )
 
 
 def beyond_sources(report: GapReport, start_ns: int | None, end_ns: int | None) -> list[Gap]:

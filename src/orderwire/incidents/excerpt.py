@@ -9,7 +9,7 @@ from typing import NamedTuple
 from confluent_kafka import KafkaException
 from msgspec.structs import replace
 
-from orderwire.incidents.coverage import beyond_account, beyond_sources, unknown
+from orderwire.incidents.coverage import beyond_account, beyond_sources
 from orderwire.incidents.latched import LatchedSearch
 from orderwire.incidents.scan import Scan
 from orderwire.incidents.span import Span
@@ -19,7 +19,7 @@ from orderwire.kernel import NS_PER_MS, NS_PER_S
 from orderwire.participant.samples import Sample
 from orderwire.persistence.schemas import SCHEMAS_TOPIC, LogSchemas
 from orderwire.persistence.status.runs import Run, Source
-from orderwire.pipeline.account.report import Gap
+from orderwire.pipeline.account.report import Gap, unknown
 from orderwire.pipeline.errors import BrokerUnavailableError, PipelineError, UnknownTopicError
 from orderwire.pipeline.log.kafka_client import REQUEST_SECONDS_MAX, KafkaClient
 from orderwire.pipeline.log.names import Catalog

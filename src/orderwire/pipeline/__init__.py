@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING, Any
 from orderwire.kernel.extras import optional_imports
 
 if TYPE_CHECKING:
-    from orderwire.pipeline.account.frames import gaps
     from orderwire.pipeline.account.lakes import find_gaps
     from orderwire.pipeline.account.report import Assumption, Coverage, Gap, GapReport
     from orderwire.pipeline.analysis.audit.follow import FollowedAudit, RunUpdate, follow_audit
@@ -49,6 +48,7 @@ if TYPE_CHECKING:
     from orderwire.pipeline.maintenance.upkeep import Maintenance
     from orderwire.pipeline.queries.alignment import align
     from orderwire.pipeline.queries.causality.query import causes
+    from orderwire.pipeline.queries.completeness.query import gaps
     from orderwire.pipeline.queries.order.queries import causal_future, causal_past, replay_order
     from orderwire.pipeline.spark.session import SessionSettings, spark_session
     from orderwire.pipeline.storage.lake import Lake
@@ -106,7 +106,6 @@ _MODULES = (
     "account.report",
     "account.lakes",
     "spark.session",
-    "account.frames",
     "ingestion.builtin",
     "ingestion.typed.ingest",
     "queries.order.queries",
@@ -116,6 +115,7 @@ _MODULES = (
     "analysis.audit.follow",
     "queries.alignment",
     "queries.causality.query",
+    "queries.completeness.query",
 )
 """Where the names are defined. Those that need no Spark come first."""
 

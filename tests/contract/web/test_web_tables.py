@@ -190,6 +190,8 @@ def test_gaps_belong_to_their_table_devices_and_times(site, tmp_path):
         assert site.get("gaps", table, start=began, end=began + 9_000)["shades"] == []
     write_deltalake(site.lake / "foreign", pa.table({"_time": times([began]), "n": [1]}))
     assert site.get("gaps", "foreign")["has_account"] is False
+    write_deltalake(site.lake / "copy", Lake(site.lake).read_arrow("heat"))
+    assert site.get("gaps", "copy")["has_account"] is False
 
 
 def test_an_ingested_tag_from_an_array_is_listed_and_held_until_a_loss(tmp_path):

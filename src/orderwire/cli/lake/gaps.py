@@ -15,12 +15,19 @@ from orderwire.cli.options.spark import JSON
 from orderwire.cli.options.times import TIME_HELP, check_window, time_ns, time_text
 from orderwire.cli.shell.gap_output import gap_json, gap_table, gap_totals, has_only_startups
 from orderwire.cli.shell.output import EXIT_FAILED, emit, emit_json, escape_controls, progress
-from orderwire.incidents.coverage import beyond_account, unknown
+from orderwire.incidents.coverage import beyond_account
 from orderwire.kernel import OrderwireError
 from orderwire.pipeline.account.amendments.explanations import EXPLANATIONS, explained
 from orderwire.pipeline.account.filters import select
 from orderwire.pipeline.account.lakes import find_gaps
-from orderwire.pipeline.account.report import INTENDED, Assumption, Coverage, GapReport
+from orderwire.pipeline.account.report import (
+    INTENDED,
+    NO_ACCOUNT,
+    Assumption,
+    Coverage,
+    GapReport,
+    unknown,
+)
 from orderwire.pipeline.account.startups import with_summed_startups
 from orderwire.pipeline.log.names import has_wildcard
 from orderwire.pipeline.storage.lake import Lake
@@ -78,7 +85,7 @@ def command(
     """List what was published but is not in the tables. Needs no Java.
 
     Exits with status 1 if anything selected is lost, unknown or duplicated, unless `orderwire lake
-    explain` has a reason for it. A source, topic or time that the lake has no account of is
+    explain` has a reason for it. A table, source, topic or time that the lake has no account of is
     unknown.
 
     Example: orderwire lake gaps --lake lake --source fleet/r1 --start 2026-01-31T09:30
@@ -117,7 +124,7 @@ def _selected(
 ) -> GapReport:
     """Find the gaps, and add an unknown one for each selection that the account lacks."""
     found = find_gaps(lake, sources=sources, topics=topics)
-    if _is_empty(found) and not lake.tables():
+    if _is_empty(found) and not (found.unchecked or lake.tables()):
         raise click.UsageError(f"{lake.root} has no tables; name a lake, not one of its tables")
     report = select(found, start_ns=start_ns, end_ns=end_ns)
     whole = cache(lambda: find_gaps(lake))
@@ -127,7 +134,7 @@ def _selected(
         part = select(found, sources=source)
         added += beyond_account(part, start_ns, end_ns)
         if _is_empty(part):
-            added.append(unknown(source, "**", start_ns, end_ns, "no_account"))
+            added.append(unknown(source, "**", start_ns, end_ns, NO_ACCOUNT))
             known = some_names({each.source for each in whole().coverage})
             warnings.append(f"--source {source!r} selects nothing; the sources are: {known}")
     for topic in topics:
@@ -135,7 +142,7 @@ def _selected(
         added += beyond_account(part, start_ns, end_ns)
         names = {each.topic for each in part.coverage}
         if _is_empty(part):
-            added.append(unknown("", topic, start_ns, end_ns, "no_account"))
+            added.append(unknown("", topic, start_ns, end_ns, NO_ACCOUNT))
             known = some_names({each.topic for each in whole().coverage})
             warnings.append(f"--topic {topic!r} selects nothing; the topics are: {known}")
         elif names and all(map(has_wildcard, names)) and not has_wildcard(topic):
@@ -147,7 +154,7 @@ def _selected(
         added += beyond_account(found, start_ns, end_ns)
     gaps = [*report.gaps, *dict.fromkeys(added)]
     if not (gaps or report.coverage):
-        gaps.append(unknown("", "**", start_ns, end_ns, "no_account"))
+        gaps.append(unknown("", "**", start_ns, end_ns, NO_ACCOUNT))
         warnings.append("the lake has no account; an ingest of topics starts one")
     if plain := {each.topic for each in report.coverage if each.rows and not each.source}:
         warnings.append(
@@ -158,7 +165,7 @@ def _selected(
 
 
 def _is_empty(report: GapReport) -> bool:
-    return not (report.coverage or report.gaps)
+    return not report.coverage and all(gap.table in report.unchecked for gap in report.gaps)
 
 
 def some_names(names: set[str]) -> str:
@@ -173,6 +180,9 @@ def _summary(report: GapReport) -> str:
     verdict = f"{outcome} ({gap_totals(report.gaps)})." if report.gaps else "No gaps."
     if report.assumptions and not report.gaps:
         verdict = "No gaps are known, but that rests on assumptions."
+    if report.unchecked:
+        verdict = verdict if report.gaps else "The checked tables have no known gaps."
+        verdict += f" Not checked: {escape_controls(some_names(set(report.unchecked)))}."
     if not report.has_failures and any(
         it.explanation or it.state in INTENDED for it in report.gaps
     ):
@@ -196,10 +206,11 @@ def report_json(report: GapReport) -> dict[str, Any]:
     gaps = with_summed_startups(report.gaps, STARTUPS_LISTED_MAX)
     return {
         "as_of": time_text(report.as_of_ns),
-        "complete": not report.gaps,
+        "complete": not (report.gaps or report.unchecked),
         "summary": _summary(report),
         "gaps": [gap_json(gap) | {"table": gap.table} for gap in gaps],
         "coverage": [_interval_json(each) for each in report.coverage],
+        "unchecked": report.unchecked,
         "warnings": report.warnings,
         "assumptions": [_interval_json(each) for each in report.assumptions],
     }

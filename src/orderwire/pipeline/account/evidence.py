@@ -80,6 +80,17 @@ class LetterRun(NamedTuple):
     """That of the first."""
 
 
+class Fault(NamedTuple):
+    """Samples of one topic that have reached the log, and whose rows are missing or wrong."""
+
+    topic: str
+    """Empty for the topic or the pattern of their series."""
+    span: Span
+    """Its `records` counts them. Other topics may have numbers in between."""
+    state: State
+    reason: str | None
+
+
 class Backfill(NamedTuple):
     """One topic of a robot's bag, all of whose messages have a row."""
 
@@ -110,6 +121,8 @@ class Evidence:
     """Returns those among some numbers of a series."""
     rows: Numbers | None = None
     """What the tables and their dead letters hold now, if they were read."""
+    faults: Mapping[Series, Sequence[Fault]] = field(default_factory=dict)
+    """In place of `rows`, if Spark has compared them with the log. The series have no names."""
     sources: Sequence[Source] = ()
     read_ms: int = 0
     """When the status records were read."""

@@ -126,15 +126,20 @@ class Holdings:
         """The tables that have the rows: a fleet's, or else this one."""
         if not fleet_layout.is_position(self.journal):
             return [self]
+        lake, names = Lake(self.lake.root.parent), self.fleet_tables()
+        for name in names:
+            lake.declare(name)
+        return [Holdings(Journal(lake, name)) for name in names]
+
+    def fleet_tables(self) -> list[str]:
+        """Return the names of the `members` of a fleet's position."""
         lake, names = Lake(self.lake.root.parent), []
         if self.record and self.record.fleet:
             names = sorted({*self.record.fleet.tables, *self.record.fleet.staged})
         elif self._fleet_ledger():
             names = [name for name in lake.tables() if not name.endswith(DEAD_SUFFIX)]
             names = [n for n in names if lake.recorded(n, fleet_migration.APPLICATION) is not None]
-        for name in names:
-            lake.declare(name)
-        return [Holdings(Journal(lake, name)) for name in names]
+        return names
 
     @property
     def has_upserts(self) -> bool:

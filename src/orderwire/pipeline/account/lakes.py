@@ -18,6 +18,7 @@ from orderwire.pipeline.account.readings import Reading, Readings, status_folder
 from orderwire.pipeline.account.report import Coverage, Gap, GapReport
 from orderwire.pipeline.account.subsets import restricted
 from orderwire.pipeline.account.topics import DELETED
+from orderwire.pipeline.account.unchecked import unchecked_reports
 from orderwire.pipeline.errors import FencedError, InterferenceError, LakeError
 from orderwire.pipeline.journal import fleet_layout
 from orderwire.pipeline.journal.journal import RAW, Journal
@@ -46,6 +47,7 @@ def find_gaps(
 
     It reads the account that each ingest keeps, and the dead letters. It reads a whole table
     only if another program has changed the table, or no ingest has given it an account yet.
+    A table that only another program has written is listed as `unchecked`, whatever is selected.
 
     Args:
         lake: The lake. Its ingests may be running.
@@ -59,16 +61,17 @@ def find_gaps(
     """
     sources = [sources] if isinstance(sources, str) else list(sources)
     topics = [topics] if isinstance(topics, str) else list(topics)
-    concerned, others = [], []
+    concerned, others, unchecked = [], [], []
     for report in table_reports(lake):
         part = select(report, sources=sources, topics=topics, start_ns=start_ns, end_ns=end_ns)
-        if part.coverage or part.gaps or (report.warnings and not report.coverage):
+        if report.unchecked:  # it may hold any source and topic
+            unchecked.append(report)
+        elif part.coverage or part.gaps or (report.warnings and not report.coverage):
             concerned.append(part)
         else:
             others.append(part)
-    return explained(
-        combined(concerned or others), EXPLANATIONS.load(lake).values(), start_ns, end_ns
-    )
+    report = combined([*(concerned or others), *unchecked])
+    return explained(report, EXPLANATIONS.load(lake).values(), start_ns, end_ns)
 
 
 def ingests_of(lake: Lake) -> Iterator[tuple[Lake, str]]:
@@ -85,10 +88,15 @@ def ingests_of(lake: Lake) -> Iterator[tuple[Lake, str]]:
 
 
 def table_reports(lake: Lake, run: RunTasks = map, *, recompute: bool = False) -> list[GapReport]:
-    """Return a report for each ingest's table, and one for a fleet. Raises PipelineError."""
+    """Return a report for each table, but only one for a fleet's. Raises PipelineError."""
     if not lake.root.is_dir():
         raise LakeError(f"there is no lake at {lake.root}; check the path, or ingest a topic first")
-    return [table_report(*each, run, recompute=recompute) for each in ingests_of(lake)]
+    reports, checked = [], set()
+    for home, table in ingests_of(lake):
+        reports.append(report := table_report(home, table, run, recompute=recompute))
+        if home is lake and (report.coverage or report.gaps or report.as_of_ns):
+            checked.add(table)
+    return [*reports, *unchecked_reports(lake, checked)]
 
 
 def table_report(
@@ -112,6 +120,7 @@ def combined(reports: Sequence[GapReport]) -> GapReport:
         as_of_ns=min((each.as_of_ns for each in reports if each.as_of_ns), default=None),
         warnings=tuple(dict.fromkeys(each for report in reports for each in report.warnings)),
         assumptions=tuple(dict.fromkeys(each for report in reports for each in report.assumptions)),
+        unchecked=tuple(name for report in reports for name in report.unchecked),
     )
 
 

@@ -22,6 +22,8 @@ INTENDED: tuple[State, ...] = "stopped", "kept", "overwritten"
 """The states in which nothing was meant to reach the lake."""
 AFTER_ACCOUNT = "after_account"
 """The reason of the time after a source's last status."""
+NO_ACCOUNT = "no_account"
+"""The reason for a table or a selection that was not checked."""
 _FAILURES = "lost", "unknown", "duplicate"
 
 
@@ -93,6 +95,19 @@ class Gap(msgspec.Struct, frozen=True, kw_only=True):
         return (start_ns is None or start_ns <= end) and (end_ns is None or start <= end_ns)
 
 
+def unknown(source: str, topic: str, start_ns: int | None, end_ns: int | None, reason: str) -> Gap:
+    """Return a gap of unknown size."""
+    return Gap(
+        source=source,
+        topic=topic,
+        start_ns=start_ns,
+        end_ns=end_ns,
+        state="unknown",
+        count=None,
+        reason=reason,
+    )
+
+
 class Assumption(msgspec.Struct, frozen=True, kw_only=True):
     """A condition that the account cannot check. If it is false, an interval may hide a loss."""
 
@@ -150,6 +165,8 @@ class GapReport(msgspec.Struct, frozen=True, kw_only=True):
     """What the account cannot show, such as a table whose ingest may not read status records."""
     assumptions: tuple[Assumption, ...] = ()
     """What the absence of further gaps rests on."""
+    unchecked: tuple[str, ...] = ()
+    """The tables that no account covers. Those with metadata columns also have an unknown gap."""
 
     @property
     def has_losses(self) -> bool:

@@ -31,13 +31,23 @@ def restricted(
     own = {topic: states[topic] for topic in evidence.logs.keys() & states.keys()}
     if all(period.subset == WHOLE for state in own.values() for period in state.history):
         return report
+    report = within_subsets(report, evidence, {topic: state.subset for topic, state in own.items()})
+    gaps, homes = list(report.gaps), _kafka_topics(evidence)
+    for each in report.coverage:
+        for kafka_topic in sorted(own.keys() & homes.get(each.topic, ())):
+            gaps += _not_selected(each, own[kafka_topic], evidence.expired_ms)
+    return replace(report, gaps=tuple(gaps))
+
+
+def within_subsets(report: GapReport, evidence: Evidence, own: Mapping[str, Subset]) -> GapReport:
+    """Leave out the topics that the table does not take, given its subset of each Kafka topic."""
     homes = _kafka_topics(evidence)
 
     @cache
     def scope_of(topic: str) -> Scope | None:
         found = homes.get(topic) or {t for p in homes if overlap(p, topic) for t in homes[p]}
         found = found | ({kafka_name(topic)} & own.keys())
-        subsets = {own[each].subset if each in own else WHOLE for each in found}
+        subsets = {own.get(each, WHOLE) for each in found}
         return _scope(subsets.pop()) if len(subsets) == 1 and WHOLE not in subsets else None
 
     def is_taken(topic: str) -> bool:
@@ -45,15 +55,17 @@ def restricted(
 
     gaps = [replace(gap, scope=scope_of(gap.topic)) for gap in report.gaps if is_taken(gap.topic)]
     coverage = [each for each in report.coverage if is_taken(each.topic)]
-    for each in coverage:
-        for kafka_topic in sorted(own.keys() & homes.get(each.topic, ())):
-            gaps += _not_selected(each, own[kafka_topic], evidence.expired_ms)
     return replace(
         report,
         gaps=tuple(gaps),
         coverage=tuple(replace(each, scope=scope_of(each.topic)) for each in coverage),
         assumptions=tuple(each for each in report.assumptions if is_taken(each.topic)),
     )
+
+
+def takes_all(subset: Subset, written: str) -> bool:
+    """Return whether a subset certainly has every topic of a writer's pattern."""
+    return not additions(subset, WHOLE, written)
 
 
 def additions(old: Subset, new: Subset, written: str) -> dict[str, Scope]:

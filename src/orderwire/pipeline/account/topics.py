@@ -24,7 +24,10 @@ from orderwire.pipeline.sequences.spans import (
 DELETED = "deleted"
 _OFFSET_MAX = 2**63 - 1
 _SKIPPED: tuple[Kind, ...] = ("expired", "corrupt")
-"""The series of offsets that the brokers no longer had. Their kind is the gap's reason."""
+"""The series of offsets that the brokers no longer had. Their kind is the gap's reason.
+
+A span's `records` counts those of its offsets that have rows nevertheless.
+"""
 
 
 class Ingested(NamedTuple):
@@ -115,7 +118,7 @@ class TopicAccount:
         """Give skipped offsets to the holes that can have been there, and report the others."""
         for series in self._series[kind]:
             for skipped in self._evidence.arrived[series]:
-                left, holes = skipped.size, []
+                left, holes = skipped.size - skipped.records, []
                 for hole in sorted(self.holes, key=lambda each: _offsets(each.span).last):
                     room = size_of(within([_offsets(hole.span)], [skipped]))
                     is_unexplained = hole.state != "unknown" and hole.reason in (None, NOT_INGESTED)
@@ -163,6 +166,7 @@ class TopicAccount:
     def _remove_compacted(self) -> None:
         """A compacted record leaves an unused offset, and one that never arrived does not."""
         unused = sum(self._log.positions.values()) - size_of(self._spans(*_SKIPPED))
+        unused += sum(span.records for span in self._spans(*_SKIPPED))
         unused -= sum(span.first for span in self._spans("start"))
         unused -= sum(span.records for span in self._spans("stream", "plain"))
         if unused <= 0:
@@ -197,7 +201,7 @@ class TopicAccount:
             times.append(announced.covered_ns // NS_PER_MS)
             if not stream.spans and self.since_ms is not None and times[0] < self.since_ms:
                 return
-        rows = size_of(stream.spans) - sum(hole.samples for hole in holes)
+        rows = size_of(stream.spans) - _missing(holes)
         self.ingested.append(Ingested(source, topic, rows, times, announced is not None))
 
     def _duplicates(self, stream: Stream) -> Iterator[Hole]:
@@ -223,7 +227,7 @@ class TopicAccount:
         self.holes += holes
         if self._evidence.rereads_batches and whole.records > whole.size:
             self.holes.append(self._reread(series, whole))
-        rows = whole.records - sum(hole.samples for hole in holes)
+        rows = whole.records - _missing(holes)
         self.ingested.append(Ingested("", name, rows, (whole.first_ms, whole.last_ms), False))
 
     def _reread(self, series: Series, whole: Span) -> Hole:
@@ -244,10 +248,16 @@ class TopicAccount:
                 spans = without(spans, found)
         for name, span, count, reason in evidence.dead_letters(series, spans):
             holes.append(Hole(source, name or topic, span, "dead_letter", count, reason))
+        for name, span, state, why in evidence.faults.get(series._replace(topic="", source=""), ()):
+            holes.append(Hole(source, name or topic, span, state, span.records, why))
         if evidence.rows is None:
             return holes, []
         erased = evidence.arrived.get(series.erased(), ())
         return holes, without(spans, joined([*evidence.rows.get(series, ()), *erased]))
+
+
+def _missing(holes: Iterable[Hole]) -> int:
+    return sum(hole.samples for hole in holes if hole.state != "duplicate")
 
 
 def _offsets(hole: Span, end: int = _OFFSET_MAX) -> Span:

@@ -14,6 +14,7 @@ from orderwire.pipeline.account.filters import select
 from orderwire.pipeline.account.lakes import combined, ingests_of, table_report
 from orderwire.pipeline.account.report import Gap, GapReport
 from orderwire.pipeline.account.startups import with_summed_startups
+from orderwire.pipeline.account.unchecked import fleet_tables
 from orderwire.pipeline.errors import PipelineError
 from orderwire.web.polling import Row
 from orderwire.web.tables.scans import Scanner
@@ -99,6 +100,8 @@ def _report(table: Scanner) -> GapReport:
     own = [(home, name) for home, name in ingests if home is table.lake and name == table.name]
     report = combined([table_report(*each) for each in own])
     if report.coverage or report.gaps or not {"_topic_name", "_robot"} <= table.groupings.keys():
+        return report
+    if table.name not in fleet_tables(table.lake):
         return report
     fleet = combined([table_report(*each) for each in ingests if each[0] is not table.lake])
     if not (fleet.coverage or fleet.gaps):

@@ -1,0 +1,1 @@
+"""`gaps`: what a lake or any other table lacks, as a DataFrame."""

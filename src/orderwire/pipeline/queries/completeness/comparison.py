@@ -1,0 +1,146 @@
+"""Gathers the evidence for a table that has no stored account.
+
+A sample has arrived if it has a row, or if the log still has its record. The executors therefore
+read the offsets without a row from the log. That also distinguishes a missing row from a
+transaction marker, and from a topic that the table does not take.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from functools import cache
+
+from msgspec.structs import replace
+from pyspark import StorageLevel
+from pyspark.sql import DataFrame
+
+from orderwire.kernel import NS_PER_MS
+from orderwire.persistence.names import topic_name
+from orderwire.persistence.status.topics import source_of
+from orderwire.pipeline.account.derive import derive, in_order
+from orderwire.pipeline.account.evidence import Evidence, TopicLog
+from orderwire.pipeline.account.report import NO_ACCOUNT, Gap, GapReport, unknown
+from orderwire.pipeline.account.subsets import within_subsets
+from orderwire.pipeline.errors import BrokerUnavailableError
+from orderwire.pipeline.log.exclusion import Exclusion
+from orderwire.pipeline.log.kafka_client import KafkaClient
+from orderwire.pipeline.queries.completeness import columns, offsets
+from orderwire.pipeline.queries.completeness.log_records import read_metadata
+from orderwire.pipeline.queries.completeness.samples import Findings, findings_of, samples_of
+from orderwire.pipeline.queries.completeness.survey import BEFORE_ACCOUNT, EXPIRED, Job, Survey
+from orderwire.pipeline.sequences.spans import Series, Span
+
+STATUS_MISSING, ROWS_NOT_COUNTED = "status_missing", "rows_not_counted"
+
+
+def frame_report(table: DataFrame, job: Job) -> GapReport:
+    """Return the gaps of a DataFrame with the metadata columns. Raises PipelineError."""
+    columns.check_frame(table)
+    rows = columns.metadata_of(table)
+    survey = _survey(rows, job)
+    findings = _compare(rows, job, survey, has_keys="_key" in columns.names_of(table))
+    since_ms = _since_ms(job, survey, findings)
+    starts = {
+        Series("start", *where): [Span(each.start, each.start, since_ms[where.topic])]
+        for where, each in survey.partitions.items()
+        if each.start
+    }
+    evidence = Evidence(
+        logs=_logs(survey),
+        arrived=findings.arrived | starts,
+        faults=findings.faults,
+        sources=survey.sources,
+        read_ms=survey.read_ms,
+        selects=cache(job.selects),
+        excludes=cache(Exclusion(job.excluded).covers),
+        expired_ms=job.source.starting_ms or 0,
+    )
+    report = within_subsets(derive(evidence), evidence, survey.subsets)
+    unchecked = [*_unchecked_offsets(job, survey, since_ms), *_unchecked_sources(report, survey)]
+    unchecked += [unknown("", each, None, None, NO_ACCOUNT) for each in survey.unmatched]
+    if not (survey.topics or survey.unmatched):
+        unchecked.append(unknown("", "**", None, None, NO_ACCOUNT))
+    warnings = [f"cannot read {topic}: {why}" for topic, why in survey.unreadable.items()]
+    if findings.has_uncounted_rows:
+        warnings.append(
+            "records may have several rows, and the loss of only some would not show; read the "
+            "source with includeRowNumbers=true, and keep _row_index and _row_count"
+        )
+        unchecked.append(unknown("", "**", None, None, ROWS_NOT_COUNTED))
+    return replace(
+        report,
+        gaps=tuple(in_order([*report.gaps, *dict.fromkeys(unchecked)])),
+        warnings=tuple(warnings),
+    )
+
+
+def _survey(rows: DataFrame, job: Job) -> Survey:
+    with closing(KafkaClient(job.source.native_settings().items())) as client:
+        try:
+            client.topics()  # fails before the table is read
+            return Survey(client, job, offsets.extents_of(rows, job.source.starting_ms))
+        except BrokerUnavailableError as error:
+            raise BrokerUnavailableError(
+                f"cannot read the log at {job.source.bootstrap}: {error}; check the argument log, "
+                "and that this process can reach the brokers"
+            ) from None
+
+
+def _compare(rows: DataFrame, job: Job, survey: Survey, *, has_keys: bool) -> Findings:
+    with ExitStack() as stored:
+        records = offsets.records_of(offsets.with_partitions(rows, survey, has_keys=has_keys))
+        stored.callback(records.persist(StorageLevel.DISK_ONLY).unpersist)
+        absent, logged = offsets.absent_offsets(records, survey), None
+        if absent.ranges:
+            settings = job.source.native_settings()
+            read = read_metadata(rows.sparkSession, settings, absent.ranges, survey.subsets)
+            logged = offsets.with_partitions(columns.metadata_of(read), survey, has_keys=has_keys)
+        samples = samples_of(records, logged)
+        stored.callback(samples.persist(StorageLevel.DISK_ONLY).unpersist)
+        findings = findings_of(samples, survey.partitions)
+    return findings._replace(arrived=findings.arrived | absent.skipped)
+
+
+def _logs(survey: Survey) -> dict[str, TopicLog]:
+    """The check itself has read each log, up to its first open transaction."""
+    positions: dict[str, dict[int, int]] = defaultdict(dict)
+    ends: dict[str, dict[int, int]] = defaultdict(dict)
+    for where, each in survey.partitions.items():
+        positions[where.topic][where.partition] = each.high
+        ends[where.topic][where.partition] = survey.ends.get(where, each.high)
+    return {
+        topic: TopicLog(positions[topic], ends[topic], survey.compacted.get(topic, False))
+        for topic in sorted(survey.topics)
+    }
+
+
+def _since_ms(job: Job, survey: Survey, findings: Findings) -> dict[str, int]:
+    """Return the time from which each Kafka topic is checked, unless it is from offset 0."""
+    times: dict[str, list[int]] = {}
+    for where, each in survey.partitions.items():
+        if not each.start:
+            continue
+        known = times.setdefault(where.topic, [])
+        if job.source.starting_ms is not None and each.doubt is None:
+            known.append(job.source.starting_ms)
+        elif where in findings.first_ms:
+            known.append(findings.first_ms[where])
+    return {topic: max(known, default=survey.read_ms) for topic, known in times.items()}
+
+
+def _unchecked_offsets(job: Job, survey: Survey, since_ms: dict[str, int]) -> Iterator[Gap]:
+    start_ns = None if job.source.starting_ms is None else job.source.starting_ms * NS_PER_MS
+    for (topic, _), each in survey.partitions.items():
+        if each.doubt is not None:
+            is_head = each.doubt in (EXPIRED, BEFORE_ACCOUNT)
+            end_ns = since_ms[topic] * NS_PER_MS if is_head else None
+            yield unknown("", topic_name(topic) or topic, start_ns, end_ns, each.doubt)
+
+
+def _unchecked_sources(report: GapReport, survey: Survey) -> Iterator[Gap]:
+    """Without its status records, nothing shows what a source has dropped or still holds."""
+    for topic in survey.unreadable:
+        yield unknown(source_of(topic) or "", "**", None, None, STATUS_MISSING)
+    for each in report.coverage:
+        if each.source and not each.has_status:
+            yield unknown(each.source, each.topic, each.start_ns, None, STATUS_MISSING)
