@@ -75,9 +75,9 @@ def test_every_pair_of_types_keeps_both_values(robots, is_one_batch):
 
 
 def test_tasks_that_see_the_versions_in_another_order_agree(robots, monkeypatch):
-    monkeypatch.setattr("orderwire.pipeline.ingestion.shares.ONE_TASK_ROWS_MAX", 0)
-    monkeypatch.setattr("orderwire.pipeline.ingestion.shares.ONE_TASK_BYTES_MAX", 0)
-    monkeypatch.setattr("orderwire.pipeline.ingestion.shares.TASK_ROWS_MIN", 1)
+    monkeypatch.setattr("orderwire.pipeline.log.shares.ONE_TASK_ROWS_MAX", 0)
+    monkeypatch.setattr("orderwire.pipeline.log.shares.ONE_TASK_BYTES_MAX", 0)
+    monkeypatch.setattr("orderwire.pipeline.log.shares.TASK_ROWS_MIN", 1)
     monkeypatch.setattr("orderwire.pipeline.ingestion.fleet.destination.TASK_BYTES_MAX", 0)
     for robot, kind in (("r1", "bool"), ("r1", "string"), ("r2", "string"), ("r2", "bool")):
         robots.log(robot, version(f"{kind} x"), {"x": VALUES[kind]})

@@ -44,13 +44,15 @@ def ingested(servers, tmp_path):
     return run
 
 
-def assert_same(frame, table, *, rows, misfits):
+def assert_same(frame, table, *, rows, misfits, incomplete=()):
+    """The rows at the offsets `incomplete` have an error, although they are no dead letters."""
     stored, letters = table
     read = by_record(frame.read().to_pylist())
     assert (len(stored), len(letters)) == (rows, misfits)
     assert {*read[0]} - {*stored[0]} <= {"_error", "_topic_name", "_robot"}
-    assert [{n: row[n] for n in stored[0]} for row in read if row["_error"] is None] == stored
-    failed = [row for row in read if row["_error"] is not None]
+    failed = [row for row in read if row["_error"] and row["_offset"] not in incomplete]
+    assert [{n: row[n] for n in stored[0]} for row in read if row not in failed] == stored
+    assert all(row["_error"] for row in read if row["_offset"] in incomplete)
     assert [(row["_offset"], row["_raw"], row["_error"]) for row in failed] == [
         (letter["offset"], letter["value"], letter["reason"]) for letter in letters
     ]
@@ -90,7 +92,9 @@ def test_declared_json(servers, topic, load, ingested, bad_fields):
     options = {"decimalComma": True, "timeZone": "Europe/Berlin", "epochUnit": "ms=ms"}
     frame = load(topic, fields, badFields=bad_fields, **options, **shared)
     rejected = bad_fields == "reject"
-    assert_same(frame, table, rows=3 - rejected, misfits=1 + rejected)
+    assert_same(
+        frame, table, rows=3 - rejected, misfits=1 + rejected, incomplete=[] if rejected else [1]
+    )
 
 
 def test_a_time_field(servers, topic, load, ingested):
@@ -118,7 +122,14 @@ def test_csv(servers, topic, load, ingested):
     produce(servers, topic, b"1;a\n2;b\n", b"x;c", b"3;d")
     fields = struct(n=pa.int64(), s=pa.string())
     table = ingested(topic, schema=fields, payload_format="csv", csv_delimiter=";")
-    assert_same(load(topic, fields, decode="csv", csvDelimiter=";"), table, rows=3, misfits=1)
+    options = {"decode": "csv", "csvDelimiter": ";"}
+    assert_same(load(topic, fields, badFields="reject", **options), table, rows=3, misfits=1)
+    rows = load(topic, fields, includeRowNumbers=True, **options).read()
+    assert rows.select(["s", "_row_index", "_row_count"]).to_pydict() == {
+        "s": ["a", "b", "c", "d"],
+        "_row_index": [0, 1, 0, 0],
+        "_row_count": [2, 2, 1, 1],
+    }
 
 
 def test_avro_with_a_registry_and_keys(servers, topic, load, ingested):
@@ -163,7 +174,7 @@ def test_a_stream_looks_up_later_schemas_and_keeps_its_columns(servers, topic, l
     assert rows["n"].to_pylist() == [2, None, 3, 4]
     assert rows["t"].to_pylist() == [None, None, None, 7]
     assert rows["_raw"].to_pylist() == [None, large, wider, None]
-    assert rows["_error"].is_valid().to_pylist() == [False, True, False, False]
+    assert rows["_error"].is_valid().to_pylist() == [False, True, True, False]
 
 
 def test_a_later_unit_of_time_does_not_mix_with_the_first(servers, topic, load):

@@ -35,7 +35,7 @@ def test_a_single_value_does_not_fit_a_schema_of_fields(servers, topic, load):
     )
     rows = load(topic, CELSIUS).read()
     assert column(rows, "_raw") == values
-    assert rows["_error"].is_valid().to_pylist() == [True, True, False, False]
+    assert rows["_error"].is_valid().to_pylist() == [True, True, True, False]
 
 
 def test_a_schema_without_columns_for_misfits_gives_nulls_and_a_warning(
@@ -43,9 +43,8 @@ def test_a_schema_without_columns_for_misfits_gives_nulls_and_a_warning(
 ):
     produce(servers, topic, b'{"celsius": 20}', b"Online", b"{")
     assert load(topic, None, CELSIUS).read().to_pydict() == {"celsius": [20, None, None]}
-    assert f"2 records do not fit the schema, and are rows of nulls; the first is {topic}/0" in (
-        caplog.text
-    )
+    assert "2 records do not fit the schema" in caplog.text
+    assert f"the first is {topic}/0" in caplog.text
     with pytest.raises(PipelineError, match=r"at offset 1 .*_raw binary, _error string"):
         load(topic, None, CELSIUS, badFields="reject").read()
     shown = struct(_RAW=pa.binary(), celsius=pa.float64())
@@ -82,18 +81,18 @@ def test_a_value_without_a_column_keeps_its_record(servers, topic, load, repeats
 def test_inference_samples_both_ends_and_keeps_what_it_misses(servers, topic, load):
     values = [b'{"n": 1}'] * 50
     values[0], values[-1] = b'{"n": 1, "first": true}', b'{"n": 1, "_error": 5}'
-    values[20], values[21] = b'{"n": 1, "rare": 1}', b'{"n": 1.5}'
+    values[20], values[21] = b'{"n": 1, "rare": 1}', b'{"n": "off"}'
     produce(servers, topic, *values)
     frame = load(topic, sampleRecords=20)
     assert frame.fields == ["n", "first", "_error_2"]
     rows = frame.read()
     assert [each for each in column(rows, "_raw") if each] == values[20:22]
     assert column(rows, "_error")[20:22] == [
-        None,
+        "$.rare: the field is not in the schema",
         "$.n: the value has another type than its column",
     ]
     assert column(rows, "_error_2")[-1] == 5
-    assert column(load(topic).read(), "n")[21] == 1.5
+    assert column(load(topic).read(), "n__text")[21] == "off"
 
 
 def test_a_restart_refuses_a_type_that_inference_has_changed(servers, topic, load):
@@ -104,12 +103,16 @@ def test_a_restart_refuses_a_type_that_inference_has_changed(servers, topic, loa
     produce(servers, topic, b'{"n": 2, "new": true}')
     (second := load(topic)).position = json.loads(json.dumps(first.position))
     assert column(second.trigger(), "new") == [True]
-    produce(servers, topic, b'{"n": 2.5}')
-    (third := load(topic)).position = second.position
-    with pytest.raises(OptionError, match="'`n` bigint, `s` struct<`a b` string>, `new` boolean'"):
+    produce(servers, topic, changed := b'{"n": 2.5, "s": {"a b": 7}}')
+    third = load(topic, startingOffsets=json.dumps({topic: {"0": 2}}))
+    third.position = second.position
+    schemas = (
+        f"'`n` double, `s` struct<`a b` {it}>, `new` boolean'" for it in ("double", "string")
+    )
+    with pytest.raises(OptionError, match=".*To keep.*".join(schemas)):
         third.trigger()
     (declared := load(topic, struct(n=pa.int64()))).position = second.position
-    assert column(declared.trigger(), "_raw") == [b'{"n": 2.5}']
+    assert column(declared.trigger(), "_raw") == [changed]
 
 
 def test_a_stored_checkpoint_with_columns_opens(servers, topic, load):
@@ -177,7 +180,7 @@ def test_lost_records_fail_the_query_unless_that_is_allowed(servers, topic, load
     strict.position = lenient.position = first.position
     with pytest.raises(DataLossError):
         strict.trigger()
-    assert column(lenient.trigger(), "celsius") == [3]
+    assert column(lenient.trigger(), "celsius") == ([3] if fault == "expired" else [2, 3])
 
 
 def test_missing_topics_are_named(site, load):

@@ -151,7 +151,7 @@ def test_topic_read_reports_only_what_it_has_passed(brokers, messages, status):
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("one_task_rows", [100, pytest.param(0, marks=pytest.mark.release)])
 def test_an_ingest_records_the_lost_offsets(brokers, tmp_path, monkeypatch, kind, one_task_rows):
-    monkeypatch.setattr("orderwire.pipeline.ingestion.shares.ONE_TASK_ROWS_MAX", one_task_rows)
+    monkeypatch.setattr("orderwire.pipeline.log.shares.ONE_TASK_ROWS_MAX", one_task_rows)
     lake = Lake(tmp_path)
     skipped = run_ingest(kind, brokers.repaired, lake).skipped
     assert sorted((each.topic, each.start, each.end, each.reason) for each in skipped) == sorted(

@@ -67,7 +67,7 @@ def site(servers, tmp_path):
 
 @pytest.mark.parametrize("one_task_rows", [10_000, pytest.param(0, marks=pytest.mark.release)])
 def test_thousands_of_names_become_dead_letters(site, monkeypatch, one_task_rows):
-    monkeypatch.setattr("orderwire.pipeline.ingestion.shares.ONE_TASK_ROWS_MAX", one_task_rows)
+    monkeypatch.setattr("orderwire.pipeline.log.shares.ONE_TASK_ROWS_MAX", one_task_rows)
     monkeypatch.setattr("orderwire.pipeline.ingestion.fleet.destination.FIRST_ROWS", 10_000)
     site.log("bad", *range(5_000), "pos")
     site.log("good", "pos")

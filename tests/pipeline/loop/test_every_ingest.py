@@ -96,7 +96,7 @@ def test_many_topics_take_one_commit_and_an_idle_poll_takes_no_job(plant, monkey
         plant.write(plant.add_topic())
     plant.ingest()
     assert set(versions(plant).values()) == {1}
-    monkeypatch.setattr(f"{LOOP}.shares.ONE_TASK_ROWS_MAX", 0)
+    monkeypatch.setattr("orderwire.pipeline.log.shares.ONE_TASK_ROWS_MAX", 0)
     for where in list(plant.logs)[:10]:
         plant.write(where)
     plant.ingest()
@@ -119,7 +119,7 @@ def test_topics_of_one_batch_have_their_own_keys_and_common_types(plant):
 
 @only("typed")
 def test_a_batch_of_large_records_is_divided_among_tasks(plant, monkeypatch):
-    monkeypatch.setattr(f"{LOOP}.shares.ONE_TASK_BYTES_MAX", 10)
+    monkeypatch.setattr("orderwire.pipeline.log.shares.ONE_TASK_BYTES_MAX", 10)
     plant.write(plant.add_topic(), 2)
     plant.write(plant.add_topic(), 2)
     plant.ingest()

@@ -127,7 +127,7 @@ def test_a_task_stages_all_tables_in_one_file(plant):
 
 
 def test_only_a_table_that_exceeds_a_cores_share_gets_several_files(plant, monkeypatch):
-    monkeypatch.setattr("orderwire.pipeline.ingestion.shares.ONE_TASK_ROWS_MAX", 0)
+    monkeypatch.setattr("orderwire.pipeline.log.shares.ONE_TASK_ROWS_MAX", 0)
     monkeypatch.setattr("orderwire.pipeline.ingestion.fleet.destination.TASK_BYTES_MAX", 0)
     monkeypatch.setattr("orderwire.pipeline.ingestion.fleet.tasks.DIVIDED_BYTES", 0)
     monkeypatch.setattr("orderwire.pipeline.ingestion.fleet.tasks.BATCH_BYTES", 0)

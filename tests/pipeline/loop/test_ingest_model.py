@@ -10,9 +10,9 @@ from lake_harness.ingest_model import FleetModel, Model, PlatformModel
 from lake_harness.plant import KINDS, Plant
 from lake_harness.platforms import Deltalake, DeltaSpark
 
-from orderwire.pipeline.ingestion import shares
 from orderwire.pipeline.ingestion.selection import Selection
 from orderwire.pipeline.journal import journal
+from orderwire.pipeline.log import shares
 
 pytestmark = pytest.mark.extended
 

@@ -80,7 +80,7 @@ def rows(lake, table, *columns):
 def test_a_crash_between_two_tables_neither_loses_nor_repeats(
     spark, ingest, publish, lake, site, monkeypatch
 ):
-    monkeypatch.setattr("orderwire.pipeline.ingestion.shares.ONE_TASK_ROWS_MAX", 0)
+    monkeypatch.setattr("orderwire.pipeline.log.shares.ONE_TASK_ROWS_MAX", 0)
     publish("r1", "arm/state", "a")
     publish("r2", "arm/state", "b", shared=True)
     publish("r2", "status", b'{"level": 3}', shared=True, schema=None)

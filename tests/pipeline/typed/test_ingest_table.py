@@ -181,7 +181,7 @@ def test_new_fields_evolve_the_table(orders):
 
 
 def test_tasks_agree_on_the_inferred_types(orders, monkeypatch):
-    monkeypatch.setattr("orderwire.pipeline.ingestion.shares.ONE_TASK_ROWS_MAX", 0)
+    monkeypatch.setattr("orderwire.pipeline.log.shares.ONE_TASK_ROWS_MAX", 0)
     orders.write({"id": 0, "price": 1, "E": 1}, {"id": 1}, partition=1, timestamp=EARLIER_MS)
     orders.write({"id": "x"}, {"id": 2, "price": 1.5, "e": 2})
     assert orders.ingest() == TableIngested(4, 0, strays=1)

@@ -16,7 +16,7 @@ import pyarrow.json
 
 from orderwire.persistence.names import split_key
 from orderwire.pipeline.decoding import column_limit, kinds, unexpected
-from orderwire.pipeline.decoding.advice import STRAY, oversized
+from orderwire.pipeline.decoding.advice import STRAY, UNREADABLE, oversized
 from orderwire.pipeline.decoding.evolution import Writer, with_writer
 from orderwire.pipeline.decoding.inference import bare_payloads, screening
 from orderwire.pipeline.decoding.inference.layouts import count_new_fields
@@ -72,7 +72,8 @@ class _Batch(NamedTuple):
     places: Places
     indexes: np.ndarray
     reasons: dict[int, str]
-    """All parts add to it."""
+    problems: dict[int, str]
+    """All parts add to these two."""
     text: bool
     words: bool
     all_values: pa.Array
@@ -93,6 +94,8 @@ class Decoder:
         """The writers' types that were declared, in order."""
         self.notes = Counter[str]()
         """What the driver should warn about; see `advice`."""
+        self.problems: dict[int, str] = {}
+        """The rows of the last result that lack a value, and why. No reason means no room."""
         self.inference = Inference(starts_double=kind.frozen, ignores_new=declared_only)
         self._counted = 0
         self._use(kind)
@@ -129,9 +132,10 @@ class Decoder:
         self._check_cells(values)
         while True:
             before, self.notes = self.kind, earlier_notes.copy()
-            batch = _Batch(values, places, np.arange(len(values)), {}, text, words, values)
+            batch = _Batch(values, places, np.arange(len(values)), {}, {}, text, words, values)
             rows = self._singly(batch) if text else self._screened(batch)
             if self.kind is before:
+                self.problems = by_row(batch.problems, np.delete(batch.indexes, [*batch.reasons]))
                 return rows, batch.reasons
 
     def _next_places(self, count: int) -> Places:
@@ -272,7 +276,7 @@ class Decoder:
         for index, value, place, topic in zip(*records, batch.places.topics(), strict=True):
             self.inference.place = place
             try:
-                rows.append({} if value is None else self._row(value, topic, batch))
+                rows.append({} if value is None else self._row(index, value, topic, batch))
             except UndecodableError as error:
                 batch.reasons[index] = str(error)
             except Exception as error:  # this spares `RowMaker` the search for the record
@@ -309,7 +313,7 @@ class Decoder:
                     return parse_text(value.strip(), kind)  # 1e3 and 1.234 as they are spelled
         return record, True
 
-    def _row(self, value: bytes, topic: bytes, batch: _Batch) -> dict[str, Any]:
+    def _row(self, index: int, value: bytes, topic: bytes, batch: _Batch) -> dict[str, Any]:
         notes: list[str] = []
         if batch.text:
             record, exact = parse_text(value, of_value(self.kind))
@@ -333,6 +337,9 @@ class Decoder:
             if self._declared_only:
                 raise
             row, complete, converter = self._widen_for(record, owner, error)
+        if notes or converter.problems or converter.lacked_room:
+            repaired = [f"{each.removeprefix(UNREADABLE)}: invalid JSON value" for each in notes]
+            batch.problems[index] = "; ".join([*repaired[:1], *converter.problems])
         notes += converter.notes
         if converter.lacked_room:
             notes.append(oversized(topic))
@@ -369,6 +376,12 @@ class Decoder:
         if wider != self.kind:
             self._convert_as(column_limit.charged(wider, self.kind, owner))
         return row, complete, converter
+
+
+def by_row(by_index: Mapping[int, str], accepted: np.ndarray) -> dict[int, str]:
+    """Replace the indexes of records by their rows, given the ascending indexes with a row."""
+    rows = np.searchsorted(accepted, list(by_index)).tolist()
+    return dict(zip(rows, by_index.values(), strict=True))
 
 
 def _table_of(rows: list[dict[str, Any]], schema: pa.Schema) -> pa.Table:

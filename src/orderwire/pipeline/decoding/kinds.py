@@ -81,6 +81,8 @@ EPOCH_MICROSECONDS: dict[str, int | Decimal] = {
     "ns": Decimal("0.001"),
 }
 BASE64 = "base64"
+NULL_ANY_FIELD = "any"
+"""For `Notation.bad_fields`: like `null`, but also for a writer's types. No table stores it."""
 SCALARS = {
     "boolean": pa.bool_(),
     "byte": pa.int8(),

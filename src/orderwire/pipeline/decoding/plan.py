@@ -49,6 +49,13 @@ class Decoding:
         """Whether rows have the columns `KEY_JSON` and `KEY_IDENTITY`."""
         return bool(self.key_framing) or self.format.is_change_feed
 
+    @property
+    def depends_on_topic(self) -> bool:
+        """Whether a batch of records must not mix Kafka topics."""
+        has_own_context = self.format.needs_context and not self.format.mixes_topics
+        has_subjects = "confluent" in (self.value_framing, self.key_framing)
+        return has_own_context or has_subjects or self.format.is_change_feed
+
     def schema(self, record: Kind) -> pa.Schema:
         """Return the columns that records of this type are written with."""
         if self.format.table_columns is not None:

@@ -10,7 +10,6 @@ from orderwire.pipeline.log.arrow import RAW_RECORD
 KEPT = ("topic", "partition", "offset", "timestamp_ms", "key", "headers")
 """The columns that a row copies from its record."""
 RECORD = pa.schema(map(RAW_RECORD.field, (*KEPT, "value")))
-READ = RECORD.set(KEPT.index("timestamp_ms"), pa.field("timestampMs", pa.int64()))
 REFUSAL = "refusal"
 """Records with this further column become dead letters, with its values as their reasons."""
 

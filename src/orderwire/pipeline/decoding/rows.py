@@ -70,7 +70,7 @@ class RowMaker:
             yield Refused(batch.filter(forbidden), [FORBIDDEN_NAME] * forbidden.true_count)
             batch = batch.filter(pc.invert(forbidden))
         if len(batch):
-            for group in _in_groups(self._isolating(batch)):
+            for group in in_groups(self._isolating(batch)):
                 yield from _joined(group)
 
     @property
@@ -140,7 +140,7 @@ class RowMaker:
         return with_values(records, pc.if_else(pc.and_(empty, cleared), None, records["value"]))
 
 
-def _in_groups(pieces: Iterable[pa.Table | Refused]) -> Iterator[list[pa.Table | Refused]]:
+def in_groups(pieces: Iterable[pa.Table | Refused]) -> Iterator[list[pa.Table | Refused]]:
     """End a group once its rows have `BATCH_BYTES`."""
     group: list[pa.Table | Refused] = []
     size = 0

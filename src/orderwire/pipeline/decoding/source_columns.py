@@ -163,8 +163,8 @@ def _times_in_fields(fields: pa.Table) -> list[np.ndarray]:
             found.append(np.where(is_valid, _scaled(seconds, SECOND) + fraction, MISSING))
     for envelope in ((), ("payload",)):
         for name, unit in (("ts_us", 1), ("ts_ms", _MILLISECOND)):
-            changed = _field(fields, *envelope, "source", name)
-            if changed is not None and pa.types.is_integer(changed.type):
+            changed = _stamp_field(fields, *envelope, "source", name)
+            if changed is not None:
                 found.append(_scaled(changed, unit))
     return found
 

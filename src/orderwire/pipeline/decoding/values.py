@@ -24,6 +24,7 @@ from orderwire.pipeline.decoding.kinds import (
     ANY_DECIMAL,
     BASE64,
     EPOCH_MICROSECONDS,
+    NULL_ANY_FIELD,
     NUMBERS,
     SCALARS,
     TEMPORAL,
@@ -55,6 +56,7 @@ ARRAY_CELLS_MAX = 20_000_000
 """Per record, and for those that are decoded at once. Each object in an array takes memory for all
 fields, also for those that it lacks."""
 _SHOWN_MAX = 80
+_PROBLEMS_MAX = 5
 _PLAIN_ARRAYS: dict[str, Callable[[list[Any]], list[Any] | None]] = {
     "long": plain_longs,
     "double": plain_doubles,
@@ -145,12 +147,14 @@ class Converter:
     ) -> None:
         self._new_fields, self._inference = new_fields, inference or Inference()
         self._complete = True
-        self._nulls_bad_fields = bool(record.notation and record.notation.bad_fields == "null")
+        self._bad_fields = record.notation.bad_fields if record.notation else ""
         self._cells = 0
         self.lacked_room = False
         """Whether a limit has kept a value of the last record out of the columns."""
         self.notes: list[str] = []
         """What the last record's columns do not hold as it was meant; see `advice`."""
+        self.problems: list[str] = []
+        """Why columns of the last record are null although it has values for them."""
         self.respelled: dict[str, str] = {}
         """How records last spelled a declared field, by its path, if in another case."""
         self._convert = self._of_struct(record, "$", "")
@@ -159,12 +163,17 @@ class Converter:
         """Return the columns, and whether they hold all of the record. Raises UndecodableError."""
         self._complete, self.lacked_room, self._cells = True, False, 0
         self.notes.clear()
+        self.problems.clear()
         return self._convert(record), self._complete
 
     def _of(self, kind: Kind, path: str, column: str) -> Convert:
         accepted, convert = self._conversion(kind, path, column)
         stored = is_stored(kind)
         takes_quoted = kind.declared and kind.name in NUMBERS and kind.encoding != BASE64
+        if self._bad_fields == NULL_ANY_FIELD:
+            becomes_null = not takes_strays(kind)
+        else:
+            becomes_null = kind.declared and self._bad_fields == "null"
 
         def checked(value: Any) -> Any:
             if value is None:
@@ -180,8 +189,9 @@ class Converter:
             except (ValueError, ArithmeticError, RecursionError):
                 is_word = type(value) not in accepted and not is_number(value, comma=kind.comma)
                 problem = "is not of type" if is_word else "does not fit type"
-            if kind.declared and self._nulls_bad_fields:
+            if becomes_null:
                 self._note(UNREADABLE, path)
+                self._explain(_misfit(path, value, problem, kind))
                 return None
             raise _misfit(path, value, problem, kind)
 
@@ -191,10 +201,14 @@ class Converter:
         self._complete = False
         self.notes.append(prefix + path.removeprefix("$."))
 
+    def _explain(self, problem: UndecodableError | str) -> None:
+        if len(self.problems) < _PROBLEMS_MAX:
+            self.problems.append(str(problem))
+
     def _leave_out(self) -> None:
         self._complete, self.lacked_room = False, True
 
-    def _of_array(self, element: Kind, convert_element: Convert) -> Convert:
+    def _of_array(self, element: Kind, path: str, convert_element: Convert) -> Convert:
         width = 0 if element.element else field_count(element)
         at_once = _PLAIN_ARRAYS.get(element.name)
 
@@ -203,6 +217,7 @@ class Converter:
                 return numbers
             if self._cells + width * len(array) > ARRAY_CELLS_MAX:
                 self._leave_out()
+                self._explain(f"{path}: the array is too large")
                 return None
             self._cells += width * len(array)
             return list(map(convert_element, array))
@@ -214,7 +229,7 @@ class Converter:
             element = self._of(kind.element, f"{path}[]", column)
             if kind.name == "map":
                 return (dict,), lambda value: [(k.encode(), element(v)) for k, v in value.items()]
-            return (list,), self._of_array(kind.element, element)
+            return (list,), self._of_array(kind.element, path, element)
         match kind.name:
             case "struct":
                 return (dict,), self._of_struct(kind, path, f"{column}.")
@@ -225,7 +240,7 @@ class Converter:
             case "float" | "double":
                 return (int, Decimal, float, str), partial(self._floating, kind.name == "float")
             case "decimal" if kind.digits == ANY_DECIMAL.digits and not kind.declared:
-                return (int, Decimal, str), self._any_decimal
+                return (int, Decimal, str), partial(self._any_decimal, path)
             case "decimal":
                 exact = Context(kind.digits[0], traps=[Inexact, InvalidOperation])
                 unit = Decimal(1).scaleb(-kind.digits[1])
@@ -279,9 +294,13 @@ class Converter:
             if suffix is None:
                 self._complete = False
             elif (key := stray_key(name, suffix)) not in kind.fields:
+                _, own = kind.fields[name]
+                misfit = _misfit(f"{path}.{name}", value, "is not of type", own)
                 if self._new_fields != "raw":
-                    raise _misfit(f"{path}.{name}", value, "is not of type", kind.fields[name][1])
+                    raise misfit
                 self._leave_out()
+                if own.frozen:
+                    self._explain(misfit)
             else:
                 column, field, convert_field = prepared(key, name)
                 if field.since and inference.overrules(value, field):
@@ -356,9 +375,11 @@ class Converter:
             )
         return nearest
 
-    def _any_decimal(self, value: int | Decimal | str) -> Decimal | None:
+    def _any_decimal(self, path: str, value: int | Decimal | str) -> Decimal | None:
         nearest = rounded(exact := Decimal(value))
         self._complete &= nearest is not None and nearest == exact
+        if nearest is None:
+            self._explain(_misfit(path, value, "does not fit type", ANY_DECIMAL))
         return nearest
 
     def _since_epoch(self, kind: Kind, path: str, value: str | int | Decimal) -> date | datetime:

@@ -1,35 +1,21 @@
 """The driver's view of many topics at once. Every query raises PipelineError."""
 
-from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import groupby
-from typing import NamedTuple
 
-from orderwire.pipeline.journal.state import IngestCommit
 from orderwire.pipeline.log.anchors import Anchor, Anchors
-from orderwire.pipeline.log.kafka_client import KafkaClient, anchor_of
+from orderwire.pipeline.log.kafka_client import KafkaClient
 from orderwire.pipeline.log.offsets import (
     OffsetRange,
     TopicPartition,
     Watermarks,
     refuse_unanswered,
 )
+from orderwire.pipeline.log.surveys import bounds_by_topic
 from orderwire.pipeline.log.topic_probe import NativeProbe, TopicProbe
 
 PROBES_MAX = 32
 """Probes that stay connected."""
-
-
-class Survey(NamedTuple):
-    """The ids and watermarks of the topics that exist."""
-
-    ids: dict[str, str]
-    bounds: dict[str, dict[int, Watermarks]]
-
-    def is_recreated(self, state: IngestCommit) -> bool:
-        """Return whether a state belongs to an earlier topic of that name."""
-        current = self.ids.get(state.topic)
-        return bool(state.topic_id and current and state.topic_id != current)
 
 
 class Brokers:
@@ -46,19 +32,6 @@ class Brokers:
                 self._probes.popitem()[1].close()
             self._probes[topic] = self._connect(topic)
         return self._probes[topic]
-
-    def survey(self, topics: Collection[str], earlier: Survey | None = None) -> Survey:
-        """Survey topics. Those whose watermarks are as they were `earlier` keep their ids."""
-        known = earlier or Survey({}, {})
-        # First the ids of new topics: if they still hold later, the watermarks are of those logs.
-        ids = self.topic_ids([topic for topic in topics if topic not in known.bounds])
-        bounds, changed = self.bounds(topics), []
-        for topic in bounds.keys() & known.bounds.keys():
-            if bounds[topic] != known.bounds[topic]:
-                changed.append(topic)
-            elif topic in known.ids:
-                ids[topic] = known.ids[topic]
-        return Survey(ids | self.topic_ids(changed), bounds)
 
     def topic_ids(self, topics: Collection[str]) -> dict[str, str]:
         """Return the ids of the topics that have one."""
@@ -102,7 +75,6 @@ class NativeBrokers(Brokers):
     def __init__(self, settings: Mapping[str, str]) -> None:
         super().__init__(lambda topic: NativeProbe(topic, settings))
         self.client = KafkaClient(settings.items())
-        self._record_bytes: dict[TopicPartition, int] = {}
 
     def topic_ids(self, topics: Collection[str]) -> dict[str, str]:
         """Return the ids of the topics that exist and have one."""
@@ -112,16 +84,11 @@ class NativeBrokers(Brokers):
         """Return the watermarks of the topics that exist."""
         partitions = self.client.partitions(list(topics))
         refuse_unanswered(partitions, bounds := self.client.bounds(partitions))
-        found: dict[str, dict[int, Watermarks]] = defaultdict(dict)
-        for (topic, number), marks in bounds.items():
-            found[topic][number] = marks
-        return dict(found)
+        return bounds_by_topic(bounds)
 
     def last_records(self, wanted: list[OffsetRange]) -> Anchors:
         """Return the last record of each range that has one."""
-        records = self.client.last_polled(wanted)
-        self._record_bytes |= {where: len(record) for where, record in records.items()}
-        return {where: anchor_of(record) for where, record in records.items()}
+        return self.client.last_records(wanted)
 
     def lost_offsets(self, read: Sequence[OffsetRange]) -> list[OffsetRange]:
         """Return the parts of these ranges that the brokers have lost to corruption."""
@@ -133,10 +100,7 @@ class NativeBrokers(Brokers):
 
     def estimated_bytes(self, ranges: Sequence[OffsetRange]) -> int:
         """Estimate the size of ranges from the records that `last_records` has found in them."""
-        return sum(
-            (each.end - each.start) * self._record_bytes.get(TopicPartition(*each[:2]), 0)
-            for each in ranges
-        )
+        return self.client.estimated_bytes(ranges)
 
     def close(self) -> None:
         """Close the connections."""

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from orderwire.pipeline.errors import DataLossError
 from orderwire.pipeline.ingestion.progress import Totals
+from orderwire.pipeline.log.outages import STUCK_READS, is_outage
 from orderwire.pipeline.spark.failures import FAILURES, WORKER_TIMEOUT, cause_of
 
 _LOG = logging.getLogger(__name__)
@@ -13,15 +14,12 @@ ATTEMPTS_MAX = 4
 """Consecutive attempts without progress, after failures that a restart may overcome."""
 _INTERFERENCE = (WORKER_TIMEOUT, "InterferenceError", "FencedError", "TableChangedError")
 _LOSS_IN_TASK = ("DataLossError", "OffsetsWentBackError")
-_STUCK_READS = ("ReadStuckError", "CorruptLogError")
-_BROKER_OUTAGES = ("BrokerUnavailableError", *_STUCK_READS)
 _STORE_OUTAGE = re.compile(
     "AWS Error (NETWORK_CONNECTION|SERVICE_UNAVAILABLE|INTERNAL_FAILURE|SLOW_DOWN|THROTTLING"
     r"|REQUEST_TIMEOUT|UNKNOWN \(HTTP status (5\d\d|408|429)\))"
     r"|error sending request|request or response body error|status code: (5\d\d|408|429)"
 )
 """The messages of Arrow's S3 client and of Rust's `object_store`. Neither has a class for them."""
-_REFUSED_LOGIN = re.compile("code=_(AUTHENTICATION|SSL)")
 
 
 def restarting(attempt: Callable[[], None], totals: Totals) -> None:
@@ -49,16 +47,12 @@ def restarting(attempt: Callable[[], None], totals: Totals) -> None:
 
 def is_stuck_read(error: Exception) -> bool:
     """Return whether the brokers have listed offsets, but do not serve them."""
-    return cause_of(error)[0] in _STUCK_READS
+    return cause_of(error)[0] in STUCK_READS
 
 
 def outage_of(error: Exception, *, has_connected: bool) -> str:
     """Return the cause if waiting can overcome this failure, or else an empty string."""
     kind, cause = cause_of(error)
-    if kind in _BROKER_OUTAGES:
-        return cause if has_connected or not _REFUSED_LOGIN.search(cause) else ""
-    if kind == "SchemaLookupError":
-        # A registry that has never responded may be misconfigured. The log has supplied records.
-        has_responded = has_connected or not cause.startswith("the schema registry")
-        return cause if has_responded and cause.endswith("no record was skipped") else ""
+    if is_outage(kind, cause, has_connected=has_connected):
+        return cause
     return cause.partition("\n")[0] if _STORE_OUTAGE.search(str(error)) else ""

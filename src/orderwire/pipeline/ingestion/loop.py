@@ -31,6 +31,7 @@ from orderwire.pipeline.journal.journal import EVENTS
 from orderwire.pipeline.log import names, offsets
 from orderwire.pipeline.log.kafka_client import KafkaClient
 from orderwire.pipeline.log.offsets import Offsets, TopicPartition, describe_offsets
+from orderwire.pipeline.log.outages import OUTAGE_RETRY_SECONDS
 from orderwire.pipeline.maintenance.expiry import Expiry
 from orderwire.pipeline.maintenance.upkeep import Pace, Upkeep
 from orderwire.pipeline.spark.failures import FAILURES
@@ -41,7 +42,6 @@ from orderwire.pipeline.storage.lake import Lake
 _LOG = logging.getLogger(__name__)
 BATCH_ROWS_PER_CORE = 2_000_000
 """Default size of a batch: the work that a crash can undo."""
-OUTAGE_RETRY_SECONDS = 2.0
 
 
 class Destination(ABC):

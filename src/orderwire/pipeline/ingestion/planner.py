@@ -9,7 +9,6 @@ committed. `resume` decides how a new planner continues from there.
 """
 
 import logging
-import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -19,7 +18,7 @@ from msgspec.structs import replace
 
 from orderwire.pipeline.account.ledger import Ledger
 from orderwire.pipeline.errors import InterferenceError
-from orderwire.pipeline.ingestion.brokers import Brokers, Survey
+from orderwire.pipeline.ingestion.brokers import Brokers
 from orderwire.pipeline.ingestion.progress import Totals
 from orderwire.pipeline.ingestion.resume import (
     Recovery,
@@ -28,19 +27,18 @@ from orderwire.pipeline.ingestion.resume import (
     check_table,
     resume_topics,
 )
-from orderwire.pipeline.ingestion.shares import Share
 from orderwire.pipeline.journal.journal import Append, Journal
 from orderwire.pipeline.journal.state import IngestCommit, Position, Skipped, named, replaced_logs
 from orderwire.pipeline.log import anchors
 from orderwire.pipeline.log.exclusion import RecordFilter, all_records
 from orderwire.pipeline.log.offsets import Bounds, OffsetRange, Offsets, TopicPartition
+from orderwire.pipeline.log.shares import Share
+from orderwire.pipeline.log.surveys import Survey, Surveyor
 from orderwire.pipeline.log.topic_probe import RecordDigest
 from orderwire.pipeline.sequences.arrivals import Parcel
 from orderwire.pipeline.storage.lake import Appended, Lake
 
 _LOG = logging.getLogger(__name__)
-IDLE_ID_SECONDS = 10.0
-"""How often the ids of idle topics are compared. A recreated one may have the same watermarks."""
 _BEGINNING = Position(0, 0, 0)
 
 
@@ -91,7 +89,7 @@ class Planner:
         self.shared: frozenset[str] = frozenset()
         self.record_filter: RecordFilter = all_records
         self.surveyed = Survey({}, {})
-        self._all_ids_at = 0.0
+        self._surveyor = Surveyor(brokers.topic_ids)
 
     def survey(
         self, topics: Collection[str], start_of: Callable[[str], str | None]
@@ -100,7 +98,7 @@ class Planner:
         journal = self.journal
         self.refresh()
         journal.check_rows()
-        survey = self.surveyed = self.brokers.survey(topics, self._earlier_survey())
+        survey = self.surveyed = self._surveyor.survey(topics, self.brokers.bounds)
         for topic in survey.bounds.keys() & self.states.keys():
             self._check_topic(self.states[topic])
         starts = {topic: start_of(topic) for topic in survey.bounds if topic not in self.states}
@@ -115,12 +113,6 @@ class Planner:
             if plan.must_commit or topic not in journal.topics:
                 self.unrecorded.add(topic)
         return plans
-
-    def _earlier_survey(self) -> Survey | None:
-        if time.monotonic() < self._all_ids_at:
-            return self.surveyed
-        self._all_ids_at = time.monotonic() + IDLE_ID_SECONDS
-        return None
 
     @property
     def has_unrecorded_offsets(self) -> bool:

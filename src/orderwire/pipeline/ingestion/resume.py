@@ -14,7 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from orderwire.pipeline.errors import DataLossError, LakeError, PipelineError, TopicChangedError
-from orderwire.pipeline.ingestion.brokers import Brokers, Survey
+from orderwire.pipeline.ingestion.brokers import Brokers
 from orderwire.pipeline.ingestion.checkpoints import (
     CHECKPOINTS,
     applications_of,
@@ -28,6 +28,7 @@ from orderwire.pipeline.journal.rows import stored_digests, tally_topics
 from orderwire.pipeline.journal.state import named, replaced_logs
 from orderwire.pipeline.log import offsets
 from orderwire.pipeline.log.offsets import TopicPartition, Watermarks
+from orderwire.pipeline.log.surveys import Survey, Surveyor
 from orderwire.pipeline.log.topic_probe import TopicProbe
 from orderwire.pipeline.storage import features
 from orderwire.pipeline.storage.delta_log import data_file_sizes
@@ -67,7 +68,7 @@ def resume(log: IngestLog, probe: TopicProbe, starting: str, recovery: Recovery)
     journal = Journal(log.lake, log.table)
     check_table(journal, recovery)
     brokers = Brokers(lambda _: probe)
-    survey = brokers.survey([log.topic])
+    survey = Surveyor(brokers.topic_ids).survey([log.topic], brokers.bounds)
     return resume_topics(journal, brokers, survey, {log.topic: starting}, recovery)[log.topic]
 
 
@@ -113,7 +114,11 @@ def resume_topics(
     for topic, starting in starts.items():
         bounds = survey.bounds[topic]
         stored[topic] = _stored(journal, topic, bounds, starting, tallies.get(topic, {}), recovery)
-    same = {t: each.state for t, each in stored.items() if not survey.is_recreated(each.state)}
+    same = {
+        t: each.state
+        for t, each in stored.items()
+        if not survey.is_recreated(t, each.state.topic_id)
+    }
     for topic, state in same.items():
         survey.bounds[topic] = _after_open_transactions(state, brokers, survey.bounds[topic])
     ingested = named({topic: state.partitions for topic, state in same.items()})
@@ -327,7 +332,7 @@ def _checked_positions(
     """Return a position for each of the broker's partitions, if this is still the same log."""
     bounds, topic_id = survey.bounds[log.topic], survey.ids.get(log.topic)
     beginning = dict.fromkeys(bounds, Position(0, 0, 0))
-    if survey.is_recreated(state):
+    if survey.is_recreated(log.topic, state.topic_id):
         _accept_change(log, f"its id is {topic_id}, not {state.topic_id}", recovery)
         return {n: Position(0, 0, 0, reread_end=marks.high) for n, marks in bounds.items()}
     positions = beginning | state.partitions

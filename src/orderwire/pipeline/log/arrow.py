@@ -52,6 +52,7 @@ RAW_RECORD = pa.schema(
     ]
 )
 """The columns in which a table stores a record without decoding it."""
+_SOURCE_NAMES = {"timestamp_ms": "timestampMs", "timestamp_type": "timestampType"}
 UNREADABLE_HEADERS = "orderwire.unreadable-headers"
 """Replaces the headers of a record that violates the protocol with a name that is not UTF-8."""
 
@@ -96,7 +97,7 @@ def mixed_batches(messages: Sequence[Message], schema: pa.Schema) -> list[pa.Rec
 
 def _batches(chunk: "_Chunk", schema: pa.Schema) -> list[pa.RecordBatch]:
     try:
-        columns = [_BUILD[field.name](chunk) for field in schema]
+        columns = [_BUILD[_SOURCE_NAMES.get(name, name)](chunk) for name in schema.names]
     except _TooLongError:
         half = len(chunk) // 2
         assert half, f"one record of more than {BINARY_BYTES_MAX} bytes"

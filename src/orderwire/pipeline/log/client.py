@@ -63,6 +63,8 @@ class ReadLimits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Whether a record below the low watermark is an error or is skipped."""
     epoch_max: int | None = None
     """The leader epoch of the range's last record when it was planned."""
+    outage_s: float = 0.0
+    """Longest wait for unavailable brokers. That time does not count towards `stuck_ms`."""
 
 
 class TopicClient(Protocol):

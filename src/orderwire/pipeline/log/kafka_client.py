@@ -5,16 +5,19 @@ slower. Idle clients are closed, because a client whose broker is gone reconnect
 """
 
 import contextlib
+import logging
 import os
 import threading
 import time
 from bisect import bisect_left
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Protocol, cast
+from functools import partial
+from typing import Any, Protocol, TypeAlias, cast
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicCollection
 from confluent_kafka import TopicPartition as ClientPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType  # type: ignore[attr-defined]
+from msgspec.structs import replace
 
 from orderwire.pipeline.errors import (
     BrokerUnavailableError,
@@ -34,8 +37,18 @@ from orderwire.pipeline.log.client import (
     stuck,
 )
 from orderwire.pipeline.log.corruption import lost_ranges
-from orderwire.pipeline.log.offsets import Bounds, OffsetRange, Offsets, TopicPartition, Watermarks
+from orderwire.pipeline.log.offsets import (
+    Bounds,
+    Loss,
+    OffsetRange,
+    Offsets,
+    TopicPartition,
+    Watermarks,
+    refuse_unanswered,
+)
+from orderwire.pipeline.log.outages import despite_outages
 
+_LOG = logging.getLogger(__name__)
 REQUEST_SECONDS_MAX = 30.0
 """Longest wait for metadata or watermarks."""
 MOVED_PAUSE_SECONDS = 0.2
@@ -88,6 +101,9 @@ FIXED_SETTINGS = {
     "enable.auto.offset.store": "false",
 }
 
+Epochs: TypeAlias = Mapping[TopicPartition, int | None]
+"""`ReadLimits.epoch_max` for each of several ranges."""
+
 
 def metadata_error(topic: str, servers: str, error: KafkaError) -> PipelineError:
     """Translate an error that a broker reports for a topic."""
@@ -134,6 +150,13 @@ def anchor_of(record: Polled) -> Anchor:
     return Anchor(record.offset(), record.leader_epoch(), sha256)
 
 
+def _check_epoch(record: Polled, end: int, epoch_max: int | None) -> None:
+    """Raise OffsetsWentBackError if a record was written after its range was planned."""
+    if epoch_max is not None and (epoch := record.leader_epoch() or 0) > epoch_max:
+        why = f"has records of the later leader epoch {epoch} before offset {end}"
+        raise replaced(TopicPartition(record.topic(), record.partition()), why)
+
+
 class KafkaClient:
     """A consumer that joins no group, and reads metadata, watermarks and offset ranges."""
 
@@ -155,6 +178,7 @@ class KafkaClient:
         self._servers = given.get("bootstrap.servers", "")
         self._given = given
         self._admin: AdminClient | None = None
+        self._record_bytes: dict[TopicPartition, int] = {}
 
     def _admin_client(self) -> AdminClient:
         if self._admin is None:  # an idle client is false, because its length is 0
@@ -208,7 +232,14 @@ class KafkaClient:
 
     def last_records(self, wanted: list[OffsetRange]) -> Anchors:
         """Identify the last record of each range that has one."""
-        return {where: anchor_of(record) for where, record in self.last_polled(wanted).items()}
+        records = self.last_polled(wanted)
+        self._record_bytes |= {where: len(record) for where, record in records.items()}
+        return {where: anchor_of(record) for where, record in records.items()}
+
+    def estimated_bytes(self, ranges: Iterable[OffsetRange]) -> int:
+        """Estimate the size of ranges from the records that `last_records` has found in them."""
+        sizes = self._record_bytes
+        return sum((each.end - each.start) * sizes.get(each.where, 0) for each in ranges)
 
     def last_polled(self, wanted: list[OffsetRange]) -> dict[TopicPartition, Polled]:
         """Return the last record of each range that has one, reading all ranges at once."""
@@ -316,10 +347,8 @@ class KafkaClient:
                     position = records[-1].offset() + 1
                     if position > end:
                         del records[bisect_left([m.offset() for m in records], end) :]
-                    epoch = records[-1].leader_epoch() if records else None
-                    if limits.epoch_max is not None and (epoch or 0) > limits.epoch_max:
-                        why = f"has records of the later leader epoch {epoch} before offset {end}"
-                        raise replaced(TopicPartition(topic, number), why)
+                    if records:
+                        _check_epoch(records[-1], end, limits.epoch_max)
                     waiting += records
                     waiting_bytes += sum(map(len, records))
                 for event, error in events:
@@ -361,6 +390,8 @@ class KafkaClient:
                     found = self._check_stalled_range(wanted, position, limits)
                     if found > position:
                         progress = time.monotonic()
+                    elif limits.outage_s:
+                        progress += time.monotonic() - now
                     if found > position or rejected:
                         position, rejected = found, False
                         consumer.assign([ClientPartition(topic, number, position)])
@@ -369,13 +400,18 @@ class KafkaClient:
         finally:
             consumer.unassign()
 
-    def read_many(self, wanted: Sequence[OffsetRange]) -> Generator[Sequence[Polled], None, None]:
+    def read_many(
+        self,
+        wanted: Sequence[OffsetRange],
+        limits: ReadLimits | None = None,
+        epochs: Epochs | None = None,
+    ) -> Generator[Sequence[Polled], None, None]:
         """Like `read`, for ranges of different partitions, which share their requests.
 
         Each partition's records are in order. After an error or a timeout, `read` takes over the
         unfinished ranges and finds the cause.
         """
-        consumer, limits = self._consumer, ReadLimits()
+        consumer, limits, epochs = self._consumer, limits or ReadLimits(), epochs or {}
         ends = {(each.topic, each.partition): each.end for each in wanted}
         positions = {(each.topic, each.partition): each.start for each in wanted}
         assigned, has_failed = set(positions), False
@@ -383,7 +419,7 @@ class KafkaClient:
         try:
             progress = time.monotonic()
             while positions and not has_failed and time.monotonic() - progress < _TOGETHER_SECONDS:
-                records, passed = [], set()
+                records, passed, last = [], set(), {}
                 for each in self._poll(limits.chunk_messages, POLL_SECONDS_MAX):
                     where, offset = (each.topic(), each.partition()), each.offset()
                     error = each.error()
@@ -397,19 +433,23 @@ class KafkaClient:
                         del positions[where]
                     elif not error and offset >= positions[where]:
                         records.append(each)
+                        last[where] = each
                         positions[where] = offset + 1
                         if offset + 1 == ends[where]:
                             del positions[where]
                 if passed := passed & assigned:  # or their backlog would be fetched
                     consumer.incremental_unassign([ClientPartition(*where) for where in passed])
                     assigned -= passed
+                for where, record in last.items():
+                    _check_epoch(record, ends[where], epochs.get(TopicPartition(*where)))
                 if records:
                     yield records
                     progress = time.monotonic()
         finally:
             consumer.unassign()
         for where, position in positions.items():
-            rest = self.read(OffsetRange(*where, position, ends[where]), limits)
+            own_limits = replace(limits, epoch_max=epochs.get(TopicPartition(*where)))
+            rest = self.read(OffsetRange(*where, position, ends[where]), own_limits)
             yield from cast("Iterator[Sequence[Polled]]", rest)
 
     def _poll(self, count_max: int, seconds: float) -> list[Polled]:
@@ -426,23 +466,35 @@ class KafkaClient:
 
     def _check_stalled_range(self, wanted: OffsetRange, position: int, limits: ReadLimits) -> int:
         """Check a stalled range against the watermarks, and return the position to resume from."""
-        where = TopicPartition(wanted.topic, wanted.partition)
         try:
-            marks = self.bounds([where]).get(where)
+            request = partial(self._watermarks, wanted.where)
+            marks = despite_outages(request, limits.outage_s, has_connected=True)
         except PipelineError:
+            if limits.outage_s:
+                raise
             return position  # a timeout is not a loss
         if marks is None:
             return position
+        resumed = position
         if position < marks.low:
             if limits.fail_on_data_loss:
                 raise lost_below(wanted, position, marks.low)
-            return min(marks.low, wanted.end)
-        if marks.high < wanted.end:
+            resumed = min(marks.low, wanted.end)
+        elif marks.high < wanted.end:
             if limits.fail_on_data_loss:
                 raise ends_below(wanted, position, marks.high)
             if position >= marks.high:
-                return wanted.end
-        return position
+                resumed = wanted.end
+        if resumed > position:
+            _LOG.warning("skipped %s", Loss(*wanted.where, position, resumed))
+        return resumed
+
+    def _watermarks(self, where: TopicPartition) -> Watermarks | None:
+        """Return None if the partition does not exist. Raises BrokerUnavailableError."""
+        if where not in self.partitions([where.topic]):
+            return None
+        refuse_unanswered([where], bounds := self.bounds([where]))
+        return bounds[where]
 
     def offsets_for_times(self, times_ms: Offsets) -> Offsets:
         """Return each partition's first offset at or after its time, or -1 if there is none.

@@ -46,6 +46,11 @@ class OffsetRange(NamedTuple):
     start: int
     end: int
 
+    @property
+    def where(self) -> TopicPartition:
+        """The partition."""
+        return TopicPartition(self.topic, self.partition)
+
     def __str__(self) -> str:
         return f"{self.topic}/{self.partition} [{self.start}, {self.end})"
 
@@ -201,20 +206,25 @@ def ranges(start: Offsets, end: Offsets) -> list[OffsetRange]:
     return [OffsetRange(*p, start[p], end[p]) for p in sorted(end) if end[p] > start[p]]
 
 
+def size(wanted: Iterable[OffsetRange]) -> int:
+    """Return the number of offsets in these ranges."""
+    return sum(each.end - each.start for each in wanted)
+
+
 def split(wanted: Iterable[OffsetRange], partitions_min: int | None) -> list[OffsetRange]:
     """Split ranges into about `partitions_min` pieces of similar size.
 
     A piece has at least one record. With None, each partition keeps a single range.
     """
     whole = list(wanted)
-    total = sum(r.end - r.start for r in whole)
+    total = size(whole)
     if partitions_min is None or len(whole) >= partitions_min or not total:
         return whole
     pieces = []
     for topic, partition, start, end in whole:
-        size = end - start
-        count = max(1, min(size, round(size * partitions_min / total)))
-        cuts = [start + size * i // count for i in range(count + 1)]
+        rows = end - start
+        count = max(1, min(rows, round(rows * partitions_min / total)))
+        cuts = [start + rows * i // count for i in range(count + 1)]
         pieces += [OffsetRange(topic, partition, a, b) for a, b in pairwise(cuts)]
     return pieces
 

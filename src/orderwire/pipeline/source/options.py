@@ -34,12 +34,14 @@ REGISTRY_PREFIX = "schemaregistry."
 
 @dataclass(frozen=True, kw_only=True)
 class DecodeOptions(PayloadOptions):
-    """`decode` and its options: those of an ingest, and two that only the source has."""
+    """`decode` and its options: those of an ingest, and those that only the source has."""
 
     sample_rows: int = 100_000
     """`sampleRecords`: about how many records inference reads."""
     births_location: str | None = None
     """`birthsLocation`: a folder that keeps Sparkplug's births beyond the log's retention."""
+    row_numbers: bool = False
+    """`includeRowNumbers`."""
 
 
 class SourceOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -118,6 +120,7 @@ _DECODING = {
     "taglist",
     "samplerecords",
     "birthslocation",
+    "includerownumbers",
 }
 _OWN = {
     *_DECODING,
@@ -227,8 +230,9 @@ def _decode_options(given: Mapping[str, str], registry: dict[str, str]) -> Decod
         raise OptionError("option schema is empty; expected fields such as 'celsius double'")
     if "schemaregistry" in given:
         registry["url"] = given["schemaregistry"]
+    payload_format = given["decode"].strip().lower()
     options = DecodeOptions(
-        payload_format=given["decode"].strip().lower(),
+        payload_format=payload_format,
         schema=given.get("schema"),
         schema_registry=registry,
         schema_file=_files(given, "schemaFile"),
@@ -249,6 +253,7 @@ def _decode_options(given: Mapping[str, str], registry: dict[str, str]) -> Decod
         tag_list=tuple(given["taglist"].split(";")) if "taglist" in given else (),
         sample_rows=_number(given, "sampleRecords", 100_000, least=1) or 0,
         births_location=given.get("birthslocation"),
+        row_numbers=_truth(given, "includeRowNumbers", payload_format == "tags"),
     )
     options.check(Spelling("decode={}", _camel_case))
     return options

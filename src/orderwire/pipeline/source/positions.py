@@ -5,7 +5,7 @@ The checkpoint's extra key `#logs` therefore holds each topic's id, and the lead
 of each partition's last record; see `log.anchors`. An unknown format version raises PipelineError.
 """
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from typing import Any
 
 import msgspec
@@ -15,7 +15,8 @@ from orderwire.pipeline.log import offsets
 from orderwire.pipeline.log.anchors import Anchor, Anchors
 from orderwire.pipeline.log.offsets import LOGS_KEY, Offsets, TopicPartition
 
-FORMAT_VERSION = 1
+FORMAT_VERSION = 2
+"""Version 1 lacks `first` and `paused`."""
 
 
 class _Logs(msgspec.Struct):
@@ -23,6 +24,8 @@ class _Logs(msgspec.Struct):
     ids: dict[str, str] = {}
     last: dict[str, dict[str, Anchor]] = {}
     columns: list[tuple[str, str]] | msgspec.UnsetType = msgspec.UNSET
+    first: dict[str, dict[str, int]] | msgspec.UnsetType = msgspec.UNSET
+    paused: list[TopicPartition] | msgspec.UnsetType = msgspec.UNSET
 
 
 class StreamPosition(msgspec.Struct, frozen=True):
@@ -33,15 +36,28 @@ class StreamPosition(msgspec.Struct, frozen=True):
     anchors: Anchors
     columns: Mapping[str, str] = {}
     """See `Reading.inferred_columns`."""
+    first: Offsets | None = None
+    """In the first micro-batch: where it begins. Spark does not store that."""
+    paused: frozenset[TopicPartition] = frozenset()
+    """The partitions that the options no longer select."""
+
+    def without(self, topics: Container[str]) -> "StreamPosition":
+        """Forget these topics, so that they count as new."""
+        return msgspec.structs.replace(
+            self,
+            offsets={p: at for p, at in self.offsets.items() if p.topic not in topics},
+            topic_ids={topic: own for topic, own in self.topic_ids.items() if topic not in topics},
+            anchors={p: anchor for p, anchor in self.anchors.items() if p.topic not in topics},
+        )
 
     @classmethod
     def decode(cls, stored: Mapping[str, Any]) -> "StreamPosition":
         """Read Spark's JSON. Raises PipelineError."""
         given = stored.get(LOGS_KEY, {"version": FORMAT_VERSION})
-        if given["version"] != FORMAT_VERSION:
+        if given["version"] not in range(1, FORMAT_VERSION + 1):
             raise PipelineError(
                 f"the checkpoint has format version {given['version']}, but this release reads "
-                f"version {FORMAT_VERSION}; upgrade Orderwire"
+                f"versions up to {FORMAT_VERSION}; upgrade Orderwire"
             )
         logs = msgspec.convert(given, _Logs)
         anchors = {
@@ -49,7 +65,14 @@ class StreamPosition(msgspec.Struct, frozen=True):
             for topic, partitions in logs.last.items()
             for number, anchor in partitions.items()
         }
-        return cls(offsets.decode(stored), logs.ids, anchors, dict(logs.columns or ()))
+        return cls(
+            offsets.decode(stored),
+            logs.ids,
+            anchors,
+            columns=dict(logs.columns or ()),
+            first=None if logs.first is msgspec.UNSET else offsets.decode(logs.first),
+            paused=frozenset(logs.paused or ()),
+        )
 
     def encode(self) -> dict[str, Any]:
         """Return Spark's JSON. Spark compares its text, so the keys are sorted."""
@@ -58,6 +81,10 @@ class StreamPosition(msgspec.Struct, frozen=True):
             logs.last.setdefault(topic, {})[str(number)] = anchor
         if self.columns:
             logs.columns = list(self.columns.items())
-        is_known = logs.ids or logs.last or logs.columns
+        if self.first is not None:
+            logs.first = offsets.encode(self.first)
+        if self.paused:
+            logs.paused = sorted(self.paused)
+        is_known = logs.ids or logs.last or logs.columns or logs.paused
         known = {LOGS_KEY: msgspec.to_builtins(logs)} if is_known else {}
         return {**offsets.encode(self.offsets), **known}

@@ -1,44 +1,39 @@
 """The readers of the data source `orderwire`: adapters from Spark to the package `log`."""
 
-import logging
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, TypeAlias
+from functools import partial
+from typing import Any, TypeAlias, TypeVar
 
 import pyarrow as pa
+from msgspec.structs import replace
 from pyspark.sql.datasource import DataSourceReader, DataSourceStreamReader, InputPartition
-from pyspark.sql.streaming.datasource import (
-    ReadAllAvailable,
-    ReadLimit,
-    ReadMaxRows,
-    SupportsTriggerAvailableNow,
-)
 from pyspark.sql.types import StructType
 
-from orderwire.pipeline.errors import DataLossError, OffsetsWentBackError, OptionError
+from orderwire.pipeline.errors import OffsetsWentBackError, OptionError
 from orderwire.pipeline.log import anchors
 from orderwire.pipeline.log import offsets as plan
-from orderwire.pipeline.log.client import TopicClient, replaced
-from orderwire.pipeline.log.offsets import Bounds, OffsetRange, Offsets, TopicPartition
+from orderwire.pipeline.log.offsets import Offsets
 from orderwire.pipeline.log.offsets import refuse_unanswered as refuse_unanswered
+from orderwire.pipeline.log.outages import despite_outages
+from orderwire.pipeline.source.column_changes import check_columns
+from orderwire.pipeline.source.open_ends import OpenEnds, has_open_end, open_ends, resolve
 from orderwire.pipeline.source.options import SourceOptions
 from orderwire.pipeline.source.positions import StreamPosition
-from orderwire.pipeline.source.reading import Connect, Reading, connect
+from orderwire.pipeline.source.reading import Connect, Reading, Work, connect, task_of
 from orderwire.pipeline.source.reading import RangePartition as RangePartition
+from orderwire.pipeline.source.tracking import MISSING_ANSWERS_MAX as MISSING_ANSWERS_MAX
+from orderwire.pipeline.source.tracking import Tracker
+from orderwire.pipeline.spark import compat
+from orderwire.pipeline.spark.compat import ReadAllAvailable, ReadLimit, ReadMaxRows
 
-_LOG = logging.getLogger(__name__)
-
-MISSING_ANSWERS_MAX = 5
-"""Consecutive micro-batches in which a known partition may be missing before it counts as lost."""
+OUTAGE_SECONDS_MAX = 24 * 3_600
+"""How long a stream waits for its brokers."""
 
 MakeReading: TypeAlias = Callable[[SourceOptions, StructType, Connect], Reading]
 _Nested: TypeAlias = dict[str, Any]
-
-
-def _limits(wanted: Sequence[OffsetRange]) -> tuple[Offsets, Offsets]:
-    by_name = {TopicPartition(r.topic, r.partition): r for r in wanted}
-    return {p: r.start for p, r in by_name.items()}, {p: r.end for p, r in by_name.items()}
+_T = TypeVar("_T")
 
 
 class OrderwireReader(DataSourceReader):
@@ -59,29 +54,41 @@ class OrderwireReader(DataSourceReader):
 
     def partitions(self) -> Sequence[InputPartition]:
         """Resolve the offsets and cut them into tasks."""
-        reading = self.reading
-        client = reading.connect()
-        try:
-            bounds = reading.known_bounds(client)
-            reading.check_matches(may_appear=False)
-            start, end = reading.start(client, bounds, "earliest"), reading.end(client, bounds)
-            wanted = reading.there(plan.ranges(start, end), bounds)
-            last = anchors.find(client.last_records, *_limits(wanted))
-            return reading.tasks(client, wanted, last)
-        finally:
-            reading.close()
-            reading.release(client)
+        reading, subscription = self.reading, self.reading.subscription
+        with reading.connected() as client:
+            bounds = subscription.bounds(client)
+            subscription.check_matches(may_appear=False)
+            wanted = reading.existing(subscription.ranges(client, bounds), bounds)
+            starts = {each.where: each.start for each in wanted}
+            ends = {each.where: each.end for each in wanted}
+            tasks = reading.tasks(client, wanted, anchors.find(client.last_records, starts, ends))
+        for task, own in zip(tasks, open_ends([each.work.ranges for each in tasks]), strict=True):
+            task.open_ends = own
+        return tasks
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
-        """Read a task's ranges as Arrow batches."""
-        return self.reading.read_task(partition)
+        """Read a task's ranges as Arrow batches, up to their present ends; see `open_ends`."""
+        reading, task = self.reading, task_of(partition)
+        work = task.work if task else Work([])
+        ends = task.open_ends if task else OpenEnds(all_except=frozenset())
+        with reading.connected() as client:
+            if ends is None or not has_open_end(reading.options):
+                yield from reading.batches(client, work)
+                return
+            now = resolve(reading.options, client, work.ranges, ends)
+            yield from reading.batches(client, work.part(reading.existing(now.planned, now.bounds)))
+            if added := reading.existing(now.added, now.bounds):
+                yield from reading.batches(client, reading.work(client, added))
 
 
-class OrderwireStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
+class OrderwireStreamReader(DataSourceStreamReader, compat.SupportsTriggerAvailableNow):
     """Reads a stream, with checkpointed offsets, `maxOffsetsPerTrigger` and availableNow.
 
     One process on the driver holds the reader and its state for the whole query. `read` runs in the
     workers.
+
+    A restarted query first calls `partitions` with its latest offset as both start and end. Before
+    4.2, Spark reveals the position in no other way, and runs availableNow as a single batch.
     """
 
     def __init__(
@@ -93,14 +100,24 @@ class OrderwireStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow)
     ) -> None:
         if options.ending != "latest" or options.ending_ms is not None:
             raise OptionError("an ending timestamp or endingOffsets applies only to batch queries")
+        if options.rows_max is not None and not compat.HAS_ADMISSION_CONTROL:
+            raise OptionError(
+                f"option maxOffsetsPerTrigger={options.rows_max} needs Spark 4.2 or later; remove "
+                "it, and limit the size of a task with maxRecordsPerPartition"
+            )
         self.reading = reading(options, schema, connect)
         self.reading.check_stream()
-        self._client: TopicClient | None = None
-        self._target: dict[TopicPartition, int] | None = None
+        self._tracker: Tracker | None = None
+        self._target: Offsets | None = None
         self._latest: Offsets = {}
-        self._missing_answers = 0
         self._triggered_at = -math.inf
-        self._planned: StreamPosition | None = None
+        self._initial: _Nested | None = None
+        self._restored: _Nested | None = None
+        """The latest offset in the checkpoint of a restarted query."""
+        self._planned: _Nested | None = None
+        """The last result of `latestOffset`."""
+        self._tasks: tuple[object, list[InputPartition]] = None, []
+        """The last arguments and result of `partitions`, which Spark calls several times."""
 
     @property
     def skipped(self) -> int:
@@ -108,13 +125,14 @@ class OrderwireStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow)
         return self.reading.skipped
 
     def initialOffset(self) -> _Nested:
-        """Where a query without a checkpoint begins."""
-        bounds = self.reading.known_bounds(self._open())
-        self.reading.check_matches(may_appear=True)
-        options = self.reading.options
-        default: plan.Wanted = "earliest" if options.named or options.decode else "latest"
-        start = self.reading.start(self._open(), bounds, default)
-        return self._advance(StreamPosition({}, {}, {}), start, bounds).encode()
+        """Return where the first micro-batch begins. Spark asks again to repeat that batch."""
+        if self._restored and (first := StreamPosition.decode(self._restored).first) is not None:
+            return plan.encode(first)
+        if self._initial is None:
+            options = self.reading.options
+            default: plan.Wanted = "earliest" if options.named or options.decode else "latest"
+            self._initial = self._with_columns(self._track().initial(default)).encode()
+        return self._initial
 
     def getDefaultReadLimit(self) -> ReadLimit:
         """The limit of `maxOffsetsPerTrigger`."""
@@ -124,40 +142,22 @@ class OrderwireStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow)
     def prepareForTriggerAvailableNow(self) -> None:
         """Fix the query's target offsets on the first call."""
         if self._target is None:
-            bounds = self.reading.known_bounds(self._open())
+            bounds = self.reading.subscription.bounds(self._track().client)
             self._target = {partition: marks.high for partition, marks in bounds.items()}
 
-    def latestOffset(self, start: _Nested, limit: ReadLimit) -> _Nested:
-        """Return the next micro-batch's end: never below `start`, and with all its partitions."""
+    def latestOffset(self, start: _Nested | None = None, limit: ReadLimit | None = None) -> _Nested:
+        """Return the next micro-batch's end. Before 4.2, Spark passes no arguments."""
+        if start is None:
+            known = self._restored if self._planned is None else self._planned
+            start = self.initialOffset() if known is None else known
         position = StreamPosition.decode(start)
-        begin = dict(position.offsets)
-        bounds = self._bounds(begin)
         if self._planned is None:
-            self._check_columns(position)
-            self._check(position, begin, bounds)
-        latest: dict[TopicPartition, int] = {p: marks.high for p, marks in bounds.items()}
-        if self._target is not None:
-            self._check_target(begin, latest)
-            latest = plan.cap(latest, self._target)
-        end = plan.merge(begin, latest)
-        self._latest = end
-        begin |= {p: bounds[p].low for p in end if p not in begin}  # new ones start at `low`
-        if self._delays(sum(end[p] - begin[p] for p in end)):
-            return start
-        match limit:
-            case ReadAllAvailable():
-                pass
-            case ReadMaxRows(max_rows=rows_max):
-                end = plan.admit(begin, end, rows_max)
-            case _:
-                raise OptionError(f"the source cannot limit a micro-batch by {limit!r}")
-        if end == position.offsets:
-            self._planned = position
-            return start
-        # In this order, a truncation at any moment contradicts the old anchors or the new ones.
-        self._planned = self._advance(position, end, bounds)
-        self._check(position, {p: at for p, at in position.offsets.items() if at < end[p]}, bounds)
-        return self._planned.encode()
+            check_columns(position.columns, self.reading.inferred_columns or {})
+        end = None
+        while end is None:
+            end = self._despite_outages(partial(self._end_after, position, _rows_max(limit)))
+        self._planned = start if end is position else end.encode()
+        return self._planned
 
     def reportLatestOffset(self) -> _Nested | None:
         """Return the topics' latest offsets, for the query's progress report."""
@@ -165,85 +165,73 @@ class OrderwireStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow)
 
     def partitions(self, start: Mapping[str, Any], end: Mapping[str, Any]) -> list[InputPartition]:
         """Cut a micro-batch into tasks; the same offsets give the same records, also on replay."""
-        planned = StreamPosition.decode(end)
-        begin, until = plan.decode(start), planned.offsets
-        dropped = set(begin) - set(until)
-        assert not dropped, f"end offset without {sorted(dropped)}"
-        client = self._open()
-        moved = [p for p, offset in until.items() if offset != begin.get(p)]
-        bounds = client.bounds(moved)
-        for new in sorted(set(until) - set(begin)):
-            first = bounds[new].low if new in bounds else 0
-            if first > 0 and self.reading.options.fail_on_data_loss:
-                raise DataLossError(
-                    f"new partition {new} begins at offset {first} instead of 0; "
-                    "set failOnDataLoss=false to begin there"
-                )
-            begin[new] = min(first, until[new])
-        wanted = plan.ranges(begin, {p: max(begin[p], offset) for p, offset in until.items()})
-        for _ in range(self.reading.options.offset_retries):
-            if not plan.losses(wanted, bounds):
-                break
-            time.sleep(self.reading.options.offset_retry_ms / 1000)
-            bounds = client.bounds(moved)
-        wanted = self.reading.there(wanted, bounds)
-        if planned != self._planned:  # a replay after a restart
-            self._check_columns(planned)
-            self._check(planned, until, bounds)
-        return self.reading.tasks(client, wanted, planned.anchors)
+        if start == end:
+            if self._planned is None:
+                self._restored = dict(end)
+            return []
+        arguments, tasks = self._tasks
+        if arguments != (start, end):
+            positions = StreamPosition.decode(start), StreamPosition.decode(end)
+            tasks = self._despite_outages(partial(self._tasks_between, *positions))
+            self._tasks = (start, end), tasks
+        return tasks
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         """Read a task's ranges as Arrow batches."""
-        return self.reading.read_task(partition)
+        if task := task_of(partition):
+            with self.reading.connected() as client:
+                yield from self.reading.batches(client, task.work)
 
     def stop(self) -> None:
         """Return the driver's client to the cache."""
-        self.reading.close()
-        if self._client is not None:
-            self.reading.release(self._client)
-            self._client = None
+        if self._tracker is not None:
+            self.reading.release(self._tracker.client)
+            self._tracker = None
 
-    def _advance(self, old: StreamPosition, ends: Offsets, bounds: Bounds) -> StreamPosition:
-        """Return the position at `ends`, with the ids and anchors that the logs have now."""
-        client = self._open()
-        ids = client.topic_ids({p.topic for p in bounds})
-        stale = {
-            p: end
-            for p, end in ends.items()
-            if p in bounds and end <= bounds[p].high
-            if p not in old.anchors or end != old.offsets[p]
-        }
-        floors = {p: max(bounds[p].low, old.offsets[p] if p in old.anchors else 0) for p in stale}
-        found = anchors.find(client.last_records, floors, stale)
+    def _track(self) -> Tracker:
+        if self._tracker is None:
+            self._tracker = Tracker(self.reading.subscription, self.reading.connect())
+        return self._tracker
+
+    @property
+    def _outage_s(self) -> float:
+        """A query with availableNow fails instead of waiting, as a single run of an ingest does."""
+        return OUTAGE_SECONDS_MAX if self._target is None else 0
+
+    def _despite_outages(self, call: Callable[[], _T]) -> _T:
+        return despite_outages(call, self._outage_s, has_connected=self._planned is not None)
+
+    def _end_after(self, position: StreamPosition, rows_max: int | None) -> StreamPosition | None:
+        """Return `position` itself if there is no batch, and None if planning must start again."""
+        tracker = self._track()
+        resumed = tracker.resume(position, needs_all=self._target is not None)
+        latest = {where: marks.high for where, marks in tracker.bounds.items()}
+        if self._target is not None:
+            self._check_target(resumed.offsets, latest)
+            latest = plan.cap(latest, self._target)
+        end = self._latest = plan.merge(resumed.offsets, latest)
+        begin = {where: marks.low for where, marks in tracker.bounds.items()} | {**resumed.offsets}
+        is_delayed = self._delays(sum(end[where] - begin[where] for where in end))
+        if resumed == position and (is_delayed or end == position.offsets):
+            return position
+        if rows_max is not None:
+            end = plan.admit(begin, end, rows_max)
+        first = position.first if position.first == position.offsets else None
+        return tracker.advance(self._with_columns(replace(resumed, first=first)), end)
+
+    def _tasks_between(self, start: StreamPosition, end: StreamPosition) -> list[InputPartition]:
+        tracker, reading = self._track(), self.reading
+        is_replay = self._planned is None or end != StreamPosition.decode(self._planned)
+        if is_replay:
+            check_columns(end.columns, reading.inferred_columns or {})
+        wanted = reading.existing(*tracker.ranges(start, end, is_replay=is_replay))
+        return list(reading.tasks(tracker.client, wanted, end.anchors, self._outage_s))
+
+    def _with_columns(self, position: StreamPosition) -> StreamPosition:
         inferred = self.reading.inferred_columns
-        columns = {} if inferred is None else {**old.columns, **inferred}
-        return StreamPosition(ends, {**old.topic_ids, **ids}, {**old.anchors, **found}, columns)
-
-    def _check_columns(self, position: StreamPosition) -> None:
-        """Raise OptionError if inference has changed a type, which a sink might silently cast."""
-        for name, now in (self.reading.inferred_columns or {}).items():
-            if (before := position.columns.get(name, now)) != now:
-                raise OptionError(
-                    f"the records now suggest the column {now}, but this checkpoint's query had "
-                    f"{before}. To keep its columns, set the option schema to "
-                    f"{', '.join(position.columns.values())!r}. To change the type, set that "
-                    "option too, and change the table"
-                )
-
-    def _check(self, position: StreamPosition, ends: Offsets, bounds: Bounds) -> None:
-        """Raise OffsetsWentBackError if the logs before `ends` are not those that were read."""
-        client, known = self._open(), position.topic_ids
-        ids = client.topic_ids(known)
-        changed = {
-            p: f"belongs to topic id {ids[p.topic]}, not {known[p.topic]}"
-            for p in position.offsets
-            if ids.get(p.topic) not in (None, known.get(p.topic))
-        } or anchors.changes(client.last_records, position.anchors, ends, bounds)
-        if changed:
-            where, why = min(changed.items())
-            if self.reading.options.fail_on_data_loss:
-                raise replaced(where, why)
-            _LOG.warning("records are skipped (failOnDataLoss=false): %s %s", where, why)
+        return replace(
+            position, columns={} if inferred is None else {**position.columns, **inferred}
+        )
 
     def _delays(self, backlog: int) -> bool:
         """Whether to wait for `minOffsetsPerTrigger`. availableNow never waits: it would stop."""
@@ -253,46 +241,6 @@ class OrderwireStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow)
             return True
         self._triggered_at = now
         return False
-
-    def _open(self) -> TopicClient:
-        if self._client is None:
-            self._client = self.reading.connect()
-        return self._client
-
-    def _bounds(self, begin: Offsets) -> Bounds:
-        """Return the watermarks, retrying while they are incomplete or contradict `begin`."""
-        client, options = self._open(), self.reading.options
-        for attempt in range(options.offset_retries + 1):
-            if attempt:
-                time.sleep(options.offset_retry_ms / 1000)
-            names = self.reading.subscribed(client)
-            bounds = client.bounds(names)
-            missing = sorted(set(begin) - set(names))
-            back = plan.went_back(begin, bounds)
-            if not missing and not back and len(bounds) == len(names):
-                self._missing_answers = 0
-                return bounds
-        if back and options.fail_on_data_loss:
-            where, high = min(back.items())
-            raise OffsetsWentBackError(
-                f"{where} ends at {high}, but offset {begin[where]} was read before "
-                f"({len(back)} such partitions). The topic was recreated or its "
-                "log was truncated; start with a new checkpoint, or set failOnDataLoss=false to "
-                "wait until it is past that offset"
-            )
-        self._missing_answers = self._missing_answers + 1 if missing else 0
-        if (
-            missing
-            and options.fail_on_data_loss
-            and (self._target is not None or self._missing_answers > MISSING_ANSWERS_MAX)
-        ):
-            raise DataLossError(
-                f"{len(missing)} known partitions are gone, first {missing[0]}; "
-                f"checked {self._missing_answers * (options.offset_retries + 1)} times"
-            )
-        if self._target is not None:
-            refuse_unanswered(names, bounds)  # or the query would end before its target
-        return bounds
 
     def _check_target(self, begin: Offsets, latest: Offsets) -> None:
         """Fail if a topic ends below the availableNow target, which it would never reach."""
@@ -305,3 +253,11 @@ class OrderwireStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow)
                         f"{where} ends at {high}, below {target}, where it ended when this "
                         "availableNow query began: it was deleted or recreated"
                     )
+
+
+def _rows_max(limit: ReadLimit | None) -> int | None:
+    if limit is None or isinstance(limit, ReadAllAvailable):
+        return None
+    if isinstance(limit, ReadMaxRows):
+        return limit.max_rows
+    raise OptionError(f"the source cannot limit a micro-batch by {limit!r}")

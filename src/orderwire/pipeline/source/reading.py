@@ -1,61 +1,95 @@
-"""What the batch and stream readers share: from options to ranges, and from those to Arrow."""
+"""What the batch and stream readers share: from ranges to tasks, and from those to Arrow."""
 
 import logging
+import sys
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, NamedTuple, TypeAlias
+from math import ceil
+from typing import Any, TypeAlias
 
 import pyarrow as pa
 from pyspark.sql.datasource import InputPartition
-from pyspark.sql.pandas.types import to_arrow_schema
 from pyspark.sql.types import StructType
 
-from orderwire.pipeline.errors import DataLossError, OptionError, PipelineError, UnknownTopicError
-from orderwire.pipeline.log import anchors
+from orderwire.pipeline.errors import DataLossError, PipelineError
 from orderwire.pipeline.log import offsets as plan
-from orderwire.pipeline.log.arrow import check_columns, record_batches, sliced
-from orderwire.pipeline.log.client import ReadLimits, TopicClient, fewer_collections
+from orderwire.pipeline.log import shares
+from orderwire.pipeline.log.anchors import Anchors
+from orderwire.pipeline.log.arrow import RAW_RECORD, check_columns, sliced
+from orderwire.pipeline.log.client import ReadLimits, TopicClient
 from orderwire.pipeline.log.corruption import lost_ranges
-from orderwire.pipeline.log.kafka_client import CLIENTS, KafkaClient
-from orderwire.pipeline.log.offsets import (
-    Bounds,
-    OffsetRange,
-    Offsets,
-    TopicPartition,
-    refuse_unanswered,
-)
+from orderwire.pipeline.log.kafka_client import CLIENTS, Epochs, KafkaClient
+from orderwire.pipeline.log.offsets import Bounds, OffsetRange
+from orderwire.pipeline.log.outages import despite_outages
+from orderwire.pipeline.source.open_ends import OpenEnds
 from orderwire.pipeline.source.options import SourceOptions
-from orderwire.pipeline.source.selection import NamedTopics
+from orderwire.pipeline.source.subscription import Subscription
+from orderwire.pipeline.spark.compat import arrow_schema
 
 _LOG = logging.getLogger(__name__)
 
-SHORT_RANGE_ROWS, SHORT_TASK_ROWS = 2_000, 20_000
-"""With the option `topics`, ranges below the first size share tasks of about the second."""
+OWN_TASKS_MAX = 64
+"""Without the option `topics`, this many partitions get a task each, as in Spark's connector."""
+_SHOWN_MAX = 10
 
 Connect: TypeAlias = Callable[[SourceOptions], TopicClient]
 
 
-class Piece(NamedTuple):
-    """A range of offsets, and what a task needs to know about it."""
+@dataclass(frozen=True)
+class Work:
+    """Ranges of different partitions, and what a task needs to know about them."""
 
-    wanted: OffsetRange
-    is_shared: bool = False
-    """Whether the Kafka topic is keyed by the names of topics."""
-    epoch_max: int | None = None
-    context: Any = None
-    """What a subclass of `Reading` adds."""
+    ranges: Sequence[OffsetRange]
+    epochs: Epochs = field(default_factory=dict)
+    shared: frozenset[str] = frozenset()
+    """The Kafka topics that are keyed by the names of topics."""
+    contexts: Mapping[str, Any] = field(default_factory=dict)
+    """See `PayloadFormat.read_contexts`."""
+    outage_s: float = 0.0
+    """See `ReadLimits.outage_s`."""
+
+    @property
+    def topics(self) -> set[str]:
+        """The Kafka topics."""
+        return {each.topic for each in self.ranges}
+
+    def part(self, ranges: Sequence[OffsetRange]) -> "Work":
+        """Keep only what concerns these ranges."""
+        topics = {each.topic for each in ranges}
+        return replace(
+            self,
+            ranges=ranges,
+            epochs={each.where: self.epochs.get(each.where) for each in ranges},
+            shared=self.shared & topics,
+            contexts={topic: self.contexts[topic] for topic in topics & self.contexts.keys()},
+        )
 
 
 class RangePartition(InputPartition):
     """The ranges of offsets that one task reads."""
 
     def __init__(
-        self, wanted: OffsetRange, epoch_max: int | None = None, *, pieces: Sequence[Piece] = ()
+        self, wanted: OffsetRange, epoch_max: int | None = None, *, work: Work | None = None
     ) -> None:
-        """`pieces` are all ranges, beginning with `wanted`. Only `topics` gives a task several."""
-        self.pieces = pieces or [Piece(wanted, epoch_max=epoch_max)]
+        """`work` has all ranges, beginning with `wanted`."""
         self.wanted, self.epoch_max = wanted, epoch_max
-        super().__init__(", ".join(str(each.wanted) for each in self.pieces))
+        self.work = work or Work([wanted], {wanted.where: epoch_max})
+        self.open_ends: OpenEnds | None = None
+        super().__init__(", ".join(map(str, self.work.ranges[:_SHOWN_MAX])))
+
+
+def task_of(partition: InputPartition | None) -> RangePartition | None:
+    """Return None for Spark's stand-in for an empty plan. Raises PipelineError."""
+    if partition is None or partition.value is None:
+        return None
+    if not isinstance(partition, RangePartition):
+        raise PipelineError(
+            f"cannot read {partition!r} of {type(partition).__module__}: driver and workers "
+            "run different versions of Orderwire"
+        )
+    return partition
 
 
 def connect(options: SourceOptions) -> KafkaClient:
@@ -63,207 +97,127 @@ def connect(options: SourceOptions) -> KafkaClient:
     return CLIENTS.borrow(options.client)
 
 
-def _offsets_at(client: TopicClient, side: str, times_ms: int | Offsets, bounds: Bounds) -> Offsets:
-    if isinstance(times_ms, int):
-        times_ms = dict.fromkeys(bounds, times_ms)
-    plan.require_all(f"{side}OffsetsByTimestamp", times_ms, bounds)
-    found = client.offsets_for_times(times_ms) if times_ms else {}
-    refuse_unanswered(bounds, found)
-    if side == "starting":
-        return found
-    # The log may have grown since `bounds` was read.
-    return {p: min(offset, bounds[p].high) for p, offset in found.items()}
-
-
-def _packed(pieces: Sequence[Piece]) -> Iterator[list[Piece]]:
-    """Join short ranges. A pattern can match thousands of topics with a few records each."""
-    joined: list[Piece] = []
-    rows = 0
-    for piece in pieces:
-        if (size := piece.wanted.end - piece.wanted.start) >= SHORT_RANGE_ROWS:
-            yield [piece]
-            continue
-        joined.append(piece)
-        if (rows := rows + size) >= SHORT_TASK_ROWS:
-            yield joined
-            joined, rows = [], 0
-    if joined:
-        yield joined
-
-
 class Reading:
-    """Plans and reads records. The schema is None for a subclass that has other columns."""
+    """Plans and reads tasks. The schema is None for a subclass that has other columns."""
 
     def __init__(
         self, options: SourceOptions, schema: StructType | None, connect: Connect = connect
     ) -> None:
         self.options = options
+        self.subscription = Subscription(options)
         self.skipped = 0
         """Missing records that the driver has skipped (`failOnDataLoss=false`)."""
         self.inferred_columns: Mapping[str, str] | None = None
         """The definition of each column that was inferred from records, which may change."""
         self.connect = partial(connect, options)
-        self._named = NamedTopics(options.named, options.excluded) if options.named else None
         if schema is not None:
-            self._schema: pa.Schema = to_arrow_schema(schema, timezone="UTC")
+            self._schema = arrow_schema(schema)
             check_columns(self._schema, headers=options.headers)
 
     def check_stream(self) -> None:
         """Raise OptionError if the columns suit only a batch."""
 
-    def close(self) -> None:
-        """Drop what planning has collected, which tasks do not need."""
-        if self._named:
-            self._named.close()
+    def release(self, client: TopicClient) -> None:
+        """Return a client to the process's cache, and drop what planning has collected."""
+        self.subscription.close()
+        if isinstance(client, KafkaClient):
+            CLIENTS.give_back(client, self.options.idle_ms)
 
-    def read_task(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
-        """Read in a worker, with nothing but the argument and the options."""
-        if partition.value is None:
-            return  # Spark's stand-in for "no partitions"
-        if not isinstance(partition, RangePartition):
-            raise PipelineError(
-                f"cannot read {partition!r} of {type(partition).__module__}: driver and workers "
-                "run different versions of Orderwire"
-            )
+    @contextmanager
+    def connected(self) -> Iterator[TopicClient]:
+        """Yield a client, and release it."""
         client = self.connect()
         try:
-            yield from self.batches(client, partition.pieces)
+            yield client
         finally:
             self.release(client)
 
-    def batches(self, client: TopicClient, pieces: Sequence[Piece]) -> Iterator[pa.RecordBatch]:
-        """Yield the rows of these ranges."""
-        for piece in pieces:
-            for batch in self.records(client, piece, self._schema):
-                yield from sliced(batch)
+    def existing(self, wanted: Sequence[OffsetRange], bounds: Bounds) -> list[OffsetRange]:
+        """Remove missing records from the ranges. Raises DataLossError with `failOnDataLoss`."""
+        gone = plan.losses(wanted, bounds)
+        if not gone:
+            return list(wanted)
+        losses = "; ".join(map(str, gone[:_SHOWN_MAX]))
+        if self.options.fail_on_data_loss:
+            raise DataLossError(
+                f"{losses}. Start from offsets that exist, or set failOnDataLoss=false to skip them"
+            )
+        self.skipped += sum(loss.end - loss.start for loss in gone)
+        _LOG.warning("skipped (failOnDataLoss=false): %s", losses)
+        return plan.clip(wanted, bounds)
+
+    def work(self, client: TopicClient, wanted: Sequence[OffsetRange]) -> Work:
+        """Describe ranges for the tasks."""
+        return Work(wanted, shared=self.subscription.shared(client))
+
+    def tasks(
+        self, client: TopicClient, wanted: Sequence[OffsetRange], last: Anchors, outage_s: float = 0
+    ) -> list[RangePartition]:
+        """Divide the ranges, which end with the `last` records, among input partitions."""
+        if not wanted:
+            return []
+        epochs = {where: anchor.epoch for where, anchor in last.items()}
+        work = replace(self.work(client, wanted), epochs=epochs, outage_s=outage_s)
+        divided = self._divided(client, wanted)
+        return [RangePartition(own[0], work=work.part(own)) for own in divided]
+
+    def _divided(
+        self, client: TopicClient, wanted: Sequence[OffsetRange]
+    ) -> list[Sequence[OffsetRange]]:
+        options = self.options
+        is_chosen = options.partitions_min is not None or options.task_rows_max is not None
+        if is_chosen or (not options.named and len(wanted) <= OWN_TASKS_MAX):
+            limited = plan.limit_size(wanted, options.task_rows_max)
+            return [[each] for each in plan.split(limited, options.partitions_min)]
+        size = client.estimated_bytes(wanted) if isinstance(client, KafkaClient) else 0
+        # A source does not know the cluster, so it assumes as many cores as the records can use.
+        cores = max(plan.size(wanted) / shares.TASK_ROWS_MIN, size / shares.ONE_TASK_BYTES_MAX)
+        # A partition stays in one task, which keeps its order.
+        parts = shares.divide(options.client, wanted, size, ceil(cores), task_rows_min=sys.maxsize)
+        return [each.ranges for each in parts]
+
+    def batches(self, client: TopicClient, work: Work) -> Iterator[pa.RecordBatch]:
+        """Yield the rows of a task."""
+        names = self._schema.names
+        filtered_by = ("topic", "key") if work.shared else ()
+        more = [RAW_RECORD.field(name) for name in filtered_by if name not in names]
+        for batch in self.records(client, work, pa.schema([*self._schema, *more])):
+            yield from sliced(batch.select(range(len(names))))
 
     def records(
-        self, client: TopicClient, piece: Piece, columns: pa.Schema
+        self, client: TopicClient, work: Work, columns: pa.Schema
     ) -> Generator[pa.RecordBatch, None, None]:
-        """Yield these columns of a range's records, without those of topics that are not wanted."""
-        options, wanted = self.options, piece.wanted
+        """Yield these columns of the records, without those of topics that are not wanted."""
+        options = self.options
         limits = ReadLimits(
             chunk_messages=options.batch_rows,
             stuck_ms=options.stuck_ms,
             fail_on_data_loss=options.fail_on_data_loss,
-            epoch_max=piece.epoch_max if options.fail_on_data_loss else None,
+            outage_s=work.outage_s,
         )
+        epochs = work.epochs if options.fail_on_data_loss else {}
+        record_filter = self.subscription.record_filter(work.shared)
         count = 0
-        with fewer_collections(limits):
-            for messages in client.read(wanted, limits):
-                count += len(messages)
-                kept = messages
-                if self._named and piece.is_shared:
-                    kept = self._named.kept(wanted.topic, messages)
-                if kept:
-                    yield from record_batches(wanted.topic, wanted.partition, kept, columns)
-        if options.checks_corruption and count < wanted.end - wanted.start:
-            self._report_corruption(client, wanted)
+        with closing(shares.read_ranges(client, work.ranges, columns, limits, epochs)) as batches:
+            for batch in batches:
+                count += len(batch)
+                if len(kept := record_filter(batch)):
+                    yield kept
+        if options.checks_corruption and count < plan.size(work.ranges):
+            despite_outages(partial(self._report_corruption, client, work), work.outage_s)
 
-    def _report_corruption(self, client: TopicClient, read: OffsetRange) -> None:
+    def _report_corruption(self, client: TopicClient, work: Work) -> None:
         """Report losses that `log repair` has accepted. A consumer skips them like markers."""
-        where = TopicPartition(read.topic, read.partition)
-        if not self.options.fail_on_data_loss and where not in client.partitions([read.topic]):
-            return  # it was deleted
-        if not (lost := lost_ranges(client.offsets_for_times, [read])):
+        existing = set(client.partitions(sorted(work.topics)))
+        read = [each for each in work.ranges if each.where in existing]
+        if not (lost := read and lost_ranges(client.offsets_for_times, read)):
             return
         losses = "; ".join(
-            f"{where}: offsets {each.start} to {each.end - 1} were lost to corruption"
-            for each in lost[:10]
+            f"{each.where}: offsets {each.start} to {each.end - 1} were lost to corruption"
+            for each in lost[:_SHOWN_MAX]
         )
         if self.options.fail_on_data_loss:
             raise DataLossError(
                 f"{losses}. Start after them, or set failOnDataLoss=false to skip them"
             )
         _LOG.warning("skipped (failOnDataLoss=false): %s", losses)
-
-    def release(self, client: TopicClient) -> None:
-        """Return a client to the process's cache."""
-        if isinstance(client, KafkaClient):
-            CLIENTS.give_back(client, self.options.idle_ms)
-
-    def subscribed(self, client: TopicClient) -> list[TopicPartition]:
-        """Return the existing partitions of the topics that the options select."""
-        options = self.options
-        if self._named:
-            return client.partitions(self._named.select(client))
-        if options.pattern is not None:
-            return client.partitions(list(filter(options.pattern.fullmatch, client.topics())))
-        names = client.partitions(options.topics)
-        return [p for p in names if options.assigned is None or p in options.assigned]
-
-    def start(self, client: TopicClient, bounds: Bounds, default: plan.Wanted) -> Offsets:
-        """Return the first offsets to read. Raises OptionError."""
-        options = self.options
-        wanted = options.starting or default
-        if options.starting_ms is not None:
-            wanted = found = _offsets_at(client, "starting", options.starting_ms, bounds)
-            unmatched = sorted(p for p in found if found[p] == plan.LATEST)
-            if unmatched and not options.unmatched_starts_at_end:
-                raise OptionError(
-                    f"{unmatched[0]} has no record at or after the starting timestamp; give "
-                    "milliseconds since 1970, or set startingOffsetsByTimestampStrategy=latest"
-                )
-        return plan.resolve("startingOffsets", wanted, bounds)
-
-    def end(self, client: TopicClient, bounds: Bounds) -> Offsets:
-        """Return the offsets at which a batch ends. Raises OptionError."""
-        wanted = self.options.ending
-        if self.options.ending_ms is not None:
-            wanted = _offsets_at(client, "ending", self.options.ending_ms, bounds)
-        return plan.resolve("endingOffsets", wanted, bounds)
-
-    def known_bounds(self, client: TopicClient) -> Bounds:
-        """Watermarks of every partition of the topics.  Raises UnknownTopicError."""
-        names = self.subscribed(client)
-        if absent := sorted(set(self.options.assigned or ()) - set(names)):
-            raise UnknownTopicError(f"option assign names {absent[0]}, which does not exist")
-        required = self._named.required if self._named else set(self.options.topics)
-        missing = required - {p.topic for p in names}
-        if missing:
-            raise UnknownTopicError(
-                f"topic {', '.join(sorted(missing))} does not exist on "
-                f"{dict(self.options.client)['bootstrap.servers']}; create it first"
-            )
-        bounds = client.bounds(names)
-        refuse_unanswered(names, bounds)
-        return bounds
-
-    def there(self, wanted: Sequence[OffsetRange], bounds: Bounds) -> list[OffsetRange]:
-        """Remove missing records from the ranges. Raises DataLossError with `failOnDataLoss`."""
-        gone = plan.losses(wanted, bounds)
-        if not gone:
-            return list(wanted)
-        told = "; ".join(map(str, gone[:10]))
-        if self.options.fail_on_data_loss:
-            raise DataLossError(
-                f"{told}. Start from offsets that exist, or set failOnDataLoss=false to skip them"
-            )
-        self.skipped += sum(loss.end - loss.start for loss in gone)
-        _LOG.warning("skipped (failOnDataLoss=false): %s", told)
-        return plan.clip(wanted, bounds)
-
-    def check_matches(self, *, may_appear: bool) -> None:
-        """Report the patterns that no topic matches. Raises OptionError if nothing can be read."""
-        if self._named:
-            self._named.check_matches(may_appear=may_appear)
-
-    def pieces(self, client: TopicClient, wanted: Sequence[OffsetRange]) -> list[Piece]:
-        """Describe ranges for the tasks."""
-        shared = self._named.shared(client) if self._named and wanted else ()
-        return [Piece(each, each.topic in shared) for each in wanted]
-
-    def tasks(
-        self, client: TopicClient, wanted: Sequence[OffsetRange], last: anchors.Anchors
-    ) -> list[InputPartition]:
-        """Divide the ranges, which end with the `last` records, among input partitions."""
-        options = self.options
-        cut = plan.split(plan.limit_size(wanted, options.task_rows_max), options.partitions_min)
-        epochs: dict[tuple[str, int], int | None] = {p: anchor.epoch for p, anchor in last.items()}
-        pieces = [
-            each._replace(epoch_max=epochs.get(each.wanted[:2]))
-            for each in self.pieces(client, cut)
-        ]
-        if self._named and options.partitions_min is None and options.task_rows_max is None:
-            return [RangePartition(each[0].wanted, pieces=each) for each in _packed(pieces)]
-        return [RangePartition(each.wanted, pieces=[each]) for each in pieces]

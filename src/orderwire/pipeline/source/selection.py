@@ -2,11 +2,12 @@
 
 import logging
 from collections.abc import Collection, Sequence
+from functools import partial
 
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.log import names
-from orderwire.pipeline.log.client import Message, TopicClient
-from orderwire.pipeline.log.exclusion import Exclusion, Subset
+from orderwire.pipeline.log.client import TopicClient
+from orderwire.pipeline.log.exclusion import Exclusion, RecordFilter, Subset, within
 
 _LOG = logging.getLogger(__name__)
 
@@ -63,10 +64,16 @@ class NamedTopics:
         assert self._catalog is not None
         return self._catalog.shared.keys()
 
-    def kept(self, kafka_topic: str, messages: Sequence[Message]) -> Sequence[Message]:
-        """Leave out the records of a shared Kafka topic whose keys name other topics."""
-        is_whole = any(names.resolve(each, [kafka_topic]) == kafka_topic for each in self._wanted)
-        subset = Subset(None if is_whole else self._wanted, self._exclusion.patterns)
-        keys = [each.key() for each in messages]
-        kept = set(filter(subset.has, set(keys)))
-        return [each for each, key in zip(messages, keys, strict=True) if key in kept]
+    def leaves_out(self, kafka_topic: str) -> bool:
+        """Return whether a topic that `select` has not found is unwanted, rather than deleted."""
+        assert self._catalog is not None
+        if kafka_topic in self._catalog.names:
+            return not any(kafka_topic in each for each in self._found.values())
+        return self._exclusion.has(kafka_topic)
+
+    def record_filter(self, shared: Collection[str]) -> RecordFilter:
+        """Return a filter for the records of shared Kafka topics whose keys name other topics."""
+        whole = {names.resolve(each, shared) for each in self._wanted}.intersection(shared)
+        excluded = self._exclusion.patterns
+        subsets = {Subset(None, excluded): whole, Subset(self._wanted, excluded): {*shared} - whole}
+        return partial(within, {subset: topics for subset, topics in subsets.items() if topics})

@@ -39,8 +39,9 @@ from orderwire.pipeline.account.lakes import combined, table_reports
 from orderwire.pipeline.erasure.device import Device
 from orderwire.pipeline.erasure.erase import erase
 from orderwire.pipeline.erasure.search import files_with
-from orderwire.pipeline.ingestion import shares, status_watch
+from orderwire.pipeline.ingestion import status_watch
 from orderwire.pipeline.ingestion.fleet.table import FleetTable
+from orderwire.pipeline.log import shares
 from orderwire.pipeline.log.kafka_client import KafkaClient
 from orderwire.pipeline.sequences import segments
 

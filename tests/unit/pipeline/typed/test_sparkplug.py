@@ -39,7 +39,7 @@ from orderwire.pipeline.decoding.formats.sparkplug.format import Sparkplug
 from orderwire.pipeline.decoding.formats.sparkplug.rows import MetricRows
 from orderwire.pipeline.decoding.formats.sparkplug.store import FOLDER, read_lifecycle
 from orderwire.pipeline.decoding.kinds import EMPTY
-from orderwire.pipeline.decoding.records import READ
+from orderwire.pipeline.decoding.records import RECORD
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.ingestion.typed.task import DecodeTask
 from orderwire.pipeline.log.arrow import record_batches
@@ -98,7 +98,7 @@ class Plant:
             (), EMPTY, 0, self.folder, self.folder, format=Sparkplug, contexts=contexts
         )
         messages = self.client.logs[TopicPartition(topic, 0)]
-        done = task(Batches(record_batches(topic, 0, messages, READ)))
+        done = task(Batches(record_batches(topic, 0, messages, RECORD)))
         rows, dead = (
             ds.dataset([str(self.folder / name) for name in names]).to_table().to_pylist()
             for names in (done.files, done.dead_letters)

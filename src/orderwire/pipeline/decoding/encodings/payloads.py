@@ -11,7 +11,7 @@ import pyarrow.compute as pc
 
 from orderwire.pipeline.decoding import advice, evolution, kinds, unexpected, versions
 from orderwire.pipeline.decoding.conversion import ColumnPath, InexactError, converted, plain
-from orderwire.pipeline.decoding.decoder import PIECES, Decoder, stored_column
+from orderwire.pipeline.decoding.decoder import PIECES, Decoder, by_row, stored_column
 from orderwire.pipeline.decoding.encodings.columns import Reader, Rows
 from orderwire.pipeline.decoding.encodings.readers import reader_of
 from orderwire.pipeline.decoding.inference import screening
@@ -48,6 +48,8 @@ class PayloadDecoder(Decoder):
         self.inexact: set[tuple[ColumnPath, str]] = set()
         """The columns that were loosened for a writer's value, with the types that they had."""
         self._places = Places.counted(0, 0)
+        self._problems: dict[int, str] = {}
+        """Like `problems`, by the indexes of the values that `decode_groups` is decoding."""
 
     @contextmanager
     def transaction(self) -> Iterator[None]:
@@ -74,13 +76,17 @@ class PayloadDecoder(Decoder):
             before, self.notes = self.kind, earlier_notes.copy()
             pieces: list[tuple[pa.Table, np.ndarray]] = []
             reasons: dict[int, str] = {}
+            self._problems = {}
             for group in groups:
                 pieces += self._group(values, group, reasons)
             if self.kind is before or _is_only_text(groups):
                 break
         table = pa.concat_tables([self._schema.empty_table(), *(piece for piece, _ in pieces)])
+        accepted = np.concatenate([np.arange(0), *(rows for _, rows in pieces)])
         if len(pieces) > 1:
-            table = table.take(np.concatenate([rows for _, rows in pieces]).argsort())
+            order = accepted.argsort()
+            table, accepted = table.take(order), accepted[order]
+        self.problems = by_row(self._problems, accepted)
         advice.note_text_columns(table, self.kind, self.notes)
         return table, reasons
 
@@ -147,6 +153,7 @@ class PayloadDecoder(Decoder):
             return
         if not self._declared_only and kinds.exceeds(written, self.kind):
             found.lossy[:] = True
+            self._problems |= dict.fromkeys(rows.tolist(), "")
             self.notes.update(map(advice.oversized, self._places.take(rows).topics()))
         try:
             fields = _fields(records, written, self.kind)
@@ -182,6 +189,7 @@ class PayloadDecoder(Decoder):
         table, rejected = self.decode(texts, text=text, words=words, places=self._places.take(rows))
         reasons.update({int(rows[at]): reason for at, reason in rejected.items()})
         kept = np.delete(np.arange(len(rows)), list(rejected))
+        self._problems |= {int(rows[kept[at]]): why for at, why in self.problems.items()}
         if texts is not whole:
             keep = table["_raw"].is_valid()
             keep = keep if lossy is None else pc.or_(keep, lossy[kept])

@@ -23,7 +23,6 @@ from pyspark.sql import SparkSession
 from orderwire.persistence.enrolled import owner_of
 from orderwire.pipeline.decoding import assembly
 from orderwire.pipeline.errors import DataLossError, LakeError, OptionError
-from orderwire.pipeline.ingestion import shares
 from orderwire.pipeline.ingestion.bags.ingest import ROUND_BYTES_PER_CORE, TASK_BYTES_MAX
 from orderwire.pipeline.ingestion.fleet.routes import Routes
 from orderwire.pipeline.ingestion.fleet.stable_types import StableLanding
@@ -34,6 +33,7 @@ from orderwire.pipeline.ingestion.options import IngestOptions
 from orderwire.pipeline.ingestion.planner import Batch, Planner
 from orderwire.pipeline.ingestion.resume import Resume
 from orderwire.pipeline.ingestion.selection import Selection
+from orderwire.pipeline.ingestion.shares import make_folder
 from orderwire.pipeline.ingestion.typed import dead_letters
 from orderwire.pipeline.ingestion.typed.dead_letters import SUFFIX
 from orderwire.pipeline.ingestion.typed.inputs import Input, letters_of
@@ -41,7 +41,7 @@ from orderwire.pipeline.journal import fleet_migration
 from orderwire.pipeline.journal.fleet_layout import POSITION, STAGED, home_of
 from orderwire.pipeline.journal.records import FleetBatch, Records, SharedRecords
 from orderwire.pipeline.journal.state import named
-from orderwire.pipeline.log import offsets
+from orderwire.pipeline.log import offsets, shares
 from orderwire.pipeline.log.offsets import Offsets
 from orderwire.pipeline.maintenance.upkeep import Upkeep
 from orderwire.pipeline.spark.jobs import map_tasks
@@ -175,7 +175,7 @@ class Fleet(Destination):
 
     def _divide(self, batch: Batch, number: int, parts: Sequence[Input]) -> StagedSizes:
         """Store the records durably. Those with new names are divided in a second pass."""
-        shares.make_folder(folder := self._staging(number))
+        make_folder(folder := self._staging(number))
         task = Divide(folder, self.options.table_per == "type", self._routes.known)
         reports = map_tasks(self.spark, task, parts)
         batch.arrivals = [parcel for report in reports for parcel in report.arrivals]

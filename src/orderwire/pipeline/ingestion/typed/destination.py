@@ -18,13 +18,13 @@ from orderwire.pipeline.decoding.declarations import with_partition_columns
 from orderwire.pipeline.decoding.formats.base import NO_CONTEXT
 from orderwire.pipeline.decoding.kinds import Kind
 from orderwire.pipeline.errors import DeadLetterLimitError, LakeError, OptionError
-from orderwire.pipeline.ingestion import shares
 from orderwire.pipeline.ingestion.brokers import NativeBrokers
 from orderwire.pipeline.ingestion.loop import BATCH_ROWS_PER_CORE, Destination, admit_per_topic
 from orderwire.pipeline.ingestion.options import IngestOptions
 from orderwire.pipeline.ingestion.planner import Batch, Planner
 from orderwire.pipeline.ingestion.resume import Resume
 from orderwire.pipeline.ingestion.selection import Selection
+from orderwire.pipeline.ingestion.shares import make_folder
 from orderwire.pipeline.ingestion.typed import dead_letters
 from orderwire.pipeline.ingestion.typed.debezium.mirror import Mirror, advise_format, mirror_of
 from orderwire.pipeline.ingestion.typed.inputs import Input, letters_of
@@ -38,6 +38,7 @@ from orderwire.pipeline.ingestion.writer import Append
 from orderwire.pipeline.journal.key_order import KeyOrder
 from orderwire.pipeline.journal.log import TypedBatch
 from orderwire.pipeline.journal.records import APPLICATION
+from orderwire.pipeline.log import shares
 from orderwire.pipeline.log.kafka_client import KafkaClient
 from orderwire.pipeline.log.offsets import OffsetRange, Offsets
 from orderwire.pipeline.sequences.arrivals import Parcel
@@ -207,7 +208,7 @@ class TypedTable(Landing, Destination):
         with ExitStack() as held:
             if self.options.transform is not None or upsert:
                 folder = self.lake.path(self.table) / STAGING / uuid.uuid4().hex
-                shares.make_folder(folder)
+                make_folder(folder)
                 held.callback(remove_folder, folder)
                 task = replace(task, folder=folder)
             if upsert and topics:
@@ -271,8 +272,7 @@ class TypedTable(Landing, Destination):
         origins = letters_of(retried) or (new if task.upsert else self.planner.without_known(new))
         needs_names = task.extra == kinds.NAME_COLUMNS and not task.shared
         shared = self.planner.shared if needs_names else None
-        apart = task.format.needs_context and not task.format.mixes_topics
-        apart |= "confluent" in (task.value_framing, task.key_framing)
+        apart = task.depends_on_topic
         return [Input(origin, shared, apart, self.planner.record_filter) for origin in origins]
 
     def _upserted(self, task: DecodeTask, batch: Batch, retried: Mapping[str, list[str]]) -> _Rows:

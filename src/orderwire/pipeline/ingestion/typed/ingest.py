@@ -18,11 +18,11 @@ from orderwire.pipeline.ingestion.options import IngestOptions
 from orderwire.pipeline.ingestion.options import Transform as Transform
 from orderwire.pipeline.ingestion.progress import Progress
 from orderwire.pipeline.ingestion.resume import Recovery
-from orderwire.pipeline.ingestion.shares import TASK_ROWS_MIN as TASK_ROWS_MIN
 from orderwire.pipeline.ingestion.typed.destination import UPSERT_ROWS as UPSERT_ROWS
 from orderwire.pipeline.ingestion.typed.destination import TypedTable
 from orderwire.pipeline.ingestion.typed.landing import check_table_name
 from orderwire.pipeline.journal.log import Skipped
+from orderwire.pipeline.log.shares import TASK_ROWS_MIN as TASK_ROWS_MIN
 from orderwire.pipeline.maintenance.upkeep import Maintenance
 from orderwire.pipeline.storage.lake import Lake
 

@@ -6,12 +6,10 @@ from dataclasses import dataclass
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.persistence.names import topic_name
-from orderwire.pipeline.decoding.name_columns import enrolled_names, name_columns
+from orderwire.pipeline.decoding.mixed_topics import for_decoder
 from orderwire.pipeline.decoding.records import RECORD
-from orderwire.pipeline.ingestion.shares import Share, by_topic
 from orderwire.pipeline.log.exclusion import RecordFilter, all_records
-from orderwire.pipeline.log.order_columns import order_columns
+from orderwire.pipeline.log.shares import Share
 from orderwire.pipeline.storage.parts import file_batches
 
 
@@ -53,19 +51,4 @@ class Input:
 
     def records(self) -> Iterator[pa.RecordBatch]:
         """See `Stored.records`."""
-        for batch in filter(len, self.origin.read(RECORD)):
-            records = batch if self.shared is None else _with_names(batch, self.shared)
-            yield from by_topic(records) if self.apart else [records]
-
-
-def _with_names(records: pa.RecordBatch, shared: frozenset[str]) -> pa.RecordBatch:
-    names = enrolled_names(records) or _names(records, shared)
-    return pa.record_batch([*records.columns, *names.values()], [*RECORD.names, *names])
-
-
-def _names(records: pa.RecordBatch, shared: frozenset[str]) -> dict[str, pa.Array]:
-    order = order_columns(records["topic"], records["partition"], records["headers"])
-    topics = records["topic"].dictionary_encode()
-    plain = [None if t in shared else topic_name(t) or t for t in topics.dictionary.to_pylist()]
-    known = pc.coalesce(order["_stream_topic"], pa.array(plain, pa.string()).take(topics.indices))
-    return name_columns(records, known, shared=True)  # the keys name the rest
+        return for_decoder(self.origin.read(RECORD), self.shared, apart=self.apart)

@@ -33,10 +33,11 @@ from orderwire.pipeline.decoding.kinds import Kind
 from orderwire.pipeline.decoding.remembered import KeyDecoding
 from orderwire.pipeline.errors import InterferenceError, OptionError
 from orderwire.pipeline.ingestion.progress import Totals
-from orderwire.pipeline.ingestion.shares import ONE_TASK_BYTES_MAX, make_folder
+from orderwire.pipeline.ingestion.shares import make_folder
 from orderwire.pipeline.ingestion.typed.dead_letters import SUFFIX
 from orderwire.pipeline.ingestion.typed.target import Target
 from orderwire.pipeline.ingestion.typed.task import DEAD_LETTERS, Decoded, DecodeTask, Part, Stored
+from orderwire.pipeline.log.shares import ONE_TASK_BYTES_MAX
 from orderwire.pipeline.spark.jobs import described, map_tasks
 from orderwire.pipeline.spark.shipping import prepare_executors
 from orderwire.pipeline.spark.sizes import TASKS_PER_CORE

@@ -17,14 +17,13 @@ from orderwire.pipeline.decoding.evolution import Writer
 from orderwire.pipeline.decoding.formats.base import Refused
 from orderwire.pipeline.decoding.kinds import Kind
 from orderwire.pipeline.decoding.plan import Decoding
-from orderwire.pipeline.decoding.records import READ, RECORD
+from orderwire.pipeline.decoding.records import RECORD
 from orderwire.pipeline.decoding.rows import RowMaker
 from orderwire.pipeline.errors import LakeError
-from orderwire.pipeline.log.arrow import record_batches
-from orderwire.pipeline.log.client import ReadLimits, fewer_collections
 from orderwire.pipeline.log.exclusion import all_records
-from orderwire.pipeline.log.kafka_client import CLIENTS
 from orderwire.pipeline.log.offsets import OffsetRange
+from orderwire.pipeline.log.shares import CLIENT_IDLE_MS as CLIENT_IDLE_MS
+from orderwire.pipeline.log.shares import Share
 from orderwire.pipeline.log.trimmed_headers import trimmed
 from orderwire.pipeline.sequences.arrivals import Parcel
 from orderwire.pipeline.sequences.numbering import Collector
@@ -32,7 +31,6 @@ from orderwire.pipeline.storage.lake_files import NOT_SHARED
 from orderwire.pipeline.storage.parts import FILE_PREFIX, PartitionWriter, PartWriter, file_batches
 from orderwire.trace.locations import Location
 
-CLIENT_IDLE_MS = 60_000
 DEAD_LETTERS = pa.schema([*RECORD, ("reason", pa.string()), ("batch", pa.int64())])
 
 
@@ -165,19 +163,6 @@ class DecodeTask(Decoding, _Destined):
                     yield ours
             return
         if isinstance(wanted, OffsetRange):
-            yield from read_range(self.client, wanted)
+            yield from Share(self.client, [wanted]).read(RECORD)
         else:
             yield from filter(len, wanted.records())
-
-
-def read_range(
-    settings: tuple[tuple[str, str], ...], wanted: OffsetRange
-) -> Iterator[pa.RecordBatch]:
-    """Yield the records of a range, with the columns of `RECORD` in that order."""
-    client, limits = CLIENTS.borrow(settings), ReadLimits()
-    try:
-        with fewer_collections(limits):
-            for messages in client.read(wanted, limits):
-                yield from record_batches(wanted.topic, wanted.partition, messages, READ)
-    finally:
-        CLIENTS.give_back(client, CLIENT_IDLE_MS)

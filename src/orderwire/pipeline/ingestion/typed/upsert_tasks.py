@@ -17,8 +17,9 @@ from orderwire.pipeline.decoding.encodings.keys import (
 from orderwire.pipeline.decoding.kinds import METADATA
 from orderwire.pipeline.decoding.records import RECORD
 from orderwire.pipeline.ingestion.typed.rewrites import Rewrite, Rewritten, StoredFile
-from orderwire.pipeline.ingestion.typed.task import DEAD_LETTERS, read_range
+from orderwire.pipeline.ingestion.typed.task import DEAD_LETTERS
 from orderwire.pipeline.log.offsets import OffsetRange
+from orderwire.pipeline.log.shares import Share
 from orderwire.pipeline.storage.parts import (
     UPSERT_FILE_ROWS,
     PartitionWriter,
@@ -161,7 +162,7 @@ class Reread:
 
     def records(self) -> Iterator[pa.RecordBatch]:
         """Yield those that the log still has."""
-        for batch in read_range(self.client, self.span):
+        for batch in Share(self.client, [self.span]).read(RECORD):
             yield batch.filter(pc.field("offset").isin(self.offsets))
 
 

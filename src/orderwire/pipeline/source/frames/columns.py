@@ -5,7 +5,6 @@ from collections.abc import Iterable
 
 import pyarrow as pa
 from msgspec.structs import replace
-from pyspark.sql.pandas.types import from_arrow_schema, to_arrow_type
 from pyspark.sql.types import ArrayType, DataType, MapType, StructField, StructType, VariantType
 
 from orderwire.pipeline.decoding import assembly, kinds
@@ -13,33 +12,37 @@ from orderwire.pipeline.decoding.formats.debezium.marks import CHANGE, INEXACT
 from orderwire.pipeline.decoding.kinds import Kind
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.source.options import DecodeOptions
+from orderwire.pipeline.spark.compat import arrow_schema, spark_schema
 
 RAW = kinds.METADATA.field("_raw")
 ERROR = pa.field("_error", pa.string())
 """Why the record in `_raw` does not fit. A table has a dead letter or another column for it."""
+ROW_NUMBERS = (pa.field("_row_index", pa.int32()), pa.field("_row_count", pa.int32()))
+"""A row's position among those of its record, and their number. They reveal a missing reading."""
 
 
 def metadata_columns(decode: DecodeOptions) -> pa.Schema:
     """Return the metadata columns. They depend only on the options, so a restart keeps them."""
     chosen = assembly.format_of(decode)
+    last = [ERROR, *ROW_NUMBERS] if decode.row_numbers else [ERROR]
     if chosen.table_columns is not None:
         kept = [column for column in chosen.table_columns if column.name in kinds.METADATA.names]
-        return pa.schema([*kept, RAW, ERROR])
+        return pa.schema([*kept, RAW, *last])
     columns = [*kinds.METADATA]
     if decode.decode_keys or decode.key_schema_file or chosen.is_change_feed:
         columns += [kinds.KEY_JSON, kinds.KEY_IDENTITY]
-    return pa.schema([*columns, *chosen.extra_columns, *kinds.NAME_COLUMNS, ERROR])
+    return pa.schema([*columns, *chosen.extra_columns, *kinds.NAME_COLUMNS, *last])
 
 
 def all_columns(fields: str, decode: DecodeOptions) -> str:
     """Add the metadata columns to fields in DDL. Only Spark's JVM can parse the result."""
-    metadata = as_ddl(from_arrow_schema(metadata_columns(decode)))
+    metadata = as_ddl(spark_schema(metadata_columns(decode)))
     return f"{fields}\n, {metadata}" if fields else metadata
 
 
 def fields_of(record: Kind) -> StructType:
     """Return the columns of a record's fields."""
-    return from_arrow_schema(pa.schema(kinds.arrow_fields(record)), prefer_timestamp_ntz=True)
+    return spark_schema(pa.schema(kinds.arrow_fields(record)))
 
 
 def as_ddl(fields: Iterable[StructField]) -> str:
@@ -78,10 +81,10 @@ def declared_fields(schema: StructType, decode: DecodeOptions) -> StructType:
             fields.append(field)
             continue
         column = metadata.field(field.name.lower())
-        if to_arrow_type(field.dataType, timezone="UTC") != column.type:
+        if arrow_schema(StructType([field])).field(0).type != column.type:
             raise OptionError(
                 f"{field.name!r} is the metadata column "
-                f"{as_ddl(from_arrow_schema(pa.schema([column])))}; declare it with that type"
+                f"{as_ddl(spark_schema(pa.schema([column])))}; declare it with that type"
             )
     return StructType(fields)
 
@@ -118,7 +121,7 @@ def fixed_kind(decode: DecodeOptions, chosen: StructType) -> Kind | None:
     return replace(kind, notation=assembly.declarations(decode).notation)
 
 
-def frozen(inferred: Kind) -> Kind:
+def frozen(inferred: Kind, decode: DecodeOptions) -> Kind:
     """Fix the types of an inferred record, because a DataFrame cannot widen a column."""
 
     def change(each: Kind, _: object) -> Kind:
@@ -126,7 +129,7 @@ def frozen(inferred: Kind) -> Kind:
         return replace(each, fields=stored)
 
     kind = kinds.as_frozen(kinds.transformed(kinds.settled(inferred), change), frozen=True)
-    own = {ERROR.name, INEXACT.name, CHANGE.name}
+    own = {INEXACT.name, CHANGE.name, *metadata_columns(decode).names}
     taken = own | {column.lower() for column, _ in kind.fields.values()}
     fields = dict(kind.fields)
     for name, (column, each) in kind.fields.items():

@@ -2,16 +2,14 @@
 
 import pickle
 import uuid
+from collections.abc import Collection
 from contextlib import closing
 from dataclasses import dataclass, field
 from functools import lru_cache
 
-import pyarrow as pa
-
 from orderwire.pipeline.decoding.encodings.framing import Reference
 from orderwire.pipeline.decoding.encodings.sources import SchemaSources
-from orderwire.pipeline.decoding.formats.base import Refused
-from orderwire.pipeline.decoding.rows import RowMaker
+from orderwire.pipeline.log.outages import despite_outages
 from orderwire.schemas import Schema
 
 QUERIES_MAX = 16
@@ -48,15 +46,14 @@ class Lookups:
         for reference in [each for each in schemas if isinstance(schemas[each], str)]:
             del schemas[reference]
 
-    def decode(self, maker: RowMaker, records: pa.RecordBatch) -> list[pa.Table | Refused]:
-        """Decode records with a maker that uses `found`. Raises SchemaLookupError."""
-        while True:
-            pieces = maker.decode(records)
-            if not (missing := maker.grouper.missing):
-                return pieces
+    def look_up(self, missing: Collection[Reference], outage_s: float) -> None:
+        """Add to `found`, and wait up to this long for the log. Raises SchemaLookupError."""
+
+        def attempt() -> None:
             with closing(pickle.loads(self._sources)) as sources:
                 sources.key_defaults = self.found.key_defaults
                 sources.look_up(missing)
             self.found.schemas.update(sources.known)
             self.found.key_defaults.update(sources.key_defaults)
-            missing.clear()
+
+        despite_outages(attempt, outage_s)

@@ -9,13 +9,12 @@ from dataclasses import replace
 
 import pyarrow as pa
 import pyarrow.compute as pc
-from pyspark.sql.pandas.types import to_arrow_schema
+from msgspec import structs
 from pyspark.sql.types import StructType
 
 from orderwire.pipeline.decoding import assembly, kinds
 from orderwire.pipeline.decoding.kinds import Kind
-from orderwire.pipeline.decoding.plan import Decoding
-from orderwire.pipeline.decoding.records import READ
+from orderwire.pipeline.decoding.records import RECORD
 from orderwire.pipeline.errors import OptionError, PipelineError
 from orderwire.pipeline.log.client import TopicClient
 from orderwire.pipeline.log.names import Catalog
@@ -25,7 +24,8 @@ from orderwire.pipeline.source.frames.columns import ERROR
 from orderwire.pipeline.source.frames.lookups import Lookups
 from orderwire.pipeline.source.frames.rows import FixedRows, Projection
 from orderwire.pipeline.source.options import SourceOptions
-from orderwire.pipeline.source.reading import Connect, Piece, Reading, connect
+from orderwire.pipeline.source.reading import Connect, Reading, Work, connect
+from orderwire.pipeline.spark.compat import arrow_schema
 from orderwire.trace.locations import Location, locate
 
 _LOG = logging.getLogger(__name__)
@@ -72,10 +72,11 @@ class TypedReading(Reading):
             decoding = replace(decoding, extra=(*decoding.extra, *kinds.NAME_COLUMNS))
         if decoding.format.table_columns is not None:
             decoding = replace(decoding, extra=(columns.RAW,))
+        if decode.bad_fields != "reject":
+            decoding = replace(decoding, kind=_keeping_good_fields(decoding.kind))
         self._decoding = decoding
-        self._projection = Projection(to_arrow_schema(schema, timezone="UTC"), names)
+        self._projection = Projection(arrow_schema(schema), names)
         self._scratch: tempfile.TemporaryDirectory[str] | None = None
-        self._delayed_for: Sequence[OffsetRange] = ()
 
     def check_stream(self) -> None:
         """See `Reading.check_stream`."""
@@ -85,21 +86,17 @@ class TypedReading(Reading):
                 "set the option schema, such as 'celsius double', or start after the first record"
             )
 
-    def pieces(self, client: TopicClient, wanted: Sequence[OffsetRange]) -> list[Piece]:
-        """Give each range its topic's context, if the format needs one."""
-        pieces = super().pieces(client, wanted)
-        chosen = self._decoding.format
-        if not chosen.needs_context or not pieces:
-            return pieces
-        shared = Catalog(client).shared
-        topics = {each.topic for each in wanted}
-        if not any(chosen.may_need_context(topic, shared) for topic in topics):
-            return pieces
-        if wanted != self._delayed_for:  # Spark plans a micro-batch more than once
-            self._delayed_for = wanted
-            time.sleep(chosen.context_delay_s)
-        contexts = chosen.read_contexts(client, self._context_folder(), topics, shared)
-        return [each._replace(context=contexts[each.wanted.topic]) for each in pieces]
+    def work(self, client: TopicClient, wanted: Sequence[OffsetRange]) -> Work:
+        """Add each topic's context, if the format needs one."""
+        work, chosen = super().work(client, wanted), self._decoding.format
+        if not chosen.needs_context:
+            return work
+        shared = work.shared if self.options.named else Catalog(client).shared
+        if not any(chosen.may_need_context(topic, shared) for topic in work.topics):
+            return replace(work, contexts=dict.fromkeys(work.topics))
+        time.sleep(chosen.context_delay_s)
+        contexts = chosen.read_contexts(client, self._context_folder(), work.topics, shared)
+        return replace(work, contexts=contexts)
 
     def _context_folder(self) -> Location:
         if self._decode.births_location is not None:
@@ -107,32 +104,31 @@ class TypedReading(Reading):
         self._scratch = self._scratch or tempfile.TemporaryDirectory(prefix="orderwire-births-")
         return locate(self._scratch.name)
 
-    def close(self) -> None:
-        """See `Reading.close`."""
-        super().close()
+    def release(self, client: TopicClient) -> None:
+        """See `Reading.release`."""
+        super().release(client)
         if self._scratch is not None:
             self._scratch.cleanup()
             self._scratch = None
 
-    def batches(self, client: TopicClient, pieces: Sequence[Piece]) -> Iterator[pa.RecordBatch]:
-        """Yield the rows of these ranges."""
+    def batches(self, client: TopicClient, work: Work) -> Iterator[pa.RecordBatch]:
+        """Yield the rows of a task."""
         self._lookups.forget_failures()
         is_shown = not {ERROR.name, "_raw"}.isdisjoint(self._projection.origins)
         hidden, first = 0, ""
-        for piece in pieces:
-            rows = FixedRows(self._decoding_of(piece), self._lookups)
-            for table in rows.tables(self.records(client, piece, READ)):
-                if not is_shown and (count := len(table) - table[ERROR.name].null_count):
-                    hidden, first = hidden + count, first or self._first_misfit(table)
-                yield from self._projection.batches(table)
+        rows = FixedRows(self._decoding, self._lookups, work)
+        for table in rows.tables(self.records(client, work, RECORD)):
+            if not is_shown and (count := len(table) - table[ERROR.name].null_count):
+                hidden, first = hidden + count, first or self._first_misfit(table)
+            yield from self._projection.batches(table)
         if hidden:
             _LOG.warning(
-                "%d records do not fit the schema, and are rows of nulls; the first is %s. %s",
+                "%d records do not fit the schema, so their rows lack values; the first is %s. %s",
                 *(hidden, first, _KEEP_MISFITS),
             )
 
     def _first_misfit(self, rows: pa.Table) -> str:
-        """Describe it. Raises PipelineError if the options forbid a row of nulls."""
+        """Describe it. Raises PipelineError if the options forbid such a row."""
         misfits = rows.select(["_topic", "_partition", "_offset", ERROR.name])
         (row,) = misfits.filter(pc.field(ERROR.name).is_valid()).slice(0, 1).to_pylist()
         described = "{_topic}/{_partition} at offset {_offset} ({_error!r})".format_map(row)
@@ -143,12 +139,8 @@ class TypedReading(Reading):
             )
         return described
 
-    def _decoding_of(self, piece: Piece) -> Decoding:
-        found = self._lookups.found
-        return replace(
-            self._decoding,
-            schemas=found.schemas,
-            key_defaults=found.key_defaults,
-            shared=piece.is_shared,
-            contexts={piece.wanted.topic: piece.context},
-        )
+
+def _keeping_good_fields(kind: Kind) -> Kind:
+    """An ingest can retry a dead letter. A DataFrame has only the row, so it keeps what fits."""
+    notation = structs.replace(kind.notation or kinds.Notation(), bad_fields=kinds.NULL_ANY_FIELD)
+    return structs.replace(kind, notation=notation)

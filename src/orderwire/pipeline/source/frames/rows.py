@@ -1,11 +1,11 @@
 """What an executor runs: the decoder's tables to batches with a DataFrame's fixed columns.
 
-The decoder adds a column for each new field and for each stray value, as it does in an ingest. A
-DataFrame cannot gain columns, so a row with such a value keeps its record in `_raw` instead.
+A DataFrame can neither gain columns nor have dead letters. A row that lacks a value of its record
+therefore keeps that record in `_raw`, and has the reason in `_error`.
 """
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 import pyarrow as pa
@@ -13,50 +13,100 @@ import pyarrow.compute as pc
 
 from orderwire.pipeline.decoding import kinds
 from orderwire.pipeline.decoding.formats.base import Refused, Rows
+from orderwire.pipeline.decoding.metadata import with_metadata
+from orderwire.pipeline.decoding.mixed_topics import for_decoder, with_names
 from orderwire.pipeline.decoding.plan import Decoding
 from orderwire.pipeline.decoding.records import RECORD
-from orderwire.pipeline.decoding.rows import RowMaker
-from orderwire.pipeline.errors import PipelineError
+from orderwire.pipeline.decoding.rows import RowMaker, in_groups
+from orderwire.pipeline.decoding.values import UndecodableError
 from orderwire.pipeline.log.arrow import sliced
-from orderwire.pipeline.source.frames.columns import ERROR
+from orderwire.pipeline.source.frames.columns import ERROR, ROW_NUMBERS
 from orderwire.pipeline.source.frames.lookups import Lookups
+from orderwire.pipeline.source.frames.narrowing import Narrowing
+from orderwire.pipeline.source.reading import Work
 
-_NOTHING, _OTHER_FIELD = 0, 1
-"""What a row has lost. Higher numbers are values that do not fit."""
-
-
-class _TypeChangeError(PipelineError):
-    """A writer's schema has changed the meaning of a column, such as its unit of time."""
+_RECORD_ID = pa.schema(map(kinds.METADATA.field, ("_topic", "_partition", "_offset")))
 
 
-class _FixedRowMaker(RowMaker):
+class TaskRows(RowMaker):
+    """Decodes the records of one task, and looks up their schemas itself."""
+
+    def __init__(self, decoding: Decoding, lookups: Lookups, work: Work) -> None:
+        self._lookups, self._work = lookups, work
+        super().__init__(
+            replace(
+                decoding,
+                schemas=lookups.found.schemas,
+                key_defaults=lookups.found.key_defaults,
+                shared=work.shared >= work.topics,
+                contexts=work.contexts,
+            )
+        )
+
+    def prepared(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        """Turn the task's records into arguments for `pieces`."""
+        needs_names = len(self._work.topics) > 1 and not self.decoding.shared
+        shared = self._work.shared if needs_names else None
+        return self.sliced(for_decoder(batches, shared, apart=self.decoding.depends_on_topic))
+
+    def _attempt(self, records: pa.RecordBatch) -> list[pa.Table | Refused]:
+        while True:
+            pieces = super()._attempt(records)
+            if not (missing := self.grouper.missing):
+                return pieces
+            self._lookups.look_up(missing, self._work.outage_s)
+            missing.clear()
+
+
+class FixedRows(TaskRows):
     """Makes rows with only the fields of `Decoding.kind`, whatever the decoder has added."""
 
+    def tables(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.Table]:
+        """Yield tables with the columns of `Decoding.schema` and `ERROR`.
+
+        Each record has at least one row, and its rows follow each other in one table.
+        """
+        for records in self.prepared(batches):
+            for group in in_groups(self.pieces(records)):
+                tables = [self._misfits(it) if isinstance(it, Refused) else it for it in group]
+                if len(tables := list(filter(len, tables))) > 1:
+                    yield _in_log_order(pa.concat_tables(tables))
+                else:
+                    yield from tables
+
     def rows(self, decoded: Rows) -> pa.Table:
-        """Like `RowMaker.rows`, followed by `ERROR`. Raises _TypeChangeError."""
-        fixed = self.decoding.kind
-        if problem := kinds.conflict(fixed, self.decoder.kind, columns=True):
-            raise _TypeChangeError(f"in the writer's schema, {problem}")
+        """Like `RowMaker.rows`, followed by `ERROR`."""
+        fixed, problems = self.decoding.kind, self.decoder.problems
+        if conflict := kinds.conflict(fixed, self.decoder.kind, columns=True):
+            raise UndecodableError(f"in the writer's schema, {conflict}")
         rows = super().rows(decoded)
-        if self.decoder.kind is fixed or self.decoding.format.columns is not None:
+        if (self.decoder.kind is fixed and not problems) or self.decoding.format.columns:
             return rows.append_column(ERROR, pa.nulls(len(rows), ERROR.type))
-        fields = decoded.fields
-        metadata = rows.select(range(fields.num_columns - 1, rows.num_columns))
-        narrowing, losses = _Narrowing(), np.full(len(rows), _NOTHING)
-        own = narrowing.record(fields.drop_columns("_raw"), kinds.arrow_fields(fixed), losses)
-        raw = pc.if_else(losses != _NOTHING, decoded.records["value"], metadata["_raw"])
+        narrowing = Narrowing(fixed, decoded, self.decoder.writers)
+        own = narrowing.columns(oversized=[row for row, why in problems.items() if not why])
+        reasons = narrowing.errors()
+        if problems:
+            nulled = [problems.get(row) or None for row in range(len(rows))]
+            reasons = pc.coalesce(pa.array(nulled, ERROR.type), reasons)
+        metadata = rows.select(range(decoded.fields.num_columns - 1, rows.num_columns))
+        raw = pc.if_else(narrowing.is_lossy, decoded.records["value"], metadata["_raw"])
         metadata = metadata.set_column(metadata.schema.get_field_index("_raw"), "_raw", raw)
-        reasons = pa.array(narrowing.reasons, ERROR.type).take(losses)
         schema = self.decoding.schema(fixed).append(ERROR)
         return pa.table([*own, *metadata.columns, reasons], schema)
 
-    def misfits(self, refused: Refused) -> pa.Table:
+    def _refusal(self, record: pa.RecordBatch, error: Exception) -> Refused:
+        if isinstance(error, UndecodableError):
+            return Refused(record, [str(error)])
+        return super()._refusal(record, error)
+
+    def _misfits(self, refused: Refused) -> pa.Table:
         """Return rows without fields, with their records in `_raw`."""
-        records, count = refused.records.select(range(len(RECORD))), len(refused.reasons)
+        count, fixed = len(refused.reasons), self.decoding.kind
+        records = with_names(refused.records.select(range(len(RECORD))), self._work.shared)
         for column in self.decoding.extra:
             if column not in kinds.NAME_COLUMNS:
                 records = records.append_column(column, pa.nulls(count, column.type))
-        own = {f.name: pa.nulls(count, f.type) for f in kinds.arrow_fields(self.decoder.kind)}
+        own = {field.name: pa.nulls(count, field.type) for field in kinds.arrow_fields(fixed)}
         texts = [pa.nulls(count, pa.string())] * 2
         empty = Rows(
             fields=pa.table(own | {"_raw": records["value"]}),
@@ -65,111 +115,30 @@ class _FixedRowMaker(RowMaker):
             keys=texts if self.decoding.decodes_keys else [],
             has_schema=False,
         )
-        rows = self.rows(empty)
-        return rows.set_column(rows.num_columns - 1, ERROR, pa.array(refused.reasons, ERROR.type))
+        rows = with_metadata(self.decoding, fixed, empty, self.decoder.notes)
+        return rows.append_column(ERROR, pa.array(refused.reasons, ERROR.type))
 
 
-class _Narrowing:
-    """Removes columns and nested fields. `losses` has an index of `reasons` for each row."""
-
-    def __init__(self) -> None:
-        self.reasons: list[str | None] = [None, None]
-        """A field that the schema leaves out is no error."""
-
-    def record(
-        self, fields: pa.Table, wanted: list[pa.Field], losses: np.ndarray
-    ) -> list[pa.Array]:
-        """Return the wanted columns of whole records."""
-        columns = [each.combine_chunks() for each in fields.columns]
-        chosen = self._chosen(fields.schema, columns, wanted, losses, "$")
-        has_fields = np.zeros(len(losses), bool)
-        for field, values in zip(fields.schema, columns, strict=True):
-            if field in wanted or kinds.field_name(field) not in (kinds.VALUE, kinds.VALUE_TEXT):
-                has_fields |= _is_valid(values)
-        bare = self._index("the record is a single value, and the schema has no column for it")
-        losses[(losses == _OTHER_FIELD) & ~has_fields] = bare
-        return chosen
-
-    def _index(self, reason: str) -> int:
-        self.reasons.append(reason)
-        return len(self.reasons) - 1
-
-    def _chosen(
-        self,
-        fields: Iterable[pa.Field],
-        columns: list[pa.Array],
-        wanted: list[pa.Field],
-        losses: np.ndarray,
-        path: str,
-    ) -> list[pa.Array]:
-        kept, names = (
-            dict.fromkeys(field.name for field in wanted),
-            {*map(kinds.field_name, wanted)},
-        )
-        for field, values in zip(fields, columns, strict=True):
-            if field.name in kept:
-                kept[field.name] = values
-                continue
-            loss = _OTHER_FIELD
-            if (name := kinds.field_name(field)) in names:
-                loss = self._index(f"{path}.{name}: the value has another type than its column")
-            np.maximum(losses, loss * _is_valid(values), out=losses)
-        return [self._narrowed(kept[f.name], f.type, losses, f"{path}.{f.name}") for f in wanted]
-
-    def _narrowed(
-        self, values: pa.Array, wanted: pa.DataType, losses: np.ndarray, path: str
-    ) -> pa.Array:
-        if values.type == wanted:
-            return values
-        if pa.types.is_struct(wanted):
-            children = self._chosen(values.type, values.flatten(), list(wanted), losses, path)
-            return pa.StructArray.from_arrays(children, fields=list(wanted), mask=values.is_null())
-        values = pa.concat_arrays([values])  # a slice's offsets cannot be combined with a mask
-        offsets, mask, inside = (
-            values.offsets,
-            values.is_null(),
-            np.full(len(values.values), _NOTHING),
-        )
-        if pa.types.is_map(wanted):
-            items = self._narrowed(values.items, wanted.item_type, inside, f"{path}[]")
-            narrowed = pa.MapArray.from_arrays(offsets, values.keys, items, wanted, mask=mask)
-        else:
-            items = self._narrowed(values.values, wanted.value_type, inside, f"{path}[]")
-            narrowed = pa.ListArray.from_arrays(offsets, items, wanted, mask=mask)
-        lossy = np.flatnonzero(inside)
-        np.maximum.at(losses, np.searchsorted(offsets, lossy, "right") - 1, inside[lossy])
-        return narrowed
+def _record_ids(rows: pa.Table) -> pa.Table:
+    return rows.select(_RECORD_ID.names).cast(_RECORD_ID)
 
 
-def _is_valid(values: pa.Array) -> np.ndarray:
-    valid: np.ndarray = values.is_valid().to_numpy(zero_copy_only=False)
-    return valid
+def _in_log_order(rows: pa.Table) -> pa.Table:
+    keys = [(name, "ascending") for name in _RECORD_ID.names]
+    return rows.take(pc.sort_indices(_record_ids(rows), keys))
 
 
-class FixedRows:
-    """Decodes one topic's records. Each has at least one row, and the rows are in offset order."""
-
-    def __init__(self, decoding: Decoding, lookups: Lookups) -> None:
-        self._maker, self._lookups = _FixedRowMaker(decoding), lookups
-
-    def tables(self, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.Table]:
-        """Yield tables with the columns of `Decoding.schema` and `ERROR`."""
-        for records in self._maker.sliced(batches):
-            tables = [each for each in self._decode(records) if len(each)]
-            if len(tables) > 1:
-                yield pa.concat_tables(tables).sort_by("_offset")
-            else:
-                yield from tables
-
-    def _decode(self, records: pa.RecordBatch) -> list[pa.Table]:
-        try:
-            pieces = self._lookups.decode(self._maker, records)
-        except _TypeChangeError as error:
-            self._maker = _FixedRowMaker(self._maker.decoding)
-            if (half := len(records) // 2) > 0:
-                return self._decode(records.slice(0, half)) + self._decode(records.slice(half))
-            pieces = [Refused(records, [str(error)])]
-        return [self._maker.misfits(each) if isinstance(each, Refused) else each for each in pieces]
+def _with_row_numbers(rows: pa.Table) -> pa.Table:
+    """Add `ROW_NUMBERS` to a table of `FixedRows`."""
+    is_first = np.arange(len(rows)) == 0
+    for column in _record_ids(rows).columns:
+        is_first[1:] |= pc.not_equal(column[1:], column[:-1]).to_numpy()
+    starts = np.flatnonzero(is_first)
+    counts = np.diff(starts, append=len(rows))
+    numbers = np.arange(len(rows)) - starts.repeat(counts), counts.repeat(counts)
+    for field, values in zip(ROW_NUMBERS, numbers, strict=True):
+        rows = rows.append_column(field, pa.array(values, field.type))
+    return rows
 
 
 @dataclass(frozen=True)
@@ -178,10 +147,12 @@ class Projection:
 
     schema: pa.Schema
     origins: tuple[str, ...]
-    """For each, its name in the tables of `FixedRows`."""
+    """For each, its name in the tables of `FixedRows`, or in `ROW_NUMBERS`."""
 
     def batches(self, rows: pa.Table) -> Iterator[pa.RecordBatch]:
         """Select the columns."""
+        if not set(rows.column_names).issuperset(self.origins):
+            rows = _with_row_numbers(rows)
         pairs = zip(self.origins, self.schema, strict=True)
         table = pa.table([rows[name].cast(field.type) for name, field in pairs], self.schema)
         for piece in sliced(table):

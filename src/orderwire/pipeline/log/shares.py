@@ -1,0 +1,110 @@
+"""How ranges are divided among tasks, and how a task reads its share.
+
+The ingests and the Spark source both use this module, for any number of topics.
+"""
+
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from contextlib import closing
+from dataclasses import dataclass
+
+import pyarrow as pa
+from msgspec.structs import replace
+
+from orderwire.pipeline.log import offsets
+from orderwire.pipeline.log.arrow import mixed_batches, record_batches
+from orderwire.pipeline.log.client import ReadLimits, TopicClient, fewer_collections
+from orderwire.pipeline.log.exclusion import RecordFilter, all_records
+from orderwire.pipeline.log.kafka_client import CLIENTS, Epochs, KafkaClient, Polled
+from orderwire.pipeline.log.offsets import OffsetRange
+from orderwire.pipeline.log.outages import despite_outages
+from orderwire.pipeline.spark.sizes import BATCH_BYTES, TASKS_PER_CORE
+
+CLIENT_IDLE_MS = 60_000
+TASK_ROWS_MIN = 100_000
+ONE_TASK_ROWS_MAX, ONE_TASK_BYTES_MAX = 100_000, 8 << 20
+"""A batch of up to this size is one task, because more tasks and files cost more than they save."""
+SHORT_RANGE_ROWS = 2_000
+"""Shorter ranges are read together, because starting a read costs more than their records."""
+
+Settings = tuple[tuple[str, str], ...]
+
+
+@dataclass(frozen=True, eq=False)
+class Share:
+    """Ranges of different partitions."""
+
+    client: Settings
+    ranges: Sequence[OffsetRange]
+    unknown: RecordFilter = all_records
+    """Leaves out the records that the account has counted before."""
+
+    def read(self, columns: pa.Schema) -> Iterator[pa.RecordBatch]:
+        """Like `read_ranges`, with a cached client and the default limits."""
+        client = CLIENTS.borrow(self.client)
+        try:
+            with closing(read_ranges(client, self.ranges, columns, ReadLimits(), {})) as batches:
+                yield from filter(len, map(self.unknown, batches))
+        finally:
+            CLIENTS.give_back(client, CLIENT_IDLE_MS)
+
+
+def divide(
+    client: Settings,
+    ranges: Sequence[OffsetRange],
+    estimated_bytes: int,
+    cores: int,
+    task_rows_min: int = TASK_ROWS_MIN,
+) -> list[Share]:
+    """Divide ranges among tasks. A range is split only if each task gets `task_rows_min` rows."""
+    rows = offsets.size(ranges)
+    if ranges and rows <= ONE_TASK_ROWS_MAX and estimated_bytes <= ONE_TASK_BYTES_MAX:
+        return [Share(client, ranges)]
+    if len(ranges) <= TASKS_PER_CORE * cores:
+        pieces = offsets.split(ranges, min(cores, rows // task_rows_min))
+        return [Share(client, [each]) for each in pieces]
+    by_size = sorted(ranges, key=lambda each: each.end - each.start)
+    return [Share(client, sorted(by_size[at::cores])) for at in range(cores)]
+
+
+def read_ranges(
+    client: TopicClient,
+    ranges: Sequence[OffsetRange],
+    columns: pa.Schema,
+    limits: ReadLimits,
+    epochs: Epochs,
+) -> Generator[pa.RecordBatch, None, None]:
+    """Yield the records of different partitions, each in order. A batch may hold several topics.
+
+    The columns are those of the source or of `RAW_RECORD`. Raises PipelineError.
+    """
+    topics = sorted({each.topic for each in ranges})
+    # Otherwise librdkafka looks for the leaders of a new topic only once a second.
+    despite_outages(lambda: client.partitions(topics), limits.outage_s)
+    short = {each for each in ranges if each.end - each.start < SHORT_RANGE_ROWS}
+    with fewer_collections(limits):
+        if len(short) > 1 and isinstance(client, KafkaClient):
+            for joined in _joined(client.read_many(sorted(short), limits, epochs), limits):
+                yield from mixed_batches(joined, columns)
+            ranges = [each for each in ranges if each not in short]
+        for each in ranges:
+            own_limits = replace(limits, epoch_max=epochs.get(each.where))
+            for messages in client.read(each, own_limits):
+                yield from record_batches(each.topic, each.partition, messages, columns)
+
+
+def _joined(chunks: Iterable[Sequence[Polled]], limits: ReadLimits) -> Iterator[list[Polled]]:
+    """Join the chunks of single responses, because each batch has a fixed cost to decode."""
+    waiting: list[Polled] = []
+    size = 0
+    for chunk in chunks:
+        if len(waiting) + len(chunk) > limits.chunk_messages or size >= BATCH_BYTES:
+            yield _by_topic(waiting)
+            waiting, size = [], 0
+        waiting += chunk
+        size += sum(map(len, chunk))
+    if waiting:
+        yield _by_topic(waiting)
+
+
+def _by_topic(messages: list[Polled]) -> list[Polled]:
+    return sorted(messages, key=type(messages[0]).topic)

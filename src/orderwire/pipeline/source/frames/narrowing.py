@@ -1,0 +1,141 @@
+"""Removes the columns that a decoder has added to a DataFrame's, and reports what each row loses.
+
+The decoder adds a column for each new field and for each stray value, as it does in an ingest. A
+declared schema may leave fields out. That is an error only in an object that also lacks a declared
+field, which is how a renamed field looks.
+"""
+
+import re
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from functools import cached_property
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from orderwire.pipeline.decoding import kinds
+from orderwire.pipeline.decoding.evolution import Writer
+from orderwire.pipeline.decoding.formats.base import Rows
+from orderwire.pipeline.decoding.kinds import Kind
+
+_Columns = list[tuple[pa.Field, pa.Array]]
+"""The fields of some objects. An argument `rows` has the row of each object."""
+
+
+class Narrowing:
+    """Narrows the fields of one batch, which has a row per record.
+
+    Attributes:
+        is_lossy (np.ndarray): Whether each row has lost a value.
+    """
+
+    def __init__(self, fixed: Kind, decoded: Rows, writers: Sequence[Writer]) -> None:
+        self._fixed, self._decoded, self._writers = fixed, decoded, writers
+        self._is_inferred = fixed.frozen
+        self.is_lossy = np.zeros(len(decoded.fields), bool)
+        self._reasons: list[str | None] = [None]
+        self._reason_of_row = np.zeros(len(decoded.fields), int)
+
+    def columns(self, oversized: Collection[int]) -> list[pa.Array]:
+        """Return the DataFrame's fields. The `oversized` rows have fields that got no column."""
+        table, wanted = self._decoded.fields.drop_columns("_raw"), kinds.arrow_fields(self._fixed)
+        given = [(field, table[field.name].combine_chunks()) for field in table.schema]
+        rows = np.arange(len(self.is_lossy))
+        kept = self._chosen(given, wanted, rows, "$")
+        is_error = self._needs_all(kept, rows, np.isin(rows, list(oversized)))
+        self._report(rows[is_error], "the record has fields that are not in the schema")
+        return [values for _, values in kept]
+
+    def errors(self) -> pa.Array:
+        """Return the first error that `columns` has found in each row, or null."""
+        return pa.array(self._reasons, pa.string()).take(self._reason_of_row)
+
+    def _report(self, rows: np.ndarray, reason: str) -> None:
+        self._reason_of_row[rows[self._reason_of_row[rows] == 0]] = len(self._reasons)
+        self._reasons.append(reason)
+
+    def _chosen(
+        self, given: _Columns, wanted: Iterable[pa.Field], rows: np.ndarray, path: str
+    ) -> _Columns:
+        left = {field.name: values for field, values in given}
+        kept = [
+            (field, self._narrowed(left.pop(field.name), field.type, rows, f"{path}.{field.name}"))
+            for field in wanted
+        ]
+        removed = [
+            (kinds.field_name(field), _is_valid(values))
+            for field, values in given
+            if field.name in left and values.null_count < len(values)
+        ]
+        if not removed:
+            return kept
+        has_lost = np.logical_or.reduce([is_set for _, is_set in removed])
+        self.is_lossy[rows[has_lost]] = True
+        names = {kinds.field_name(field) for field, _ in kept}
+        for name, is_set in removed:
+            if name in names:
+                reason = f"{path}.{name}: the value has another type than its column"
+                self._report(rows[is_set], reason)
+        needs_all = self._needs_all(kept, rows, has_lost)
+        hint = "" if self._is_inferred else ", and a declared field is missing"
+        for name, is_set in removed:
+            reason = f"{path}.{name}: the field is not in the schema{hint}"
+            self._report(rows[is_set & needs_all], reason)
+        return kept
+
+    def _narrowed(
+        self, values: pa.Array, wanted: pa.DataType, rows: np.ndarray, path: str
+    ) -> pa.Array:
+        if values.type == wanted:
+            return values
+        mask = values.is_null()
+        if pa.types.is_struct(wanted):
+            given = list(zip(values.type, values.flatten(), strict=True))
+            children = [child for _, child in self._chosen(given, wanted, rows, path)]
+            return pa.StructArray.from_arrays(children, fields=list(wanted), mask=mask)
+        values = pa.concat_arrays([values])  # a slice's offsets cannot be combined with a mask
+        item_rows = rows.repeat(np.diff(values.offsets))
+        if pa.types.is_map(wanted):
+            items = self._narrowed(values.items, wanted.item_type, item_rows, f"{path}[]")
+            return pa.MapArray.from_arrays(values.offsets, values.keys, items, wanted, mask=mask)
+        items = self._narrowed(values.values, wanted.value_type, item_rows, f"{path}[]")
+        return pa.ListArray.from_arrays(values.offsets, items, wanted, mask=mask)
+
+    def _needs_all(self, kept: _Columns, rows: np.ndarray, among: np.ndarray) -> np.ndarray:
+        """Return a mask of the objects in which a field without a column is an error."""
+        if self._is_inferred or not among.any():
+            return among
+        is_incomplete = np.zeros(len(rows), bool)
+        for field, values in kept:
+            if (is_null := among & ~is_incomplete & ~_is_valid(values)).any():
+                distinct, indexes = np.unique(rows[is_null], return_inverse=True)
+                has_field = self._states_null(kinds.field_name(field), distinct)
+                is_incomplete[is_null] = ~has_field[indexes]
+        return is_incomplete
+
+    def _states_null(self, name: str, rows: np.ndarray) -> np.ndarray:
+        """Return whether these records have a field of this name, although it has no value."""
+        payloads = self._decoded.records["value"].take(rows)
+        found = pc.match_substring_regex(payloads, rf'(?i)"{re.escape(name)}"\s*:\s*null')
+        if name.lower() in self._written_names:
+            _, schema_ids = self._decoded.types
+            found = pc.or_(found, schema_ids.take(rows).is_valid())
+        return np.asarray(found.fill_null(False))
+
+    @cached_property
+    def _written_names(self) -> set[str]:
+        """The names that the schemas of all writers have."""
+        names = [set(_names(writer.kind)) for writer in self._writers]
+        return set.intersection(*names) if names else set()
+
+
+def _names(kind: Kind) -> Iterator[str]:
+    if kind.element:
+        yield from _names(kind.element)
+    for name, (_, field) in kind.fields.items():
+        yield name.lower()
+        yield from _names(field)
+
+
+def _is_valid(values: pa.Array) -> np.ndarray:
+    return np.asarray(values.is_valid())
