@@ -27,6 +27,7 @@ from web_harness.lakes import delete_by_vector, ingest_with_a_gap, times, write_
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.cli.up import _console_users
 from orderwire.participant.discovery.domain_settings import DomainSettings
+from orderwire.pipeline import Lake
 from orderwire.pipeline.log.kafka_client import CLIENTS
 from orderwire.web.app import ConsoleSettings
 from orderwire.web.polling import UnavailableError

@@ -31,6 +31,8 @@ from orderwire.pipeline.queries.completeness.survey import BEFORE_ACCOUNT, EXPIR
 from orderwire.pipeline.sequences.spans import Series, Span
 
 STATUS_MISSING, ROWS_NOT_COUNTED = "status_missing", "rows_not_counted"
+TASK_OFFSETS, TASKS_MAX = 250_000, 2_000
+"""These size the shuffles, because Spark does not coalesce the partitions of a stored result."""
 
 
 def frame_report(table: DataFrame, job: Job) -> GapReport:
@@ -87,15 +89,18 @@ def _survey(rows: DataFrame, job: Job) -> Survey:
 
 
 def _compare(rows: DataFrame, job: Job, survey: Survey, *, has_keys: bool) -> Findings:
+    size = sum(max(0, each.high - each.start) for each in survey.partitions.values())
+    tasks = min(TASKS_MAX, 1 + size // TASK_OFFSETS)
     with ExitStack() as stored:
-        records = offsets.records_of(offsets.with_partitions(rows, survey, has_keys=has_keys))
+        selected = offsets.with_partitions(rows, survey, has_keys=has_keys)
+        records = offsets.records_of(selected, tasks)
         stored.callback(records.persist(StorageLevel.DISK_ONLY).unpersist)
         absent, logged = offsets.absent_offsets(records, survey), None
         if absent.ranges:
             settings = job.source.native_settings()
             read = read_metadata(rows.sparkSession, settings, absent.ranges, survey.subsets)
             logged = offsets.with_partitions(columns.metadata_of(read), survey, has_keys=has_keys)
-        samples = samples_of(records, logged)
+        samples = samples_of(records, logged, tasks)
         stored.callback(samples.persist(StorageLevel.DISK_ONLY).unpersist)
         findings = findings_of(samples, survey.partitions)
     return findings._replace(arrived=findings.arrived | absent.skipped)

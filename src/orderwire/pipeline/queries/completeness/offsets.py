@@ -65,13 +65,13 @@ def with_partitions(rows: DataFrame, survey: Survey, *, has_keys: bool) -> DataF
     return rows.join(plan, [*_PARTITION]).withColumn("name", name)
 
 
-def records_of(rows: DataFrame) -> DataFrame:
+def records_of(rows: DataFrame, tasks: int) -> DataFrame:
     """Reduce the result of `with_partitions` to one row per record.
 
     `is_whole` is null if nothing shows how many rows the record should have.
     """
     checked = runs.in_blocks(
-        rows.where("offset >= start and offset < rows_end"), _PARTITION, "offset"
+        rows.where("offset >= start and offset < rows_end"), _PARTITION, "offset", tasks
     )
     keys = *RECORD, "block", "low"
     distinct = checked.groupBy(*keys, "row_id", "row_count").agg(

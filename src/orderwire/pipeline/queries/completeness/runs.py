@@ -14,10 +14,10 @@ from orderwire.pipeline.sequences.spans import Span
 BLOCK_NUMBERS = 2**18
 
 
-def in_blocks(rows: DataFrame, keys: Sequence[str], number: str) -> DataFrame:
+def in_blocks(rows: DataFrame, keys: Sequence[str], number: str, tasks: int) -> DataFrame:
     """Add the column `block`, and shuffle once for all later steps within a block."""
     block = F.expr(f"{number} div {BLOCK_NUMBERS}")
-    return rows.withColumn("block", block).repartition(*keys, "block")
+    return rows.withColumn("block", block).repartition(tasks, *keys, "block")
 
 
 def single_runs(rows: DataFrame, number: str, records: str = "1") -> DataFrame:

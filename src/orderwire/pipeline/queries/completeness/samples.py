@@ -53,7 +53,7 @@ class Findings(NamedTuple):
     has_uncounted_rows: bool
 
 
-def samples_of(records: DataFrame, logged: DataFrame | None) -> DataFrame:
+def samples_of(records: DataFrame, logged: DataFrame | None, tasks: int) -> DataFrame:
     """Return one row per sample with its `fault`, given the table's records and the log's."""
     both = records.selectExpr(
         *RECORD, "copies", "is_whole", "error", "false as is_unread", "false as is_of_new_log"
@@ -75,7 +75,7 @@ def samples_of(records: DataFrame, logged: DataFrame | None) -> DataFrame:
         f"if(stream = {PLAIN}, timestamp_ms, 0) as plain_ms",
     )
     least = "partition", "offset", "time_ms", "name", "source", "stream_topic"
-    grouped = runs.in_blocks(both, _SERIES, "number").groupBy(
+    grouped = runs.in_blocks(both, _SERIES, "number", tasks).groupBy(
         *_SERIES, "block", "number", "plain_ms"
     )
     samples = grouped.agg(
