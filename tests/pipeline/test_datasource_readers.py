@@ -309,6 +309,28 @@ def test_rows_mean_progress_and_nothing_is_read_twice(sizes: list[int], rows_max
     assert len(read) == sum(sizes)
 
 
+def test_without_admission_control_the_reader_keeps_its_own_position(client, monkeypatch):
+    """These are the calls of Spark 4.0 and 4.1, in their order."""
+    monkeypatch.setattr("orderwire.pipeline.spark.compat.HAS_ADMISSION_CONTROL", False)
+    with pytest.raises(OptionError, match=r"maxOffsetsPerTrigger=7 needs Spark 4\.2"):
+        stream(client, maxOffsetsPerTrigger="7")
+    first = stream(client, startingOffsets="latest")
+    end = first.latestOffset()
+    client.append("a", 1, b"new")
+    assert first.initialOffset() == end
+    start, end = end, first.latestOffset()
+    assert rows(first, first.partitions(start, end)) == [(1, 4)]
+    client.append("a", 1, b"newer")
+    restarted = stream(client)
+    assert restarted.partitions(end, end) == []
+    assert rows(restarted, restarted.partitions(end, restarted.latestOffset())) == [(1, 5)]
+    client.delete("a")
+    client.create("a", 2)
+    (restarted := stream(client)).partitions(end, end)
+    with pytest.raises(OffsetsWentBackError, match="a/0 ends at 0, but offset 10 was read"):
+        restarted.latestOffset()
+
+
 # --- availableNow
 
 

@@ -36,6 +36,8 @@ def payload(random):
     fields = {"n": n, "id": 2**60 + n, "on": n > 50, "s": {"x": n}, "l": [n, n]}
     if random.random() < 0.3:
         fields[random.choice([*fields, "more"])] = random.choice(ODD_VALUES)
+    if fields.get("more") == []:  # a table has no column for it until a later record gives a type
+        del fields["more"]
     return json.dumps(fields).encode()
 
 
@@ -60,6 +62,8 @@ def assert_same(rows, stored, letters, names):
     errors = dict(zip(ids, rows["_error"].to_pylist(), strict=True))
     assert {each: errors[each] for each in letters} == letters
     rows = rows.filter([each not in letters for each in ids])
+    # A record that overrules a type within its batch can leave an empty column in the table.
+    names = [n for n in names if n in rows.column_names or stored[n].null_count < len(stored)]
     ours, theirs = (Counter(map(comparable, it.select(names).to_pylist())) for it in (rows, stored))
     assert ours == theirs
 

@@ -11,15 +11,14 @@ from pathlib import Path
 
 import pytest
 from confluent_kafka import Producer
-from lake_harness.frames import produce
+from lake_harness.frames import active, produce
 from loopback import free_members
 from polling import Poller
-from pyspark.errors import StreamingQueryException
 from pyspark.sql import functions as F
 from snippets import ROOT
 
 from orderwire import DeltaCausal, Persistent, Topic
-from orderwire.pipeline import align, causal_past, replay_order
+from orderwire.pipeline import TopicSource, align, causal_past, replay_order
 from orderwire.sync import Participant
 
 pytestmark = [pytest.mark.spark, pytest.mark.extended]
@@ -79,11 +78,7 @@ def test_a_catalog_table_gets_each_record_once(delta, servers, topic, tmp_path, 
     ]
 
 
-@pytest.mark.ci_cases("False")
-@pytest.mark.parametrize("changes_type", [False, True])
-def test_a_watermark_closes_windows_across_restarts(
-    spark, servers, topic, checkpoint, changes_type
-):
+def test_a_watermark_closes_windows_across_restarts(spark, servers, topic, checkpoint):
     def run(*records):
         producer = Producer({"bootstrap.servers": servers, "log_level": 0})
         for second, value in records:
@@ -98,11 +93,29 @@ def test_a_watermark_closes_windows_across_restarts(
     start, closed = int(datetime.now(UTC).timestamp()) // 60 * 60 - 600, []
     run((0, b'{"n": 1}'), (1, b"{"), (59, b'{"n": 2}'))
     assert closed == []
-    run((30, b'{"n": 4}'), (90, b'{"n": 8}'))
-    assert closed == [7]
-    if changes_type:
-        with pytest.raises(StreamingQueryException, match="set the option schema to '`n` bigint'"):
-            run((91, b'{"n": 0.5}'))
+    run((30, b'{"n": 4.5, "new": {"a": 1}}'), (90, b'{"n": 8}'))
+    assert closed == [7.5]
+
+
+def test_a_restart_adds_nested_fields_to_a_delta_table(delta, servers, topic, tmp_path):
+    for value in (b'{"s": {"a": 21}}', b'{"s": {"a": 95.5, "b": "x"}}'):
+        produce(servers, topic, value)
+        with active(delta):
+            writer = source(delta.readStream, servers, topic).writeStream.format("delta")
+            writer = writer.options(checkpointLocation=f"{tmp_path}/checkpoint", mergeSchema=True)
+            writer.trigger(availableNow=True).start(f"{tmp_path}/table").awaitTermination()
+    rows = delta.read.format("delta").load(f"{tmp_path}/table").collect()
+    assert {tuple(row.s) for row in rows} == {(21, None), (95.5, "x")}
+
+
+def test_a_view_sees_new_records_but_a_topic_sources_batch_does_not(spark, servers, topic):
+    source(spark.read, servers, topic, schema="n long").createOrReplaceTempView("readings")
+    produce(servers, topic, *[b"{}"] * 3)
+    frames = spark.table("readings"), TopicSource(bootstrap=servers).batch(spark, topic)
+    assert [each.count() for each in frames] == [3, 3]
+    produce(servers, topic, *[b"{}"] * 5)
+    assert [each.count() for each in frames] == [8, 3]
+    spark.catalog.dropTempView("readings")
 
 
 def test_order_queries_and_align_take_the_tables(spark, servers, site, tmp_path):

@@ -17,7 +17,8 @@ from orderwire.pipeline.log.kafka_client import KafkaClient
 from orderwire.pipeline.log.offsets import OffsetRange, TopicPartition, encode, refuse_unanswered
 from orderwire.pipeline.log.topic_probe import JavaProbe, NativeProbe, TopicProbe
 from orderwire.pipeline.source.executors import source_format
-from orderwire.pipeline.source.options import CLIENT_PREFIX
+from orderwire.pipeline.source.options import CLIENT_PREFIX, parse_options
+from orderwire.pipeline.source.subscription import Subscription
 from orderwire.pipeline.spark import compat
 
 OWN_FORMAT = "orderwire"
@@ -76,7 +77,15 @@ class TopicSource(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
     def batch(self, spark: SparkSession, topic: str) -> DataFrame:
         """All of a topic, as it is now."""
-        return spark.read.format(self._format(spark)).options(**self._given(topic)).load()
+        given = self._given(topic)
+        # Jobs scan it several times. A client of Spark Connect may not reach the brokers.
+        if self.format == OWN_FORMAT and compat.has_jvm(spark):
+            options = parse_options(given)
+            with closing(KafkaClient(options.client)) as client:
+                bounds = Subscription(options).bounds(client)
+            ends = {where: marks.high for where, marks in bounds.items()}
+            given["endingOffsets"] = json.dumps(encode(ends))
+        return spark.read.format(self._format(spark)).options(**given).load()
 
     def stream(
         self, spark: SparkSession, topic: str, schema: str | None = None, *, headers: bool = False

@@ -41,8 +41,7 @@ class NamedTopics:
         shared = catalog.sharing(wanted)
         topic = names.resolve(wanted, catalog.names)
         if topic not in catalog.names and names.has_wildcard(wanted):
-            matches = names.matcher(wanted)
-            return shared | {each for each, name in catalog.names.items() if matches(each, name)}
+            return shared.union(catalog.matching(wanted))
         if topic in catalog.names or not shared:
             self.required.add(topic)
             return shared | {topic}
