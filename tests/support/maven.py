@@ -133,4 +133,5 @@ if __name__ == "__main__":
     s3a_jars()
     delta_jars()
     delta_jars(OLDEST)
+    iceberg_jars(OLDEST)
     jdbc_jars()

@@ -1,0 +1,44 @@
+"""The pipeline works on each supported PySpark, and with one that a platform provides."""
+
+import os
+import runpy
+import subprocess
+from pathlib import Path
+
+import pytest
+from release_harness.distributions import ROOT, UV, Environment
+from spark_versions import BETWEEN, NEWEST, OLDEST, pyspark_folder, python_with
+
+pytestmark = [pytest.mark.spark, pytest.mark.extended, pytest.mark.timeout(1200)]
+TOUR = Path(__file__).with_name("tour.py")
+
+
+@pytest.fixture
+def arguments(servers, new_topic, tmp_path):
+    return servers, new_topic("tour", 1), new_topic("copy", 1), tmp_path
+
+
+def test_the_newest_version(spark, arguments):
+    runpy.run_path(str(TOUR))["check_all"](spark, NEWEST, *arguments)
+
+
+def in_the_test_environment(version, arguments, _):
+    subprocess.run([python_with(version), TOUR, version, *arguments], check=True)
+
+
+def on_a_platform(version, arguments, folder):
+    """Only the extra is installed, and PySpark is on the path without being a distribution."""
+    venv = Environment(folder, f"{ROOT}/core[pipeline]", compiler=False)
+    assert "pyspark" not in venv.run(UV, "pip", "freeze", "-p", "venv")
+    home = pyspark_folder(version) / "pyspark"
+    path = os.pathsep.join(map(str, home.glob("python/lib/*.zip")))
+    venv.run(venv.bin / "python", TOUR, version, *arguments, SPARK_HOME=home, PYTHONPATH=path)
+
+
+@pytest.mark.ci_cases
+@pytest.mark.parametrize(
+    ("version", "run"),
+    [*((each, in_the_test_environment) for each in (OLDEST, *BETWEEN)), (OLDEST, on_a_platform)],
+)
+def test_an_older_version(version, run, arguments, tmp_path):
+    run(version, arguments, tmp_path)
