@@ -95,6 +95,15 @@ def test_a_recreated_topic_delivers_all_its_records_if_loss_is_allowed(site, log
     assert numbers(running.trigger()) == numbers(restarted.trigger()) == [7]
 
 
+def test_a_task_skips_a_deleted_topic_if_loss_is_allowed(site, log, load, caplog):
+    log.create(f"{site}.a", 0)
+    log.create(f"{site}.b", 1, 2)
+    run = load(f"{site}/#", N, failOnDataLoss=False).prepare()
+    log.delete(f"{site}.b")
+    assert numbers(run()) == [0]
+    assert f"skipped {site}.b/0: offsets 0 to 1 are gone" in caplog.text
+
+
 def test_a_truncated_log_continues_from_its_end_if_loss_is_allowed(site, log, load, caplog):
     log.create(site, 0, 1)
     (stream := load(site, N, failOnDataLoss=False)).trigger()
@@ -165,6 +174,7 @@ def test_a_stored_checkpoint_of_version_2_opens(site, log, load):
         load(site, N).replay(None, stored | {"#logs": {"version": 3}})
 
 
+@pytest.mark.network
 @pytest.mark.parametrize("moment", ["planning", "before a task", "within a task"])
 def test_a_stream_waits_for_a_stopped_broker(tmp_path, monkeypatch, caplog, request, moment):
     def stop():

@@ -119,3 +119,16 @@ def test_a_restart_takes_new_fields_at_any_depth(servers, topic, load, caplog):
     (second := load(topic)).position = first.position
     assert second.trigger().select(second.fields).to_pylist() == [wider]
     assert "mergeSchema" in caplog.text
+
+
+@pytest.mark.extended
+def test_a_task_does_not_hold_all_rows_of_sparse_arrays(servers, topic, load, monkeypatch):
+    monkeypatch.setattr("orderwire.pipeline.decoding.decoder.ARRAY_CELLS_MAX", 500_000)
+    element = pa.struct([(f"k{n}", pa.float64()) for n in range(200)])
+    produce(servers, topic, *[json.dumps({"a": [{}] * 500})] * 300)
+    frame = load(topic, struct(a=pa.list_(element)))
+    reader, before = frame.source.reader(frame.schema), pa.total_allocated_bytes()
+    (task,) = reader.partitions()
+    sizes = [(batch.nbytes, pa.total_allocated_bytes() - before) for batch in reader.read(task)]
+    yielded, held = zip(*sizes, strict=True)
+    assert max(held) < sum(yielded) / 2

@@ -474,7 +474,9 @@ class KafkaClient:
                 raise
             return position  # a timeout is not a loss
         if marks is None:
-            return position
+            if limits.fail_on_data_loss or not limits.outage_s:
+                return position  # the metadata may be incomplete
+            marks = Watermarks(0, 0)
         resumed = position
         if position < marks.low:
             if limits.fail_on_data_loss:
