@@ -23,6 +23,7 @@ from orderwire.pipeline import (
 from orderwire.pipeline.queries.statements import run_statement
 from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.janino import compiled_class
+from orderwire.pipeline.storage.lake_files import write_parquet
 
 START_NS = 1_790_000_000 * 10**9
 RECORD = "value string, headers array<struct<key: string, value: binary>>"
@@ -60,6 +61,11 @@ def check_ingest(spark, servers, topic, lake):
     source = TopicSource(bootstrap=servers)
     ingest_table(spark, source, other, topics=topic, table="t", transform=doubled)
     assert sorted(other.read_arrow("t")["n"].to_pylist()) == [2, 4, 6, 8]
+
+
+def check_sparks_writer(spark, folder):
+    files = write_parquet(spark.range(4, numPartitions=2), folder, small_rows=True)
+    assert len(files) == 2
 
 
 def check_queries(spark, lake):
@@ -101,6 +107,7 @@ def check_all(spark, version, servers, topic, copy, folder):
     lake = Lake(Path(folder, "lake"))
     check_source_and_sink(spark, servers, topic, copy, Path(folder))
     check_ingest(spark, servers, topic, lake)
+    check_sparks_writer(spark, Path(folder, "written"))
     check_queries(spark, lake)
     check_java_sources(spark)
     check_gaps(spark, lake)

@@ -1,6 +1,7 @@
 """The lake's files: Parquet writes that are checked against the tasks' reports, and locks."""
 
 import fcntl
+import json
 import os
 import re
 import socket
@@ -124,7 +125,8 @@ def write_parquet(
         reports = numbered.mapInArrow(write, "name string, rows long").collect()
         return reported_files(folder, {report.name: report.rows for report in reports})
     observation = Observation()
-    rows, tasks = F.count(F.lit(1)), F.collect_set("_task")
+    # As text, because older versions of PySpark return an observed array as a Java object.
+    rows, tasks = F.count(F.lit(1)), F.to_json(F.collect_set("_task"))
     (
         frame.withColumn("_task", F.spark_partition_id())
         .observe(observation, rows.alias("rows"), tasks.alias("tasks"))
@@ -136,7 +138,7 @@ def write_parquet(
         .parquet(spark_path(folder))
     )
     report = observation.get
-    return checked_files(folder, report["rows"], report["tasks"])
+    return checked_files(folder, report["rows"], json.loads(report["tasks"]))
 
 
 def reported_files(folder: Location, rows: Mapping[str, int]) -> list[Location]:
