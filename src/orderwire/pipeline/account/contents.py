@@ -36,6 +36,7 @@ class Contents:
         rows (Numbers | None): See `Evidence`.
         changes (list[Account]): The accounts of the tables that other programs have changed.
         may_be_compacted (bool): Whether no account or change explains the offsets without rows.
+        is_unchecked (bool): Whether neither an account nor the rows show what has arrived.
         warnings (list[str]): What the account cannot show.
     """
 
@@ -63,6 +64,7 @@ class Contents:
             if each.changed_ms is not None and not has_expired(each.changed_ms, expired_ms)
         ]
         self.may_be_compacted = arrivals is None and not self.changes
+        self.is_unchecked = arrivals is None and account.is_derived
         waiting = scan_staged(staged or ())
         rows = None
         if not account.is_derived and (recompute or self.changes or arrivals is None):
@@ -71,7 +73,7 @@ class Contents:
         if arrivals is None:
             stored = union([NOTHING if rows is None else rows, waiting])
             arrivals = rebuilt(holdings, account, stored)
-            if account.is_derived:
+            if self.is_unchecked:
                 self.warnings.append("its account begins with its next ingest")
         self.arrived = union([arrivals, load_erased(holdings.root)]).numbers()
         shared = {each.kafka_topic for each in announced if "*" in each.topic}

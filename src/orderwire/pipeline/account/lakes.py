@@ -64,7 +64,7 @@ def find_gaps(
     concerned, others, unchecked = [], [], []
     for report in table_reports(lake):
         part = select(report, sources=sources, topics=topics, start_ns=start_ns, end_ns=end_ns)
-        if report.unchecked:  # it may hold any source and topic
+        if report.unchecked and not report.coverage:  # it may hold any source and topic
             unchecked.append(report)
         elif part.coverage or part.gaps or (report.warnings and not report.coverage):
             concerned.append(part)
@@ -94,7 +94,7 @@ def table_reports(lake: Lake, run: RunTasks = map, *, recompute: bool = False) -
     reports, checked = [], set()
     for home, table in ingests_of(lake):
         reports.append(report := table_report(home, table, run, recompute=recompute))
-        if home is lake and (report.coverage or report.gaps or report.as_of_ns):
+        if home is lake and report != GapReport():
             checked.add(table)
     return [*reports, *unchecked_reports(lake, checked)]
 
@@ -151,6 +151,7 @@ def _table_report(lake: Lake, table: str, run: RunTasks, recompute: bool) -> Gap
         gaps=tuple(replace(g, table=name) for g in (*report.gaps, *_unlocated(report, contents))),
         coverage=tuple(replace(each, table=name) for each in report.coverage),
         warnings=tuple(f"{subject}: {warning}" for warning in warnings),
+        unchecked=(name,) if name and contents.is_unchecked else (),
     )
 
 

@@ -166,7 +166,7 @@ class GapReport(msgspec.Struct, frozen=True, kw_only=True):
     assumptions: tuple[Assumption, ...] = ()
     """What the absence of further gaps rests on."""
     unchecked: tuple[str, ...] = ()
-    """The tables that no account covers. Those with metadata columns also have an unknown gap."""
+    """The tables that no account covers. Another program's rows of a log are also a gap."""
 
     @property
     def has_losses(self) -> bool:

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 from msgspec.structs import replace
 
 from orderwire.pipeline.account.holdings import Holdings
-from orderwire.pipeline.account.report import NO_ACCOUNT, GapReport, unknown
+from orderwire.pipeline.account.report import NO_ACCOUNT, Gap, GapReport, unknown
 from orderwire.pipeline.decoding.kinds import FILE_COLUMNS
 from orderwire.pipeline.errors import LakeError, OptionError
 from orderwire.pipeline.journal import fleet_layout
@@ -43,6 +43,11 @@ def unchecked_reports(lake: Lake, checked: Iterable[str]) -> Iterator[GapReport]
             yield report
 
 
+def unchecked_gap(table: str) -> Gap:
+    """Return the gap that stands for a whole table."""
+    return replace(unknown("", "**", None, None, NO_ACCOUNT), table=table)
+
+
 def _report(lake: Lake, name: str) -> GapReport | None:
     lake.declare(name)
     if (snapshot := lake.snapshot(name)) is None:
@@ -65,5 +70,4 @@ def _without_account(name: str) -> GapReport:
         f"table {name} was not checked: it has no account. Check it in Spark with "
         "orderwire.pipeline.gaps(spark, DATAFRAME, log='HOST:PORT')"
     )
-    gap = replace(unknown("", "**", None, None, NO_ACCOUNT), table=name)
-    return GapReport(gaps=(gap,), warnings=(warning,), unchecked=(name,))
+    return GapReport(gaps=(unchecked_gap(name),), warnings=(warning,), unchecked=(name,))

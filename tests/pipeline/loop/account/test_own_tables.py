@@ -183,8 +183,9 @@ def test_an_empty_table_lacks_everything_since_its_start(plant):
 
 def test_a_lake_reports_the_table_that_it_cannot_check(spark, tmp_path, caplog):
     write_deltalake(tmp_path / "own", pa.table({"_stream": [1], "_sequence": [2]}))
-    (row,) = gaps(spark, lake=Lake(tmp_path)).collect()
-    assert (row.table, row.state, row.reason) == ("own", "unknown", "no_account")
+    write_deltalake(tmp_path / "bare", pa.table({"celsius": [1]}))
+    rows = gaps(spark, lake=Lake(tmp_path)).select("table", "state", "reason").collect()
+    assert rows == [("bare", "unknown", "no_account"), ("own", "unknown", "no_account")]
     assert "table own was not checked" in caplog.text
 
 

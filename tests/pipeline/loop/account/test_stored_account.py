@@ -76,6 +76,7 @@ def test_released_lakes_lack_only_their_dead_letters(release, name, tmp_path):
     for lake in map(Lake, roots):
         report = find_gaps(lake)
         assert not report.has_losses, report.gaps
+        assert len(report.unchecked) == sum("its next ingest" in each for each in report.warnings)
         assert totals(report)[0] > 0
         if name == "fleet":
             letters = lake.rows("text_dead_letters")

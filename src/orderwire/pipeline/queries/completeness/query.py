@@ -12,6 +12,7 @@ from pyspark.sql import DataFrame, SparkSession
 from orderwire.pipeline.account.amendments.explanations import EXPLANATIONS, explained
 from orderwire.pipeline.account.lakes import combined, table_reports
 from orderwire.pipeline.account.report import Gap, GapReport
+from orderwire.pipeline.account.unchecked import unchecked_gap
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.ingestion.topic_source import TopicSource
 from orderwire.pipeline.queries.completeness.comparison import frame_report
@@ -93,6 +94,9 @@ def gaps(
 def _lake_report(spark: SparkSession, lake: Lake, recompute: bool) -> GapReport:
     run = partial(map_tasks, spark) if has_jvm(spark) else map
     report = combined(table_reports(lake, run, recompute=recompute))
+    # A DataFrame has no other place for these tables, and an empty one would look complete.
+    unlisted = sorted(set(report.unchecked) - {gap.table for gap in report.gaps})
+    report = combined([report, GapReport(gaps=tuple(map(unchecked_gap, unlisted)))])
     return explained(report, EXPLANATIONS.load(lake).values())
 
 
