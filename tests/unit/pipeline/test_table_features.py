@@ -7,6 +7,7 @@ import json
 import time
 
 import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 from deltalake import Field
 from deltalake.exceptions import CommitFailedError
@@ -96,7 +97,10 @@ def test_rows_in_a_deletion_vector_are_never_returned_or_written_again(lake, log
             delta_log.log_file(lake.path("t"), number).unlink()
     if log == "checkpoint in parts":
         whole = delta_log.log_file(lake.path("t"), version, "checkpoint.parquet")
-        whole.rename(whole.with_suffix(".0000000001.0000000001.parquet"))
+        actions = pq.read_table(whole)
+        for number, part in enumerate((actions[:1], actions[1:]), 1):
+            pq.write_table(part, whole.with_suffix(f".{number:010}.{2:010}.parquet"))
+        whole.unlink()
         whole.with_name("_last_checkpoint").unlink()
     append(lake, "t", MORE, 1)
     assert lake.rows("t") == Lake(lake.root).rows("t") == 35
