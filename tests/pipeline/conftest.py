@@ -16,6 +16,7 @@ from pyspark.sql import SparkSession
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline.log.kafka_client import CLIENTS
+from orderwire.pipeline.queries.statements import worker_settings
 from orderwire.pipeline.spark.session import SessionSettings, spark_session
 
 CONNECT_SERVER = {
@@ -32,6 +33,8 @@ NO_DIAGNOSTICS = {
 """By default Spark records the call site of each column expression, and a text of each plan."""
 FEW_ROWS = {"spark.sql.codegen.wholeStage": "false"}
 """Compiling a query takes longer than running it. Commands that start Spark still compile."""
+PRELOADED_WORKERS = worker_settings("local")
+"""Otherwise each new worker imports pandas, and scans it for garbage after every task."""
 
 
 @pytest.fixture(scope="session")
@@ -44,7 +47,7 @@ def connector() -> list[str]:
 def spark(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[SparkSession]:
-    more = CONNECT_SERVER | NO_DIAGNOSTICS | FEW_ROWS
+    more = CONNECT_SERVER | NO_DIAGNOSTICS | FEW_ROWS | PRELOADED_WORKERS
     wanted = {name for test in request.session.items for name in getattr(test, "fixturenames", ())}
     # Without the jars only those tests fail that ask for them.
     with contextlib.suppress(AssertionError, subprocess.TimeoutExpired):
