@@ -22,6 +22,13 @@ def test_the_newest_version(spark, arguments):
     runpy.run_path(str(TOUR))["check_all"](spark, NEWEST, *arguments)
 
 
+@pytest.mark.ci_cases
+@pytest.mark.parametrize("version", [OLDEST, *BETWEEN])
+def test_an_older_version_has_zookeepers_jars(version):
+    program = "import orderwire.aio.zookeeper.server as z; z._jars(z.JARS + z.TLS_JARS)"
+    subprocess.run([python_with(version), "-c", program], check=True)
+
+
 def in_the_test_environment(version, arguments, _):
     subprocess.run([python_with(version), TOUR, version, *arguments], check=True)
 

@@ -6,13 +6,15 @@ import subprocess
 import sys
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
+from release_harness.distributions import FULL
 
-from orderwire.pipeline import OptionError
+from orderwire.pipeline import OptionError, PipelineError
 from orderwire.pipeline.analysis.metrics_stream import closed_windows
 from orderwire.pipeline.analysis.text import count_stream
-from orderwire.pipeline.spark import compat
+from orderwire.pipeline.spark import compat, shipping
 
 COMPAT = Path(compat.__file__)
 PUBLIC_IMPORT = re.compile(
@@ -103,3 +105,13 @@ def test_available_now_is_refused_if_it_would_be_one_batch(monkeypatch):
     messages = SimpleNamespace(sparkSession=SimpleNamespace(conf={}))
     with pytest.raises(OptionError, match=r"availableNow needs .*Wrapper\.enabled=true"):
         count_stream(messages, "checkpoint")
+
+
+def test_executors_need_the_pyarrow_that_the_driver_needs(monkeypatch):
+    (needed,) = (each for each in FULL["project"]["dependencies"] if each.startswith("pyarrow"))
+    context = Mock()
+    context.parallelize().map = lambda task: SimpleNamespace(collect=lambda: [task(0)])
+    assert shipping._missing(context, ["pyarrow"]) == []
+    monkeypatch.setattr("pyarrow.__version__", "23.0.1")
+    with pytest.raises(PipelineError, match=f"pyarrow 23.0.1.* install '{needed}'"):
+        shipping._missing(context, ["pyarrow"])

@@ -56,8 +56,7 @@ JARS = (
 """Name prefixes of the jars that the server needs, out of the hundreds that Spark installs."""
 TLS_JARS = (
     "netty-buffer-",
-    "netty-codec-4",
-    "netty-codec-base-",
+    "netty-codec-[4b]",  # the last match: netty-codec-base if there is one, as from Spark 4.1 on
     "netty-common-",
     "netty-handler-4",
     "netty-resolver-4",

@@ -31,6 +31,7 @@ from orderwire.trace.locations import S3_VARIABLES
 SHIPPED = "orderwire-source.zip"
 _REQUIRED = ("numpy", "pandas", "pyarrow")
 """What PySpark itself needs for Arrow."""
+_ARROW_MAJOR_MIN = 24
 _LIBRARIES = ("confluent_kafka", "cramjam", "crc32c", "msgspec")
 _DISTRIBUTIONS = {"google.protobuf": "protobuf"}
 _available: WeakKeyDictionary[Any, set[str]] = WeakKeyDictionary()
@@ -89,7 +90,7 @@ def _is_this_python(path: str) -> bool:
 def _missing(context: Any, modules: list[str]) -> list[str]:
     """Return the modules that executors lack and can take from the driver."""
 
-    def inspect(_: object) -> tuple[str, str, list[str]]:  # nested, so it is pickled by value
+    def inspect(_: object) -> tuple[str, str, str, list[str]]:  # nested, so pickled by value
         def installed(name: str) -> bool:
             if (top := importlib.util.find_spec(name.partition(".")[0])) is None or "." not in name:
                 return top is not None
@@ -97,10 +98,11 @@ def _missing(context: Any, modules: list[str]) -> list[str]:
             return (spec := importlib.util.find_spec(name)) is not None and spec.origin is not None
 
         lacking = [name for name in modules if not installed(name)]
-        return sys.executable, sysconfig.get_config_var("EXT_SUFFIX"), lacking
+        arrow = importlib.import_module("pyarrow").__version__ if installed("pyarrow") else ""
+        return sys.executable, sysconfig.get_config_var("EXT_SUFFIX"), arrow, lacking
 
     try:
-        ((python, platform, missing),) = context.parallelize([0], 1).map(inspect).collect()
+        ((python, platform, arrow, missing),) = context.parallelize([0], 1).map(inspect).collect()
     except Py4JJavaError as error:
         if "Cannot run program" not in str(error):
             raise
@@ -116,6 +118,11 @@ def _missing(context: Any, modules: list[str]) -> list[str]:
         raise PipelineError(
             f"the executors' Python lacks {', '.join(needed)}; on each worker, run "
             f"{python} -m pip install {' '.join(needed)}"
+        )
+    if int(arrow.partition(".")[0]) < _ARROW_MAJOR_MIN:
+        raise PipelineError(
+            f"the executors have pyarrow {arrow}, which can corrupt decoded values; on each "
+            f"worker, run {python} -m pip install 'pyarrow>={_ARROW_MAJOR_MIN}'"
         )
     return list(missing)
 
