@@ -17,7 +17,7 @@ EXTRAS: Mapping[str, str] = {
         "mqtt": "paho",
         "persistent": "confluent_kafka",
         "pipeline": "deltalake fastavro obstore pandas rich scipy",
-        "registry": "authlib cachetools grpc_tools",
+        "registry": "authlib cachetools certifi grpc_tools",
         "schemas": "google rosbags ruamel",
         "spark": "matplotlib mysql_mimic py4j pyspark sqlglot",
         "tls": "cryptography",

@@ -9,7 +9,7 @@ from orderwire.pipeline.spark.shipping import prepare_executors
 def test_a_cluster_receives_the_whole_package():
     spark = MagicMock()
     context = spark.sparkContext
-    context.parallelize().map().collect.return_value = [("python3", "any platform", [])]
+    context.parallelize().map().collect.return_value = [("python3", "any platform", "99.0", [])]
     assert prepare_executors(spark)
     (url,) = context.addArchive.call_args.args
     with ZipFile(url.removeprefix("file://")) as archive:
