@@ -162,6 +162,37 @@ def test_the_first_batch_is_repeated_from_its_original_start(site, log, load, st
     assert numbers(restarted.trigger()) == [2, 3]
 
 
+def test_a_checkpoint_is_checked_although_spark_has_fixed_the_end_first(site, log, load, caplog):
+    def restart(checkpoint, **options):
+        """Before 4.2, Spark's wrapper for availableNow makes the calls in this order."""
+        frame = load(f"{site}/#", **options)
+        reader = frame.source.streamReader(frame.schema)
+        try:
+            reader.latestOffset()
+            reader.partitions(checkpoint, checkpoint)
+            return reader.initialOffset()
+        finally:
+            reader.stop()
+
+    log.create(f"{site}.a", 0)
+    log.create(f"{site}.b", 1)
+    (first := load(f"{site}/#", startingOffsets="latest")).trigger()
+    stored, logs = first.position, first.position["#logs"]
+    log.write(f"{site}.a", 2)
+    assert restart(stored, startingOffsets="latest")[f"{site}.a"] == {"0": 1}
+    restart(stored, exclude=f"{site}/b")
+    assert "would be read from their start" in caplog.text
+    for change, problem in [
+        ({"columns": [["n", "`n` bigint"]]}, "had `n` bigint"),
+        ({"last": {f"{site}.a": {"0": [0, 0, "other"]}}}, "has a different record"),
+    ]:
+        with pytest.raises(PipelineError, match=problem):
+            restart(stored | {"#logs": logs | change})
+    log.delete(f"{site}.b")
+    with pytest.raises(DataLossError, match="known partitions are gone"):
+        restart(stored)
+
+
 def test_a_stored_checkpoint_of_version_2_opens(site, log, load):
     log.create(site, 0, 1, 2, 3)
     logs = {"version": 2, "ids": {}, "last": {}, "first": {site: {"0": 1}}, "paused": [["old", 0]]}

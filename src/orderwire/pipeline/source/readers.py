@@ -1,5 +1,6 @@
 """The readers of the data source `orderwire`: adapters from Spark to the package `log`."""
 
+import logging
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -27,6 +28,8 @@ from orderwire.pipeline.source.tracking import MISSING_ANSWERS_MAX as MISSING_AN
 from orderwire.pipeline.source.tracking import Tracker
 from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.compat import ReadAllAvailable, ReadLimit, ReadMaxRows
+
+_LOG = logging.getLogger(__name__)
 
 OUTAGE_SECONDS_MAX = 24 * 3_600
 """How long a stream waits for its brokers."""
@@ -88,7 +91,7 @@ class OrderwireStreamReader(DataSourceStreamReader, compat.SupportsTriggerAvaila
     workers.
 
     A restarted query first calls `partitions` with its latest offset as both start and end. Before
-    4.2, Spark reveals the position in no other way, and runs availableNow as a single batch.
+    4.2, Spark reveals the position in no other way.
     """
 
     def __init__(
@@ -166,8 +169,8 @@ class OrderwireStreamReader(DataSourceStreamReader, compat.SupportsTriggerAvaila
     def partitions(self, start: Mapping[str, Any], end: Mapping[str, Any]) -> list[InputPartition]:
         """Cut a micro-batch into tasks; the same offsets give the same records, also on replay."""
         if start == end:
-            if self._planned is None:
-                self._restored = dict(end)
+            if self._restored is None and end != self._planned:
+                self._restore(dict(end))
             return []
         arguments, tasks = self._tasks
         if arguments != (start, end):
@@ -187,6 +190,22 @@ class OrderwireStreamReader(DataSourceStreamReader, compat.SupportsTriggerAvaila
         if self._tracker is not None:
             self.reading.release(self._tracker.client)
             self._tracker = None
+
+    def _restore(self, stored: _Nested) -> None:
+        self._restored = stored
+        if self._planned is None:
+            return
+        # Before 4.2, Spark's wrapper for availableNow fixes the query's end before it opens the
+        # checkpoint. That call of `latestOffset` could neither check this position nor extend it.
+        position = StreamPosition.decode(stored)
+        check_columns(position.columns, self.reading.inferred_columns or {})
+        tracker = Tracker(self.reading.subscription, self._track().client)
+        if paused := tracker.resume(position, needs_all=True).paused:
+            _LOG.warning(
+                "before Spark 4.2, availableNow drops the offsets of unselected partitions, such "
+                "as %s; if they were selected again, they would be read from their start",
+                min(paused),
+            )
 
     def _track(self) -> Tracker:
         if self._tracker is None:

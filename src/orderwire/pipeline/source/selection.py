@@ -1,6 +1,7 @@
 """The source's option `topics`: names in any notation, and patterns with wildcards."""
 
 import logging
+from collections import defaultdict
 from collections.abc import Collection, Sequence
 from functools import partial
 
@@ -72,7 +73,13 @@ class NamedTopics:
 
     def record_filter(self, shared: Collection[str]) -> RecordFilter:
         """Return a filter for the records of shared Kafka topics whose keys name other topics."""
-        whole = {names.resolve(each, shared) for each in self._wanted}.intersection(shared)
-        excluded = self._exclusion.patterns
-        subsets = {Subset(None, excluded): whole, Subset(self._wanted, excluded): {*shared} - whole}
-        return partial(within, {subset: topics for subset, topics in subsets.items() if topics})
+        subsets = defaultdict(list)
+        for topic in shared:
+            subsets[subset_of(topic, self._wanted, self._exclusion.patterns)].append(topic)
+        return partial(within, subsets)
+
+
+def subset_of(shared: str, wanted: tuple[str, ...] | None, excluded: tuple[str, ...]) -> Subset:
+    """Return the part of a shared Kafka topic to read. Its own name selects all of its topics."""
+    is_whole = any(names.resolve(each, [shared]) == shared for each in wanted or ())
+    return Subset(None if is_whole else wanted, excluded)

@@ -169,8 +169,7 @@ class Tracker:
         others = position.offsets.keys() - set(selected)
         if new := set(filter(self._subscription.leaves_out, others - position.paused)):
             _LOG.warning(
-                "the options no longer select %d partitions of this checkpoint, such as %s; "
-                "if they are selected again, they continue from their offsets in it",
+                "the options no longer select %d partitions of this checkpoint, such as %s",
                 *(len(new), min(new)),
             )
         return replace(position, paused=position.paused & others | new)

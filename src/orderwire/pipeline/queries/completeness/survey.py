@@ -26,7 +26,7 @@ from orderwire.pipeline.log.kafka_client import REQUEST_SECONDS_MAX, KafkaClient
 from orderwire.pipeline.log.offsets import Bounds, OffsetRange, Offsets, TopicPartition, Watermarks
 from orderwire.pipeline.log.status_follower import StatusFollower
 from orderwire.pipeline.sequences.spans import NO_TIME
-from orderwire.pipeline.source.selection import NamedTopics
+from orderwire.pipeline.source.selection import NamedTopics, subset_of
 
 CHANGED, DELETED_TOPIC = "changed_topic", "topic_deleted"
 EXPIRED, BEFORE_ACCOUNT = "expired", "before_account"
@@ -177,10 +177,7 @@ class Survey:
 
     def _subset(self, kafka_topic: str, patterns: Collection[str]) -> Subset | None:
         """Return None if the job takes all topics of the writers' patterns."""
-        wanted = self._job.topics
-        if any(names.resolve(each, [kafka_topic]) == kafka_topic for each in wanted or ()):
-            wanted = None
-        subset = Subset(wanted, self._job.excluded)
+        subset = subset_of(kafka_topic, self._job.topics, self._job.excluded)
         return None if all(takes_all(subset, each) for each in patterns) else subset
 
     def _ends(self, bounds: Bounds) -> dict[TopicPartition, int]:
