@@ -101,3 +101,16 @@ def test_a_server_runs_with_its_smallest_extra(install, command, extras):
             assert done.returncode == 0, done.stderr
         server.communicate(timeout=60)
     assert server.returncode == 0
+
+
+@pytest.mark.parametrize(
+    "option", ["schema_file='m.proto'", "schema_registry='http://127.0.0.1:1'"]
+)
+def test_schemas_that_need_the_extra_registry_name_it(install, tmp_path, option):
+    install(*set(EXTRAS.values()) - {"registry"})
+    (tmp_path / "m.proto").write_text('syntax = "proto3"; message M {}')
+    program = (
+        "from orderwire.pipeline.decoding import assembly, options\n"
+        f"assembly.schema_sources(options.PayloadOptions({option}), {{}})"
+    )
+    assert "orderwire-core[registry]" in python("-c", program).stderr

@@ -11,6 +11,7 @@ from typing import Any
 
 from google.protobuf import descriptor_pb2
 
+from orderwire.kernel.extras import optional_imports
 from orderwire.schemas import SchemaError
 from orderwire.schemas.protobuf import descriptor_set
 
@@ -84,6 +85,8 @@ def _built_in(paths: Iterable[str]) -> list[Any]:
 
 
 def _compiled(name: str, folders: Sequence[Path]) -> bytes:
+    with optional_imports():  # otherwise the schema would be blamed
+        importlib.import_module("grpc_tools")
     with TemporaryDirectory() as scratch:
         known, output, changed = (Path(scratch, each) for each in ("known", "output", "changed"))
         known.write_bytes(

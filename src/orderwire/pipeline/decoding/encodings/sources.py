@@ -8,6 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from orderwire.kernel.extras import optional_imports
 from orderwire.kernel.text import decode_text
 from orderwire.persistence.records import TYPE_VERIFIED
 from orderwire.persistence.schemas import LogSchemas
@@ -73,7 +74,8 @@ class SchemaSources:
             raise OptionError("decoding keys needs a schema registry or a key schema file")
         self._registry = None
         if registry:
-            from orderwire.pipeline.decoding.encodings.registry import Registry
+            with optional_imports():
+                from orderwire.pipeline.decoding.encodings.registry import Registry
 
             self._registry = Registry(registry)
 
