@@ -53,7 +53,7 @@ def numbers(rows):
 
 
 @pytest.mark.parametrize("tasks", [None, 3])
-def test_a_view_has_the_records_that_the_log_has_now(site, log, load, tasks):
+def test_a_view_has_the_records_that_the_log_has_now(site, log, load, caplog, tasks):
     log.create(f"{site}.a")
     views = [load(f"{site}/#", N, minPartitions=tasks).view()]
     log.write(f"{site}.a", *range(6))
@@ -68,10 +68,16 @@ def test_a_view_has_the_records_that_the_log_has_now(site, log, load, tasks):
     log.expire(f"{site}.a", 3)
     views.append(load(f"{site}/#", N, minPartitions=tasks).view())
     assert [numbers(view()) for view in views] == [list(range(3, 10))] * 3
+    assert f"{site}.a/0: offsets 0 to" in caplog.text
+    lenient = load(f"{site}/#", N, minPartitions=tasks, failOnDataLoss=False).view()
     log.delete(f"{site}.new")
+    with pytest.raises(DataLossError, match=f"{site}.new/0: offsets 0 to 0 are gone"):
+        views[2]()
     log.delete(f"{site}.a")
     log.create(f"{site}.a", 10)
-    assert [numbers(view()) for view in views] == [[8, 10]] * 3
+    with pytest.raises(DataLossError, match=f"{site}.a/0: offsets 1 to"):
+        views[1]()
+    assert numbers(views[0]()) == numbers(lenient()) == [8, 10]
 
 
 @pytest.mark.ci_cases("3", "30")
@@ -123,7 +129,7 @@ def test_a_truncated_log_continues_from_its_end_if_loss_is_allowed(site, log, lo
     ],
     ids=["exclude", "topics", "subscribe"],
 )
-def test_a_restart_may_leave_out_topics_and_take_them_again(site, log, load, options):
+def test_a_restart_may_leave_out_topics_and_take_them_again(site, log, load, caplog, options):
     def triggers(stream):
         return [n for _ in range(8) for n in numbers(stream.trigger())]
 
@@ -134,6 +140,7 @@ def test_a_restart_may_leave_out_topics_and_take_them_again(site, log, load, opt
     (whole := load(f"{site}/#", N)).trigger()
     part = load(topics, N, **options)
     assert numbers(part.replay(None, whole.position)) == [0]
+    assert f"skips {site}.b/0 offsets 0 to 0" in caplog.text
     log.write(f"{site}.a", 2)
     log.write(f"{site}.b", 3)
     assert triggers(part) == [2]

@@ -12,12 +12,15 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from orderwire.pipeline.errors import OffsetsWentBackError
 from orderwire.pipeline.log.client import TopicClient
 from orderwire.pipeline.log.offsets import (
     LATEST,
     Bounds,
     OffsetRange,
     TopicPartition,
+    Watermarks,
+    losses,
     refuse_unanswered,
 )
 from orderwire.pipeline.source.options import SourceOptions
@@ -71,11 +74,10 @@ def resolve(
     """Return a task's ranges as the log is now. Raises PipelineError."""
     own = {each.where: each for each in ranges}
     partitions = own.keys() & client.partitions(sorted({where.topic for where in own}))
-    for where in sorted(own.keys() - partitions):
-        _LOG.warning("%s was deleted after the DataFrame's first query had been planned", where)
     if ends.all_except is not None:
         partitions |= set(Subscription(options).checked_partitions(client)) - ends.all_except
     refuse_unanswered(partitions, bounds := client.bounds(partitions))
+    _report_losses(options, ranges, {**dict.fromkeys(own, Watermarks(0, 0)), **bounds})
 
     planned, added = [], []
     for now in Subscription(_restricted(options, bounds)).ranges(client, bounds):
@@ -88,6 +90,23 @@ def resolve(
         if now.where in ends.last_of and before.end < now.end:
             added.append(now._replace(start=max(now.start, before.end)))
     return Resolved(planned, added, bounds)
+
+
+def _report_losses(options: SourceOptions, ranges: Sequence[OffsetRange], bounds: Bounds) -> None:
+    """Report planned records that are gone. Expiry is no error, because every old view has it."""
+    gone = losses(ranges, bounds)
+    for loss in gone if options.fail_on_data_loss else ():
+        if loss.end > bounds[TopicPartition(loss.topic, loss.partition)].high:
+            raise OffsetsWentBackError(
+                f"{loss}. The topic was deleted, recreated or truncated after the DataFrame's "
+                "first query was planned; load it again, or set failOnDataLoss=false"
+            )
+    if gone:
+        _LOG.warning(
+            "%d records have left the log since the DataFrame's first query was planned; %s",
+            sum(loss.end - loss.start for loss in gone),
+            gone[0],
+        )
 
 
 def _restricted(options: SourceOptions, bounds: Bounds) -> SourceOptions:

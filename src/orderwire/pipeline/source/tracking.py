@@ -105,11 +105,14 @@ class Tracker:
             end = self._with_paused(end, selected)
             recreated = self._recreated(end, self._ids)
         begin = start.without(self._recreated(start, end.topic_ids)).offsets
-        until = {
-            where: offset
-            for where, offset in end.offsets.items()
-            if offset > begin.get(where, 0) and where not in end.paused
-        }
+        until = {where: at for where, at in end.offsets.items() if at > begin.get(where, 0)}
+        if unselected := sorted(until.keys() & end.paused):
+            skipped = [OffsetRange(*p, begin.get(p, 0), until.pop(p)) for p in unselected]
+            _LOG.warning(
+                "the repeated batch skips %s, which the options no longer select; selecting them "
+                "again does not read these records",
+                plan.describe_offsets(skipped),
+            )
         for _ in self._attempts():
             bounds = self._watermarks(until, recreated)
             starts = {p: begin[p] if p in begin else self._first_of_new(p, bounds) for p in until}
