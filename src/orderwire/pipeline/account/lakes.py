@@ -15,7 +15,7 @@ from orderwire.pipeline.account.evidence import Evidence, TopicLog
 from orderwire.pipeline.account.filters import select
 from orderwire.pipeline.account.holdings import Holdings
 from orderwire.pipeline.account.readings import Reading, Readings, status_folder
-from orderwire.pipeline.account.report import Coverage, Gap, GapReport
+from orderwire.pipeline.account.report import Coverage, Gap, GapReport, unknown
 from orderwire.pipeline.account.subsets import restricted
 from orderwire.pipeline.account.topics import DELETED
 from orderwire.pipeline.account.unchecked import unchecked_reports
@@ -224,12 +224,4 @@ def _unlocated(report: GapReport, contents: Contents) -> Iterator[Gap]:
         return
     end_ns = max(each.changed_ms or 0 for each in changes) * NS_PER_MS
     for topic in sorted({each.topic for each in report.coverage} or {"**"}):
-        yield Gap(
-            source="",
-            topic=topic,
-            start_ns=None,
-            end_ns=end_ns,
-            state="unknown",
-            count=None,
-            reason=DELETED,
-        )
+        yield unknown("", topic, None, end_ns, DELETED)

@@ -16,7 +16,7 @@ from orderwire.kernel.names import includes, overlap
 from orderwire.persistence.names import kafka_name
 from orderwire.pipeline.account.evidence import Evidence, shown_topic
 from orderwire.pipeline.account.filters import spellings
-from orderwire.pipeline.account.report import Coverage, Gap, GapReport, Scope
+from orderwire.pipeline.account.report import Coverage, Gap, GapReport, Scope, unknown
 from orderwire.pipeline.journal.state import IngestCommit
 from orderwire.pipeline.log.exclusion import WHOLE, Subset, is_expression
 from orderwire.pipeline.sequences.spans import has_expired
@@ -116,13 +116,5 @@ def _not_selected(coverage: Coverage, state: IngestCommit, expired_ms: int) -> I
         if start_ns > min(end_ns, coverage.end_ns or end_ns):
             continue
         for topic, scope in additions(period.subset, state.subset, coverage.topic).items():
-            yield Gap(
-                source=coverage.source,
-                topic=topic,
-                start_ns=start_ns,
-                end_ns=end_ns,
-                state="unknown",
-                count=None,
-                reason=NOT_SELECTED,
-                scope=scope,
-            )
+            gap = unknown(coverage.source, topic, start_ns, end_ns, NOT_SELECTED)
+            yield replace(gap, scope=scope)
