@@ -10,18 +10,20 @@ from broker_harness.dated_log import DatedRun, ns, window
 from click.testing import CliRunner
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
+from lake_harness.frames import Frame, struct
 from lake_harness.inline_spark import inline_spark
 from lake_harness.plant import KINDS, Polls, _trace_record
 from polling import Poller
 from pyspark.sql.types import LongType, StructType
 
+from orderwire import pipeline
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.broker.wire.batch import walk
 from orderwire.cli.main import main
 from orderwire.persistence.lost_offsets import RepairPendingError, find_lost_offsets
 from orderwire.persistence.names import kafka_name
 from orderwire.pipeline import Lake, TopicSource, find_gaps, ingest_fleet, ingest_table
-from orderwire.pipeline.errors import DataLossError, ReadStuckError
+from orderwire.pipeline.errors import CorruptLogError, DataLossError, ReadStuckError
 from orderwire.pipeline.ingestion.builtin import ingest, start_ingest
 from orderwire.pipeline.source.options import parse_options
 from orderwire.pipeline.source.readers import OrderwireReader, OrderwireStreamReader
@@ -178,6 +180,24 @@ def test_an_ingest_waits_for_the_repair_and_the_lake_shows_the_backlog(brokers, 
     run_ingest(kind, brokers.repaired, lake, ["transactional"])
     assert (gaps(lake, "pending"), gaps(lake, "lost")) == ([], [("transactional", 2, "corrupt")])
     assert orderwire("lake", "gaps", "--lake", tmp_path).exit_code == 1
+
+
+@pytest.mark.spark
+def test_gaps_of_a_dataframe_are_the_corrupt_records_but_not_the_compacted_ones(brokers, spark):
+    topics = ",".join(LOST)
+    frame = Frame(brokers.repaired, topics, struct(text="string"), failOnDataLoss="false")
+    table = spark.createDataFrame(frame.read().drop_columns("_error"))
+    found = pipeline.gaps(spark, table, log=brokers.repaired, topics=topics, caught_up=True)
+    counted = found.where("state != 'unknown'").select("topic", "state", "count", "reason")
+    assert sorted(counted.collect()) == [
+        ("compacted", "lost", 2, "corrupt"),
+        ("plain", "lost", 2, "corrupt"),
+        ("plain", "lost", 2, "corrupt"),
+        (STREAM, "lost", 1, "corrupt"),
+        ("transactional", "lost", 2, "corrupt"),
+    ]
+    with pytest.raises(CorruptLogError, match="is corrupt at offset"):
+        pipeline.gaps(spark, table, log=brokers.corrupt, topics=topics)
 
 
 def test_a_following_ingest_reports_corruption_as_an_outage(brokers, tmp_path):

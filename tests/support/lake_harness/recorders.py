@@ -52,6 +52,7 @@ class Recorder:
     def __init__(self, plant, robot="r1", *, began=0, shared=False, partitions=1, config=None):
         self.plant, self.began, self.partitions, self.shared = plant, began, partitions, shared
         self.source, self.stream, self.serial = f"{plant.site}/{robot}", next(_IDS), 0
+        self.participant = "bridge"
         self.topic = f"{self.source}/heat"
         self.kafka_topic = f"{plant.site}.all" if shared else kafka_name(self.topic)
         if shared:
@@ -74,7 +75,7 @@ class Recorder:
         producer = self.plant.producer
         for number in numbers:
             stamp = at(self.began + number)
-            fields = self.stream, number, self.topic, self.kafka_topic, "bridge", stamp
+            fields = self.stream, number, self.topic, self.kafka_topic, self.participant, stamp
             header = RecordHeader(1, *fields)
             if self.partitions > 1:
                 header = SpreadHeader(2, *fields, spread=Spread(1, 0, self.partitions, 0))

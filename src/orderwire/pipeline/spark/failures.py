@@ -1,13 +1,16 @@
 """Reduces a Spark failure to its cause, in one sentence."""
 
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from deltalake.exceptions import DeltaError
 from py4j.protocol import Py4JJavaError  # type: ignore[import-untyped]
 from pyspark.errors import PySparkException
 
 from orderwire.kernel import OrderwireError
-from orderwire.pipeline.errors import OUT_OF_MEMORY, SparkMemoryError
+from orderwire.pipeline import errors
+from orderwire.pipeline.errors import OUT_OF_MEMORY, PipelineError, SparkMemoryError
 
 _OURS = re.compile(r"^\s*(?:\w+: )?orderwire(?:\.\w+)*\.(\w+): (.+)$", re.MULTILINE)
 _PYTHON = re.compile(r"^\s*(?:\w+\.)*(\w+(?:Error|Exception)): (.+)$", re.MULTILINE)
@@ -61,3 +64,16 @@ def cause_of(error: BaseException) -> tuple[str, str]:
         text = str(error.java_exception)
     first = text.strip().splitlines()[0] if text.strip() else ""
     return type(error).__name__, first
+
+
+@contextmanager
+def unwrapped_task_errors() -> Iterator[None]:
+    """Raise a task's PipelineError instead of Spark's exception. Other failures pass unchanged."""
+    try:
+        yield
+    except (PySparkException, Py4JJavaError) as error:
+        kind, message = cause_of(error)
+        error_class = getattr(errors, kind, None)
+        if error_class is None or not issubclass(error_class, PipelineError):
+            raise
+        raise error_class(message) from error

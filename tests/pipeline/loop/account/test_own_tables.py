@@ -9,14 +9,17 @@ from contextlib import closing
 import pyarrow as pa
 import pytest
 from confluent_kafka import Producer
-from confluent_kafka.admin import NewTopic
+from confluent_kafka.admin import AclBinding, NewTopic
 from deltalake import write_deltalake
 from lake_harness.frames import Frame, produce, struct
 from lake_harness.plant import Plant
-from lake_harness.recorders import Recorder, at
+from lake_harness.recorders import SECOND, Recorder, at
+from pyspark.errors import PySparkException
 
+from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.persistence.names import ALIASES_TOPIC
 from orderwire.persistence.status.records import Drop
+from orderwire.persistence.status.topics import status_topic
 from orderwire.pipeline import Lake, OptionError, PipelineError, TopicSource, gaps
 from orderwire.pipeline.log import kafka_client
 from orderwire.pipeline.queries.completeness import offsets, runs
@@ -111,6 +114,83 @@ def test_rows_are_compared_with_the_log_and_the_status(plant):
     )
 
 
+@pytest.mark.parametrize("has_robots", [True, False], ids=["with_robot", "without_robot"])
+def test_a_status_vouches_only_for_the_streams_that_it_lists(plant, has_robots):
+    namesake = recorded(plant, "namesake", 1, began=10)
+    silent = Recorder(plant, "silent")
+    silent.participant = namesake.source
+    silent.write(1, 2)
+    for began in (0, 3):
+        Recorder(plant, "upgraded", began=began).write(1, 2)
+    upgraded = recorded(plant, "upgraded", 3, began=10)
+    table = table_of(plant)
+    if not has_robots:
+        table = table.drop("_robot")
+    result = gaps(plant.spark, table, log=plant.servers, topics=f"{plant.site}/#")
+    times = [f"unix_seconds({name}) * {SECOND}" for name in ("start", "end")]
+    rows = result.selectExpr("topic", "reason", "source", *times).orderBy("topic").collect()
+    assert [row[:2] for row in rows] == [
+        (silent.topic, "status_missing"),
+        (upgraded.topic, "status_missing"),
+    ]
+    if has_robots:
+        expected = [(silent.source, at(1), None), (upgraded.source, at(1), at(11))]
+    else:
+        expected = [(silent.participant, at(1), None), (upgraded.participant, at(1), None)]
+    assert [row[2:] for row in rows] == expected
+
+
+def test_a_missing_status_of_topics_that_the_table_leaves_out_is_no_gap(plant):
+    robot = shared(plant, ["heat"])
+    other = Recorder(plant, "other", shared=True)
+    plant.producer.produce(ALIASES_TOPIC, other.kafka_topic, other.topic, 0)
+    other.write(1)
+    table = table_of(plant)
+    assert found(plant, table) == {("other/**", "unknown", None, "status_missing"): 1}
+    own = table.where(table._robot == robot.source)
+    assert found(plant, own, topics=f"{robot.source}/#") == {}
+
+
+def test_a_status_that_may_not_be_read_is_unknown(spark, tmp_path, caplog):
+    with (
+        BrokerProcess.start(tmp_path / "broker", "--authorize", "--allow-without-acl") as broker,
+        closing(Plant(broker.address, tmp_path / "lake", "typed", spark)) as plant,
+    ):
+        robot = Recorder(plant)
+        robot.write(1, 3)
+        robot.announce(9)
+        topic = status_topic(robot.source)
+        rule = AclBinding("TOPIC", topic, "LITERAL", "User:*", "*", "DELETE", "ALLOW")
+        plant.admin.create_acls([rule])[rule].result(30)
+        assert found(plant, table_of(plant)) == {
+            ("**", "unknown", None, "status_missing"): 1,
+            ("r1/heat", "unknown", None, "status_missing"): 1,
+            ("r1/heat", "lost", 1, None): 1,
+        }
+    assert f"cannot read {topic}" in caplog.text
+
+
+def test_samples_behind_an_open_transaction_are_pending(plant):
+    robot = recorded(plant, "r1", 1)
+    producer = Producer(plant.settings | {"transactional.id": plant.site})
+    producer.list_topics(robot.kafka_topic, 30)
+    producer.init_transactions(30)
+    producer.begin_transaction()
+    producer.produce(robot.kafka_topic, "{}")
+    assert producer.flush(30) == 0
+    robot.write(2, 3)
+    robot.announce(3)
+    committed = {"kafka.isolation.level": "read_committed"}
+    assert found(plant, table_of(plant, **committed), caught_up=True) == {
+        ("r1/heat", "pending", 2, "not_ingested"): 1,
+        ("r1/heat", "pending", 1, "not_ingested"): 1,  # the transaction's own record
+    }
+    assert found(plant, table_of(plant)) == {("r1/heat", "pending", 3, "not_ingested"): 1}
+    producer.abort_transaction(30)
+    assert found(plant, table_of(plant, **committed), caught_up=True) == {}
+    assert found(plant, table_of(plant), caught_up=True) == {}
+
+
 def test_plain_records_transactions_and_replaced_topics(plant):
     (marked, _), expired, deleted, recreated = (plant.add_topic() for _ in range(4))
     producer = Producer(plant.settings | {"transactional.id": plant.site})
@@ -203,6 +283,11 @@ def test_errors_name_the_remedy(spark, servers, tmp_path, monkeypatch):
     ]:
         with pytest.raises(OptionError, match=text):
             gaps(spark, given, **{"log": servers} | options)
+    failing = table.unionByName(
+        spark.sql("select raise_error('my own') as _topic"), allowMissingColumns=True
+    )
+    with pytest.raises(PySparkException, match="my own"):
+        gaps(spark, failing.fillna(0), log=servers)
     monkeypatch.setattr(kafka_client, "REQUEST_SECONDS_MAX", 0.1)
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))

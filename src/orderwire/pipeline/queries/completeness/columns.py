@@ -56,7 +56,8 @@ def metadata_of(table: DataFrame) -> DataFrame:
     """Return the same columns for any table, and only the rows that came from a log.
 
     `number` is the sequence number, or the offset of a plain record. `name` is the topic in the
-    key, which has a meaning only in a shared Kafka topic.
+    key, which has a meaning only in a shared Kafka topic. As in a lake's account, `source` is a
+    bridge's prefix, or else the participant's name.
     """
     names = names_of(table)
     is_plain = "_stream is null or _sequence is null"
@@ -67,6 +68,7 @@ def metadata_of(table: DataFrame) -> DataFrame:
         time_ms = f"if({is_plain}, _timestamp_ms, _stamp_ns div {NS_PER_MS})"
     key = "try_validate_utf8(substring_index(string(_key), ' ', 1))"
     name = key if "_key" in names else "''"
+    source = "coalesce(string(_robot), _source)" if "_robot" in names else "_source"
     error = "_error" if "_error" in names else "null"
     row_id, row_count = _row_numbers(table)
     logged = table.where("_topic is not null and _partition is not null and _offset is not null")
@@ -78,7 +80,7 @@ def metadata_of(table: DataFrame) -> DataFrame:
         f"least(greatest({time_ms}, {NO_TIME}), {_TIME_MS_MAX}) as time_ms",
         f"bigint(if({is_plain}, {PLAIN}, _stream)) as stream",
         f"bigint(if({is_plain}, _offset, _sequence)) as number",
-        "_source as source",
+        f"{source} as source",
         "_stream_topic as stream_topic",
         f"{name} as name",
         f"string({error}) as error",

@@ -26,11 +26,13 @@ from orderwire.pipeline.log.exclusion import Exclusion
 from orderwire.pipeline.log.kafka_client import KafkaClient
 from orderwire.pipeline.queries.completeness import columns, offsets
 from orderwire.pipeline.queries.completeness.log_records import read_metadata
+from orderwire.pipeline.queries.completeness.missing_status import STATUS_MISSING, unlisted_streams
 from orderwire.pipeline.queries.completeness.samples import Findings, findings_of, samples_of
 from orderwire.pipeline.queries.completeness.survey import BEFORE_ACCOUNT, EXPIRED, Job, Survey
 from orderwire.pipeline.sequences.spans import Series, Span
+from orderwire.pipeline.spark.failures import unwrapped_task_errors
 
-STATUS_MISSING, ROWS_NOT_COUNTED = "status_missing", "rows_not_counted"
+ROWS_NOT_COUNTED = "rows_not_counted"
 TASK_OFFSETS, TASKS_MAX = 250_000, 2_000
 """These size the shuffles, because Spark does not coalesce the partitions of a stored result."""
 
@@ -39,8 +41,9 @@ def frame_report(table: DataFrame, job: Job) -> GapReport:
     """Return the gaps of a DataFrame with the metadata columns. Raises PipelineError."""
     columns.check_frame(table)
     rows = columns.metadata_of(table)
-    survey = _survey(rows, job)
-    findings = _compare(rows, job, survey, has_keys="_key" in columns.names_of(table))
+    with unwrapped_task_errors():
+        survey = _survey(rows, job)
+        findings = _compare(rows, job, survey, has_keys="_key" in columns.names_of(table))
     since_ms = _since_ms(job, survey, findings)
     starts = {
         Series("start", *where): [Span(each.start, each.start, since_ms[where.topic])]
@@ -57,8 +60,12 @@ def frame_report(table: DataFrame, job: Job) -> GapReport:
         excludes=cache(Exclusion(job.excluded).covers),
         expired_ms=job.source.starting_ms or 0,
     )
-    report = within_subsets(derive(evidence), evidence, survey.subsets)
-    unchecked = [*_unchecked_offsets(job, survey, since_ms), *_unchecked_sources(report, survey)]
+    report = derive(evidence)
+    report = replace(report, gaps=(*report.gaps, *unlisted_streams(evidence)))
+    report = within_subsets(report, evidence, survey.subsets)
+    unchecked = list(_unchecked_offsets(job, survey, since_ms))
+    for topic in survey.unreadable:
+        unchecked.append(unknown(source_of(topic) or "", "**", None, None, STATUS_MISSING))
     unchecked += [unknown("", each, None, None, NO_ACCOUNT) for each in survey.unmatched]
     if not (survey.topics or survey.unmatched):
         unchecked.append(unknown("", "**", None, None, NO_ACCOUNT))
@@ -140,12 +147,3 @@ def _unchecked_offsets(job: Job, survey: Survey, since_ms: dict[str, int]) -> It
             is_head = each.doubt in (EXPIRED, BEFORE_ACCOUNT)
             end_ns = since_ms[topic] * NS_PER_MS if is_head else None
             yield unknown("", topic_name(topic) or topic, start_ns, end_ns, each.doubt)
-
-
-def _unchecked_sources(report: GapReport, survey: Survey) -> Iterator[Gap]:
-    """Without its status records, nothing shows what a source has dropped or still holds."""
-    for topic in survey.unreadable:
-        yield unknown(source_of(topic) or "", "**", None, None, STATUS_MISSING)
-    for each in report.coverage:
-        if each.source and not each.has_status:
-            yield unknown(each.source, each.topic, each.start_ns, None, STATUS_MISSING)
