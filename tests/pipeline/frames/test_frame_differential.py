@@ -9,7 +9,7 @@ import pytest
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 from lake_harness import reference_plant
-from lake_harness.frames import Frame, struct
+from lake_harness.frames import Frame, produce, struct
 from lake_harness.inline_spark import inline_spark
 
 from orderwire.aio.launch.broker import BrokerProcess
@@ -26,6 +26,8 @@ FIELDS = struct(
     l=pa.list_(pa.float64()),
 )
 ODD_VALUES = None, "n/a", "", "7", "off", 95.5, 2**60 + 1, True, [], [1, "x"], {"x": "y"}, {"z": 1}
+EMPTY_VALUES = {}, [None], [{}], {"x": []}, {"x": ""}, [{"x": ""}]
+MORE_VALUES = 3, "nan", 2**64 - 1, [1.5], [{"x": 1}]
 ODD_PAYLOADS = b"{", b"Online", b"7", b"\xff", b'{"n": 1,}', b'{"n": NaN}', b"[20.1, NaN]"
 
 
@@ -89,6 +91,29 @@ def test_random_json_in_own_and_shared_topics(servers, site, publish, load, tmp_
         table = ingested(servers, tmp_path / bad_fields, topics, exclude=exclude, **options)
         frame = load(topics, FIELDS, exclude=exclude, declaredOnly=True, badFields=bad_fields)
         assert_same(frame.read(), *table, names)
+
+
+@pytest.mark.ci_cases("0")
+@pytest.mark.parametrize("seed", range(8))
+def test_a_row_does_not_depend_on_the_other_records_of_its_task(servers, topic, load, seed):
+    """The columns come from a small sample, so the later records have other fields and types."""
+
+    def records(count):
+        for _ in range(count):
+            fields = {name: random.choice(values) for name in random.sample("abcdefgh", 4)}
+            yield json.dumps({"good": 1} | fields)
+
+    random = Random(seed)
+    values = ODD_VALUES + EMPTY_VALUES + MORE_VALUES
+    produce(servers, topic, *records(3))
+    frames = load(topic), load(topic, maxRecordsPerPartition=1)
+    produce(servers, topic, *records(30))
+    together, apart = (each.read() for each in frames)
+    assert together["good"].to_pylist() == [1] * 33
+    assert together["_error"].is_valid() == apart["_error"].is_valid()
+    names = [*frames[0].fields, "_raw"]
+    ours, theirs = (comparable(each.select(names).to_pylist()) for each in (together, apart))
+    assert ours == theirs
 
 
 @pytest.mark.parametrize("decode", ["tags", "json"])

@@ -57,6 +57,37 @@ def test_a_bad_field_costs_no_other(servers, topic, load, bad_fields):
     assert table(plain, *READING.names)[-1] == ("b", 22.5, None)
 
 
+def test_a_field_to_which_the_sample_gives_no_type_costs_no_other(servers, topic, load):
+    produce(servers, topic, b'{"id": 1, "celsius": "n/a", "s": {"alarm": ""}, "l": [1, "x"]}')
+    (stream := load(topic)).trigger()
+    later = (
+        b'{"id": 2, "celsius": 21.5, "l": [1]}',
+        b'{"id": 3, "s": {"alarm": "hot"}}',
+        b'{"id": 4, "celsius": "n/a", "s": {"alarm": ""}}',
+    )
+    produce(servers, topic, *later)
+    assert table(stream.trigger(), "id", "celsius__text", "s", "_raw", "_error") == [
+        (2, None, None, later[0], "$.celsius: the field is not in the schema"),
+        (3, None, {"alarm__text": "hot"}, None, None),
+        (4, "n/a", {"alarm__text": ""}, None, None),
+    ]
+    produce(servers, topic, *later[1:] * 200)  # these are parsed in bulk
+    assert stream.trigger()["s"].to_pylist() == [{"alarm__text": "hot"}, {"alarm__text": ""}] * 200
+
+
+@pytest.mark.parametrize("fields", [None, READING], ids=["inferred", "declared"])
+def test_an_empty_container_is_no_error_after_a_full_one(servers, topic, load, fields):
+    produce(servers, topic, b'{"id": "a"}')
+    (stream := load(topic, fields)).trigger()
+    full = {"l": [1], "s": {"x": [1]}, "ls": [{"x": 1}], "n": 1}
+    empty = {"l": [None], "s": {"x": []}, "ls": [{}], "n": {'"': []}}
+    records = [{name: value} for name, value in (*full.items(), *empty.items(), *full.items())]
+    produce(servers, topic, *map(json.dumps, [*records, {"n": {"x": ['":']}}]))
+    rows = stream.trigger()
+    assert rows["_error"].is_valid().to_pylist() == [True] * 4 + [False] * 4 + [True] * 5
+    assert rows["_raw"].null_count == 0
+
+
 def test_each_kind_of_null_has_its_reason(servers, topic, load):
     fields = struct(n=pa.int8(), s=pa.struct([("a", pa.bool_())]), l=pa.list_(pa.int64()))
     reasons = {

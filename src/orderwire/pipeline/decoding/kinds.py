@@ -204,6 +204,8 @@ class Kind(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 UNKNOWN, EMPTY, JSON = Kind("unknown"), Kind("struct"), Kind("json")
+ONLY_STRAYS = Kind("unknown", frozen=True)
+"""A field that never gets a column of its own, so that all its values go to stray columns."""
 ANY_DECIMAL = Kind("decimal", digits=(DECIMAL_DIGITS, 18))
 """For a writer's decimal without a fixed scale; Spark chooses the same for Python's."""
 
@@ -241,7 +243,7 @@ def strays_of(struct: Kind) -> dict[str, list[str]]:
 def takes_strays(kind: Kind) -> bool:
     """Return whether a value that does not fit goes to a stray column instead of being rejected."""
     if kind.frozen and not (kind.declared or kind.union):
-        return kind.name in (*_INFERABLE, *INTEGERS)
+        return kind.name in (*_INFERABLE, *INTEGERS, "unknown")
     return kind.widens or kind.name == "unknown"
 
 
@@ -254,6 +256,11 @@ def field_name(column: pa.Field) -> str:
 def is_stray(column: pa.Field) -> bool:
     """Return whether a column holds the values that a field's own column cannot."""
     return _STRAY in (column.metadata or {})
+
+
+def is_json(column: pa.Field) -> bool:
+    """Return whether the strings in a column are JSON."""
+    return _ENCODING in (column.metadata or {})
 
 
 def columns_of(fields: Iterable[pa.Field], name: str) -> list[pa.Field]:
@@ -715,7 +722,7 @@ def is_stored(kind: Kind) -> bool:
 
 def is_decided(kind: Kind) -> bool:
     """Return whether a field has had more than nulls, placeholders and empty containers."""
-    return kind.since is not None or is_stored(kind)
+    return kind.since is not None or is_stored(kind) or kind == ONLY_STRAYS
 
 
 def conflict(part: Kind, whole: Kind, *, columns: bool, path: str = "$") -> str | None:
@@ -824,7 +831,7 @@ def from_arrow(stored: pa.DataType, *, json: bool = False) -> Kind:
                 name = stray_key(name, metadata[_STRAY].decode())
             if name in fields or not field.nullable:
                 raise OptionError(f"field {name!r} must be declared once, and without NOT NULL")
-            kind = from_arrow(field.type, json=_ENCODING in metadata)
+            kind = from_arrow(field.type, json=is_json(field))
             fields[name] = field.name, _marked(kind, metadata)
         return Kind("struct", fields=fields)
     if pa.types.is_map(stored) and stored.key_type == pa.string():

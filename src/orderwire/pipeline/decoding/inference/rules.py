@@ -203,8 +203,10 @@ class Inference:
         return "json" if _is_hollow(value) else _SUFFIXES.get(own, own)
 
     def _fits(self, value: Any, kind: Kind) -> bool:
-        if value is None or kind.name == "unknown" or not kinds.takes_strays(kind):
+        if value is None or not kinds.takes_strays(kind):
             return True
+        if kind.name == "unknown":
+            return kind != kinds.ONLY_STRAYS
         own = "double" if kind.name in NUMBERS and is_non_finite(value) else _class_of(value)
         if kind.name == own == "array":
             element = kind.element or UNKNOWN

@@ -124,11 +124,8 @@ def fixed_kind(decode: DecodeOptions, chosen: StructType) -> Kind | None:
 def frozen(inferred: Kind, decode: DecodeOptions) -> Kind:
     """Fix the types of an inferred record, because a DataFrame cannot widen a column."""
 
-    def change(each: Kind, _: object) -> Kind:
-        stored = {name: field for name, field in each.fields.items() if kinds.is_stored(field[1])}
-        return replace(each, fields=stored)
-
-    kind = kinds.as_frozen(kinds.transformed(kinds.settled(inferred), change), frozen=True)
+    kind = kinds.as_frozen(kinds.settled(inferred), frozen=True)
+    kind = kinds.transformed(kind, _with_stored_fields)
     own = {INEXACT.name, CHANGE.name, *metadata_columns(decode).names}
     taken = own | {column.lower() for column, _ in kind.fields.values()}
     fields = dict(kind.fields)
@@ -139,3 +136,19 @@ def frozen(inferred: Kind, decode: DecodeOptions) -> Kind:
             taken.add(column.lower())
             fields[name] = column, each
     return replace(kind, fields=fields)
+
+
+def _with_stored_fields(struct: Kind, _: object) -> Kind:
+    """Remove the fields without any column, and fix those that have only stray columns.
+
+    The sample may have had only placeholders, such as `""`, for a field. If a later record decided
+    its type, the following values would no longer reach the DataFrame's stray column.
+    """
+    strays = kinds.strays_of(struct)
+    fields = {}
+    for name, (column, kind) in struct.fields.items():
+        if kinds.is_stored(kind):
+            fields[name] = column, kind
+        elif name in strays:
+            fields[name] = column, kinds.ONLY_STRAYS
+    return replace(struct, fields=fields)

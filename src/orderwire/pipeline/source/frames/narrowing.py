@@ -20,6 +20,8 @@ from orderwire.pipeline.decoding.kinds import Kind
 
 _Columns = list[tuple[pa.Field, pa.Array]]
 """The fields of some objects. An argument `rows` has the row of each object."""
+_EMPTY_JSON = r'^(?:[\[\]{},]|null|"(?:[^"\\]|\\.)*":)*$'
+"""Compact JSON with only brackets, names and nulls."""
 
 
 class Narrowing:
@@ -57,31 +59,37 @@ class Narrowing:
     def _chosen(
         self, given: _Columns, wanted: Iterable[pa.Field], rows: np.ndarray, path: str
     ) -> _Columns:
-        left = {field.name: values for field, values in given}
-        kept = [
-            (field, self._narrowed(left.pop(field.name), field.type, rows, f"{path}.{field.name}"))
-            for field in wanted
-        ]
-        removed = [
-            (kinds.field_name(field), _is_valid(values))
-            for field, values in given
-            if field.name in left and values.null_count < len(values)
-        ]
-        if not removed:
-            return kept
-        has_lost = np.logical_or.reduce([is_set for _, is_set in removed])
-        self.is_lossy[rows[has_lost]] = True
-        names = {kinds.field_name(field) for field, _ in kept}
-        for name, is_set in removed:
-            if name in names:
+        left = {field.name: (field, values) for field, values in given}
+        kept: _Columns = []
+        for field in wanted:
+            _, values = left.pop(field.name)
+            kept.append((field, self._narrowed(values, field.type, rows, f"{path}.{field.name}")))
+        removed = [each for each in left.values() if each[1].null_count < len(each[1])]
+        if removed:
+            self._report_removed(kept, removed, rows, path)
+        return kept
+
+    def _report_removed(
+        self, kept: _Columns, removed: _Columns, rows: np.ndarray, path: str
+    ) -> None:
+        typed = {kinds.field_name(field) for field, _ in kept if not kinds.is_stray(field)}
+        unknown = []
+        has_unknown = np.zeros(len(rows), bool)
+        for field, values in removed:
+            name, is_set = kinds.field_name(field), _is_valid(values)
+            self.is_lossy[rows[is_set]] = True
+            if name in typed:
                 reason = f"{path}.{name}: the value has another type than its column"
                 self._report(rows[is_set], reason)
-        needs_all = self._needs_all(kept, rows, has_lost)
+            else:
+                has_content = _has_content(field, values)
+                unknown.append((name, has_content))
+                has_unknown |= has_content
+        needs_all = self._needs_all(kept, rows, has_unknown)
         hint = "" if self._is_inferred else ", and a declared field is missing"
-        for name, is_set in removed:
+        for name, has_content in unknown:
             reason = f"{path}.{name}: the field is not in the schema{hint}"
-            self._report(rows[is_set & needs_all], reason)
-        return kept
+            self._report(rows[has_content & needs_all], reason)
 
     def _narrowed(
         self, values: pa.Array, wanted: pa.DataType, rows: np.ndarray, path: str
@@ -127,6 +135,23 @@ class Narrowing:
         """The names that the schemas of all writers have."""
         names = [set(_names(writer.kind)) for writer in self._writers]
         return set.intersection(*names) if names else set()
+
+
+def _has_content(field: pa.Field, values: pa.Array) -> np.ndarray:
+    """Return a mask of the values with more than nulls and empty arrays and objects.
+
+    The others give a field no column, so they are no error even if another record has added one.
+    """
+    if pa.types.is_struct(field.type):
+        children = map(_has_content, field.type, values.flatten())
+        return np.asarray(np.logical_or.reduce(list(children)))
+    if pa.types.is_list(field.type):
+        items = _has_content(field.with_type(field.type.value_type), values.values)
+        items_before = np.concatenate([[0], items.cumsum()])
+        return np.asarray((np.diff(items_before[values.offsets]) > 0) & _is_valid(values))
+    if kinds.is_json(field) and pa.types.is_string(field.type):
+        return ~np.asarray(pc.match_substring_regex(values, _EMPTY_JSON).fill_null(True))
+    return _is_valid(values)
 
 
 def _names(kind: Kind) -> Iterator[str]:
