@@ -46,6 +46,7 @@ UNDISTURBED_NS = 40 * MS
 """Of twice the p99: what a busy machine adds by itself.  One turn of the slow reader is more."""
 
 
+@pytest.mark.serial
 def test_2585_a_slow_reader_delays_no_other_and_loses_nothing() -> None:
     """One member sleeps 100 ms a sample, in its loop; the others' p99 stays within twice."""
     orders: dict[str, Order] = {"fifo": Fifo(), "Δ": DeltaCausal(lifetime_ms=30_000)}
