@@ -45,7 +45,7 @@ def in_a_new_session(_, servers, topic, lake):
         text=True,
         check=False,
     )
-    assert done.stdout == "1 7\n", done.stderr[-3_000:]
+    assert done.stdout == "1 7.0\n", done.stderr[-3_000:]
 
 
 @pytest.mark.ci_cases("in_this_session")
