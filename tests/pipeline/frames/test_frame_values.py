@@ -71,7 +71,13 @@ def test_a_field_to_which_the_sample_gives_no_type_costs_no_other(servers, topic
         (3, None, {"alarm__text": "hot"}, None, None),
         (4, "n/a", {"alarm__text": ""}, None, None),
     ]
-    produce(servers, topic, *later[1:] * 200)  # these are parsed in bulk
+
+
+def test_text_in_such_a_field_is_parsed_in_bulk(servers, topic, load, monkeypatch):
+    produce(servers, topic, b'{"s": {"alarm": ""}}')
+    (stream := load(topic)).trigger()
+    produce(servers, topic, *[b'{"s": {"alarm": "hot"}}', b'{"s": {"alarm": ""}}'] * 200)
+    monkeypatch.delattr("orderwire.pipeline.decoding.decoder.Decoder._singly")
     assert stream.trigger()["s"].to_pylist() == [{"alarm__text": "hot"}, {"alarm__text": ""}] * 200
 
 

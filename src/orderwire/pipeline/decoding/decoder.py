@@ -51,6 +51,7 @@ _NARROW_FIELDS = 16
 """Arrays of objects with up to this many fields take a small multiple of their text's memory."""
 _ELEMENT = r"[\[,]\s*(\{|null)"
 """Finds each object or null in an array."""
+_UNTYPED = kinds.UNKNOWN, kinds.ONLY_STRAYS
 _PLAIN_NAME = re.compile(r"\w+", re.ASCII)
 _ZONE_RULES_END = "2038"
 """From this year on, Arrow may not apply daylight saving time."""
@@ -449,7 +450,7 @@ def _parsed_fields(struct: Kind) -> dict[str, Kind]:
     """Leave out stray columns, but read a field that has had only placeholders as text."""
     fields = {key: kind for key, (_, kind) in struct.fields.items() if not kinds.split_key(key)[1]}
     for name, keys in kinds.strays_of(struct).items():
-        if fields.get(name) == kinds.UNKNOWN and kinds.stray_key(name, "text") in keys:
+        if fields.get(name) in _UNTYPED and kinds.stray_key(name, "text") in keys:
             fields[name] = Kind("string")
     return fields
 
@@ -462,10 +463,11 @@ def _stored_fields(columns: list[pa.Array], struct: Kind, lossy: np.ndarray) -> 
             continue
         if not suffix:
             stored.append(stored_column(parsed[name], kind, lossy))
-        elif suffix == "text" and name in parsed and struct.fields[name][1] == kinds.UNKNOWN:
-            texts = parsed[name].unique().drop_null()
-            if not all(is_placeholder(each.as_py()) for each in texts):
-                raise ValueError("text decides the type of a field")
+        elif suffix == "text" and name in parsed and struct.fields[name][1] in _UNTYPED:
+            if struct.fields[name][1] == kinds.UNKNOWN:
+                texts = parsed[name].unique().drop_null()
+                if not all(is_placeholder(each.as_py()) for each in texts):
+                    raise ValueError("text decides the type of a field")
             stored.append(parsed[name])
         else:
             stored.append(pa.nulls(len(lossy), kinds.arrow_type(kind)))
