@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 from broker_harness.persistent_topics import administer, asynchronous, consume
+from confluent_kafka import KafkaError
 from confluent_kafka.admin import NewTopic
 from loopback import free_members
 
@@ -12,6 +13,7 @@ from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.bridges.inbound import Inbound
 from orderwire.bridges.refusals import HELD_MESSAGES_MAX, Refusal
 from orderwire.bridges.report import Report
+from orderwire.recorder.failures import Failure, in_context, kind_of
 
 
 @pytest.fixture(scope="module")
@@ -103,17 +105,19 @@ async def test_a_warning_precedes_thousands_of_kafka_topics(brokers, monkeypatch
 
 
 @pytest.mark.parametrize(
-    ("reason", "alone", "beside_others"),
+    ("code", "alone", "beside_others"),
     [
-        ("Topic 'a.b' collides with 'a_b'", True, True),
-        ("Broker: Topic authorization failed", False, True),
-        ("not authorized to create or alter topic 'a'", False, True),
-        ("SASL authentication error: wrong password", False, False),
+        (KafkaError.TOPIC_EXCEPTION, True, True),
+        (KafkaError.TOPIC_AUTHORIZATION_FAILED, False, True),
+        (KafkaError.CLUSTER_AUTHORIZATION_FAILED, False, True),
+        (KafkaError._AUTHENTICATION, False, False),
     ],
 )
-def test_a_refusal_that_may_affect_every_topic_drops_nothing(reason, alone, beside_others):
+def test_a_refusal_that_may_affect_every_topic_drops_nothing(code, alone, beside_others):
+    failure = in_context("cannot write the schema", Failure.of(KafkaError(code, "any wording")))
+    error = kind_of(failure)(failure)
     refusal = Refusal()
-    refusal.fail(reason, [(b"", None, None)] * HELD_MESSAGES_MAX)
+    refusal.fail(error, [(b"", None, None)] * HELD_MESSAGES_MAX)
     assert not refusal.delays_others(True)
-    refusal.fail(reason, [])
+    refusal.fail(error, [])
     assert (refusal.delays_others(False), refusal.delays_others(True)) == (alone, beside_others)

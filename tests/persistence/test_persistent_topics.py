@@ -56,6 +56,7 @@ from orderwire.persistence.records import (
     SCHEMA_HEADER,
     decode_header,
 )
+from orderwire.recorder.failures import AppendDeniedError, LoginRejectedError
 from orderwire.recorder.upload import appender
 
 pytestmark = pytest.mark.interop
@@ -574,9 +575,12 @@ def test_tls_sasl_and_access_control(tmp_path):
         with login("root") as root:
             write(root)
             assert root.reader(topic, start="earliest").take(WAIT_S).data == b"guarded"
-        for user, problem in (("guest", "(?i)authoriz"), ("unknown", "(?i)authenticat")):
+        for user, kind, problem in (
+            ("guest", AppendDeniedError, "(?i)authoriz"),
+            ("unknown", LoginRejectedError, "(?i)authenticat"),
+        ):
             with login(user) as refused:
-                with pytest.raises(PersistenceError, match=problem):
+                with pytest.raises(kind, match=problem):
                     write(refused)
                 with pytest.raises(PersistenceError, match=problem):
                     refused.reader(topic, start="earliest").take(WAIT_S)

@@ -616,7 +616,7 @@ class Inbound:
         text, since_s = _not_logged(channel), self._report.recording.stored_s
         self._report.lose(channel.name, "not_logged", text, max(0, missing), since_s)
         self._holding[channel] = channel.refusal = channel.refusal or Refusal()
-        channel.refusal.fail(str(error), appends.unflushed[max(0, -missing) :])
+        channel.refusal.fail(error, appends.unflushed[max(0, -missing) :])
         appends.unflushed.clear()
 
     async def _retry(self) -> None:

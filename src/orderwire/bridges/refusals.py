@@ -11,7 +11,9 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Any, TypeAlias
 
+from orderwire.kernel import PersistenceError
 from orderwire.kernel.backoff import Backoff
+from orderwire.recorder.failures import AppendDeniedError, LoginRejectedError
 
 Write: TypeAlias = tuple[bytes, Any, Any]
 """Payload, key and headers."""
@@ -35,14 +37,15 @@ class Refusal:
         """The messages for the next attempt, in their original order."""
         self.retry_at = 0.0
         """The `time.monotonic()` of the next attempt. The first retry is immediate."""
-        self._reason = ""
+        self._kind: type[PersistenceError] = PersistenceError
         self._held_bytes = self._failures = self._dropped = 0
         self._backoff = Backoff(RETRY_MIN_S, RETRY_MAX_S)
 
-    def fail(self, reason: str, unlogged: Sequence[Write]) -> None:
+    def fail(self, error: PersistenceError, unlogged: Sequence[Write]) -> None:
         """Record a failed append, and hold its messages ahead of the others."""
         pause_s = self._backoff.next() if self._failures else 0.0
-        self._reason, self.retry_at = reason, time.monotonic() + pause_s
+        self._kind = type(error)
+        self.retry_at = time.monotonic() + pause_s
         self._failures += 1
         self.held.extendleft(reversed(unlogged))
         self._held_bytes = sum(len(each[0]) + _OVERHEAD_BYTES for each in self.held)
@@ -58,11 +61,11 @@ class Refusal:
     def delays_others(self, log_accepts: bool) -> bool:
         """Return whether to drop the held messages. `log_accepts`: it has accepted any topic."""
         # Wrong credentials affect every topic, so dropping would only empty the source's queue.
-        if self._failures < 2 or "SASL authentication error" in self._reason:
+        if self._failures < 2 or self._kind is LoginRejectedError:
             return False
         if log_accepts:
             return True
-        denied = "uthorization failed" in self._reason or "not authorized" in self._reason
+        denied = self._kind is AppendDeniedError
         return not denied and len(self.held) + self._dropped >= HELD_MESSAGES_MAX
 
     def drop(self) -> None:

@@ -107,6 +107,5 @@ def _java() -> Finding:
     except JavaMissingError as error:
         if not _has("pyspark"):
             return Finding("java", "note", "not usable, and not needed without the spark extra")
-        message, _, remedy = str(error).partition(". Total order")
-        return Finding("java", "problem", message, f"Total order{remedy}; check JAVA_HOME too")
+        return Finding("java", "problem", error.problem, f"{error.remedy}; check JAVA_HOME too")
     return Finding("java", "ok", f"Java {major} at {program}")

@@ -15,6 +15,10 @@ JAVA_CHECK_SECONDS_MAX = 20
 class JavaMissingError(OrderwireError):
     """Java is missing or too old."""
 
+    problem = ""
+    """What `find_java` found, without the remedy."""
+    remedy = ""
+
 
 def find_java(user: str) -> tuple[str, int]:
     """Return the `java` to start and its major version; `user` names the feature that needs it.
@@ -28,8 +32,15 @@ def find_java(user: str) -> tuple[str, int]:
         "`apt-get install openjdk-17-jre-headless` (Debian, Ubuntu), "
         "`dnf install java-17-openjdk-headless` (Fedora) or `brew install openjdk@17` (macOS)"
     )
+
+    def missing(problem: str) -> JavaMissingError:
+        error = JavaMissingError(f"{problem}. {hint}")
+        error.problem = problem
+        error.remedy = hint
+        return error
+
     if program is None:
-        raise JavaMissingError(f"no `java` on the PATH and no JAVA_HOME. {hint}")
+        raise missing("no `java` on the PATH and no JAVA_HOME")
     try:
         output = subprocess.run(
             [program, "-version"],
@@ -39,12 +50,12 @@ def find_java(user: str) -> tuple[str, int]:
             check=False,
         ).stderr
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise JavaMissingError(f"{program} does not run ({error}). {hint}") from error
+        raise missing(f"{program} does not run ({error})") from error
     major = java_major(output)
     if major is None:
-        raise JavaMissingError(f"{program} -version printed no version: {output.strip()!r}. {hint}")
+        raise missing(f"{program} -version printed no version: {output.strip()!r}")
     if major < JAVA_MAJOR_MIN:
-        raise JavaMissingError(f"{program} is Java {major}. {hint}")
+        raise missing(f"{program} is Java {major}")
     return program, major
 
 

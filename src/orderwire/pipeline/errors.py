@@ -41,6 +41,14 @@ class SchemaLookupError(PipelineError):
     """The records' schemas cannot be obtained at present. Their batch was not committed."""
 
 
+class SchemaLogUnavailableError(SchemaLookupError):
+    """The log did not supply the definitions of the records' schemas."""
+
+
+class RegistryUnavailableError(SchemaLookupError):
+    """A schema registry did not respond, or refused a request."""
+
+
 class TopicAccessError(PipelineError):
     """The broker denies this client access to a topic."""
 
@@ -51,6 +59,10 @@ class InterferenceError(PipelineError):
 
 class BrokerUnavailableError(PipelineError):
     """The brokers, or the leader of a partition, did not respond."""
+
+
+class BrokerLoginError(BrokerUnavailableError):
+    """The brokers did not respond, and the last TLS handshake or login with them failed."""
 
 
 class ReadStuckError(PipelineError):

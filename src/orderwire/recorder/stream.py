@@ -11,7 +11,7 @@ from typing import Any
 
 from msgspec.structs import asdict
 
-from orderwire.kernel import NS_PER_MS, Instant, PersistenceError
+from orderwire.kernel import NS_PER_MS, Instant
 from orderwire.persistence.durability import Persistent
 from orderwire.persistence.enrolled import check_writer
 from orderwire.persistence.names import kafka_name
@@ -31,6 +31,7 @@ from orderwire.persistence.records import (
 from orderwire.persistence.routing import Route, Router
 from orderwire.persistence.samples import Kept
 from orderwire.persistence.schemas import reference
+from orderwire.recorder.failures import kind_of
 from orderwire.recorder.record import Record
 from orderwire.recorder.timeline import Timeline, TimelineState
 from orderwire.recorder.upload.brokers import kafka
@@ -445,7 +446,7 @@ class Stream:
             self.failure_raised = True
             count = self.written - self.acknowledged
             logged = f"the first {self.doubtful} of them may be" if self.doubtful else "none is"
-            error = PersistenceError(
+            error = kind_of(self.failure)(
                 f"cannot append {self.topic!r} to Kafka topic {self.kafka_topic!r}: "
                 f"{self.failure}; the last {count} samples are unacknowledged, and {logged} in "
                 "the log. Fix the cause and create a new writer"

@@ -72,6 +72,8 @@ class Link(BufferedProtocol):
         """The peer's Hello; None until it arrives."""
         self.host = ""
         """The peer's IP address."""
+        self.is_malformed = False
+        """Whether the link was closed because of an invalid frame."""
         self.greeted_or_ended = asyncio.Event()
         """Set when the peer's Hello was handled or the connection has closed."""
         self._own_hello = hello
@@ -94,7 +96,7 @@ class Link(BufferedProtocol):
         """Frames that a later message may supersede, in which case the owner removes them."""
         self._release_timer: asyncio.TimerHandle | None = None
         self._is_paused = False
-        self._close_reason = "closed by the other side"
+        self._close_reason = ""
         self._received_at = self._pinged_at = self._loop.time()
         """When any bytes, and when a ping, last arrived."""
         self._written = 0
@@ -127,9 +129,8 @@ class Link(BufferedProtocol):
             self._timer.cancel()
         self._transport = None
         self.greeted_or_ended.set()
-        if exc is not None and self._close_reason == "closed by the other side":
-            self._close_reason = str(exc) or type(exc).__name__
-        self._ended(self, self._close_reason)
+        cause = "closed by the other side" if exc is None else str(exc) or type(exc).__name__
+        self._ended(self, self._close_reason or cause)
 
     def get_buffer(self, sizehint: int) -> memoryview:
         """Return the free part of the receive buffer."""
@@ -141,6 +142,7 @@ class Link(BufferedProtocol):
         try:
             self._dispatch_frames(nbytes)
         except RemoteProtocolError as error:
+            self.is_malformed = True
             self.close(f"malformed: {error}")
         self._settled()
 

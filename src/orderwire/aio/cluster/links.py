@@ -368,7 +368,7 @@ class ClusterLinks:
 
     def _on_closed(self, link: Link, why: str) -> None:
         self.ends[why.partition(":")[0]] += 1
-        if why.startswith("malformed"):
+        if link.is_malformed:
             self.malformed[link.host] += 1
             if self.malformed[link.host].bit_count() == 1:
                 _LOG.warning("link with %s closed: %s", link.host, why)

@@ -36,6 +36,10 @@ class HandshakeError(RemoteProtocolError):
     """Authentication failed, or only one side uses TLS."""
 
 
+class UnansweredHandshakeError(HandshakeError):
+    """The server closed the connection during the handshake, as one without TLS does."""
+
+
 class Refusals:
     """Logs failed handshakes. Peers retry, so each distinct failure is logged only once."""
 
@@ -178,7 +182,7 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
     def connection_lost(self, exc: Exception | None) -> None:
         """Notify the inner protocol."""
         if self._error is None and self._identity is None and not self._server:
-            self._error = HandshakeError(
+            self._error = UnansweredHandshakeError(
                 "the peer did not complete the TLS handshake, so it may have no credentials or "
                 f"run Orderwire 0.1.0; {_REMEDY}"
             )

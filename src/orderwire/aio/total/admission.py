@@ -9,7 +9,7 @@ from orderwire.aio.net.identity import Identity
 from orderwire.aio.net.tls import Credentials
 from orderwire.aio.pubsub.query import query
 from orderwire.aio.pubsub.stream import FrameKind
-from orderwire.aio.security.tls_layer import HandshakeError
+from orderwire.aio.security.tls_layer import HandshakeError, UnansweredHandshakeError
 from orderwire.aio.total.frames import (
     BYE,
     HELLO,
@@ -57,7 +57,7 @@ async def join(
             raise RefusedError(
                 "the relay rejected this member: it requires credentials (--tls-cert)"
             ) from None
-        if "did not complete" in str(error):
+        if isinstance(error, UnansweredHandshakeError):
             raise PlaintextRelayError from None
         raise RefusedError(f"no connection with the relay: {error}") from None
     identity = identity or Identity()

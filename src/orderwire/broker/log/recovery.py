@@ -325,7 +325,7 @@ def _recover(
             if damaged and not cuts_damage:
                 raise LogDamaged(f"{reason}, followed by valid batches")
             cut += file.size - found.good_bytes
-            if ": epoch " in found.reason:  # The batch is intact, so EPOCHS may be the stale one.
+            if found.has_other_epoch:  # The batch is intact, so EPOCHS may be the stale one.
                 name = f"{segment_name(base, LOG)}.{now_ms}.quarantined"
                 _copy_tail(file, found.good_bytes, storage.create(name))
                 cut += _quarantine(storage, bases[number + 1 :], now_ms)

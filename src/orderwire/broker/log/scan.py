@@ -41,6 +41,8 @@ class Scan(msgspec.Struct, frozen=True):
     reason: str | None
     """Why the scan stopped before the end."""
     index: SparseIndex
+    has_other_epoch: bool = False
+    """Whether it stopped at an intact batch whose epoch is not that of the history."""
 
 
 def scan(
@@ -75,6 +77,7 @@ def scan(
     epoch_now = epochs.at(expected)
     epoch_until = epochs.next_change(expected)
     reason: str | None = None
+    has_other_epoch = False
     view = memoryview(buffer)
     while position < size:
         if filled - at >= HEADER_BYTES:
@@ -132,6 +135,7 @@ def scan(
         if epoch != epoch_now:
             if epochs_known or epoch <= epochs.latest:
                 reason = f"epoch {epoch}, expected {epoch_now}"
+                has_other_epoch = True
                 break
             epochs.begin(epoch, expected)
             epoch_now = epoch
@@ -157,4 +161,4 @@ def scan(
                 history.add(producers, expected)
     if reason is not None:
         reason = f"at byte {position}, offset {expected}: {reason}"
-    return Scan(position, expected, newest, reason, index)
+    return Scan(position, expected, newest, reason, index, has_other_epoch)

@@ -22,7 +22,7 @@ from orderwire.cli.shell.output import (
     progress,
 )
 from orderwire.cli.shell.running import run_until_stopped
-from orderwire.trace.errors import TraceError
+from orderwire.trace.errors import TraceError, TraceRecordError
 from orderwire.verify.report import TITLES, Report
 from orderwire.verify.verdict import Verdict
 
@@ -76,10 +76,9 @@ def follow_topic(
         relaying = asyncio.create_task(relay(stop))
         try:
             return await asyncio.to_thread(work)
-        except TraceError as error:
-            hint = ". Pass --skip-bad-records to continue" * str(error).startswith("record ")
-            raise click.UsageError(f"{error}{hint}") from None
-        except OSError as error:  # status 1 is a verdict
+        except TraceRecordError as error:
+            raise click.UsageError(f"{error}. Pass --skip-bad-records to continue") from None
+        except (TraceError, OSError) as error:  # status 1 is a verdict
             raise click.UsageError(str(error)) from None
         finally:
             relaying.cancel()

@@ -28,7 +28,7 @@ async def opened(participant: Participant, stop: asyncio.Event) -> AsyncIterator
 
 def _is_unexpected(record: logging.LogRecord) -> bool:
     """A command that holds writers also reads those with a lifetime, and reports their drops."""
-    return "cannot hold the writers" not in record.msg
+    return record.msg != subscribing.CANNOT_HOLD_WARNING
 
 
 def subscribe(

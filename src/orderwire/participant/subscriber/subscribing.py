@@ -52,6 +52,10 @@ from orderwire.participant.transient.transfers import Transfers
 from orderwire.persistence.durability import Durability, Position, Start
 
 _LOG = logging.getLogger(__name__)
+CANNOT_HOLD_WARNING = (
+    "reader of %r cannot hold the writers of %s, which has a lifetime; a full queue drops its "
+    "oldest samples of that order"
+)
 
 
 class Subscribing(Finding):
@@ -233,12 +237,7 @@ class Subscribing(Finding):
         total = isinstance(domain.order, SelectiveTotal)
         if overflow is Overflow.HOLD and domain.order.lifetime_ns is not None:
             overflow = Overflow.DROP_OLDEST
-            _LOG.warning(
-                "reader of %r cannot hold the writers of %s, which has a lifetime; a full queue "
-                "drops its oldest samples of that order",
-                parent.pattern.text,
-                domain.order.label,
-            )
+            _LOG.warning(CANNOT_HOLD_WARNING, parent.pattern.text, domain.order.label)
         part = create(
             domain,
             parent.pattern,

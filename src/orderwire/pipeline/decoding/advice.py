@@ -20,6 +20,8 @@ _LOG = logging.getLogger(__name__)
 UNREADABLE, AMBIGUOUS, OVERSIZED = "unreadable ", "ambiguous ", "oversized "
 STRAY = "stray "
 LONE_HEADER = "lone header "
+INVALID_JSON = "invalid JSON: "
+"""Begins the stored reason of a dead letter that is not JSON."""
 NO_TIME, WRONG_TIME, UNSURE_TIME = "no time ", "wrong time ", "unsure time "
 _NUMBERS, _WORDS = "numbers ", "words "
 REPEAT_S = 600
@@ -146,7 +148,7 @@ def warn_of_dead_letters(
     retry = " After correcting the options, decode them again with --retry-dead-letters."
     if first.startswith("$."):
         retry += " --bad-fields null keeps the other fields if a declared one does not fit."
-    elif first.startswith("invalid JSON"):
+    elif first.startswith(INVALID_JSON):
         retry += " A new table with --format tags takes any payload, also Sparkplug B and images."
     _LOG.warning(
         "%d records of %s are undecodable; see column reason of table %s.%s The first: %s",

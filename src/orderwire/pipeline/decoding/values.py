@@ -14,7 +14,7 @@ from typing import Any, Literal
 import numpy as np
 
 from orderwire._moved import keep_released_names
-from orderwire.pipeline.decoding.advice import AMBIGUOUS, STRAY, UNREADABLE
+from orderwire.pipeline.decoding.advice import AMBIGUOUS, INVALID_JSON, STRAY, UNREADABLE
 from orderwire.pipeline.decoding.inference.layouts import Layout
 from orderwire.pipeline.decoding.inference.places import is_earlier
 from orderwire.pipeline.decoding.inference.rules import NOT_TEXT, Inference
@@ -115,7 +115,7 @@ def parse(value: bytes) -> Any:
                 "payload that is not JSON; pass --schema-registry or --schema-file"
             ) from None
         advice = f"; if it is text, {CHARSET_ADVICE}" if isinstance(error, UnicodeError) else ""
-        raise UndecodableError(f"invalid JSON: {error}{advice}") from None
+        raise UndecodableError(f"{INVALID_JSON}{error}{advice}") from None
 
 
 def parse_leniently(value: bytes, *, comma: bool = False, notes: list[str] | None = None) -> Any:

@@ -53,6 +53,6 @@ def is_stuck_read(error: Exception) -> bool:
 def outage_of(error: Exception, *, has_connected: bool) -> str:
     """Return the cause if waiting can overcome this failure, or else an empty string."""
     kind, cause = cause_of(error)
-    if is_outage(kind, cause, has_connected=has_connected):
+    if is_outage(kind, has_connected=has_connected):
         return cause
     return cause.partition("\n")[0] if _STORE_OUTAGE.search(str(error)) else ""

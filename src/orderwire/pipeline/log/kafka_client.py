@@ -20,6 +20,7 @@ from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType  # t
 from msgspec.structs import replace
 
 from orderwire.pipeline.errors import (
+    BrokerLoginError,
     BrokerUnavailableError,
     CorruptLogError,
     OptionError,
@@ -53,6 +54,7 @@ REQUEST_SECONDS_MAX = 30.0
 """Longest wait for metadata or watermarks."""
 MOVED_PAUSE_SECONDS = 0.2
 """The pause between retries during a leader change."""
+_REFUSED_LOGIN = (KafkaError._AUTHENTICATION, KafkaError._SSL)
 _MOVED = frozenset(
     {
         KafkaError.LEADER_NOT_AVAILABLE,
@@ -168,6 +170,8 @@ class KafkaClient:
                 f"option kafka.{clash[0]} is set by the source and cannot be overridden"
             )
         self._last_error = "no error reported"
+        self._is_login_refused = False
+        """Whether the last error came from a TLS handshake or a login."""
         settings = (
             {"group.id": f"orderwire-source-{os.getpid()}"} | _DEFAULTS | given | FIXED_SETTINGS
         )
@@ -372,7 +376,7 @@ class KafkaClient:
                     elif code == KafkaError.TOPIC_AUTHORIZATION_FAILED:
                         raise metadata_error(topic, self._servers, error)
                     else:
-                        self._last_error = str(error)
+                        self._record_error(error)
                 if waiting and (
                     len(waiting) >= limits.chunk_messages
                     or waiting_bytes >= limits.chunk_bytes
@@ -529,12 +533,15 @@ class KafkaClient:
 
     def _unreachable(self, what: str, error: KafkaException) -> PipelineError:
         self._consumer.poll(0.0)  # lets error_cb report any pending errors
-        return BrokerUnavailableError(
+        is_refused = self._is_login_refused or error.args[0].code() in _REFUSED_LOGIN
+        kind = BrokerLoginError if is_refused else BrokerUnavailableError
+        return kind(
             f"{self._servers} returned no {what}: {error.args[0]}; last error: {self._last_error}"
         )
 
     def _record_error(self, error: KafkaError) -> None:
         self._last_error = str(error)
+        self._is_login_refused = error.code() in _REFUSED_LOGIN
 
 
 class _Cached:

@@ -2,7 +2,6 @@
 
 import logging
 import os
-import re
 import time
 from collections.abc import Callable
 from typing import TypeVar
@@ -12,21 +11,19 @@ from orderwire.pipeline.errors import CorruptLogError, PipelineError
 _LOG = logging.getLogger(__name__)
 OUTAGE_RETRY_SECONDS = 2.0
 STUCK_READS = ("ReadStuckError", "CorruptLogError")
-_BROKER_OUTAGES = ("BrokerUnavailableError", *STUCK_READS)
-_REFUSED_LOGIN = re.compile("code=_(AUTHENTICATION|SSL)")
+_OUTAGES = ("BrokerUnavailableError", "SchemaLogUnavailableError", *STUCK_READS)
+_OUTAGES_ONCE_CONNECTED = ("BrokerLoginError", "RegistryUnavailableError")
+"""Before the first success, these more probably come from wrong settings."""
 
 T = TypeVar("T")
 
 
-def is_outage(kind: str, cause: str, *, has_connected: bool) -> bool:
-    """Return whether the log or a registry is unavailable, given an error's class and message."""
-    if kind in _BROKER_OUTAGES:
-        return has_connected or not _REFUSED_LOGIN.search(cause)
-    if kind == "SchemaLookupError":
-        # A registry that has never responded may be misconfigured. The log has supplied records.
-        has_responded = has_connected or not cause.startswith("the schema registry")
-        return has_responded and cause.endswith("no record was skipped")
-    return False
+def is_outage(kind: str, *, has_connected: bool) -> bool:
+    """Return whether the log or a registry is unavailable.
+
+    `kind` is the name of an error's class, which is all that remains of it in Spark's exceptions.
+    """
+    return kind in _OUTAGES or (has_connected and kind in _OUTAGES_ONCE_CONNECTED)
 
 
 def despite_outages(call: Callable[[], T], seconds_max: float, *, has_connected: bool = False) -> T:
@@ -43,7 +40,7 @@ def despite_outages(call: Callable[[], T], seconds_max: float, *, has_connected:
         except PipelineError as error:
             if time.monotonic() >= deadline or os.getppid() != parent:
                 raise
-            if not is_outage(type(error).__name__, str(error), has_connected=has_connected):
+            if not is_outage(type(error).__name__, has_connected=has_connected):
                 raise
             _LOG.warning("%s; retrying", error)
         time.sleep(OUTAGE_RETRY_SECONDS)

@@ -18,6 +18,7 @@ from orderwire.persistence.enrolled import owner_of
 from orderwire.persistence.names import ALIASES_TOPIC, parse_shared, topic_name
 from orderwire.persistence.records import PARTITION, Cause
 from orderwire.persistence.schemas import encode_schema, schemas_topic
+from orderwire.recorder.failures import Failure, in_context
 from orderwire.recorder.stream import STEP_RECORDS_MAX, Buffer, Stream
 from orderwire.recorder.upload.brokers import RETRY_S, Brokers, is_denied, kafka
 from orderwire.recorder.upload.kafka_topics import REFUSALS, KafkaTopics, request
@@ -131,7 +132,7 @@ class _Producer:
             except kafka().KafkaException as failure:
                 self.stopped = True
                 if failure.args[0].name() not in _PARTITION_ERRORS:
-                    self.refusal = failure.args[0].str()
+                    self.refusal = Failure.of(failure.args[0])
 
 
 def _report(brokers: Brokers, disconnected: asyncio.Event, error: Any) -> None:
@@ -150,7 +151,7 @@ def _refusal(errors: Iterable[Any]) -> str:
         if name == _FENCED:
             return f"{error.str()} (another member of its group may have appended the samples)"
         if name not in _INTERRUPTIONS:
-            return str(error.str())
+            return Failure.of(error)
     return ""
 
 
@@ -456,7 +457,7 @@ class Appender:
             if not stream.in_flight:
                 self._recreate_topic(stream)
         elif error.name() != "_FATAL":  # which the next poll reports
-            stream.end_after(stream.produced, error.str())
+            stream.end_after(stream.produced, Failure.of(error))
 
     def _may_produce(self, stream: Stream) -> bool:
         guard = self._guards.get(stream.id)
@@ -522,7 +523,7 @@ class Appender:
                     lambda: bool(previous.failure) or previous.acknowledged >= written
                 )
         except kafka().KafkaException as error:
-            self.fail(stream, error.args[0].str())
+            self.fail(stream, Failure.of(error.args[0]))
         if not stream.failure:
             client_id = self._lane_client_id if settings.has_lanes else None
             stream.attach(self._producer(settings.record_bytes_max, client_id))
@@ -600,7 +601,7 @@ class Appender:
             return
         refusal = await self._publish(ALIASES_TOPIC, Persistent(retention_ms=-1), *record)
         if refusal and not is_enrolled:
-            self.fail(stream, f"cannot write to {ALIASES_TOPIC!r}: {refusal}")
+            self.fail(stream, in_context(f"cannot write to {ALIASES_TOPIC!r}", refusal))
 
     async def _is_hidden(self, name: str) -> bool:
         """Return whether the ACLs deny all access to a Kafka topic."""
@@ -623,7 +624,9 @@ class Appender:
             )
         if refusal := await task:
             self._stored_schemas.pop((topic, schema), None)
-            problem = f"cannot write the schema of {stream.topic!r} to {topic!r}: {refusal}"
+            problem = in_context(
+                f"cannot write the schema of {stream.topic!r} to {topic!r}", refusal
+            )
             if stream.has_inline_schema:  # such topics worked without that permission before
                 _LOG.warning("%s; readers of the log will lack it", problem)
             else:
@@ -651,7 +654,7 @@ class Appender:
                     refusal = _refusal(results) or producer.refusal
             except kafka().KafkaException as error:
                 if error.args[0].name() != "_FATAL":
-                    refusal = error.args[0].str()
+                    refusal = Failure.of(error.args[0])
                 self._step()
         return refusal
 
@@ -666,7 +669,8 @@ def _is_reported(stream: Stream) -> bool:
 
 def raise_failures(streams: Iterable[Stream]) -> None:
     """Raise one `PersistenceError` that describes all failed streams."""
-    errors, kind = [], PersistenceError
+    errors = []
+    is_in_doubt = False
     for stream in streams:
         if isinstance(stream.failure, Superseded) and stream.failure_raised:
             continue
@@ -674,9 +678,12 @@ def raise_failures(streams: Iterable[Stream]) -> None:
             stream.check()
         except PersistenceError as error:
             errors.append(error)
-            if isinstance(stream.failure, Superseded):
-                kind = InDoubtError
+            is_in_doubt |= isinstance(stream.failure, Superseded)
     if errors:
+        kinds = {type(each) for each in errors}
+        kind = kinds.pop() if len(kinds) == 1 else PersistenceError
+        if is_in_doubt:
+            kind = InDoubtError
         combined = kind(". Also, ".join(map(str, errors)))
         combined.unacknowledged = sum(each.unacknowledged for each in errors)
         raise combined

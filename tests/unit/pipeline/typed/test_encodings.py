@@ -482,6 +482,9 @@ def test_a_registry_that_does_not_answer_fails_the_run(decode, registry):
             with pytest.raises(SchemaLookupError, match="no record was skipped") as failure:
                 decode([payload], EMPTY, {"url": url, "max.retries": "0"})
             assert "secret" not in str(failure.value)
+            # A registry that has never responded may be misconfigured.
+            assert outage_of(failure.value, has_connected=True)
+            assert not outage_of(failure.value, has_connected=False)
 
 
 def test_a_registry_with_tls_and_a_password(decode, tmp_path):
@@ -526,12 +529,3 @@ def test_datetime_and_decimal_fields_land_as_such(copies):
     assert table["at"].unique().to_pylist() == [AT]
     assert table["price"].unique().to_pylist() == [Decimal("30.5"), Decimal("0." + "3" * 18), None]
     assert table["_raw"].drop_null().to_pylist() == values[-2:].to_pylist()
-
-
-def test_a_broker_that_fails_during_the_first_schema_lookup_is_an_outage():
-    def is_outage(cause):
-        error = SchemaLookupError(f"{cause}; no record was skipped")
-        return bool(outage_of(error, has_connected=False))
-
-    assert is_outage("cannot read _orderwire_schemas: Broker transport failure")
-    assert not is_outage("the schema registry http://127.0.0.1:1 failed: refused")

@@ -15,7 +15,7 @@ from orderwire.pipeline.log import anchors
 from orderwire.pipeline.log.anchors import Anchor
 from orderwire.pipeline.log.client import Message, ReadLimits, TopicClient
 from orderwire.pipeline.log.offsets import Bounds, OffsetRange, TopicPartition, refuse_unanswered
-from orderwire.trace.errors import TraceError
+from orderwire.trace.errors import TraceError, TraceRecordError
 from orderwire.trace.schema import arrow_schema
 
 FORMAT_VERSION = 1
@@ -90,7 +90,7 @@ def read_batch(client: TopicClient, cursor: Cursor, *, skip_bad: bool) -> Batch:
             events += tables[-1].num_rows
         except TraceError as error:
             if not skip_bad:
-                raise
+                raise TraceRecordError(str(error)) from error
             errors.append(str(error))
         if events >= BATCH_EVENTS_MAX or count >= BATCH_RECORDS_MAX:
             break

@@ -12,7 +12,7 @@ from uuid import UUID
 
 from confluent_kafka.schema_registry import SchemaRegistryClient, SchemaRegistryError
 
-from orderwire.pipeline.errors import OptionError, SchemaLookupError
+from orderwire.pipeline.errors import OptionError, RegistryUnavailableError
 from orderwire.schemas import Schema, SchemaError
 
 TIMEOUT_SECONDS = 30
@@ -108,7 +108,7 @@ class Registry:
         except Exception as error:  # the client passes on those of its HTTP library
             if not required and isinstance(error, SchemaRegistryError) and self._lacks(error):
                 return None
-            raise SchemaLookupError(
+            raise RegistryUnavailableError(
                 f"the schema registry {self.url} failed: {str(error) or repr(error)}. Check "
                 "its URL and --schema-registry-config, and run again; no record was skipped"
             ) from None

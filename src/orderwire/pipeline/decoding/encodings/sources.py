@@ -19,7 +19,7 @@ from orderwire.pipeline.decoding.encodings.ros2_types import SUFFIXES, SuppliedT
 from orderwire.pipeline.decoding.options import File as File
 from orderwire.pipeline.decoding.options import SchemaFiles, TypeFiles
 from orderwire.pipeline.decoding.remembered import KeyDecoding
-from orderwire.pipeline.errors import OptionError, SchemaLookupError
+from orderwire.pipeline.errors import OptionError, SchemaLogUnavailableError
 from orderwire.schemas import Schema, SchemaError
 
 _LOG = logging.getLogger(__name__)
@@ -151,7 +151,7 @@ class SchemaSources:
             try:
                 self._log.load(unknown)
             except SchemaError as error:
-                raise SchemaLookupError(f"{error}; no record was skipped") from None
+                raise SchemaLogUnavailableError(f"{error}; no record was skipped") from None
         for reference in ordered:
             try:
                 self.known[reference] = schema = self._find(reference)

@@ -4,6 +4,7 @@ import re
 from typing import Any
 
 from orderwire.pipeline.decoding import kinds
+from orderwire.pipeline.decoding.advice import INVALID_JSON
 from orderwire.pipeline.decoding.inference.rules import Inference, is_placeholder, suits
 from orderwire.pipeline.decoding.kinds import NUMBERS, VALUE, VALUE_TEXT, Kind
 from orderwire.pipeline.decoding.spellings import is_non_finite, is_number
@@ -86,4 +87,4 @@ def _json_text(value: Any) -> str:
     try:
         return to_json(value).decode()
     except (UnicodeEncodeError, RecursionError) as error:
-        raise UndecodableError(f"invalid JSON: {error}") from None
+        raise UndecodableError(f"{INVALID_JSON}{error}") from None

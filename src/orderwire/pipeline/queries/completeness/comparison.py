@@ -89,7 +89,7 @@ def _survey(rows: DataFrame, job: Job) -> Survey:
             client.topics()  # fails before the table is read
             return Survey(client, job, offsets.extents_of(rows, job.source.starting_ms))
         except BrokerUnavailableError as error:
-            raise BrokerUnavailableError(
+            raise type(error)(
                 f"cannot read the log at {job.source.bootstrap}: {error}; check the argument log, "
                 "and that this process can reach the brokers"
             ) from None
