@@ -76,7 +76,8 @@ class Participant:
             self.close(linger_s=0)
             raise
         flush_on_terminate()
-        self.id, self.http = self._inner.id, self._inner.http
+        self.id = self._inner.id
+        self.http = self._inner.http
 
     def _start(self, reports: bool) -> None:
         if reports:

@@ -63,7 +63,8 @@ def files_of(log: IngestLog) -> list[str]:
 
 def reconcile(writer: TopicWriter, *, accept_deleted_rows: bool = False) -> int:
     """Match the table to the state from which a writer continues; return the rows added."""
-    journal, states = writer.planner.journal, writer.planner.states
+    journal = writer.planner.journal
+    states = writer.planner.states
     added = resume(journal, accept_deleted_rows=accept_deleted_rows)
     added += reconcile_topics(journal, states, accept_deleted_rows=accept_deleted_rows)
     return added + publish(writer.log, writer.state)

@@ -37,7 +37,8 @@ MIXED_START = MAGIC + struct.pack("<BQII13s", 1, 21, 0, 13, b"orderwire    ")
 """The second replaces the first if a recording has chunks when its first non-CDR topic appears."""
 
 FOOTER, SCHEMA, CHANNEL, MESSAGE, CHUNK, MESSAGE_INDEX = range(2, 8)
-_ATTACHMENT, _DATA_END = 9, 15
+_ATTACHMENT = 9
+_DATA_END = 15
 _WINDOW_BYTES = 64 << 10
 _FOOTER = struct.Struct("<9xQ8xI")
 _END_BYTES_MAX = 64
@@ -101,7 +102,8 @@ class Definitions(msgspec.Struct):
             return Channel(f"unknown-channel-{number}", None, {})
         if isinstance(channel, Channel):
             return channel
-        schema, encoding = None, channel.message_encoding
+        schema = None
+        encoding = channel.message_encoding
         if channel.schema_id and (record := self.schemas.get(channel.schema_id)):
             schema = Schema(record.name, encoding, record.encoding, bytes(record.data))
         elif encoding:
@@ -142,7 +144,8 @@ def layout_of(
     finished = window.size >= 2 * len(MAGIC) and window.read(window.size - len(MAGIC), 8) == MAGIC
     indexed = _summary(file, window, layout) if finished else {}
     details: list[Block] = []
-    loose_end, ends = -1, frozenset[int]()
+    loose_end = -1
+    ends = frozenset[int]()
     for opcode, block in _records(window, name, indexed, finished, layout):
         end = block.offset + block.length
         if not layout.identity and opcode in (MESSAGE, CHUNK):
@@ -183,7 +186,8 @@ class Window:
         self._file = file
         file.seek(0, io.SEEK_END)
         self.size = file.tell()
-        self._start, self._data = 0, b""
+        self._start = 0
+        self._data = b""
 
     def read(self, offset: int, length: int) -> bytes:
         """Return these bytes, or fewer at the end of the file."""
@@ -225,7 +229,8 @@ def _summary(file: BinaryIO, window: Window, layout: Layout) -> dict[int, tuple[
     with optional_imports():
         from mcap.reader import SeekingReader
 
-    summary, end = None, window.size - len(MAGIC)
+    summary = None
+    end = window.size - len(MAGIC)
     with suppress(Exception):  # the data section has everything that a corrupt summary lacks
         start, crc = _FOOTER.unpack(window.read(end - _FOOTER.size, _FOOTER.size))
         if start and not window.fails_crc(start, end - 4, crc):
@@ -235,7 +240,8 @@ def _summary(file: BinaryIO, window: Window, layout: Layout) -> dict[int, tuple[
         return {}
     layout.definitions = Definitions(summary.schemas, summary.channels)
     if statistics := summary.statistics:
-        layout.announced, layout.total = statistics.channel_message_counts, statistics.message_count
+        layout.announced = statistics.channel_message_counts
+        layout.total = statistics.message_count
     counts = layout.announced
     schemas = {each.schema_id for each in summary.channels.values()} - {0}
     defined = counts.keys() <= summary.channels.keys() and schemas <= summary.schemas.keys()
@@ -267,7 +273,9 @@ def _records(
 ) -> Iterator[tuple[int, Block]]:
     """Yield the relevant records of the data section, and set `cut_at` and `damage`."""
     limits = [*sorted(indexed), window.size]
-    offset, loose, corrupt = len(MAGIC), False, []
+    offset = len(MAGIC)
+    loose = False
+    corrupt = []
     while True:
         if offset in indexed:
             opcode, block = indexed[offset]

@@ -66,7 +66,8 @@ class McapBag:
         self, paths: list[Path], manifest: Manifest | None = None, whole: bool = False
     ) -> None:
         """`manifest` describes the files' folder, and `whole` says that they are all of it."""
-        self._manifest, self._whole = manifest or Manifest(), whole
+        self._manifest = manifest or Manifest()
+        self._whole = whole
         self.counts: dict[Channel, int] = {}
         self.notices = [self._manifest.notice] if self._manifest.notice else []
         self.damage: dict[str, None] = {}
@@ -101,7 +102,8 @@ class McapBag:
 
     def _completed(self, channel: Channel, payloads: Iterator[bytes]) -> Channel:
         """Add the QoS from `metadata.yaml`, and the definition of a standard ROS 2 type."""
-        schema, metadata = channel.schema, dict(channel.metadata)
+        schema = channel.schema
+        metadata = dict(channel.metadata)
         if offered := self._manifest.qos.get(channel.topic):
             metadata[QOS] = offered
         if schema and channel.type_hash:
@@ -185,7 +187,8 @@ class RosBag(McapBag):
 
     def __init__(self, path: Path) -> None:
         whole = path.is_dir()
-        described, manifest = (path if whole else path.parent) / METADATA, Manifest()
+        described = (path if whole else path.parent) / METADATA
+        manifest = Manifest()
         if described.is_file():
             manifest = read_manifest(str(described), described.read_bytes())
         paths = [path]

@@ -46,7 +46,8 @@ class McapWriter:
 
         create: Any = Writer  # its methods lack annotations
         self._writer = create(file, chunk_size=2**62)  # `flush` ends the chunks
-        self._file, self._ros2 = file, True
+        self._file = file
+        self._ros2 = True
         self._writer.start("ros2", "orderwire")
         self._writer.flush()
         self._schemas: dict[Schema, int] = {}
@@ -105,8 +106,10 @@ class McapWriter:
     def flush(self) -> None:
         """Write the buffered messages."""
         if details := self._details:
-            self._details, self._bytes = {}, 0
-            first, last = next(iter(details)), self._time_ns
+            self._details = {}
+            self._bytes = 0
+            first = next(iter(details))
+            last = self._time_ns
             self._writer.add_attachment(
                 last, first, DETAILS_NAME, DETAILS_TYPE, encode_details(details)
             )

@@ -37,7 +37,9 @@ def _connect(path: Path) -> Iterator[sqlite3.Connection]:
 
 def layout_of(path: Path, name: str) -> Layout:
     """Scan the rows without their payloads. Raises BagError."""
-    layout, counts, skipped = Layout(), Counter[int](), list[int]()
+    layout = Layout()
+    counts = Counter[int]()
+    skipped = list[int]()
     with reading(name, "it as a ROS 2 bag"), _connect(path) as database:
         database.execute("BEGIN")
         channels = layout.definitions.channels = _channels(database)
@@ -66,7 +68,8 @@ def layout_of(path: Path, name: str) -> Layout:
 
 def _ranges(database: sqlite3.Connection, skipped: list[int]) -> Iterator[list[Any]]:
     """Yield the rows of each range, and add the first id of each corrupt one to `skipped`."""
-    start, failures = 1, 0
+    start = 1
+    failures = 0
     while start < ID_MAX:
         try:
             query = "SELECT min(id) FROM messages WHERE id >= ?"
@@ -98,7 +101,8 @@ def _blocks(rows: list[Any]) -> Iterator[Block]:
         if size >= LOOSE_BYTES or end == len(rows):
             times = [each[2] for each in rows[start:end]]
             yield Block(rows[start][0], end - start, min(times), max(times), size)
-            start, size = end, 0
+            start = end
+            size = 0
 
 
 def read_block(path: Path, name: str, block: Block, definitions: Definitions) -> list[Record]:

@@ -19,8 +19,10 @@ class Selection:
 
     def __init__(self, patterns: Sequence[str], excluded: Sequence[str] = ()) -> None:
         """Raises LocalProtocolError for an invalid pattern."""
-        self._wanted, self._unwanted = Patterns(patterns), Patterns(excluded)
-        self.patterns, self.excluded = self._wanted.texts, self._unwanted.texts
+        self._wanted = Patterns(patterns)
+        self._unwanted = Patterns(excluded)
+        self.patterns = self._wanted.texts
+        self.excluded = self._unwanted.texts
 
     def __bool__(self) -> bool:
         return bool(self.patterns)
@@ -48,7 +50,8 @@ class Adapter(ABC):
     """All methods run on the event loop. `send` may be called before `run` has connected."""
 
     def __init__(self, topics_in: Selection, topics_out: Selection) -> None:
-        self.topics_in, self.topics_out = topics_in, topics_out
+        self.topics_in = topics_in
+        self.topics_out = topics_out
         self.report = Report()
         self.holds_writers = True
         """Whether writers wait when `send` falls behind. If not, the oldest samples are dropped."""

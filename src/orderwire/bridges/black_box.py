@@ -85,10 +85,13 @@ class BlackBox:
     ) -> None:
         ring = participant.ring()
         assert ring is not None
-        self.ring, self._source, self._report = ring, participant.name, report
+        self.ring = ring
+        self._source = participant.name
+        self._report = report
         self._kept = Patterns(ring.patterns)
         self._state = state or TriggerState(triggers, report)
-        self._before_ns, self._after_ns = triggers.before_ns, triggers.after_ns
+        self._before_ns = triggers.before_ns
+        self._after_ns = triggers.after_ns
         self._topics: dict[str, dict[Schema | None, KeptTopic]] = {}
         self._loop = asyncio.get_running_loop()
         self._window: Window | None = None
@@ -129,7 +132,8 @@ class BlackBox:
 
     def keep(self, topic: KeptTopic, envelope: Envelope) -> bool:
         """Write a message to the ring, or count it as dropped. Return False if it has to wait."""
-        name, key = topic.template.name, envelope.key
+        name = topic.template.name
+        key = envelope.key
         if topic.template.durability.kafka_topic:
             _, key = split_key(key)
         if (writer := latched_writer(name, key, envelope.headers or {})) is not None:

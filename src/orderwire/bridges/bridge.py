@@ -70,7 +70,9 @@ class Bridge:
     """Carries messages between an adapter and Orderwire."""
 
     def __init__(self, settings: BridgeSettings, adapter: Adapter, stop: asyncio.Event) -> None:
-        self._settings, self._adapter, self._stop = settings, adapter, stop
+        self._settings = settings
+        self._adapter = adapter
+        self._stop = stop
         self._trigger_state = TriggerState(settings.triggers, adapter.report)
         self.report = adapter.report
         self.report.stores_first = settings.stores_first

@@ -87,7 +87,8 @@ class Channel:
     )
 
     def __init__(self, topic: Topic, name: str = "", shared: "Channel | None" = None) -> None:
-        self.topic, self.name = topic, name or topic.name
+        self.topic = topic
+        self.name = name or topic.name
         self.shared = shared
         """The channel of a pattern, whose writer takes this topic's messages."""
         self.writer: Writer | None = None
@@ -128,7 +129,8 @@ class _Appends:
     __slots__ = ("channel", "failed", "unflushed", "writer")
 
     def __init__(self, channel: Channel, writer: Writer) -> None:
-        self.channel, self.writer = channel, writer
+        self.channel = channel
+        self.writer = writer
         self.unflushed: list[Write] = []
         self.failed = False
 
@@ -160,7 +162,8 @@ class Inbound:
         black_box: BlackBox | None = None,
     ) -> None:
         """`prefix` precedes all names. With a `kafka_topic`, each pattern has one writer."""
-        self.participant, self.durability = participant, durability
+        self.participant = participant
+        self.durability = durability
         self._prefix = prefix and f"{prefix}/"
         self._black_box = black_box
         self._prefix_header = {PREFIX_HEADER: prefix.encode()}
@@ -183,7 +186,9 @@ class Inbound:
         """Persistent topics that record their causes, whose number grows with that of topics."""
         self.complete = False
         self._ordered: set[str] = set()
-        self._order, self._report, self._events = order, report, report.events
+        self._order = order
+        self._report = report
+        self._events = report.events
         self._open: dict[Channel, None] = {}
         """The channels that have a writer, in the order in which they were opened."""
         self._unflushed: dict[_Appends, None] = {}
@@ -308,7 +313,8 @@ class Inbound:
         if channel.checks and channel.kept is None:
             self._watch(channel, data, headers)
         if channel.shared is not None:
-            name, shared = channel.name.encode(), channel.shared
+            name = channel.name.encode()
+            shared = channel.shared
             is_latched = is_latched_by_publisher(key, headers)
             key = name if key is None else b"%s %s" % (name, key)
             if channel.kept is None:
@@ -608,12 +614,14 @@ class Inbound:
         """Close a failed writer, and hold the messages that the log has not acknowledged."""
         if appends.failed:
             return
-        appends.failed, channel = True, appends.channel
+        appends.failed = True
+        channel = appends.channel
         self._unflushed.pop(appends, None)
         if channel.writer is appends.writer:
             self._close_writer(channel)
         missing = error.unacknowledged - len(appends.unflushed)
-        text, since_s = _not_logged(channel), self._report.recording.stored_s
+        text = _not_logged(channel)
+        since_s = self._report.recording.stored_s
         self._report.lose(channel.name, "not_logged", text, max(0, missing), since_s)
         self._holding[channel] = channel.refusal = channel.refusal or Refusal()
         channel.refusal.fail(error, appends.unflushed[max(0, -missing) :])
@@ -639,7 +647,8 @@ class Inbound:
                 for appends, _ in due:
                     await self._confirm(appends)
         for appends, refusal in due:
-            channel, held = appends.channel, refusal.held
+            channel = appends.channel
+            held = refusal.held
             channel.unchecked_bytes = 0
             while held and not appends.failed:
                 if self._write(channel, *held[0], True, again=True):

@@ -15,14 +15,16 @@ from orderwire.participant.subscriber.commands import opened
 
 _LOG = logging.getLogger(__name__)
 
-REJOIN_MIN_S, REJOIN_MAX_S = 0.5, 10.0
+REJOIN_MIN_S = 0.5
+REJOIN_MAX_S = 10.0
 START_S = 1.0
 """The longest wait for the first join, which lets running readers get the first messages."""
 
 
 async def attempts(stop: asyncio.Event) -> AsyncIterator[None]:
     """Yield until the stop, with pauses that grow as long as the attempts fail quickly."""
-    loop, backoff = asyncio.get_running_loop(), Backoff(REJOIN_MIN_S, REJOIN_MAX_S)
+    loop = asyncio.get_running_loop()
+    backoff = Backoff(REJOIN_MIN_S, REJOIN_MAX_S)
     while not stop.is_set():
         began = loop.time()
         yield
@@ -48,7 +50,9 @@ class Membership:
         self, recorder: Recorder, create: Callable[[], Participant], report: Report
     ) -> None:
         """Start to join, with the participants that `create` returns."""
-        self.recorder, self._create, self._report = recorder, create, report
+        self.recorder = recorder
+        self._create = create
+        self._report = report
         self.joined = asyncio.Event()
         self._leave = asyncio.Event()
         self._is_starting = True

@@ -27,9 +27,11 @@ class Output:
         self, adapter: Adapter, prefix: str, position: str | None, stop: asyncio.Event
     ) -> None:
         self.readers: list[Reader] = []
-        self._adapter, self._report = adapter, adapter.report
+        self._adapter = adapter
+        self._report = adapter.report
         self._prefix = prefix and f"{prefix}/"
-        self._position, self._stop = position, stop
+        self._position = position
+        self._stop = stop
         self._outbound = Outbound(adapter, prefix)
         self._newest: OrderedDict[int, int] = OrderedDict()
         """By a writer's history, the highest sequence number that has been queued."""
@@ -86,7 +88,8 @@ class Output:
             ]
             return
         self._queued_earlier = dict(self._newest)
-        history, hold = TransientLocal(), self._adapter.holds_writers
+        history = TransientLocal()
+        hold = self._adapter.holds_writers
         self.readers = subscribe(
             participant, patterns, None, self._put, own=False, durability=history, hold=hold
         )
@@ -113,7 +116,8 @@ class Output:
         await self._outbound.flush()
 
     async def _send_logs(self, participant: Participant) -> None:
-        prefix, stamp = self._prefix.removesuffix("/"), participant._clocks.group_stamp
+        prefix = self._prefix.removesuffix("/")
+        stamp = participant._clocks.group_stamp
         senders = [
             send_log(reader, self.readers[:index], self._adapter, self._stop, prefix, stamp)
             for index, reader in enumerate(self.readers)

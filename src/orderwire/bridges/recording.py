@@ -52,10 +52,13 @@ class Recording:
 
     def begin(self, run: RunStatus, prefix: str) -> None:
         """Report to a new run's status. The source is not connected yet."""
-        self._run, self.prefix = run, prefix and f"{prefix}/"
+        self._run = run
+        self.prefix = prefix and f"{prefix}/"
         self.unread_since_s = self.stored_s
-        self._began_s, self.ended_s = time.monotonic(), None
-        self._outages, self._has_connected = {}, False
+        self._began_s = time.monotonic()
+        self.ended_s = None
+        self._outages = {}
+        self._has_connected = False
         run.accounted_ns = self._accounted_ns
         if self._assumptions:  # the first heartbeat may precede the adapter's start
             run.set_assumptions(self._assumptions)

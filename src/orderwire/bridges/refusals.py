@@ -18,7 +18,8 @@ from orderwire.recorder.failures import AppendDeniedError, LoginRejectedError
 Write: TypeAlias = tuple[bytes, Any, Any]
 """Payload, key and headers."""
 
-RETRY_MIN_S, RETRY_MAX_S = 0.5, 30.0
+RETRY_MIN_S = 0.5
+RETRY_MAX_S = 30.0
 HELD_MESSAGES_MAX = 10
 """More unacknowledged messages could fill an MQTT server's in-flight window."""
 HELD_BYTES_MAX = 64 << 20

@@ -135,7 +135,8 @@ class Report:
 
         `receives`: meanwhile, the bridge still gets or counts every incoming message.
         """
-        stalled, began_s = False, time.monotonic()
+        stalled = False
+        began_s = time.monotonic()
 
         def stall() -> None:
             nonlocal stalled

@@ -95,7 +95,8 @@ class DiskUsage:
         if topic.is_internal:
             return None
         if headroom is not self._measured:
-            self._measured, self._sizes = headroom, {}
+            self._measured = headroom
+            self._sizes = {}
         if (size := self._sizes.get(topic.name)) is None:
             held = (self._broker.partition(topic.name, at) for at in range(topic.partitions))
             size = self._sizes[topic.name] = sum(each.log.size_bytes for each in held if each)
@@ -113,7 +114,9 @@ class DiskUsage:
         assert space is not None
         headroom = space.headroom
         if space.full is None and headroom.left >= headroom.total // _LOW_PARTS:
-            self.level, self.warning, self._survey_at = Level.OK, None, now
+            self.level = Level.OK
+            self.warning = None
+            self._survey_at = now
         elif now >= self._survey_at or self.level > Level.LOW or _is_rationed(headroom):
             self._survey_at = Instant(now + _SIZES_NS)
             self._survey(space)
@@ -130,15 +133,18 @@ class DiskUsage:
             self._repeat_at = Instant(0)
         self._knows_topics = bool(largest)
         if space.full is not None:
-            self.level, state = Level.FULL, "is full, so new records are refused"
+            self.level = Level.FULL
+            state = "is full, so new records are refused"
         elif largest and _is_rationed(headroom) and _is_refused(sizes[largest[0]], headroom):
             self.level = Level.RATIONED
             limit = size_text(_SHARE * max(headroom.left, 0))
             state = f"is almost full, so new records of topics above {limit} are refused"
         elif headroom.left < max(_LOW_BYTES, sum(sizes.values())):
-            self.level, state = Level.LOW, "will soon be full"
+            self.level = Level.LOW
+            state = "will soon be full"
         else:
-            self.level, self.warning = Level.OK, None
+            self.level = Level.OK
+            self.warning = None
             return
         free = f"{size_text(headroom.free)} of {size_text(headroom.total)} free"
         if headroom.lacks_inodes:

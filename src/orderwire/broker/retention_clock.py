@@ -68,8 +68,10 @@ class RetentionClock:
     def _advance(self, wall_ms: int, now_ms: int, *, counts: bool) -> int:
         assert self.uptime is not None
         self._offset_ms = wall_ms - now_ms
-        pauses, latest_ms = self.uptime.pauses, self.uptime.latest_ms
-        from_ms, since_ms = self.uptime.seen_ms, self.uptime.since_restore_ms
+        pauses = self.uptime.pauses
+        latest_ms = self.uptime.latest_ms
+        from_ms = self.uptime.seen_ms
+        since_ms = self.uptime.since_restore_ms
         if wall_ms - from_ms > PAUSE_MS and latest_ms - wall_ms <= PAUSE_MS:
             from_ms = latest_ms  # the clock may have caught up, as after a boot in 1970
         passed_ms = max(wall_ms - from_ms, 0)

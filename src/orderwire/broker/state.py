@@ -371,7 +371,8 @@ class BrokerState:
 
     def take_damages(self) -> list[tuple[Partition, str]]:
         """Return the corruption found since the last call, for the runtime to log."""
-        taken, self._damages = self._damages, []
+        taken = self._damages
+        self._damages = []
         return taken
 
     def log_config(self, topic: Topic) -> LogConfig:
@@ -430,10 +431,12 @@ class BrokerState:
 
     def follow_start(self, partition: Partition, now: Instant) -> None:
         """Apply a replica's deferred start offset, with the syncs in a thread."""
-        log, replicas = partition.log, self.replicas
+        log = partition.log
+        replicas = self.replicas
         if replicas is None or partition in self._following_start or not self.has(partition):
             return
-        start, cuts = min(log.deferred_start or 0, partition.high_watermark), log.cuts
+        start = min(log.deferred_start or 0, partition.high_watermark)
+        cuts = log.cuts
         log.deferred_start = 0
 
         def apply(later: Instant) -> None:

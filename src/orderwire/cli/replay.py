@@ -132,7 +132,8 @@ async def write_bag(
             raise click.UsageError(f"no recorded sample is from --source {', '.join(sources)}")
     writers = _open_writers(participant, bag, channels, order)
     await wait_for_readers(dict.fromkeys(writers.values()), wait_readers, _HINT)
-    refused, reasons = Counter[str](), dict[str, str]()
+    refused = Counter[str]()
+    reasons = dict[str, str]()
 
     def refuse(row: Row, error: Exception) -> None:
         refused[row.topic] += 1
@@ -170,7 +171,8 @@ def _bag_rows(
     sources: tuple[str, ...],
 ) -> Iterator[tuple[Writer, Row]]:
     """Each recorded source of a `TransientLocal` topic gets a writer, to keep its last values."""
-    keys, by_source = LastValueKeys(), dict[Writer, dict[str | None, Writer]]()
+    keys = LastValueKeys()
+    by_source = dict[Writer, dict[str | None, Writer]]()
     type_headers = {channel: _type_header(channel) for channel in writers}
     added = 0
     for channel, log_ns, data, more in bag.messages():

@@ -198,7 +198,8 @@ def command(
         )
         if tied:
             end_with_input(asyncio.get_running_loop(), stop)
-        console, printed = Console(settings), {}
+        console = Console(settings)
+        printed = {}
         async with AsyncExitStack() as stack:
             if metrics_only:
                 stack.push_async_callback(console.close)

@@ -27,7 +27,8 @@ _INTERNAL_BYTES_MAX = 64 << 20
 """Retention of a source's schemas, and of the clock topic. Its status topic has its own."""
 _SEGMENTS = 8
 """Within a size limit. Retention deletes only whole segments."""
-_SEGMENT_BYTES_MIN, _SEGMENT_BYTES_MAX = 1 << 20, 1 << 30
+_SEGMENT_BYTES_MIN = 1 << 20
+_SEGMENT_BYTES_MAX = 1 << 30
 
 
 class FleetError(OrderwireError):
@@ -71,7 +72,8 @@ class Access:
     """What one user may do. Its methods raise KafkaException and FleetError."""
 
     def __init__(self, servers: Servers, name: str) -> None:
-        self._servers, self._name = servers, name
+        self._servers = servers
+        self._name = name
         self._client = servers.client(_admin.AdminClient)
         self._own_rules = _admin.AclBindingFilter(
             _admin.ResourceType.ANY,
@@ -117,7 +119,8 @@ class Access:
             (ALIASES_TOPIC, Persistent(retention_ms=-1)),
             (CLOCK_TOPIC, CLOCK_DURABILITY),
         ):
-            config, partitions = new_topic_config(name, settings), settings.partitions or 1
+            config = new_topic_config(name, settings)
+            partitions = settings.partitions or 1
             try:
                 create_topic(self._client, name, config | {RETENTION_FROM: "arrival"}, partitions)
             except KafkaException as error:
@@ -148,7 +151,8 @@ class Access:
 
     def allow_recording(self) -> None:
         """Replace the user's ACLs with those of a recorder."""
-        samples, operations = samples_topic(self._name), _admin.AclOperation
+        samples = samples_topic(self._name)
+        operations = _admin.AclOperation
         rules = [
             self._rule(topic, operation)
             for topic, operation in (
@@ -198,7 +202,8 @@ class Access:
 
     def delete_login(self) -> bool:
         """Delete the user, which closes its connections. Return whether it existed."""
-        had_login, deadline = False, time.monotonic() + 3 * REQUEST_SECONDS
+        had_login = False
+        deadline = time.monotonic() + 3 * REQUEST_SECONDS
         while mechanisms := self._mechanisms():  # Kafka takes one change per user and request
             if time.monotonic() > deadline:
                 raise FleetError(f"{self._name!r} can still log in; run this again")

@@ -51,7 +51,8 @@ class Robot:
             raise FleetError(f"{name!r} keeps no topics; give its bridge --keep PATTERN")
 
     def _read(self) -> Source:
-        follower, topic = self._follower, status_topic(self.name)
+        follower = self._follower
+        topic = status_topic(self.name)
         self._clock.before_read(time.time_ns() // NS_PER_MS)
         follower.read(REQUEST_SECONDS)
         self._clock.after_read(time.time_ns() // NS_PER_MS, is_complete=not follower.unreadable)
@@ -125,7 +126,8 @@ class Robot:
         """Read the status again."""
         self.source = self._read()
         now_ms = time.time_ns() // NS_PER_MS + self._clock.offset_ms
-        windows, unfinished = [], []
+        windows = []
+        unfinished = []
         for run in self._bridges(request.topics) or self.source.current:
             own = [each for each in run.windows() if each.id == request.id]
             windows += own

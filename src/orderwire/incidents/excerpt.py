@@ -152,7 +152,8 @@ def _require_topics(selection: Selection, sources: Sequence[Source], servers: st
 def _gaps(
     request: Request, span: Span, selection: Selection, scan: Scan, sources: Sequence[Source]
 ) -> list[Gap]:
-    start_ns, end_ns = request.start_ns, span.end_ns
+    start_ns = request.start_ns
+    end_ns = span.end_ns
     names = {log: "**" if "*" in it else it for log, it in selection.kafka_topics().items()}
     # A Kafka topic that was deleted, or is not created yet, lacks all its samples.
     announced = {stream.kafka_topic for source in sources for stream in source.streams().values()}

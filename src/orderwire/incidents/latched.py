@@ -44,7 +44,8 @@ SPARSE_WRITERS_MAX = 100
 OPENING_NS = 10 * NS_PER_S
 """A bridge receives the existing latched samples within this time of a stream's beginning."""
 _MARGIN_NS = NS_PER_S
-_STEP_MIN, _STEP_MAX = 16, 16_384
+_STEP_MIN = 16
+_STEP_MAX = 16_384
 
 
 def _topic_of(status: StreamStatus) -> str:
@@ -124,7 +125,9 @@ class LatchedSearch:
         start_ns: int,
         sources: Sequence[Source],
     ) -> None:
-        self._client, self._matches, self._start_ns = client, matches, start_ns
+        self._client = client
+        self._matches = matches
+        self._start_ns = start_ns
         self._streams: dict[int, _Stream] = {}
         """By id, the bridges' selected streams that began before the window."""
         self._uploads: dict[int, _Upload] = {}
@@ -195,7 +198,8 @@ class LatchedSearch:
         """Account for a record, and return whether it has a latched sample for the window."""
         if header.stamp >= self._start_ns or header.stream in self._outdated:
             return False
-        name, key = header.topic, record.key()
+        name = header.topic
+        key = record.key()
         if "*" in name:
             name, key = split_key(key)
         writer = latched_writer(name, key, dict(record.headers() or ()))
@@ -216,7 +220,8 @@ class LatchedSearch:
 
     def records(self, bounds: Bounds, floors: Mapping[TopicPartition, int]) -> Iterator[Polled]:
         """Yield further such records, in any order. The scan has read from `floors` on."""
-        self._bounds, self._floors = bounds, dict(floors)
+        self._bounds = bounds
+        self._floors = dict(floors)
         yield from self._read_uploads()
         streams = [each for each in self._streams.values() if self._has_several_values(each)]
         streams.sort(key=lambda each: each.status.first_ns, reverse=True)
@@ -323,14 +328,16 @@ class LatchedSearch:
             while end > floor and not stream.has(missing) and not self._budget.is_spent:
                 wanted = OffsetRange(*stream.home, max(floor, end - step), end)
                 yield from self._read([wanted], self._budget, partial(stream.has, missing))
-                end, step = wanted.start, min(4 * step, _STEP_MAX)
+                end = wanted.start
+                step = min(4 * step, _STEP_MAX)
 
     def _read_recent(self) -> Iterator[Polled]:
         by_home = defaultdict(list)
         for stream in self._streams.values():
             if stream.home in self._bounds:
                 by_home[stream.home].append(stream)
-        budget, step = _Budget(RECENT_RECORDS, RECENT_BYTES), _STEP_MIN
+        budget = _Budget(RECENT_RECORDS, RECENT_BYTES)
+        step = _STEP_MIN
         while wanted := [
             OffsetRange(*where, max(self._bounds[where].low, floor - step), floor)
             for where, floor in self._floors.items()

@@ -70,7 +70,8 @@ class Stage:
 
     def add(self, where: TopicPartition, entry: Entry) -> None:
         """Store a record. One without a sample only affects the order of the others."""
-        row, size = None, entry.size
+        row = None
+        size = entry.size
         if (sample := entry.sample) is not None:
             data = self._pack(entry, sample)
             row = self._database.execute("INSERT INTO samples VALUES (?)", (data,)).lastrowid

@@ -80,9 +80,11 @@ def advice(error: ImportError, extra: str | None = None) -> str | None:
         extra = EXTRAS[package]
     elif extra == "spark" and _has_foreign_pyspark():  # that extra would install another one
         extra = "pipeline" if package in _IN_PIPELINE else EXTRAS[package]
-    name, folder = ("orderwire", ".")
+    name = "orderwire"
+    folder = "."
     if name not in installed():
-        name, folder = ("orderwire-core", "./core")
+        name = "orderwire-core"
+        folder = "./core"
     elif extra not in _SEPARATE:
         return (
             f"the package {package} is not installed, although orderwire includes "

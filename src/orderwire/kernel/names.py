@@ -29,7 +29,8 @@ def overlap(first: str, second: str) -> bool:
     """Whether some topic matches both patterns."""
     if "*" not in first and "*" not in second:
         return first == second
-    a, b = [*first.split("/"), None], [*second.split("/"), None]
+    a = [*first.split("/"), None]
+    b = [*second.split("/"), None]
     reached = {(0, 0)}
     for i, x in enumerate(a):
         for j, y in enumerate(b):

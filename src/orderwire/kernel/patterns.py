@@ -30,19 +30,23 @@ class Pattern:
         """Whether a topic name matches. It takes linear time in practice, and never exponential."""
         if name == self.text:
             return True
-        pattern, levels = self._levels, name.split("/")
+        pattern = self._levels
+        levels = name.split("/")
         at = seen = 0
-        star, retry = -1, 0
+        star = -1
+        retry = 0
         while seen < len(levels):
             if at < len(pattern) and pattern[at] == "**":
-                star, retry = at, seen
+                star = at
+                retry = seen
                 at += 1
             elif at < len(pattern) and pattern[at] in ("*", levels[seen]):
                 at += 1
                 seen += 1
             elif star >= 0:
                 retry += 1
-                at, seen = star + 1, retry
+                at = star + 1
+                seen = retry
             else:
                 return False
         return all(level == "**" for level in pattern[at:])

@@ -204,7 +204,8 @@ class Clocks:
         self.on_refused(peer)
 
     def _settle(self) -> None:
-        callback, self.on_settled = self.on_settled, None
+        callback = self.on_settled
+        self.on_settled = None
         if callback is not None:
             callback()
 

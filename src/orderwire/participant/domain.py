@@ -114,7 +114,8 @@ class Domain(TopicDomain):
     ) -> None:
         self._clocks = clocks = clocks or Clocks(endpoint, members)
         super().__init__(order, me, members, clocks.clock, matching)
-        self.call_soon, self._session = endpoint.call_soon, endpoint.session
+        self.call_soon = endpoint.call_soon
+        self._session = endpoint.session
         self._shorten_drain = endpoint.shorten_drain
         self._sent: Sent | None = None
         self._writing = b""
@@ -127,7 +128,8 @@ class Domain(TopicDomain):
         self._senders = Senders(members, self._routes)
         self._postponed = Postponed(self._deliver, order.lifetime_ns)
         self._tracer: Tracer | None = None
-        self._inputs, self._predicts = inputs, endpoint.predicts and inputs is None
+        self._inputs = inputs
+        self._predicts = endpoint.predicts and inputs is None
         self.channel: Channel = endpoint.channel(channel_number(self.key), order.delivery_ns)
         self._holding = holding = Holding(self.channel, me, members, self._routes, self.causal)
         self._backpressure = Backpressure(self.channel, me, members, clocks.clock.now, holding)
@@ -137,8 +139,10 @@ class Domain(TopicDomain):
         self.holes = HoleCheck(self.channel.lanes, self.call_soon, self._is_idle, self._hole_found)
         self._unsent: dict[ProcessId, tuple[int, int]] = {}
         """The links' `dropped` and `unconfirmed` when `excused` last looked."""
-        self.channel.on_missed, self.channel.on_skipped = self._lost_in_transit, self._skipped_by
-        self.channel.is_in_use, self.channel.on_failed = matching.shares_topics, self._peer_failed
+        self.channel.on_missed = self._lost_in_transit
+        self.channel.on_skipped = self._skipped_by
+        self.channel.is_in_use = matching.shares_topics
+        self.channel.on_failed = self._peer_failed
         self.coalescer = self._bursts = Coalescer(
             self, self.channel, None, clocks.clock, self._lifetime_ns, me
         )
@@ -148,7 +152,10 @@ class Domain(TopicDomain):
         self._start_core()
 
     def _start_core(self) -> None:
-        order, me, inputs, clocks = self.order, self._me, self._inputs, self._clocks
+        order = self.order
+        me = self._me
+        inputs = self._inputs
+        clocks = self._clocks
         entry = algorithm(order.algorithm)
         settings = order.settings(len(self.members))
         settings = msgspec.structs.replace(settings, recovery_ns=RECOVERY_NS)
@@ -349,10 +356,8 @@ class Domain(TopicDomain):
         """Also include what did not reach members that have read only persistent topics."""
         matching = self.matching
         for peer in self.channel.peers if self.key in matching.logged_domains else ():
-            link, (dropped, unconfirmed) = (
-                self.channel.counters(peer),
-                self._unsent.get(peer, (0, 0)),
-            )
+            link = self.channel.counters(peer)
+            (dropped, unconfirmed) = self._unsent.get(peer, (0, 0))
             if (link.dropped, link.unconfirmed) != (dropped, unconfirmed):
                 self._unsent[peer] = link.dropped, link.unconfirmed
                 if not (matching.sent_live[self.key][peer] or matching.count_sent(self.key)[peer]):
@@ -408,7 +413,8 @@ class Domain(TopicDomain):
         copies = None
         if audiences is not None:
             copies = bursts.divide(payload, times[1], audiences, destinations)
-        self._writing, self._writing_lifetime_ns = payload, lifetime_ns
+        self._writing = payload
+        self._writing_lifetime_ns = lifetime_ns
         try:
             self._host.submit(
                 command,
@@ -420,7 +426,9 @@ class Domain(TopicDomain):
                 copies=copies,
             )
         finally:
-            sent, self._sent, self._writing = self._sent, None, b""
+            sent = self._sent
+            self._sent = None
+            self._writing = b""
         assert sent is not None, "the core did not say what it sent"
         counters = self._counters
         counters.written += messages
@@ -432,7 +440,8 @@ class Domain(TopicDomain):
         """Return a large payload that is not copied again for each destination."""
         if samples > 1:
             return Gathered(b"", b"".join(parts))
-        front, data = b"".join(parts[:-1]), parts[-1]
+        front = b"".join(parts[:-1])
+        data = parts[-1]
         shared = self.channel.share(front, data, to)
         return Gathered(front, bytes(data)) if shared is None else Gathered(b"", shared)
 
@@ -449,7 +458,8 @@ class Domain(TopicDomain):
     def deliver_own(self, outlet: Outlet, envelopes: Sequence[Envelope], written: Written) -> None:
         """Pass a message to this participant's readers, ahead of its burst."""
         self._counters.delivered += 1
-        me, stamp = self._me, written.stamp
+        me = self._me
+        stamp = written.stamp
         route = route_of(outlet.prefix, me, self._routes.get(me, {}).get, self._route_by_name)
         if route is None:
             self._counters.unclaimed += 1
@@ -475,7 +485,8 @@ class Domain(TopicDomain):
 
     def _raise_failure(self) -> None:
         if self._failure is not None:
-            failure, self._failure = self._failure, None
+            failure = self._failure
+            self._failure = None
             self._bursts.lone_sender = None if self._host.closed else self._lone_sender
             raise failure
 
@@ -579,16 +590,20 @@ class Domain(TopicDomain):
             self._counters.malformed += 1
 
     def _delivered(self, burst: Delivered) -> None:
-        source, lifetime_ns = burst.source, self._lifetime_ns
+        source = burst.source
+        lifetime_ns = self._lifetime_ns
         if source == self._me and self._coalesces:  # `deliver_own` has served the readers
             if self._tracer is not None:
                 self._account(burst, burst.payload)
             return
-        name, incarnation = self.members[source], self.incarnation_of(source)
+        name = self.members[source]
+        incarnation = self.incarnation_of(source)
         by_number: ByNumber = self._routes.get(source, {}).get
         by_name: ByName = self._route_by_name
         if (former := self._senders.former(source, burst.arrived)) is not None:
-            name, incarnation, by_number = former.name, former.incarnation, former.route
+            name = former.name
+            incarnation = former.incarnation
+            by_number = former.route
             by_name = partial(self._former_route_by_name, former)
         delivery = Delivery(
             burst,
@@ -665,13 +680,17 @@ class Domain(TopicDomain):
         else:
             messages = bursts.messages_of(payload, whole.stamp)
             parts = bursts.split(whole, messages, self._lifetime_ns)
-        tracer, missed = self._tracer, 0
-        late, refused = self._counters.late, self._counters.refused
+        tracer = self._tracer
+        missed = 0
+        late = self._counters.late
+        refused = self._counters.refused
         for part, size, samples in parts:
             now = min(self._host.now, part.stamp) if isinstance(part, Sent) else self._host.now
             # Trace times must not decrease, even if the clock was read in another order.
             self._traced_at = now = max(now, self._traced_at)
-            number, stamp, control = part.number, part.stamp, part.control_bytes
+            number = part.number
+            stamp = part.stamp
+            control = part.control_bytes
             if isinstance(part, Discarded):
                 self._discarded(part, now)
                 missed += 0 if part.reason is DiscardReason.DUPLICATE else samples

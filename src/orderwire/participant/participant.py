@@ -437,7 +437,8 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
 
     def _open_recorders(self, origin_ns: int | None, stack: contextlib.AsyncExitStack) -> None:
         self._recorders.open(self.name, self._identity, self._brokers, stack)
-        trace, sink = self._recorders.trace, self._recorders.sink
+        trace = self._recorders.trace
+        sink = self._recorders.sink
         if trace is not None and sink is not None and isinstance(self._members, Discovering):
             start = partial(
                 self._members.trace, trace.run, sink, timer_slack_ns=trace.timer_slack_ns
@@ -515,7 +516,8 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
         if self._components is None or self._closed or self._owner.forked:
             return
         self._owner.check()
-        self._closed, self._linger_s = True, linger_s
+        self._closed = True
+        self._linger_s = linger_s
         async with self._components as last:  # each step runs even if an earlier one fails
             for reader in list(self._readers):
                 last.callback(reader.abandon)

@@ -711,7 +711,8 @@ class Reader(CallbackRunner):
                 self._notify_idle()
 
     def _schedule_sweep(self) -> None:
-        self._needs_sweep, delivered = False, self.counters.delivered
+        self._needs_sweep = False
+        delivered = self.counters.delivered
         self._loop.call_later(SWEEP_INTERVAL_S, self._sweep, weakref.ref(self), delivered)
 
     @staticmethod
@@ -757,7 +758,8 @@ class Reader(CallbackRunner):
             f"{sample.topic!r}, because its {what} raised {error!r}; correct the program and "
             "restart it, or call reader.skip() to continue without that sample"
         )
-        stop.sample, stop.__cause__ = sample, error
+        stop.sample = sample
+        stop.__cause__ = error
         if self._ends_program(error):  # it propagates instead of being reported
             self._unhandled_stop = stop
         self._stop_with(stop)

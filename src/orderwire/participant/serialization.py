@@ -113,7 +113,8 @@ class _JsonEncoder(msgspec.Struct, frozen=True):
 def _json_encoder(kind: Any) -> Callable[[Any], bytes]:
     members = members_of(kind)
     name = " | ".join(each.__name__ for each in members)
-    to_json, from_json = format_of(kind).encode, format_of(kind).decode
+    to_json = format_of(kind).encode
+    from_json = format_of(kind).decode
     checks = {
         dict if is_typed_dict(class_of(each)) else class_of(each): exactness_check(each)
         for each in members

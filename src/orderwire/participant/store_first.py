@@ -49,7 +49,8 @@ class Recorder:
         self.on_move: Callable[[], None] = lambda: None
         self._template = template
         self._permit = partial(require_publish, template._identity)
-        self._brokers, self._persistent = template._brokers, template._persistent
+        self._brokers = template._brokers
+        self._persistent = template._persistent
         self._group_clock = AdjustedClock(GroupClock())
         self._wall = WallTime(self._group_clock, tuple, trusted=False)
         self._offline = OfflineDomain(order, self.name, self._group_clock)
@@ -71,7 +72,8 @@ class Recorder:
 
     def lend_to(self, participant: Participant) -> None:
         """Make a participant that is not open yet use this log and clock."""
-        participant._brokers, participant._persistent = self._brokers, self._persistent
+        participant._brokers = self._brokers
+        participant._persistent = self._persistent
         participant._wall_time = self._wall
         participant._on_failed = self.detach
         if (settings := participant._discovery) is not None:
@@ -82,7 +84,8 @@ class Recorder:
         """Deliver live through such a participant, which is open and has no endpoints yet."""
         offline = self._offline
         domain = participant._opened_domains().of(offline.order)
-        domain.past, domain.streams = offline.past, offline.streams
+        domain.past = offline.past
+        domain.streams = offline.streams
         participant._transfers.sequences = offline.transfers.sequences
         self._persistent.renumber(participant.id)
         self.participant = participant

@@ -452,7 +452,8 @@ class Writer(WriterBase):
 
     def lose(self, why: str) -> None:
         """Internal: fail further writes with `MembershipLostError(why)`."""
-        self._lost, self._ready = why, False
+        self._lost = why
+        self._ready = False
         self._outlet.fail(why)
         self._waits.end(why, MembershipLostError)
 
@@ -466,7 +467,8 @@ class Writer(WriterBase):
         if not self.closed:
             self._owner.check()
             self._queued.close(self)
-            self.closed, self._ready = True, False
+            self.closed = True
+            self._ready = False
             self._waits.end(f"the writer of {self.topic.name!r} was closed during the wait")
             self._domain.matching.withdraw(self._outlet)
             del self._domain.writers[self]

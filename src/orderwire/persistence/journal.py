@@ -61,7 +61,8 @@ class Page(msgspec.Struct, dict=True, eq=False):
 
     def token(self, index: int, sequence: int, stamp: int) -> str:
         """Return the token of a sample in the run with this index. Any thread may call this."""
-        log, snapshot = self._log, self.snapshot
+        log = self._log
+        snapshot = self.snapshot
         runs = [*self.runs[:index], replace(self.runs[index], last=sequence)]
         found_later = islice(log.starts.copy().items(), snapshot.partitions_found, None)
         starts = snapshot.partitions | dict(found_later)
@@ -132,7 +133,8 @@ class Journal:
 
         A run whose `first` exceeds its `last` skips samples that have no record.
         """
-        run, runs = self._run, self.page.runs
+        run = self._run
+        runs = self.page.runs
         if run.stream == stream and run.last == first - 1:
             run.last = last
         else:
@@ -143,7 +145,8 @@ class Journal:
 
     def turn_page(self) -> None:
         """Take a snapshot. All entries that were released so far must have been added."""
-        merge, before = self._merge, self.page.snapshot
+        merge = self._merge
+        before = self.page.snapshot
         offsets = merge.low_waters()
         marks = _marks_after(self._inherited | before.marks, self.page.runs)
         self._inherited = {}
@@ -175,14 +178,16 @@ class Journal:
             if is_logged and not ahead:
                 continue
             if merge.has_examined(stream, sequence):
-                marks[stream], self._ends[stream] = Mark(sequence, 0, True), scanned
+                marks[stream] = Mark(sequence, 0, True)
+                self._ends[stream] = scanned
             else:
                 unseen = max(0, sequence - merge.logged.get(stream, 0))
                 marks[stream] = Mark(sequence, min(ahead, unseen), is_logged)
 
     def _obsolete(self, marks: Mapping[int, Mark], offsets: Mapping[Partition, int]) -> list[int]:
         """Return the old streams whose samples a successor cannot fetch again."""
-        passed, unlogged = [], []
+        passed = []
+        unlogged = []
         for stream in list(marks)[:-RECENT_STREAMS]:
             if not marks[stream].is_logged:
                 unlogged.append(stream)
@@ -198,7 +203,8 @@ def _marks_after(before: Mapping[int, Mark], runs: Iterable[_Run]) -> dict[int, 
             sequence, ahead = newest.pop(stream, before.get(stream, (0, 0))[:2])
             if run.last > sequence:
                 earlier = ahead if run.first == sequence + 1 else 0
-                sequence, ahead = run.last, earlier + run.last - run.first + 1
+                sequence = run.last
+                ahead = earlier + run.last - run.first + 1
             newest[stream] = sequence, ahead
     marks = dict(before)
     for stream, (sequence, ahead) in newest.items():

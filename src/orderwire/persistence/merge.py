@@ -173,7 +173,8 @@ class Merge:
         self.replaying = True
         self._waived.update(token.lost_causes)
         for stream, mark in token.marks.items():
-            self.delivered[stream], self._offsets[stream] = mark.sequence, 0
+            self.delivered[stream] = mark.sequence
+            self._offsets[stream] = 0
 
     def lost_causes(self) -> dict[int, int]:
         """Return the newest causes that effects no longer wait for, by stream."""
@@ -310,14 +311,16 @@ class Merge:
             or (causes and not self._ready(self._live_causes(causes, stamp), False))
         ):
             return False
-        self.delivered[stream], self._offsets[stream] = sequence + count - 1, offset
+        self.delivered[stream] = sequence + count - 1
+        self._offsets[stream] = offset
         if self.agreed:
             self._latest = stream, sequence, stamp, 0
         return True
 
     def defer(self, entry: Entry, previous_stamp: int) -> None:
         """Keep a live sample until `take` can release it."""
-        stream, sequence = entry.stream, entry.sequence
+        stream = entry.stream
+        sequence = entry.sequence
         last = self.delivered.get(stream)
         if stream in self._spread:
             self._spread[stream].heard_at = self._probed_at
@@ -359,7 +362,9 @@ class Merge:
     def take(self, count: int, size: int) -> list[Entry]:
         """Release samples in order, until `count` samples or `size` bytes are reached."""
         out: list[Entry] = []
-        self._out, self._count, self._size = out, count, size
+        self._out = out
+        self._count = count
+        self._size = size
         self._release_held()
         rescans = bool(self._held) and any(each.rescans for each in self.partitions)
         self._scan()
@@ -395,7 +400,8 @@ class Merge:
             self._watch = self._verdict = None
         if self.replaying and self.attached:
             left = sum(max(0, p.history - offset) for p, offset in self.low_waters().items())
-            self.replaying, self.behind = left > 0, left > BEHIND_RECORDS
+            self.replaying = left > 0
+            self.behind = left > BEHIND_RECORDS
         if not self.replaying:
             self._release_live()
         return out
@@ -451,12 +457,10 @@ class Merge:
 
     def _release_run(self, partition: Partition, first: Entry, before: float) -> None:
         """Release the successors of a released record that have its causes, up to a timestamp."""
-        queue, stream, sequence, causes = (
-            partition.queue,
-            first.stream,
-            first.sequence,
-            first.causes,
-        )
+        queue = partition.queue
+        stream = first.stream
+        sequence = first.sequence
+        causes = first.causes
         size = self._size
         for entry in islice(queue, max(0, self._count - len(self._out))):
             if (
@@ -477,14 +481,16 @@ class Merge:
             for entry in run:
                 self._release(entry)
         elif run:
-            self.delivered[stream], self._offsets[stream] = sequence, run[-1].offset
+            self.delivered[stream] = sequence
+            self._offsets[stream] = run[-1].offset
             self._out += run
             self._size = size
 
     def _release_joined(self, partition: Partition, *, is_alone: bool) -> None:
         """Release an entry of several samples after its predecessor, or else split it."""
         joined = partition.queue.popleft()
-        stream, more = joined.stream, len(joined.preceding)
+        stream = joined.stream
+        more = len(joined.preceding)
         last = self._out[-1] if self._out else None
         if (
             is_alone
@@ -496,7 +502,8 @@ class Merge:
             and len(self._out) + more < self._count
             and joined.size <= self._size
         ):
-            self.delivered[stream], self._offsets[stream] = joined.sequence, joined.offset
+            self.delivered[stream] = joined.sequence
+            self._offsets[stream] = joined.offset
             self.logged[stream] = max(joined.sequence, self.logged[stream])
             self._out.append(joined)
             self._count -= more
@@ -507,7 +514,8 @@ class Merge:
 
     def _examine(self, partition: Partition, entry: Entry) -> bool:
         """Release, hold or skip a record; return whether other records may have become ready."""
-        stream, sequence = entry.stream, entry.sequence
+        stream = entry.stream
+        sequence = entry.sequence
         if stream in self._presumed and (
             entry.stamp >= self._since
             or (self._has_slow_clock and not self._is_earlier(partition, entry))
@@ -559,7 +567,8 @@ class Merge:
             if stream in self._offsets:  # later samples were delivered live
                 self.lost += skipped - first.sequence + 1
             else:
-                self.delivered[stream], self._waived[stream] = first.sequence - 1, skipped
+                self.delivered[stream] = first.sequence - 1
+                self._waived[stream] = skipped
 
     def _add_spread(self, partition: Partition, entry: Entry) -> SpreadStream:
         """Begin to merge a stream, whose records so far were all in one partition."""
@@ -617,7 +626,8 @@ class Merge:
             self._replaced[former] = entry.stamp
             if (entry.spread or former in self._spread) and stream not in self.delivered:
                 state = self._spread.get(stream) or self._add_spread(partition, entry)
-                state.awaits_former, self._successors[former] = True, stream
+                state.awaits_former = True
+                self._successors[former] = stream
 
     def _follows_former(self, first: Entry) -> bool:
         return True
@@ -626,7 +636,8 @@ class Merge:
         """Make the next incarnation also wait for this record, unless that refutes their order."""
         stream = entry.stream
         successor = self._successors[stream]
-        state, cause = self._spread[successor], self._predecessors.get(successor)
+        state = self._spread[successor]
+        cause = self._predecessors.get(successor)
         if cause is None or not state.awaits_former:
             del self._successors[stream]
         elif entry.offset < partition.scanned:
@@ -775,8 +786,10 @@ class Merge:
         return cause.stamp < replaced or self._precedes_start(cause)
 
     def _release(self, entry: Entry) -> None:
-        stream, sequence = entry.stream, entry.sequence
-        self.delivered[stream], self._offsets[stream] = sequence, entry.offset
+        stream = entry.stream
+        sequence = entry.sequence
+        self.delivered[stream] = sequence
+        self._offsets[stream] = entry.offset
         entry.lost_so_far = self.lost
         if self._waived and entry.causes:
             self._record_orphan(entry)
@@ -827,7 +840,8 @@ class Merge:
             for held in [each for key, each in self._held.items() if isinstance(key, int)]:
                 entries = held.entries
                 while entries and self._has_capacity() and self._is_due(held.partition, entries[0]):
-                    causes, progress = entries[0].causes, True
+                    causes = entries[0].causes
+                    progress = True
                     self._release_first(held)
                     while (
                         entries
@@ -842,13 +856,15 @@ class Merge:
         """Release a topic's held records up to the oldest gap; return whether any advanced."""
         heads = [(it.first.entries[0].stamp, stream) for stream, it in streams.items() if it.held]
         heapify(heads)
-        blocked, progress = [], False
+        blocked = []
+        progress = False
         homes = dict.fromkeys(it.partitions[0] for it in streams.values())
         rescanning = [each for home in homes for each in home.siblings if each.rescans]
         while heads and self._has_capacity():
             state = streams[stream := heads[0][1]]
             entry = (held := state.first).entries[0]
-            partition, last = held.partition, self.delivered.get(stream, 0)
+            partition = held.partition
+            last = self.delivered.get(stream, 0)
             if entry.sequence <= last:  # delivered live meanwhile
                 self._pop(held, state)
             elif _is_ahead(entry, partition, rescanning) or not self._passes_gap(state, last):
@@ -874,7 +890,8 @@ class Merge:
 
     def _passes_gap(self, state: SpreadStream, last: int) -> bool:
         """Whether nothing that belongs before a stream's first held record is worth waiting for."""
-        partition, entry = state.first.partition, state.first.entries[0]
+        partition = state.first.partition
+        entry = state.first.entries[0]
         overdue = entry.offset < partition.overdue
         if state.awaits_former:
             in_history = entry.offset < partition.history and _has_scanned_history(partition)

@@ -65,7 +65,9 @@ class PastBase:
                 assert self._oldest is not None
                 self._unlink(entries.pop(self._oldest.stream))
             latest = entries[stream] = _Latest.__new__(_Latest)
-            latest.stream, latest.topic, latest.json_bytes = stream, topic, 0
+            latest.stream = stream
+            latest.topic = topic
+            latest.json_bytes = 0
             self._append(latest)
         elif latest.sequence >= sequence:
             return
@@ -73,13 +75,17 @@ class PastBase:
             self._unlink(latest)
             self._append(latest)
         if topic != latest.topic:
-            latest.topic, latest.json_bytes = topic, 0
+            latest.topic = topic
+            latest.json_bytes = 0
         self.version += 1
-        latest.sequence, latest.stamp = sequence, stamp
-        latest.version, latest.cause = self.version, None
+        latest.sequence = sequence
+        latest.stamp = stamp
+        latest.version = self.version
+        latest.cause = None
 
     def _append(self, latest: _Latest) -> None:
-        latest.older, latest.newer = self._newest, None
+        latest.older = self._newest
+        latest.newer = None
         if self._newest is None:
             self._oldest = latest
         else:
@@ -121,7 +127,8 @@ class PastBase:
         own = entries.get(stream)
         since = since if own is None else own.version
         causes: list[Cause] = []
-        latest, self.listed_bytes = self._newest, 0
+        latest = self._newest
+        self.listed_bytes = 0
         while latest is not None and (latest.version > since or len(causes) < self._repeated):
             if latest is not own:
                 causes.append(latest.as_cause())

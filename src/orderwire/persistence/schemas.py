@@ -129,7 +129,8 @@ class LogSchemas:
         self.missing |= wanted - self.known.keys()
 
     def _read(self, consumer: Any, unread: set[str], wanted: set[str]) -> None:
-        waited_s, problem = 0.0, "timed out"
+        waited_s = 0.0
+        problem = "timed out"
         while unread and not wanted <= self.known.keys():
             if (waited_s := waited_s + _POLL_S) > READ_S:
                 raise SchemaError(f"cannot read {min(unread)}: {problem}")

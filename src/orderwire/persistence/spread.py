@@ -120,7 +120,8 @@ class SpreadStream:
     def settle(self, acknowledged: int, ends: Mapping[Partition, int]) -> None:
         """Accept a scan up to end offsets that were requested after `acknowledged` was known."""
         if sum(each in ends for each in self.partitions) >= self.used:
-            self.settled, self.awaits_former = max(self.settled, acknowledged), False
+            self.settled = max(self.settled, acknowledged)
+            self.awaits_former = False
 
     def skip(self, first: int, last: int, *, abandons: bool) -> None:
         """Remember a skipped range, so that a record that appears in it is no duplicate."""

@@ -61,7 +61,8 @@ class TotalMerge(Merge):
         super().restore(marks, topic)
         if (stamp := self._waived.pop(_TIME_MARK, None)) is not None:
             del self._orphans[_TIME_MARK, stamp]
-            self._resumed_at, self._resumed_marks = stamp, dict(self.delivered)
+            self._resumed_at = stamp
+            self._resumed_marks = dict(self.delivered)
             for partition in marks:
                 partition.partial = True
 
@@ -69,7 +70,8 @@ class TotalMerge(Merge):
         """See `Merge.restore_token`."""
         super().restore_token(token)
         if token.is_partial:
-            self._resumed_at, self._resumed_marks = token.stamp, dict(self.delivered)
+            self._resumed_at = token.stamp
+            self._resumed_marks = dict(self.delivered)
 
     def checkpoint(self, unread: Iterable[Entry]) -> Checkpoint:
         """See `Merge.checkpoint`."""
@@ -120,7 +122,8 @@ class TotalMerge(Merge):
         for partition in self.partitions:
             partition.streams = [each for each in partition.streams if each not in idle]
             partition.partial = True
-        self._resumed_at, self._resumed_marks = self._latest[2], self._earlier_marks
+        self._resumed_at = self._latest[2]
+        self._resumed_marks = self._earlier_marks
         self._has_forgotten = True
         self.on_forget(idle)
 
@@ -225,7 +228,8 @@ class TotalMerge(Merge):
 
     def _unreleased(self, causes: Sequence[Cause]) -> list[Cause]:
         """Return the causes that must still be released, the last one first."""
-        unreleased, precedes_consumed = [], False
+        unreleased = []
+        precedes_consumed = False
         for cause in reversed(causes):
             stream = cause.stream
             last = self.delivered.get(stream, 0)
@@ -270,7 +274,8 @@ class TotalMerge(Merge):
         if any(each.rescans for each in self.partitions) or (found := self._first_hole()) is None:
             return False
         held, absent = found
-        stream, effect = absent.stream, held.entries[0]
+        stream = absent.stream
+        effect = held.entries[0]
         if self.is_pending(stream, absent.sequence):
             self._restart_timeout()
             return False

@@ -36,14 +36,16 @@ class _Series:
         """Begin another series, whose records list those of this one."""
         self.began = time_ns
         for member in self.members:
-            member.last_outside, member.marker = member.attempted, ()
+            member.last_outside = member.attempted
+            member.marker = ()
 
 
 class _Progress:
     """How far one stream has come, across its uploads."""
 
     def __init__(self, kafka_topic: str, series: _Series | None) -> None:
-        self.kafka_topic, self.series = kafka_topic, series
+        self.kafka_topic = kafka_topic
+        self.series = series
         self.logged = self.attempted = 0
         """The last sample that is acknowledged, and the last that any producer was offered."""
         self.producer: Any = None
@@ -115,16 +117,19 @@ class Interleaver:
                 failures.append((stream, failure.args[0]))
                 is_accepted = False
             if is_accepted:
-                progress.producer, progress.produced = stream.producer, record.sequence
+                progress.producer = stream.producer
+                progress.produced = record.sequence
             else:
-                stream.produced, self._last = count - 1, None
+                stream.produced = count - 1
+                self._last = None
         return failures
 
     def _causes(
         self, own: _Progress, stream: Stream, record: Record, now: float
     ) -> tuple[Cause, ...]:
         """Return what a record has to list."""
-        series, causes = own.series, record.causes
+        series = own.series
+        causes = record.causes
         time_ns = record.stamp + record.correction_ns
         continues = self._continues_stretch(own, record, stream.producer)
         if not continues:
@@ -147,7 +152,8 @@ class Interleaver:
             series.latest = time_ns
             if not own.marker:
                 own.marker = (series_marker(stream.id, stream.topic, series.began),)
-            self._last, self._last_cause = own, causes[-1]
+            self._last = own
+            self._last_cause = causes[-1]
             if own.stretch == self._stretch:  # all its new causes are in this stretch
                 causes = own.marker
             else:

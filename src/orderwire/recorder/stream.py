@@ -61,9 +61,15 @@ _NS_PER_MS = NS_PER_MS
 def _record_of(kept: Kept, causes: tuple[Cause, ...]) -> Record:
     record = Record.__new__(Record)
     record.envelope = envelope = kept.envelope
-    record.data, record.key, record.headers = envelope.data, envelope.key, envelope.headers
-    record.sequence, record.number, record.stamp = kept.sequence, kept.number, kept.stamp
-    record.place, record.rank, record.causes = kept.place, kept.rank, causes
+    record.data = envelope.data
+    record.key = envelope.key
+    record.headers = envelope.headers
+    record.sequence = kept.sequence
+    record.number = kept.number
+    record.stamp = kept.stamp
+    record.place = kept.place
+    record.rank = kept.rank
+    record.causes = causes
     return record
 
 
@@ -75,7 +81,9 @@ class Buffer:
         self.full = False
         self.active: dict[Stream, None] = {}
         """Streams that have such samples."""
-        self._samples_max, self._bytes_max, self._on_active = samples_max, bytes_max, on_active
+        self._samples_max = samples_max
+        self._bytes_max = bytes_max
+        self._on_active = on_active
 
     @property
     def size(self) -> int:
@@ -209,7 +217,8 @@ class Stream:
         start = after - self._released
         end = min(start + count, len(self._records))
         sizes = list(islice(self.sizes, start, end))
-        samples, causes = [], []
+        samples = []
+        causes = []
         for record in self._records[start:end]:
             samples.append(record.kept())
             causes.append(record.causes)
@@ -248,7 +257,8 @@ class Stream:
 
     def set_limits(self, record_bytes_max: int, compacted: bool) -> None:
         """Apply the Kafka topic's settings, also to the samples written before they were known."""
-        self.record_bytes_max, self.compacted = record_bytes_max, compacted
+        self.record_bytes_max = record_bytes_max
+        self.compacted = compacted
         for before, size in enumerate(self.sizes, self._released):
             if size > record_bytes_max:
                 self.end_after(
@@ -260,13 +270,16 @@ class Stream:
 
     def attach(self, producer: Any) -> None:
         """Continue on this producer with the first unacknowledged record."""
-        self.producer, self.produced, self._idle_at = producer, self.acknowledged, 0.0
+        self.producer = producer
+        self.produced = self.acknowledged
+        self._idle_at = 0.0
         self.errors.clear()
         self._partitions_idle_at.clear()
 
     def produce(self, count_max: int) -> bool:
         """Pass records to the producer; return whether more can be passed at once."""
-        now, before = time.monotonic(), self.produced
+        now = time.monotonic()
+        before = self.produced
         if self.router is None and not self.is_gapless(now):
             count_max = min(count_max, 1 - self.in_flight)
         last = min(before + count_max, self.ordered)
@@ -278,14 +291,17 @@ class Stream:
         self.timeline.forget_before(record.sequence)
         record = self._records[before - self._released]
         correction_ns, corrected_through = self.timeline.correction(record.sequence)
-        timestamps, stamp = self.timestamps, record.stamp + correction_ns
+        timestamps = self.timestamps
+        stamp = record.stamp + correction_ns
         adjustment = UNADJUSTED if timestamps is None else timestamps.adjustment(stamp)
         if adjustment is None:
             return False
         offset_ms, earliest_ms, latest_ms = adjustment
         self._prepare_emitting()
-        outbox, route = self.outbox, None
-        stamp, rank = record.stamp, 0
+        outbox = self.outbox
+        route = None
+        stamp = record.stamp
+        rank = 0
         for sequence in range(before + 1, last + 1):
             record = self._records[sequence - self._released - 1]
             if record.sequence > corrected_through:
@@ -311,7 +327,8 @@ class Stream:
                     break
             if outbox is not None:
                 # Sorting must keep the stream's order, even if its clock has stepped back.
-                stamp, rank = max(stamp, record.stamp), max(rank, record.rank)
+                stamp = max(stamp, record.stamp)
+                rank = max(rank, record.rank)
                 outbox.append((stamp, rank, len(outbox), sequence, self, record))
             elif not self.emit(record, sequence, causes, route, now):
                 break
@@ -347,7 +364,8 @@ class Stream:
                 self._checksum += record_checksum(record.key, record.data, headers)
         partition = PARTITION if route is None else route.partition
         report = self._on_report if route is None else partial(self._report_route, route)
-        log, timestamp = self.kafka_topic, record.timestamp_ms
+        log = self.kafka_topic
+        timestamp = record.timestamp_ms
         try:  # keyword arguments would double the cost
             self.producer.client.produce(
                 log, record.data, record.key, partition, report, None, timestamp, headers
@@ -366,8 +384,12 @@ class Stream:
         stamp = record.stamp + record.correction_ns
         if route is not None and route.spread is not None:
             wide = self._wide = self._wide or self._spread_header(route)
-            wide.sequence, wide.stamp, wide.number = record.sequence, stamp, record.number
-            wide.causes, wide.place, wide.spread = causes, record.place, route.spread
+            wide.sequence = record.sequence
+            wide.stamp = stamp
+            wide.number = record.number
+            wide.causes = causes
+            wide.place = record.place
+            wide.spread = route.spread
             header = encode_header(wide)
         else:
             if causes is not self._causes:
@@ -384,7 +406,8 @@ class Stream:
     def _route(self, at: int, record: Record) -> Route:
         if at == len(self._routes):
             assert self.router is not None
-            size, stamp = len(record.data) + _RECORD_BYTES, Instant(record.stamp)
+            size = len(record.data) + _RECORD_BYTES
+            stamp = Instant(record.stamp)
             route = self.router.route(record.key, size, stamp, record.causes, self.acknowledged)
             self._routes.append(route)
         return self._routes[at]

@@ -41,7 +41,8 @@ class WallTime:
         self.group_origin_ns = self._origin_ns = clock.origin_ns
         self.opened_ns = clock.monotonic_ns()
         self.on_group_step: Callable[[], None] = lambda: None
-        self._trusted, self._peers = trusted, peers
+        self._trusted = trusted
+        self._peers = peers
         self._local_ns = clock.wall_origin_ns()
         self._was_set = False
         """Whether the local wall clock has been stepped, presumably to the right time."""
@@ -51,7 +52,8 @@ class WallTime:
 
     def use_peers(self, peers: Callable[[], Sequence[PeerWall]], *, trusted: bool) -> None:
         """Replace these arguments of the constructor, for another membership."""
-        self._trusted, self._peers = trusted, peers
+        self._trusted = trusted
+        self._peers = peers
 
     def follow_group(self) -> None:
         """Call this after the group time has moved."""
@@ -96,7 +98,8 @@ class WallTime:
         """Return the origin of the most credible wall clock, or `None` if none is set."""
         local_ns = self.clock.wall_origin_ns()
         if abs(local_ns - self._local_ns) > STEP_MIN_NS:
-            self._was_set, self._learned_ns = True, None
+            self._was_set = True
+            self._learned_ns = None
         self._local_ns = local_ns
         is_set = self.is_set(local_ns)
         if is_set and (self._trusted or self._was_set):

@@ -56,7 +56,8 @@ def codec(name: str, schema_encoding: str, definition: bytes) -> Codec:
     """Parse concatenated `.msg` or `.idl` files."""
     build = cache(partial(_compiled, _parsed(name, schema_encoding, definition)))
     builder = build(Strings())
-    root, store = builder.root, builder.store
+    root = builder.root
+    store = builder.store
     if schema_encoding == "ros1msg":
         return Codec(
             lambda payload: store.deserialize_ros1(memoryview(payload), ROOT),
@@ -170,7 +171,8 @@ class _Builder:
             item = self._string_of_units(STRING, "uint8", self._strings.to_text)
         else:
             item = _scalar("int8" if self._ros1 and argument[0] == "byte" else argument[0])
-        kind, length = item.field_type.kind, 0
+        kind = item.field_type.kind
+        length = 0
         if description[0] == Nodetype.ARRAY:
             length = description[1][1]
             if type(length) is not int or not 0 < length < 2**31:

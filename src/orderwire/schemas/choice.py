@@ -33,7 +33,8 @@ class Choice:
         """Keep the candidates that decode a payload. If none does, raise SchemaError instead."""
         if len(payload) in self._sizes:
             return
-        fitting, reasons = [], []
+        fitting = []
+        reasons = []
         for each in self._candidates:
             try:
                 each.decode(payload)

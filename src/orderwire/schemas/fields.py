@@ -58,7 +58,8 @@ class Codec(NamedTuple):
 
 def bounded(root: FieldType) -> FieldType:
     """Return the type unless it is too large: a short definition can expand exponentially."""
-    level, count = [root], 0
+    level = [root]
+    count = 0
     for _ in range(DEPTH_MAX):
         count += sum(len(each.fields) for each in level)
         if count > FIELDS_MAX:

@@ -93,7 +93,8 @@ class _Translator:
 
     def _merged_members(self) -> FieldType:
         fields: dict[str, list[Any]] = {}
-        pending, followed = deque([self._document]), set()
+        pending = deque([self._document])
+        followed = set()
         while pending:
             match pending.popleft():
                 case {"$ref": str(reference)}:

@@ -73,7 +73,8 @@ class Ros2Types:
         found = sorted(path.rglob("*")) if path.is_dir() else [path] * path.exists()
         files = [each for each in found if each.suffix.lower() in _SUFFIXES]
         for file in files:
-            kind, folder = file.suffix.lower().removeprefix("."), file.absolute().parent
+            kind = file.suffix.lower().removeprefix(".")
+            folder = file.absolute().parent
             if kind == "idl":
                 with suppress(OSError):  # its types are then reported as unknown
                     for struct in set(_STRUCT.findall(_text(file))):

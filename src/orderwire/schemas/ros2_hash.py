@@ -19,7 +19,9 @@ _BASE_TYPES = (
 _BASE_IDS = {name: number for number, name in enumerate(_BASE_TYPES, start=2)}
 _BOUNDED_IDS = {"string": 21, "wstring": 22}
 _BASE_NAMES = {number: name for name, number in (*_BASE_IDS.items(), *_BOUNDED_IDS.items())}
-_ARRAY, _BOUNDED_SEQUENCE, _UNBOUNDED_SEQUENCE = 48, 96, 144
+_ARRAY = 48
+_BOUNDED_SEQUENCE = 96
+_UNBOUNDED_SEQUENCE = 144
 
 
 def hash_of(types: Mapping[str, Fields]) -> str:

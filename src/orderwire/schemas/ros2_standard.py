@@ -42,7 +42,8 @@ def _store(release: str) -> Any:
 @lru_cache(4_096)
 def standard_text(name: str, release: str) -> str | None:
     """Return a standard type as a `.msg` file, or None if the release lacks it."""
-    store, default = _store(release), _store(DEFAULT_RELEASE)
+    store = _store(release)
+    default = _store(DEFAULT_RELEASE)
     if name not in store.fielddefs:
         return None
     if name in default.fielddefs and default.fielddefs[name][1] == store.fielddefs[name][1]:

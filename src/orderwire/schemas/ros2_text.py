@@ -28,7 +28,8 @@ def schema_of(types: Closure) -> Schema:
     """Return `ros2msg` if every type has the text of a `.msg` file, and otherwise `ros2idl`."""
     root, *others = types
     if all(each.msg is not None for each in types.values()):
-        encoding, text = "ros2msg", f"{types[root].msg}"
+        encoding = "ros2msg"
+        text = f"{types[root].msg}"
         for other in others:
             text += f"{SEPARATOR}MSG: {other.replace('/msg/', '/')}\n{types[other].msg}"
     else:

@@ -129,7 +129,8 @@ def _rows(lake: Lake, name: str) -> Iterator[_Row]:
         yield {"character_set_name": "utf8mb4", "default_collate_name": _COLLATION, "maxlen": 4}
     elif name == "collations":
         for each in _COLLATIONS:
-            charset, number = each.charset.name, str(each.value)
+            charset = each.charset.name
+            number = str(each.value)
             yield {"collation_name": each.name, "character_set_name": charset, "id": number}
 
 

@@ -45,7 +45,10 @@ def _without_variables(statement: Sequence[Token]) -> list[Token]:
     """Remove each `@name :=`, and replace a later `@name` with the column that has assigned it."""
     values: dict[str, list[Token]] = {}
     assigned: list[str] = []
-    result, column_start, depth, at = [statement[0]], 1, 0, 1
+    result = [statement[0]]
+    column_start = 1
+    depth = 0
+    at = 1
     while at < len(statement):
         match [each.word for each in statement[at : at + 4]]:
             case ["@", name, ":", "="]:
@@ -59,7 +62,8 @@ def _without_variables(statement: Sequence[Token]) -> list[Token]:
                 depth += (word == "(") - (word == ")")
                 if word == "," and depth == 0:
                     values |= dict.fromkeys(assigned, _without_alias(result[column_start:]))
-                    assigned, column_start = [], len(result) + 1
+                    assigned = []
+                    column_start = len(result) + 1
                 result.append(statement[at])
                 at += 1
     return result

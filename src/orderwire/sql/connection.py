@@ -49,8 +49,12 @@ class Connection:
         access: Access,
         others: Mapping[int, "Connection"],
     ) -> None:
-        self._stream, self._host, self._number = stream, host, number
-        self._engine, self._access, self._others = engine, access, others
+        self._stream = stream
+        self._host = host
+        self._number = number
+        self._engine = engine
+        self._access = access
+        self._others = others
         self._session = SqlSession(engine, number, self._kill)
         self._prepared = PreparedStatements()
         self._killed = asyncio.Event()
@@ -61,7 +65,8 @@ class Connection:
             await first_of(self._serve(), self._stream.closed.wait())
 
     async def _serve(self) -> None:
-        stream, session = self._stream, self._session
+        stream = self._stream
+        session = self._session
         try:
             async with asyncio.timeout(LOGIN_S):
                 version = session.variables["version"]
@@ -88,7 +93,8 @@ class Connection:
             await self._stream.write(error_packet(error))
 
     async def _handle(self, command: int | None, data: bytes) -> None:
-        session, write = self._session, self._stream.write
+        session = self._session
+        write = self._stream.write
         await self._access.check(session.username)
         match command:
             case Commands.COM_QUERY:

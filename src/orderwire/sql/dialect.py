@@ -62,7 +62,8 @@ class Token:
     __slots__ = ("space", "text", "value")
 
     def __init__(self, space: str, text: str, value: str | None = None) -> None:
-        self.space, self.text = space, text
+        self.space = space
+        self.text = text
         self.value = value
         """The content of a string."""
 
@@ -166,7 +167,8 @@ def for_spark(
 
 
 def _append(before: list[Token], token: Token, variable: Callable[[str], object]) -> None:
-    text, last = token.text, before[-1].word if before else ""
+    text = token.text
+    last = before[-1].word if before else ""
     if token.value is not None:
         is_alias = last == "as" or last.endswith(")")
         text = quoted_name(token.value) if is_alias else literal(token.value)

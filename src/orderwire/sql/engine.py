@@ -70,7 +70,9 @@ class Query(msgspec.Struct, frozen=True):
 class _Worker:
     def __init__(self, spark: Any, lake: Lake, name: str) -> None:
         self.thread = ThreadPoolExecutor(1, name)
-        self._spark, self._lake, self.name = spark, lake, name
+        self._spark = spark
+        self._lake = lake
+        self.name = name
         self._session: LakeSession | None = None
 
     def run(self, query: Query, group: JobGroup) -> Rows:
@@ -124,7 +126,8 @@ class Engine:
     """The queries of all clients. Use it on one event loop, and close it."""
 
     def __init__(self, spark: Any, lake: Lake, limits: Limits) -> None:
-        self.lake, self.limits = lake, limits
+        self.lake = lake
+        self.limits = limits
         self.waiting = 0
         self._spark = spark
         self._control = ThreadPoolExecutor(1, "sql-control")

@@ -45,7 +45,9 @@ class Access:
     def __init__(
         self, logins: Logins, tls: SSLContext | None = None, *, requires_tls: bool = False
     ) -> None:
-        self._logins, self._tls, self._requires_tls = logins, tls, requires_tls
+        self._logins = logins
+        self._tls = tls
+        self._requires_tls = requires_tls
         self._failures = FailedLogins()
 
     async def log_in(self, stream: Stream, host: str, number: int, version: str) -> str:

@@ -41,7 +41,8 @@ class _Statement:
 
     def reset(self) -> None:
         self.sent_ahead.clear()
-        self.sent_bytes, self.has_lost_data = 0, False
+        self.sent_bytes = 0
+        self.has_lost_data = False
 
 
 class PreparedStatements:
@@ -68,7 +69,8 @@ class PreparedStatements:
                 f"{PREPARED_BYTES_MAX >> 20} MiB in all; close some",
                 Code.TOO_MANY_PREPARED,
             )
-        statement, number = _Statement(decoded(data)), next(self._ids)
+        statement = _Statement(decoded(data))
+        number = next(self._ids)
         if statement.parameters > _PARAMETERS_MAX:
             raise SqlError(f"a statement may have {_PARAMETERS_MAX:,} parameters")
         self._statements[number] = statement

@@ -26,7 +26,9 @@ class Server:
     """Serves MySQL's clients on a listening socket, and `orderwire lake sql` on a local one."""
 
     def __init__(self, engine: Engine, access: Access, listener: socket.socket) -> None:
-        self._engine, self._access, self._listener = engine, access, listener
+        self._engine = engine
+        self._access = access
+        self._listener = listener
         self._local = local.listener(engine.lake)
         self._connections: dict[int, Connection] = {}
         self._number = 0
@@ -55,7 +57,8 @@ class Server:
                 return
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             accepted.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            host, others = accepted.getpeername()[0], self._connections
+            host = accepted.getpeername()[0]
+            others = self._connections
             number = self._number = self._number % _NUMBER_MAX + 1
             others[number] = Connection(stream, host, number, self._engine, self._access, others)
             try:

@@ -42,7 +42,9 @@ class SqlSession(Session):  # type: ignore[misc]
     def __init__(self, engine: Engine, number: int, kill: Callable[[int, bool], None]) -> None:
         """`kill` takes a connection's number, and whether to end only its query."""
         super().__init__(new_variables())
-        self._engine, self._number, self._kill = engine, number, kill
+        self._engine = engine
+        self._number = number
+        self._kill = kill
 
     async def reset(self) -> None:
         """Restore the variables, as a connection pool requests."""
@@ -102,11 +104,14 @@ class SqlSession(Session):  # type: ignore[misc]
         if tokens[0].word != "select":
             return None
         has_limit = [each.word for each in tokens[-2:]] == ["limit", "1"]
-        functions, columns, row = self._functions(), [], []
+        functions = self._functions()
+        columns = []
+        row = []
         for item in dialect.items(tokens[1:-2] if has_limit else tokens[1:]):
             name = dialect.joined(item).strip()
             if len(item) > 2 and item[-2].word == "as" and item[-1].text.isidentifier():
-                name, item = item[-1].text, item[:-2]
+                name = item[-1].text
+                item = item[:-2]
             match [each.word for each in item]:
                 case ["1"]:
                     value: object = 1
@@ -149,7 +154,9 @@ class SqlSession(Session):  # type: ignore[misc]
     async def _show_statement(self, tokens: Sequence[Token]) -> Rows:
         where = next((at for at, each in enumerate(tokens) if each.word == "where"), len(tokens))
         show = _parsed(tokens[:where], exp.Show)
-        kind, table, database = show.name.upper(), show.text("target"), show.text("db")
+        kind = show.name.upper()
+        table = show.text("target")
+        database = show.text("db")
         if table and database and database.lower() != DATABASE:
             table, database = f"{database}.{table}", ""  # such as imu.data
         catalog.check_database(database)
@@ -158,7 +165,8 @@ class SqlSession(Session):  # type: ignore[misc]
             values = ["" if (v := self._variable(name)) is None else str(v) for name in names]
             listed = pa.table({"Variable_name": names, "Value": values})
         else:
-            lake, full = self._engine.lake, bool(show.args.get("full"))
+            lake = self._engine.lake
+            full = bool(show.args.get("full"))
             listed = await asyncio.to_thread(catalog.shown, lake, kind, table, full=full)
         if condition := tokens[where:]:
             select = dialect.tokens("SELECT * FROM information_schema.shown")

@@ -52,7 +52,8 @@ class Stream:
     async def _exactly(self, size: int) -> bytes:
         if self._writer is not None:
             return await self._reader.readexactly(size)
-        loop, data = asyncio.get_running_loop(), b""
+        loop = asyncio.get_running_loop()
+        data = b""
         while len(data) < size:
             if not (more := await loop.sock_recv(self._socket, size - len(data))):
                 raise EOFError

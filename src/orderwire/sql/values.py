@@ -134,7 +134,8 @@ _TYPES = {
 def mysql_type(spark_type: str) -> MysqlType:
     """Return the counterpart of a type of `DataFrame.dtypes`. Intervals become text."""
     if found := re.fullmatch(r"decimal(\((\d+),(\d+)\))", spark_type):
-        digits, scale = int(found[2]), int(found[3])
+        digits = int(found[2])
+        scale = int(found[3])
         length = digits + 1 + bool(scale)  # with the sign and the point
         return MysqlType(
             "decimal", ColumnType.NEWDECIMAL, length, _number, _with_length, scale, found[1]
@@ -191,7 +192,8 @@ def binary_packets(rows: Rows) -> Iterator[list[bytes]]:
 
 
 def _binary_packet(kinds: Sequence[MysqlType], row: Sequence[bytes | None]) -> bytes:
-    nulls, fields = NullBitmap.new(len(row), offset=2), []
+    nulls = NullBitmap.new(len(row), offset=2)
+    fields = []
     for at, (kind, text) in enumerate(zip(kinds, row, strict=True)):
         if text is None:
             nulls.flip(at)

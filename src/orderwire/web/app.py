@@ -190,8 +190,10 @@ class Console:
         self._reading = ThreadPoolExecutor(READERS_MAX)
         self._auditing = ThreadPoolExecutor(1)  # Matplotlib's settings are global
         self._tables = Tables(settings.lakes, self._logins.may_see_tables)
-        self._lakes, self._no_lakes = Poller(Lakes(settings.lakes)), Poller(Lakes(()))
-        plotly, cached = _plotly(), {"Cache-Control": "private, max-age=3600"}
+        self._lakes = Poller(Lakes(settings.lakes))
+        self._no_lakes = Poller(Lakes(()))
+        plotly = _plotly()
+        cached = {"Cache-Control": "private, max-age=3600"}
         self.app = Starlette(
             routes=[
                 Route("/", lambda _: FileResponse(STATIC / "index.html")),

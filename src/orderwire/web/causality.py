@@ -67,7 +67,8 @@ class _Neighbours:
     """Searches the log around one sample."""
 
     def __init__(self, log: Log, focus: _Event) -> None:
-        self._log, self._focus = log, focus
+        self._log = log
+        self._focus = focus
         self._time_ms = max(0, min(focus.sample.stamp // NS_PER_MS, focus.record.timestamp()[1]))
         partitions = [
             (name, index, each.leader >= 0)
@@ -84,7 +85,8 @@ class _Neighbours:
 
     def _events(self, ranges: Mapping[Partition, range], stream: int) -> Iterable[_Event]:
         """Yield the samples whose header mentions a stream, or the series of the focus."""
-        mention, series = b"%d," % stream, self._focus.series
+        mention = b"%d," % stream
+        series = self._focus.series
         for record in self._log.read(ranges):
             header = sample_header(record, mention)
             if header is None and series is not None:
@@ -104,10 +106,12 @@ class _Neighbours:
         shared = parse_shared(cause.topic)
         kafka_topic = shared[1] if shared else self._log.stored_as(cause.topic)
         for margin_ms in (0, CLOCK_MARGIN_MS):
-            unread, span = self._from(time_ms - margin_ms, kafka_topic), 16
+            unread = self._from(time_ms - margin_ms, kafka_topic)
+            span = 16
             while span <= NEARBY_RECORDS and any(unread.values()):
                 windows = {key: offsets[:span] for key, offsets in unread.items()}
-                unread, span = {key: offsets[span:] for key, offsets in unread.items()}, 8 * span
+                unread = {key: offsets[span:] for key, offsets in unread.items()}
+                span = 8 * span
                 for event in list(self._events(windows, cause.stream)):
                     if event.sample[:2] == cause[:2]:
                         return event
@@ -133,13 +137,15 @@ class _Neighbours:
         span = 16 if series is None else PROBE_RECORDS
         while sample.sequence > 1 and span <= NEARBY_RECORDS and not (previous and listed_at):
             windows = {key: offsets[-span:] for key, offsets in unread.items()}
-            unread, span = {key: offsets[:-span] for key, offsets in unread.items()}, 8 * span
+            unread = {key: offsets[:-span] for key, offsets in unread.items()}
+            span = 8 * span
             for event in self._events(windows, sample.stream):
                 stream, sequence = event.sample[:2]
                 if stream == sample.stream and sequence == sample.sequence - 1:
                     previous = [event]
                 if stream == sample.stream and event.causes and listed_at < sequence < sample[1]:
-                    listed_at, causes = sequence, event.causes
+                    listed_at = sequence
+                    causes = event.causes
                 if stream != sample.stream and event.series and _follows(self._focus, event):
                     implied.append(event.sample)
         return previous, _with_implied(causes, implied, previous)
@@ -147,7 +153,8 @@ class _Neighbours:
     def find_effects(self, seconds: float) -> None:
         """Fill `effects`."""
         deadline = time.monotonic() + seconds
-        unread, span = self._from(self._time_ms), 4 * PROBE_RECORDS
+        unread = self._from(self._time_ms)
+        span = 4 * PROBE_RECORDS
         own = self._focus.record.topic(), self._focus.record.partition()
         unread[own] = range(self._focus.record.offset(), self._bounds[own].stop)
         for key, offsets in unread.items():
@@ -226,7 +233,8 @@ def _edges(events: list[_Event], focus: int) -> list[tuple[int, int]]:
 
 def _ordered(events: Iterable[_Event]) -> list[_Event]:
     """Sort by time, but no event before one that it depends on."""
-    waiting, done = sorted(events, key=lambda each: (each.sample.stamp, each.sample.sequence)), []
+    waiting = sorted(events, key=lambda each: (each.sample.stamp, each.sample.sequence))
+    done = []
     while waiting:
         ready = (e for e in waiting if not any(_follows(e, other) for other in waiting))
         done.append(event := next(ready, waiting[0]))

@@ -50,8 +50,10 @@ class Logins:
         address: str | None = None,
     ) -> None:
         self.users = users
-        self._table_users, self._config = table_users, client_config
-        self._servers, self._address = brokers, address
+        self._table_users = table_users
+        self._config = client_config
+        self._servers = brokers
+        self._address = address
         self._passed_on = {
             user: BrokerLogin(self.brokers(user)) for user in users if self.principal(user)
         }

@@ -287,7 +287,8 @@ class ZookeeperDriver:
     def producer_id(self, done: Callable[[int | Refusal], None]) -> None:
         """Allocate a producer id, waiting for a new block if necessary."""
         if self._free_ids:
-            first, self._free_ids = self._free_ids[0], self._free_ids[1:]
+            first = self._free_ids[0]
+            self._free_ids = self._free_ids[1:]
             done(first)
             if len(self._free_ids) < PRODUCER_ID_BLOCK // 2:
                 self._reserve_soon()
@@ -316,7 +317,8 @@ class ZookeeperDriver:
         except (OSError, OrderwireError) as error:
             refusal = Refusal(ErrorCode.COORDINATOR_NOT_AVAILABLE, str(error))
         self._reserving = False
-        waiting, self._id_requests = self._id_requests, deque()
+        waiting = self._id_requests
+        self._id_requests = deque()
         for done in waiting:
             if refusal is not None:
                 done(refusal)

@@ -205,7 +205,8 @@ class Link(BufferedProtocol):
         if self._release_timer is not None:
             self._release_timer.cancel()
             self._release_timer = None
-        deferred, self.deferred = self.deferred, {}
+        deferred = self.deferred
+        self.deferred = {}
         for frame in deferred.values():
             self.send(frame())
         self.flush()
@@ -214,8 +215,10 @@ class Link(BufferedProtocol):
         """Write the queued frames, joining small ones to save system calls."""
         if not self._out:
             return
-        out, self._out = self._out, []
-        size, self._out_bytes = self._out_bytes, 0
+        out = self._out
+        self._out = []
+        size = self._out_bytes
+        self._out_bytes = 0
         if len(out) > 1 and size <= _JOIN_BYTES_MAX:
             self._write(b"".join(out))
         else:
@@ -261,7 +264,8 @@ class Link(BufferedProtocol):
         """Whether either direction is slow. A peer that has stopped reading does not count."""
         delivered = self._written - _queued_bytes(transport)
         sending = self._delivered_before < delivered < self._written_before
-        self._written_before, self._delivered_before = self._written, delivered
+        self._written_before = self._written
+        self._delivered_before = delivered
         late = max(self._loop.time() - PING_S, self._pinged_at + _PING_LATE_S)
         return sending or self._received_at > late
 

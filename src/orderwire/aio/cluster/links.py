@@ -177,7 +177,8 @@ class ClusterLinks:
         link = self._links.get(to)
         if link is None:
             return
-        key, message_type = (topic_id, index), type(message)
+        key = (topic_id, index)
+        message_type = type(message)
         if (isinstance(message, Records) and not message.records) or (
             isinstance(message, Commit) and not message.urgent
         ):
@@ -208,7 +209,8 @@ class ClusterLinks:
 
     def flush(self) -> None:
         """Write the queued frames of every link."""
-        self._last_message, self._last_frame = None, b""
+        self._last_message = None
+        self._last_frame = b""
         for link in list(self._links.values()):
             link.flush()
 

@@ -30,7 +30,8 @@ async def query_bad_disks(address: str) -> dict[str, str] | None:
     """Return None if the broker is older or requires a client certificate. Raises OSError."""
     # Like the ports, the state is public, and the request carries no credentials.
     unverified = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    unverified.check_hostname, unverified.verify_mode = False, ssl.CERT_NONE
+    unverified.check_hostname = False
+    unverified.verify_mode = ssl.CERT_NONE
     for tls in (None, unverified):
         reader, writer = await asyncio.open_connection(*split_address(address))
         try:

@@ -69,7 +69,8 @@ async def query_current_status(
     """
 
     def is_outdated(partition: Mapping[str, Any]) -> bool:
-        topic, index = topics.get(partition["topic"]), partition["partition"]
+        topic = topics.get(partition["topic"])
+        index = partition["partition"]
         if topic is None or index >= topic.partitions or index in topic.moves:
             return False
         return not set(topic.removed.get(index, ())).isdisjoint(partition["replicas"])

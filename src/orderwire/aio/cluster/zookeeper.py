@@ -246,7 +246,8 @@ class ClusterZookeeper:
 
     async def _close_previous_session(self) -> None:
         """Resume the previous process's session and close it, to delete its ephemeral znodes."""
-        key, self._predecessor = self._predecessor, None
+        key = self._predecessor
+        self._predecessor = None
         if key is None:
             return
         client = self.client
@@ -260,7 +261,8 @@ class ClusterZookeeper:
     async def close(self) -> None:
         """Close the session, which ends our registration and all our leaderships."""
         tasks = [*self._background, *([self._joining] if self._joining is not None else [])]
-        self._background, self._joining = [], None
+        self._background = []
+        self._joining = None
         for task in tasks:
             task.cancel()
         self.scope.cancel()
@@ -324,7 +326,8 @@ class ClusterZookeeper:
         if state != self.broker.disk:
             self.broker = msgspec.structs.replace(self.broker, disk=state)  # for new sessions too
             self._disk_has_changed = True
-        session, published = self._registered_session, self._published
+        session = self._registered_session
+        published = self._published
         if session is None or not self._disk_has_changed:
             return
         if published and published[0] == (session, state) and published[1].exception is None:
@@ -442,7 +445,8 @@ class ClusterZookeeper:
 
     async def _try_register(self) -> bool:
         """Create our ephemeral registration. False means that another session's was in the way."""
-        client, path = self.client, broker_path(self.me)
+        client = self.client
+        path = broker_path(self.me)
         try:
             await client.create(path, encode(self.broker), ephemeral=True)
             return True
@@ -492,9 +496,11 @@ class ClusterZookeeper:
         An expired lease does not make the broker resign. A ZooKeeper that stalls on its disk
         answers no broker but keeps all sessions, and resigning would re-elect every leader.
         """
-        client, times = self.client, self._times
+        client = self.client
+        times = self._times
         while True:
-            now_ns, session_ns = time.monotonic_ns(), client.session_ns
+            now_ns = time.monotonic_ns()
+            session_ns = client.session_ns
             wait_ns = session_ns // _HEARTBEATS
             if self.scope.live:
                 left_ns = self._lease_end_ns() - now_ns

@@ -204,7 +204,8 @@ class DiscoveryTransport:
 
         Unless `now`, a process on loopback waits until a contact turns out to serve other networks.
         """
-        self._contacts, self._contacts_are_members = contacts, members
+        self._contacts = contacts
+        self._contacts_are_members = members
         if contacts and (now or not is_loopback(self.source)):
             self._attach()
             await asyncio.wait([each.tried for each in self.rendezvous], timeout=ATTACH_S)
@@ -628,7 +629,8 @@ class DiscoveryTransport:
         self._dirty[link] = None
 
     def _flush(self) -> None:
-        dirty, self._dirty = self._dirty, {}
+        dirty = self._dirty
+        self._dirty = {}
         for link in dirty:
             link.pump()
 

@@ -92,7 +92,8 @@ class HostSupervisor(Supervisor):
         if (tls := settings.tls) and tls.cert and tls.key and tls.ca:
             credentials = Credentials.load(cert=tls.cert, key=tls.key, ca=tls.ca)
         self._exchange = HostExchange(self._data, hosts, own, credentials, may_change=may_change)
-        self._hosts, self._own = hosts, own
+        self._hosts = hosts
+        self._own = own
         self._joined = asyncio.Event()
         self._started = asyncio.Event()
         self._secrets: Secrets | None = None
@@ -150,7 +151,8 @@ class HostSupervisor(Supervisor):
 
     async def start(self) -> Ports:
         """Return once a majority of the hosts serve. Raises OrderwireError, OSError."""
-        settings, port = self._settings, self._settings.port
+        settings = self._settings
+        port = self._settings.port
         await asyncio.to_thread(can_run_zookeeper, required=True)
         await self._listen(responder := PortResponder(), 0)
         self._reserve(*range(EXCHANGE_OFFSET, _INTERNAL))
@@ -194,7 +196,8 @@ class HostSupervisor(Supervisor):
             await self._await_zookeeper(local)
 
     def _reserve(self, *offsets: int) -> None:
-        host, port = self._settings.host, self._settings.port
+        host = self._settings.host
+        port = self._settings.port
         for offset in offsets:
             try:
                 self.hold_port(host, port + offset)
@@ -243,7 +246,8 @@ class HostSupervisor(Supervisor):
 
     def _write_credentials(self) -> tuple[EnsembleMember, dict[str, str]]:
         """Write the record's secrets to the files that the services read."""
-        record, tls = self._exchange.record, self._settings.tls
+        record = self._exchange.record
+        tls = self._settings.tls
         secrets = secrets_in_use(record)
         listing = self._data / CLUSTER_OPTIONS_FILE
         listing.parent.mkdir(mode=0o700, exist_ok=True)

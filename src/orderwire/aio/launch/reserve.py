@@ -91,7 +91,8 @@ class Reserve:
 
     def _adjust(self) -> None:
         with self._lock, suppress(OSError):
-            size, free = self._working_bytes(), self._reported()
+            size = self._working_bytes()
+            free = self._reported()
             if free.size < size or free.files < _WORKING_FILES:
                 self._release(size, kept=0.5)  # a program that keeps writing must not get it all
             else:

@@ -113,7 +113,8 @@ class Supervisor:
 
     async def start(self) -> Ports:
         """Return once all services listen. Raises OrderwireError, OSError."""
-        settings, host = self._settings, self._settings.host
+        settings = self._settings
+        host = self._settings.host
         if (record := read_host_record(self._data)) is not None and record.deployment:
             raise LocalProtocolError(
                 f"{self._data} belongs to a deployment on several hosts; pass --hosts "
@@ -235,7 +236,8 @@ class Supervisor:
         self, responder: PortResponder, replicas: int, has_java: bool, clustered: bool
     ) -> Ports:
         """Prefer the previous run's ports, to which running clients reconnect."""
-        host, path = self._settings.host, self._data / PORTS_FILE
+        host = self._settings.host
+        path = self._data / PORTS_FILE
         before = Ports(brokers=[])
         if path.exists():
             what = f"{path} is invalid; remove it to assign new ports"
@@ -269,7 +271,8 @@ class Supervisor:
         return ports
 
     async def _listen(self, responder: PortResponder, previous: int) -> int:
-        host, wanted = self._settings.host, self._settings.port
+        host = self._settings.host
+        wanted = self._settings.port
         for candidate in [wanted] if wanted else [previous] + [0] * _BIND_ATTEMPTS:
             try:
                 port = self.hold_port(host, candidate)
@@ -426,7 +429,8 @@ async def await_peers(
                     if address := brokers[index].internal:
                         seen = peers = (await ask_status(address, tls[index]))["connected"]
                         if is_ready({*peers}):
-                            index, seen = index + 1, []
+                            index = index + 1
+                            seen = []
                             continue
                 except OSError as error:
                     seen = [str(error)]

@@ -51,8 +51,11 @@ class Dialler:
         """Why the last attempt did not reach a member's address."""
         self.refused: dict[ProcessId, int] = {}
         """Consecutive failed handshakes. The member may not have discovered this one yet."""
-        self._me, self._own_host, self._addresses = me, own_host, addresses
-        self._wanted, self._protocol = wanted, protocol
+        self._me = me
+        self._own_host = own_host
+        self._addresses = addresses
+        self._wanted = wanted
+        self._protocol = protocol
         self._loop = asyncio.get_running_loop()
         self._dialling: dict[ProcessId, asyncio.Task[None]] = {}
         self._tunnelling: dict[ProcessId, asyncio.Task[None]] = {}

@@ -218,9 +218,11 @@ class Endpoint:
     def _encrypt(self, credentials: Credentials) -> None:
         from orderwire.aio.security.keyring import Keyring  # imports cryptography
 
-        identity, group = credentials.identity, self.settings.multicast
+        identity = credentials.identity
+        group = self.settings.multicast
         keyring = Keyring(identity, self._received, self._end_batch, self.rejected, group)
-        self.connections.credentials, self.connections.keys.keyring = credentials, keyring
+        self.connections.credentials = credentials
+        self.connections.keys.keyring = keyring
         self.overhead_bytes = keyring.overhead_bytes
         keyring.on_plaintext = self._take_plaintext
         for udp in (self._udp, self._group):
@@ -277,14 +279,16 @@ class Endpoint:
     def _set_address(self, peer: ProcessId, address: Address | None) -> None:
         """Set a member's UDP address, taking it from any other. None leaves only the stream."""
         address = address or (f"0.0.{peer >> 8}.{peer & 0xFF}", 0)
-        link, old = self._links[peer], self._addresses.get(peer)
+        link = self._links[peer]
+        old = self._addresses.get(peer)
         if address == old:
             return
         if (holder := self._by_address.get(address)) is not None:
             self._set_address(holder.peer, None)
         if old is not None:
             del self._by_address[old]
-        self._addresses[peer], self._by_address[address] = address, link
+        self._addresses[peer] = address
+        self._by_address[address] = link
         self.connections.keys.move(peer, address)
         if peer in self._paths:
             self._paths[peer].moved(has_udp=address[1] != 0)
@@ -559,7 +563,8 @@ class Endpoint:
         for channel in list(self._dirty_groups):
             channel.flush_group()
         self._dirty_groups.clear()
-        dirty, self._dirty = self._dirty, {}
+        dirty = self._dirty
+        self._dirty = {}
         now = self.clock.now()
         for lane in dirty:
             self._channels[lane.channel].seal(lane)
@@ -644,7 +649,8 @@ class Endpoint:
     def _merged(
         self, buffer: bytes | bytearray, end: int, stride: int, address: Address, arrived: Instant
     ) -> None:
-        link, at = self._by_address.get(address), 0
+        link = self._by_address.get(address)
+        at = 0
         while at < end:
             taken = 1
             if link is None or buffer[at] != frames.SEGMENT:
@@ -748,7 +754,8 @@ class Endpoint:
         now: Instant,
     ) -> None:
         """Process a datagram that concerns the path, the stream or skipped samples."""
-        peer, lane = link.peer, link.lanes.get(number)
+        peer = link.peer
+        lane = link.lanes.get(number)
         streamed = kind == Kind.FRAGMENT or (kind == Kind.MARK and first)
         if streamed and lane is not None and lane.paused and self._pausing.defer(lane, data, now):
             return
@@ -799,7 +806,8 @@ class Endpoint:
     def _end_batch(self) -> None:
         if not self._touched:
             return
-        touched, self._touched = self._touched, {}
+        touched = self._touched
+        self._touched = {}
         now = self.clock.now()
         channels: dict[int, None] = {}
         for lane in touched:
@@ -814,7 +822,8 @@ class Endpoint:
     # Timers: one per link.
 
     def _arm(self, link: Link, now: Instant) -> None:
-        due, link.wake_at = link.next_due(now), NEVER
+        due = link.next_due(now)
+        link.wake_at = NEVER
         if due is None or self._closing:
             return
         armed = self._timers.get(link.peer)

@@ -28,7 +28,8 @@ DATA = 0
 SHORT_QUEUE_BYTES = 256 << 10
 """The send buffer of a socket that several lanes share. Linux doubles it."""
 
-_HEADER_BYTES, _LARGE_BYTES = HEADER.size, LARGE_BYTES
+_HEADER_BYTES = HEADER.size
+_LARGE_BYTES = LARGE_BYTES
 _DESCRIPTOR = struct.Struct("i")
 _ANCILLARY_BYTES = socket.CMSG_LEN(_DESCRIPTOR.size)
 _DESCRIPTORS_MAX = 2
@@ -88,7 +89,9 @@ class LocalSocket:
         """Output that the kernel has not taken."""
         self.descriptors: deque[int] = deque()
         """Received descriptors, which the owner takes with their frames."""
-        self._socket, self._owner, self._turn = connected, owner, turn
+        self._socket = connected
+        self._owner = owner
+        self._turn = turn
         self._buffer = FrameBuffer(
             HEADER, DATAGRAM_BYTES_MAX, size_bytes=LARGE_BYTES, lent_bytes_min=LARGE_BYTES
         )
@@ -99,7 +102,8 @@ class LocalSocket:
         self._open = True
         self._encoder = Encoder()
         self._take_frame = owner.take_frame
-        self._send, self._receive_into = connected.send, connected.recvmsg_into
+        self._send = connected.send
+        self._receive_into = connected.recvmsg_into
         self._read_once = self._read
         self._reading = self._watched = self._is_done = False
         self.resume_reading()
@@ -251,7 +255,8 @@ class LocalSocket:
         memory: Any = space.obj
         if size > _LARGE_BYTES or not _has_whole_frames(memory, size):
             return False
-        start, is_done = 0, True
+        start = 0
+        is_done = True
         while start < size:
             end = _frame_end(memory, start, size)
             content = space[start + _HEADER_BYTES : end]

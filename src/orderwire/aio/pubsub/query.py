@@ -15,7 +15,8 @@ from orderwire.kernel import RemoteProtocolError
 
 class _Query:
     def __init__(self, kind: FrameKind, request: bytes) -> None:
-        self._kind, self._request = kind, request
+        self._kind = kind
+        self._request = request
         self.response: asyncio.Future[tuple[bytes, Identity | None] | Exception] = (
             asyncio.get_running_loop().create_future()
         )

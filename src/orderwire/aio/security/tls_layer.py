@@ -107,7 +107,8 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
         super().__init__()
         self._inner = inner
         self._secured = secured
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._context = credentials.server if server else credentials.client
         self._server = server
         self._identity: Identity | None = None
@@ -154,7 +155,8 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
         if self.is_closing():
             return
         self._identity = Identity.from_uris(value for kind, value in names if kind == "URI")
-        pending, self._pending = self._pending, bytearray()
+        pending = self._pending
+        self._pending = bytearray()
         self.write(pending)
         if self._secured is not None:
             self._secured(self._identity)
@@ -187,7 +189,9 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
                 f"run Orderwire 0.1.0; {_REMEDY}"
             )
         # Reference cycles keep this object until a full collection, but need not keep the buffers.
-        inner, self._inner, self._secured = self._inner, asyncio.BufferedProtocol(), None
+        inner = self._inner
+        self._inner = asyncio.BufferedProtocol()
+        self._secured = None
         del self._tls, self._incoming, self._outgoing
         inner.connection_lost(self._error or exc)
 

@@ -393,11 +393,9 @@ class ClusterHost:
             self.links.send_control(source, FrameKind.RESPONSE, response)
 
         def serve(replicas: Any, now: Instant) -> None:
-            question, place, value = (
-                message.question,
-                (message.topic_id, message.index),
-                message.value,
-            )
+            question = message.question
+            place = (message.topic_id, message.index)
+            value = message.value
             if question is Question.OFFLINE:
                 replicas.peer_closed(*place, source, now)
                 respond(0)

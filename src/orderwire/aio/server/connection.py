@@ -189,7 +189,8 @@ class Connection(BufferedProtocol):
         self._transport = cast(Transport, transport)
         peer = self._transport.get_extra_info("peername") or ("",)
         own = self._transport.get_extra_info("sockname") or ("", 0)
-        server, listener = self._server, self._listener
+        server = self._server
+        listener = self._listener
         host, port = (listener or server).advertised_to(str(own[0]), int(own[1]))
         name = "" if listener is None else listener.name
         self.client = Client(
@@ -286,7 +287,8 @@ class Connection(BufferedProtocol):
         serve = server.broker.serve
         quotas = server.broker.quotas
         limit = self._limits.request_bytes_max
-        buffer, until = self._buffer, 0
+        buffer = self._buffer
+        until = 0
         while not self._is_stopped():
             have = self._tail - self._head
             if have < _LENGTH_BYTES:
@@ -299,7 +301,8 @@ class Connection(BufferedProtocol):
                 if server.deployment_ports and buffer[self._head : start] == TCP_REQUEST:
                     ports = server.describe_deployment()
                     self._queue_reply(Reply([ports], len(ports), is_last=True), server.next_token())
-                    self._head, self._starved = self._tail, True
+                    self._head = self._tail
+                    self._starved = True
                     return
                 raise RemoteProtocolError(f"a request of {size} bytes; expected 1 … {limit}")
             self._need = _LENGTH_BYTES + size
@@ -450,7 +453,8 @@ class Connection(BufferedProtocol):
             self._waiting -= answered.requests
             self._window_bytes += answered.after_bytes - self._answered_bytes
             self._answered_bytes = answered.after_bytes
-        elapsed_ns, self._answered_at = max(1, self.last - self._answered_at), self.last
+        elapsed_ns = max(1, self.last - self._answered_at)
+        self._answered_at = self.last
         self._window_bytes = self._window_bytes * _WINDOW_NS // (_WINDOW_NS + elapsed_ns)
 
     def send_filled(self) -> None:
@@ -558,7 +562,8 @@ class Connection(BufferedProtocol):
         elif self._head == 0:
             return
         self._buffer[:have] = old[self._head : self._tail]
-        self._head, self._tail = 0, have
+        self._head = 0
+        self._tail = have
 
     def _set_reading(self, wanted: bool) -> None:
         if self._transport is None or wanted == self._reading or self._ended:

@@ -57,7 +57,8 @@ class BrokerMetrics:
 
     def unready(self) -> list[str]:
         """Return the reasons why this broker should get no traffic."""
-        broker, reasons = self._broker, []
+        broker = self._broker
+        reasons = []
         if self._server.disk.state == DiskState.HUNG:
             reasons.append(self._hung())
         if broker.opening:
@@ -188,9 +189,11 @@ class BrokerMetrics:
 
     def _replication(self, partitions: list[tuple[Labels, Partition]]) -> Iterator[Family]:
         """Each partition is reported by its leader only, so that sums over brokers are right."""
-        broker, replicas = self._broker, self._broker.replicas
+        broker = self._broker
+        replicas = self._broker.replicas
         live = set() if replicas is None else live_brokers(replicas)
-        assigned, in_sync = [], []
+        assigned = []
+        in_sync = []
         under_replicated = under_minimum = 0
         for labels, partition in partitions:
             wanted = have = 1
@@ -256,7 +259,8 @@ class BrokerMetrics:
         self, key: tuple[str, int], ends: dict[tuple[str, int], int]
     ) -> "asyncio.Future[None] | None":
         """Take the end from an in-sync replica here, or else ask the leader and return a future."""
-        partition, replicas = self._broker.partition(*key), self._broker.replicas
+        partition = self._broker.partition(*key)
+        replicas = self._broker.replicas
         if partition is not None and (partition.replica is None or partition.replica.serves_fetch):
             ends[key] = partition.high_watermark
             return None

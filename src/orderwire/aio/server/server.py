@@ -190,7 +190,8 @@ class BrokerServer:
 
     def _open_restored_logins(self) -> RestoredLogins | None:
         """Call before the restore is stored as recognised, and before any user changes."""
-        directory, backup_ms = self._files.space.directory, self._uptime.backup_ms
+        directory = self._files.space.directory
+        backup_ms = self._uptime.backup_ms
         try:
             if self._uptime.is_restored and backup_ms is not None:
                 return RestoredLogins.begin(directory, backup_ms)
@@ -214,7 +215,8 @@ class BrokerServer:
         """Return the response to `deployment.TCP_REQUEST`."""
         if self.host is not None:
             return self.deployment_ports
-        me, bad_disks = str(self.broker.settings.node_id), dict[str, str]()
+        me = str(self.broker.settings.node_id)
+        bad_disks = dict[str, str]()
         if self.disk.state == DiskState.HUNG:
             bad_disks[me] = DiskState.HUNG
         elif self.broker.disk_usage.refuses_records:
@@ -330,7 +332,8 @@ class BrokerServer:
             await server._listen(host, port, listeners)
         except BaseException:
             if server is not None:
-                listening, server._servers = server._servers, []
+                listening = server._servers
+                server._servers = []
                 for each in listening:
                     each.close()
                 server._timer.close()
@@ -353,7 +356,8 @@ class BrokerServer:
 
     @staticmethod
     def _create_guard(data: Path, security: SecuritySettings | None, *, alone: bool) -> Guard:
-        rng, lazy = SystemRandom(), security is None
+        rng = SystemRandom()
+        lazy = security is None
         security = security or SecuritySettings()
         if not alone:  # the driver loads the secret, users and ACLs later
             return Guard(security, b"", rng)
@@ -408,7 +412,8 @@ class BrokerServer:
                 self._listening += [each.fileno() for each in server.sockets]
 
     async def _recover(self) -> None:
-        opening, until = self.broker.opening, self.loop.time() + _RECOVERY_S
+        opening = self.broker.opening
+        until = self.loop.time() + _RECOVERY_S
         opening.start(self.clock.now())
         while opening and self.loop.time() < until and not self.failed.done():
             await asyncio.sleep(_POLL_S)
@@ -483,7 +488,8 @@ class BrokerServer:
         self._warn_of_restored_logins()  # only now, because `passwords` brings some back
 
     def _warn_of_restored_logins(self) -> None:
-        logins, users = self._restored_logins, self.broker.users
+        logins = self._restored_logins
+        users = self.broker.users
         if logins is not None and users is not None and self.broker.retention_clock.is_held:
             for warning in logins.warnings(users.accounts.stored):
                 self._warn(warning)
@@ -732,7 +738,8 @@ class BrokerServer:
 
     def _take_commit(self) -> None:
         commit = self.broker.take_commit(self.clock.now())
-        waiting, self._unsynced = self._unsynced, []
+        waiting = self._unsynced
+        self._unsynced = []
         if commit is not None:
             self._commits.append((commit, waiting))
         elif self._commits:  # a producer's retry, whose first append the last commit covers
@@ -750,7 +757,8 @@ class BrokerServer:
             self._committing = False
             return
         commit, waiting = self._commits.pop(0)
-        self._running, self._current = commit, waiting
+        self._running = commit
+        self._current = waiting
         future = self.loop.run_in_executor(self._worker, commit.run)
         future.add_done_callback(lambda done: self._end_commit(done, commit, waiting))
 

@@ -267,7 +267,8 @@ class TotalMemberBase:
 
     def _feed(self) -> None:
         """Submit queued messages as packs while the window is open."""
-        core, limits = self.core, self.limits
+        core = self.core
+        limits = self.limits
         queue = self._queue  # No view is installed while the core takes a message.
         while queue and core.may_send_to(queue[0][0]):
             asked, payload, first = queue.popleft()

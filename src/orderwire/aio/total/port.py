@@ -98,7 +98,8 @@ class _Connection:
     """The state that ends with a connection. What was in flight is lost, and ST recovers it."""
 
     def __init__(self, port: "ChannelPort", endpoint: RelayEndpoint, welcome: Welcome) -> None:
-        settings, loop = port.settings, asyncio.get_running_loop()
+        settings = port.settings
+        loop = asyncio.get_running_loop()
         self.endpoint = endpoint
         self.welcome = welcome
         self.started = asyncio.Event()
@@ -234,7 +235,8 @@ class ChannelPort:
         """
         if (self._address, self._wanted) == (relay, incarnation):
             return
-        self._address, self._wanted = relay, incarnation
+        self._address = relay
+        self._wanted = incarnation
         self._is_fixed = incarnation is None
         self._stop()
         self.relay = None
@@ -345,7 +347,8 @@ class ChannelPort:
         self._on_status()
 
     async def _join(self, relay: Address) -> tuple[Welcome, Identity, Credentials | None]:
-        call, own = Call(self._wanted or 0, self.me, self.incarnation), self.settings.credentials
+        call = Call(self._wanted or 0, self.me, self.incarnation)
+        own = self.settings.credentials
         try:
             return *await join(relay, self.address, call, own), own
         except PlaintextRelayError:
@@ -424,7 +427,8 @@ class ChannelPort:
             if connection.endpoint.connections.identities.get(RELAY_ID, identity) != identity:
                 raise RemoteProtocolError("it has another certificate than at admission")
             roster = decode_roster(data)
-            self.relay, self.refused = (relay, connection.welcome.relay), None
+            self.relay = (relay, connection.welcome.relay)
+            self.refused = None
             connection.down.next = roster.csn
             connection.started.set()
             self._update(roster)
@@ -495,7 +499,8 @@ class ChannelPort:
 
     def _watch(self, relay: Address) -> None:
         """Log when the relay stops responding, which blocks the group without any other error."""
-        connection, now_s = self._connection, self._loop.time()
+        connection = self._connection
+        now_s = self._loop.time()
         if connection is not None and connection.started.is_set() and not connection.in_flight:
             self._last_response_s = now_s
         silent_s = now_s - self._last_response_s

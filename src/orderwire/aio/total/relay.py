@@ -315,7 +315,9 @@ class ChannelRelay:
             self.counters["refused"] += 1
             self._endpoint.connections.refusals.add(f"a member at {connection.host}", why)
             return encode_refused(Refused(self.incarnation, why))
-        settings, endpoint, peer = self.settings, self._endpoint, ProcessId(call.member)
+        settings = self.settings
+        endpoint = self._endpoint
+        peer = ProcessId(call.member)
         if call.relay in (0, self.incarnation):
             member = self._admitted[peer] = _Member(call, identity, settings, self.counters)
             self._holders[peer] = member.holder
@@ -353,7 +355,8 @@ class ChannelRelay:
         return self._holders[peer][2].qualify(str(peer)) if peer in self._holders else str(peer)
 
     def _connected(self, peer: ProcessId) -> None:
-        member, endpoint = self._admitted.pop(peer, None), self._endpoint
+        member = self._admitted.pop(peer, None)
+        endpoint = self._endpoint
         identity = endpoint.connections.identities.get(peer, Identity())
         if member is None or identity != member.holder[2]:
             endpoint.remove_peer(peer)
@@ -386,7 +389,8 @@ class ChannelRelay:
 
     def _sweep(self) -> None:
         """Forget admissions that were not used, and reset connections that cannot keep up."""
-        endpoint, now = self._endpoint, time.monotonic_ns()
+        endpoint = self._endpoint
+        now = time.monotonic_ns()
         for peer, member in list(self._admitted.items()):
             if now - member.admitted_ns > self.settings.silence_ns:
                 del self._admitted[peer]
@@ -433,7 +437,9 @@ class ChannelRelay:
 
     def _send_all(self, datagram: bytes) -> None:
         self.counters["datagrams"] += 1
-        endpoint, members, batch = self._endpoint, self._members, self._batch
+        endpoint = self._endpoint
+        members = self._members
+        batch = self._batch
         channel = endpoint.pdus
         whole = common_destinations(datagram, DOWN_HEAD_BYTES)
         others = [peer for peer in members if not whole >> peer & 1]

@@ -92,7 +92,8 @@ class RelayEndpoint(Endpoint):
             self.pdus.send(peer, datagram, at_once=at_once)
             return
         lane = self._links[peer].lanes[self.pdus.number]
-        probes_until, lane.repairing_until = lane.repairing_until, 0
+        probes_until = lane.repairing_until
+        lane.repairing_until = 0
         try:
             self.pdus.send(peer, datagram, at_once=at_once)
         finally:
@@ -103,7 +104,8 @@ class RelayEndpoint(Endpoint):
         now = time.monotonic()
         if now >= self._loss_check_at:
             self._loss_check_at = now + _LOSS_CHECK_S
-            before, number = self._retransmitted, self.pdus.number
+            before = self._retransmitted
+            number = self.pdus.number
             self._retransmitted = {
                 peer: self.link(peer).lanes[number].counters.retransmitted for peer in self.peers
             }

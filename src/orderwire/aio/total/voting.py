@@ -168,7 +168,8 @@ class VotingNode:
 
     def lacking(self) -> str:
         """Describe why this node is in no working view."""
-        core, settings = self.core, self.settings
+        core = self.core
+        settings = self.settings
         heard = {each.name for each in core.voters_heard()}
         if settings.name in heard:
             return f"another voter is named {settings.name!r}; stop it, or use another name"

@@ -270,14 +270,17 @@ class ManagedZookeeper:
         self._end(kill=True)
 
     def _launch(self, program: str, jars: list[Path]) -> None:
-        settings, data = self.settings, self.data
+        settings = self.settings
+        data = self.data
         with contextlib.ExitStack() as stack:
             port = stack.enter_context(_reserve_port(settings.host, self._port))
             lock = stack.enter_context(_locked(data))
             port_number = port.getsockname()[1]
-            java_host, java_socket = settings.host, port
+            java_host = settings.host
+            java_socket = port
             if self._tls_files is not None:
-                java_host, java_socket = LOOPBACK, stack.enter_context(_reserve_port(LOOPBACK, 0))
+                java_host = LOOPBACK
+                java_socket = stack.enter_context(_reserve_port(LOOPBACK, 0))
             java_port = java_socket.getsockname()[1]
             if sys.platform != "linux":  # Elsewhere, our bound socket would block the server's.
                 java_socket.close()
@@ -367,8 +370,10 @@ class ManagedZookeeper:
     def _end(self, *, kill: bool) -> None:
         if self._proxy is not None:
             self._proxy.stop()
-        java, self._java = self._java, None
-        watcher, self._watcher = self._watcher, None
+        java = self._java
+        self._java = None
+        watcher = self._watcher
+        self._watcher = None
         if watcher is not None:  # First, because the server's pid may be reused after it exits.
             with contextlib.suppress(OSError):
                 watcher.communicate(b"done\n")

@@ -70,14 +70,17 @@ class DdsAdapter(Adapter):
         import cyclonedds  # noqa: F401 (a missing extra fails before joining)
 
         super().__init__(topics_in, topics_out)
-        self._domain_id, self._merge_s = domain_id, merge_s
+        self._domain_id = domain_id
+        self._merge_s = merge_s
         self._may_write_keys = bool(topics_out) and not ros
         self._naming = Naming(types, self.report, ros=ros)
         self._incoming: Incoming | None = None
         self._outgoing: Outgoing | None = None
-        self._from_log, self._discovered_at = from_log, 0.0
+        self._from_log = from_log
+        self._discovered_at = 0.0
         reads = (position, *topics_out.patterns) if position else ()
-        self._origins, self._receiver = Origins(domain_id, origin, reads), Receiver()
+        self._origins = Origins(domain_id, origin, reads)
+        self._receiver = Receiver()
         self._progress = Progress(self.report)
         self._receiver.on_forget = self._progress.forget
         self._known = KnownTopics(self.report)
@@ -110,7 +113,8 @@ class DdsAdapter(Adapter):
         assert self._incoming is not None
         assert self._outgoing is not None
         _LOG.info("connected to DDS domain %d", self._domain_id)
-        waiter, spool = ThreadPoolExecutor(1, "orderwire-dds"), member.spool
+        waiter = ThreadPoolExecutor(1, "orderwire-dds")
+        spool = member.spool
         save_s = SAVE_S if spool is None else max(SAVE_S, spool.sync_ms / 1_000)
         saving = asyncio.create_task(
             self._progress.keep_saving(self._writers, inbound.flush, save_s)
@@ -150,7 +154,9 @@ class DdsAdapter(Adapter):
 
     def _connect(self, inbound: Inbound) -> None:
         member = inbound.participant
-        naming, report, origins = self._naming, self.report, self._origins.written
+        naming = self._naming
+        report = self.report
+        origins = self._origins.written
         if (spool := member.spool) is not None:
             self._progress.open(
                 spool.directory, lambda dds: (naming.topic(dds) or "") in self.topics_in
@@ -228,9 +234,11 @@ class DdsAdapter(Adapter):
     ) -> None:
         """Read the domain. Return only if a better network interface has appeared."""
         inbound.source_waits = False
-        loop, check_at = asyncio.get_running_loop(), time.monotonic() + CHECK_S
+        loop = asyncio.get_running_loop()
+        check_at = time.monotonic() + CHECK_S
         while not self._stopping:
-            now, taken = time.monotonic(), self._take(node, incoming, outgoing)
+            now = time.monotonic()
+            taken = self._take(node, incoming, outgoing)
             if taken:
                 self._quiet_at = now + QUIET_S
             incoming.release(now)
@@ -279,7 +287,8 @@ class DdsAdapter(Adapter):
         slice_s = math.inf if self._stopping else SLICE_S
         incoming.discover(time.monotonic() + slice_s)
         outgoing.discover(time.monotonic() + slice_s)
-        has_peers, has_topics = bool(node.peers), incoming.has_found or outgoing.has_found
+        has_peers = bool(node.peers)
+        has_topics = incoming.has_found or outgoing.has_found
         if (has_peers and has_topics) or time.monotonic() >= self._discovered_at:
             if report_peers(
                 self.report,

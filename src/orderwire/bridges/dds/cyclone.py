@@ -69,7 +69,8 @@ class Node:
         """Returns a reader's samples with their sequence numbers."""
         self.peers: set[int] = set()
         """The present participants that are not bridges. `participants` updates it."""
-        self._take, self.write = _clayer.ddspy_take, _clayer.ddspy_write
+        self._take = _clayer.ddspy_take
+        self.write = _clayer.ddspy_write
         settings = configuration(key_hashes=key_hashes, interfaces=interfaces)
         self._domain = library.dds_create_domain(domain_id, settings.encode())
         if self._domain < 0:

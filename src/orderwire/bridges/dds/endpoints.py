@@ -110,7 +110,8 @@ class BuiltinReader:
 
     def take(self) -> Change | None:
         """Remove and return the next change, if there is one."""
-        loan, info = c_void_p(), _SampleInfo()
+        loan = c_void_p()
+        info = _SampleInfo()
         count = self._library.dds_take(self.id, byref(loan), byref(info), c_size_t(1), 1)
         self.was_empty = count < 1
         if self.was_empty:
@@ -180,7 +181,8 @@ class _Qos:
         return kind.value == _EXCLUSIVE
 
     def depth(self) -> int:
-        kind, depth = c_int(), c_int(1)
+        kind = c_int()
+        depth = c_int(1)
         self._library.dds_qget_history(self._qos, byref(kind), byref(depth))
         return -1 if kind.value == _KEEP_ALL else depth.value
 
@@ -190,14 +192,16 @@ class _Qos:
         return lifespan.value < INFINITE_NS
 
     def user_data(self) -> dict[str, str]:
-        data, size = c_void_p(), c_size_t()
+        data = c_void_p()
+        size = c_size_t()
         self._library.dds_qget_userdata(self._qos, byref(data), byref(size))
         text = ctypes.string_at(data, size.value).decode(errors="replace")
         self._library.dds_free(data)
         return {key: value for key, _, value in (each.partition("=") for each in text.split(";"))}
 
     def partitions(self) -> tuple[str, ...]:
-        count, addresses = c_uint32(), POINTER(c_void_p)()
+        count = c_uint32()
+        addresses = POINTER(c_void_p)()
         self._library.dds_qget_partition(self._qos, byref(count), byref(addresses))
         names = []
         for address in addresses[: count.value]:
@@ -207,7 +211,8 @@ class _Qos:
         return tuple(sorted(names))
 
     def accepts_xcdr1(self) -> bool:
-        count, values = c_uint32(), POINTER(ctypes.c_int16)()
+        count = c_uint32()
+        values = POINTER(ctypes.c_int16)()
         self._library.dds_qget_data_representation(self._qos, byref(count), byref(values))
         accepted = values[: count.value]
         self._library.dds_free(values)

@@ -57,7 +57,8 @@ class NodeGraph:
         report: Report,
     ) -> None:
         """`role_of` is `None` for a hidden topic. `has_rows`: a writer's samples reach a table."""
-        self._role_of, self._report = role_of, report
+        self._role_of = role_of
+        self._report = report
         self._members: dict[str, Member] = {}
         self._present: dict[int, Member] = {}
         self._departed_s: OrderedDict[str, float] = OrderedDict()
@@ -204,6 +205,7 @@ class HeaderSchedule:
         is_recent = self._bytes_left > 0 and 0 <= timestamp - self._timestamp < REPEAT_NS
         if is_recent and header == self._header:
             return False
-        self._header, self._timestamp = header, timestamp
+        self._header = header
+        self._timestamp = timestamp
         self._bytes_left = REPEAT_RATIO * len(header)
         return bool(header)

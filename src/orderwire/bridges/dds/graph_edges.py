@@ -226,7 +226,8 @@ class Edges:
             return Edge(Input(role.name, role.is_recorded, until_ns, is_heartbeat=True), {})
 
         requests = {reader.endpoint.profile for reader in readers}
-        matched, unmatched = [], []
+        matched = []
+        unmatched = []
         for writer in writers:
             if any(_matches(writer.endpoint.profile, each) for each in requests):
                 matched.append(writer)

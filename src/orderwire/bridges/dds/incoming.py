@@ -73,9 +73,13 @@ class Incoming:
         self.merge: Merge[Merged] = Merge(delay_s)
         progress = progress or Progress(report)
         self._losses = Losses(node.receiver, progress, report, is_recording=inbound.persistent)
-        self._origins, self._shares = origins, Shares()
-        self._node, self._inbound, self._topics = node, inbound, topics
-        self._naming, self._report = naming, report
+        self._origins = origins
+        self._shares = Shares()
+        self._node = node
+        self._inbound = inbound
+        self._topics = topics
+        self._naming = naming
+        self._report = report
         known = known or KnownTopics(report)
         self._readers = Readers(node, known, report)
         self._sources: dict[int, Source] = {}
@@ -151,9 +155,12 @@ class Incoming:
     def _follow(self, endpoint: Endpoint) -> None:
         source = self._sources.get(endpoint.handle)
         if source is not None:  # it is back after a network outage, or has changed its QoS
-            source.left_at, source.is_accounted = None, False
+            source.left_at = None
+            source.is_accounted = False
             if endpoint.has_lifespan and not source.endpoint.has_lifespan:
-                source.endpoint, source.waits, source.plain = endpoint, False, False
+                source.endpoint = endpoint
+                source.waits = False
+                source.plain = False
                 if writer := self._node.receiver.writer(source.writer):
                     writer.accounted = writer.arrived
         elif not self._is_own_bridge(endpoint):
@@ -227,7 +234,8 @@ class Incoming:
         return taken
 
     def _accept(self, samples: list[Taken], reader_id: int, now_s: float) -> None:
-        sources, add = self._sources, self.merge.add
+        sources = self._sources
+        add = self.merge.add
         for sample in samples:
             data, handle, timestamp, (_, key_hash, sequence, _, missing) = sample
             source = sources.get(handle)
@@ -239,7 +247,8 @@ class Incoming:
                 or source.missing != missing
             ) and (source := self._admit(reader_id, sample)) is None:
                 continue
-            source.sequence, key = sequence, source.key
+            source.sequence = sequence
+            key = source.key
             if source.instances:  # without a key hash, no sample may replace another
                 key = b"%s/%s" % (key, key_hash.hex().encode() or b"%d" % sequence)
             if timestamp > source.timestamp:
@@ -280,7 +289,8 @@ class Incoming:
                 source.early.append(sample)
             return None
         self._losses.count_skipped(source, sample)
-        endpoint, definition = source.endpoint, source.definition
+        endpoint = source.endpoint
+        definition = source.definition
         if not definition.is_settled and definition.check(data):
             self._change_channel(source)
         needs_checks = endpoint.bridge or endpoint.has_lifespan or not definition.is_settled
@@ -311,9 +321,11 @@ class Incoming:
         self._graph.invalidate()
 
     def _write(self, samples: list[Merged], until_s: float) -> None:
-        write, backlog = self._inbound.write, self._inbound.backlog
+        write = self._inbound.write
+        backlog = self._inbound.backlog
         self._shares.keep_last(len(backlog))
-        is_logged, write_directly = self._inbound.persistent, self._inbound.write_directly
+        is_logged = self._inbound.persistent
+        write_directly = self._inbound.write_directly
         due = iter(samples)
         try:
             for sample in due:
@@ -430,7 +442,8 @@ class Incoming:
 
     def _account_for_end(self, source: Source, life_s: float, now_s: float) -> None:
         """Forward or report the last samples of a writer that has left."""
-        source.is_accounted, profile = True, source.endpoint.profile
+        source.is_accounted = True
+        profile = source.endpoint.profile
         if source.endpoint.bridge and not source.sequence:
             return
         self.take(source.reader_id, now_s)
@@ -446,7 +459,8 @@ class Incoming:
                 when = "before it had matched" if never_matched else "while it was blocked"
                 why = f"their writer left {when}, so more may be missing than are counted"
                 self._losses.count_lost(source, discarded, why)
-                source.sequence, writer.accounted = writer.with_data, writer.arrived
+                source.sequence = writer.with_data
+                writer.accounted = writer.arrived
 
     def _forget(self, handle: int, source: Source) -> None:
         del self._sources[handle]

@@ -11,10 +11,14 @@ import struct
 import sys
 from typing import NamedTuple
 
-_GET_FLAGS, _GET_ADDRESS = 0x8913, 0x8915
+_GET_FLAGS = 0x8913
+_GET_ADDRESS = 0x8915
 _REQUEST = struct.Struct("16sH22x")
 """Linux's `struct ifreq`, with a name and flags."""
-_UP, _LOOPBACK, _POINT_TO_POINT, _MULTICAST = 0x1, 0x8, 0x10, 0x1000
+_UP = 0x1
+_LOOPBACK = 0x8
+_POINT_TO_POINT = 0x10
+_MULTICAST = 0x1000
 
 
 class Interface(NamedTuple):

@@ -45,7 +45,8 @@ class Losses:
     def count_skipped(self, source: Source, sample: Taken) -> None:
         """Account for the writer's samples between the last one that was forwarded and this one."""
         _, _, timestamp, (source.writer, _, sequence, arrived, source.missing) = sample
-        endpoint, writer = source.endpoint, self._receiver.writer(source.writer)
+        endpoint = source.endpoint
+        writer = self._receiver.writer(source.writer)
         if writer is None:
             return
         if lost := writer.newly_lost(source.missing, timestamp):
@@ -63,16 +64,21 @@ class Losses:
 
     def _count_earlier(self, source: Source, first: int, timestamp: int) -> None:
         """Account for the samples before the first one that the bridge has of a writer."""
-        endpoint, name, recording = source.endpoint, source.channel.name, self._report.recording
-        profile, created_s = endpoint.profile, source.created_s(timestamp)
+        endpoint = source.endpoint
+        name = source.channel.name
+        recording = self._report.recording
+        profile = endpoint.profile
+        created_s = source.created_s(timestamp)
         is_new = recording.had_started(created_s)
         is_in_run = self._is_recording and (is_new or source.was_found_late)
-        found_s, received_s = source.found_at - created_s, time.monotonic() - created_s
+        found_s = source.found_at - created_s
+        received_s = time.monotonic() - created_s
         is_brief = is_discovery_delay(profile.topic, first - 1, found_s, received_s)
         is_startup = source.is_of_starting_node and is_brief
         if first > 1 and is_in_run and not self._progress.knows(endpoint.guid):
             if is_startup:
-                reason, text = STARTUP, _STARTUP_NOTE
+                reason = STARTUP
+                text = _STARTUP_NOTE
             else:
                 reason = "earlier"
                 text = (

@@ -58,7 +58,8 @@ class WriterType:
     def __init__(
         self, dds_topic: str, wanted: TypeId, candidates: list[Schema], report: Report
     ) -> None:
-        self._dds_topic, self._report = dds_topic, report
+        self._dds_topic = dds_topic
+        self._report = report
         self._choice = Choice(candidates or [Schema(wanted.name, "cdr")])
         self._has_failed = False
         self.schema = self._choice.schema
@@ -79,7 +80,8 @@ class WriterType:
                     f"samples of {self._dds_topic!r} are forwarded, but do not decode and would "
                     f"become dead letters; give their writer's definition with --types ({error})"
                 )
-        self.schema, self.is_settled = self._choice.schema, self._choice.is_settled
+        self.schema = self._choice.schema
+        self.is_settled = self._choice.is_settled
         return self.schema is not before
 
 
@@ -90,7 +92,8 @@ class Naming:
         """`paths` are files or folders of type definitions. Raises SchemaError."""
         from orderwire.schemas.ros2 import Ros2Types  # imports rosbags
 
-        self._ros, self._report = ros, report
+        self._ros = ros
+        self._report = report
         paths = list(paths)
         self.has_files = bool(paths)
         self.types = Ros2Types(paths)

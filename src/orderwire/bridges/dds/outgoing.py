@@ -61,14 +61,18 @@ class Outgoing:
 
         Without `max_age_s`, each sample is sent however late. `now_ns` returns the group time.
         """
-        self._max_age_s, self._on_reader = max_age_s, on_reader
+        self._max_age_s = max_age_s
+        self._on_reader = on_reader
         self._freshness = Freshness(max_age_s, now_ns, report, self._offer) if max_age_s else None
         self._threads = ThreadPoolExecutor(WAITING_THREADS_MAX, "orderwire-dds-acks")
         self._readers: dict[int, _Target] = {}
         self.has_found = False
         """Whether a selected topic has had a DDS reader."""
         self._origins = origins
-        self._node, self._topics, self._naming, self._report = node, topics, naming, report
+        self._node = node
+        self._topics = topics
+        self._naming = naming
+        self._report = report
         self._targets: dict[str, dict[str, _Target]] = {}
         """By Orderwire topic and DDS type."""
         self._deserted: dict[_Target, None] = {}
@@ -198,7 +202,8 @@ class Outgoing:
         return any(each.profile.durable for each in self._targets.get(name, {}).values())
 
     def _publish(self, sample: Sample) -> None:
-        name, kept = sample.topic, is_last_value(sample)
+        name = sample.topic
+        kept = is_last_value(sample)
         if name not in self._targets and (names := self._naming.dds_names(name, sample.schema)):
             topic, type_name = names
             profile = Profile(
@@ -235,7 +240,8 @@ class Outgoing:
             )
 
     def _fits(self, sample: Sample, target: _Target) -> bool:
-        schema, profile = sample.schema, target.profile
+        schema = sample.schema
+        profile = target.profile
         if schema is not None and (schema.encoding, schema.name) != ("cdr", target.schema_name):
             self._report.mismatch(
                 f"incompatible type: {sample.topic!r} carries {schema.name} ({schema.encoding}), "
@@ -245,7 +251,9 @@ class Outgoing:
         return bool(target.writers) and _is_cdr(sample.data)
 
     def _write(self, sample: Sample, target: _Target, *, kept: bool) -> bool:
-        writers, profile, key = target.writers, target.profile, None
+        writers = target.writers
+        profile = target.profile
+        key = None
         if profile.durable and not kept:
             self._report.mismatch(
                 f"incompatible QoS: a reader of {profile.topic!r} requests transient-local, but "

@@ -41,7 +41,8 @@ class Moment(NamedTuple):
     @classmethod
     def of(cls, monotonic_s: float) -> Self:
         """Convert a value of `time.monotonic()`."""
-        clock, age_ns = GroupClock(), round((time.monotonic() - monotonic_s) * NS_PER_S)
+        clock = GroupClock()
+        age_ns = round((time.monotonic() - monotonic_s) * NS_PER_S)
         return cls(clock.boot_id, clock.monotonic_ns() - age_ns, clock.wall_ns() - age_ns)
 
     def monotonic_s(self) -> float:
@@ -103,7 +104,8 @@ class Progress:
             self._is_unreadable = True
             return
         self._stored = {k: v for k, v in saved.writers.items() if is_selected(v[0])}
-        self._inherited, self._was_killed = set(self._stored), not saved.stopped
+        self._inherited = set(self._stored)
+        self._was_killed = not saved.stopped
         self._exact_since = saved.exact_since
         self._unconfirmed = set(self._stored)
         if self._was_killed:

@@ -20,7 +20,8 @@ class Reader:
     """Serves the writers with one profile. Others may match it too."""
 
     def __init__(self, entity: Any, profile: Profile, number: int, samples_max: int) -> None:
-        self.entity, self.profile = entity, profile
+        self.entity = entity
+        self.profile = profile
         self.crowded_samples = samples_max // 8
         """A reader that collects this many between two rounds needs more frequent rounds."""
         self.number = number
@@ -63,7 +64,9 @@ class Readers:
     """Has one reader per profile."""
 
     def __init__(self, node: Node, known: KnownTopics, report: Report) -> None:
-        self._node, self._known, self._report = node, known, report
+        self._node = node
+        self._known = known
+        self._report = report
         self.by_id: dict[int, Reader] = {}
         self._numbers = itertools.count()
         self._by_topic: dict[str, dict[Profile, Reader]] = {}

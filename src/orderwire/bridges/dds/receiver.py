@@ -47,7 +47,9 @@ and `missing` at that time."""
 Taken: TypeAlias = tuple[bytes, int, int, Label]
 """A sample's data, its writer's handle, its source timestamp and its label."""
 
-_FROM_SER, _FROM_SER_IOV, _FROM_KEYHASH = 2, 3, 4
+_FROM_SER = 2
+_FROM_SER_IOV = 3
+_FROM_KEYHASH = 4
 _KEY_ONLY = 1
 """SDK_KEY."""
 _FRAGMENT = struct.Struct("P16xHHH")
@@ -57,7 +59,8 @@ _PACKET_AT = 48
 _PREFIX = struct.Struct("8x12s")
 _SUBMESSAGE = struct.Struct("=12x4siI")
 """The writer's id and sequence number in DATA and DATA_FRAG, already in the host's byte order."""
-_BUFFER, _HASH = struct.Struct("PN"), struct.Struct("I")
+_BUFFER = struct.Struct("PN")
+_HASH = struct.Struct("I")
 _HASH_AT, _DATA_AT, _KEY_AT = 8, 64, 80
 """Offsets in `struct ddspy_serdata`."""
 _BASE_HASH_AT = 16
@@ -103,7 +106,8 @@ class RemoteWriter(ctypes.Structure):
         """Return how many of a sample's `missing` no other sample has reported."""
         if missing <= self._reported:
             return 0
-        lost, self._reported = missing - self._reported, missing
+        lost = missing - self._reported
+        self._reported = missing
         is_history = timestamp <= self._first_ns and time.monotonic() < self._history_until_s
         return 0 if is_history else lost
 
@@ -168,7 +172,8 @@ class Receiver:
         self._memory = memoryview((ctypes.c_char * sys.maxsize).from_address(0)).cast("B")
         """The address space. `struct` reads it several times faster than ctypes."""
         self._thread = threading.local()
-        self._arrived, self._cpu_s = False, 0.0
+        self._arrived = False
+        self._cpu_s = 0.0
 
     def install(
         self, library: Any, operations: Any, disposals: c_int64, *, instances: bool, gaps: bool
@@ -178,8 +183,10 @@ class Receiver:
         With `instances`, Cyclone gets each sample's key hash as its key, or else its writer. With
         `gaps`, a writer's history lacks the samples that later ones with their key have replaced.
         """
-        memory, thread = self._memory, self._thread
-        writers, slots = self._writers, self._slots
+        memory = self._memory
+        thread = self._thread
+        writers = self._writers
+        slots = self._slots
         original = operations[_FROM_SER]
         copy = ctypes.PYFUNCTYPE(*_DESERIALISE)(original)
         copy_vector = ctypes.PYFUNCTYPE(c_void_p, c_void_p, c_int, c_size_t, c_void_p, c_size_t)(
@@ -210,7 +217,8 @@ class Receiver:
             packet += _PACKET_AT
             memory[data + 1] = memory[packet + payload + 1]  # the byte order
             entity, high, low = _SUBMESSAGE.unpack_from(memory, packet + submessage)
-            guid, sequence = _PREFIX.unpack_from(memory, packet)[0] + entity, high << 32 | low
+            guid = _PREFIX.unpack_from(memory, packet)[0] + entity
+            sequence = high << 32 | low
             if (writer := writers.get(guid)) is None:
                 writer = self._add_writer(guid, sequence, HISTORY_S if gaps else 0)
             if slots[writer.slot] != (address := ctypes.addressof(writer)):
@@ -221,7 +229,8 @@ class Receiver:
                     # The topic may have got another counter while the writer was away.
                     disposed = max(0, disposals.value - writer.disposals)
                     writer.missing += max(0, skipped - disposed)
-                writer.sequence, writer.disposals = sequence, disposals.value
+                writer.sequence = sequence
+                writer.disposals = disposals.value
                 if kind != _KEY_ONLY and sequence > writer.with_data:
                     writer.with_data = sequence
                     writer.arrived += 1
@@ -285,7 +294,8 @@ class Receiver:
 
     def yield_if_busy(self) -> None:
         """Let the receive thread catch up: a busy thread passes on the GIL only every 5 ms."""
-        before_s, self._cpu_s = self._cpu_s, time.thread_time()
+        before_s = self._cpu_s
+        self._cpu_s = time.thread_time()
         if self._cpu_s - before_s > BUSY_S:
             self._arrived, end = True, time.monotonic() + BUSY_S
             while self._arrived and time.monotonic() < end:
@@ -310,7 +320,9 @@ class Receiver:
         if self.layout_problem:
             raise OSError(self.layout_problem)
         memory = self._memory
-        read_buffer, read_label, label_size = _BUFFER.unpack_from, TRAILER.unpack_from, TRAILER.size
+        read_buffer = _BUFFER.unpack_from
+        read_label = TRAILER.unpack_from
+        label_size = TRAILER.size
         pointers: list[Any] = self._serdata[:count]
         infos = _INFO.iter_unpack(self._infos)
         taken: list[Taken] = []

@@ -26,8 +26,12 @@ class Source:
         channel: Channel,
         via: bytes,
     ) -> None:
-        self.name, self.definition = name, definition
-        self.endpoint, self.reader, self.channel, self.via = endpoint, reader, channel, via
+        self.name = name
+        self.definition = definition
+        self.endpoint = endpoint
+        self.reader = reader
+        self.channel = channel
+        self.via = via
         self.waits = endpoint.profile.reliable and endpoint.depth < 1 and not endpoint.has_lifespan
         self.shortcut: Shortcut | None = None
         """For `Inbound.write_directly` to its channel, if that is possible."""
@@ -76,7 +80,8 @@ class Source:
         Both times are from the writer's clock, unless its application sets the timestamps. If this
         host's clock is a little later, the sample may have waited, so the greater age counts.
         """
-        created_ns, now_ns = self.endpoint.created_ns, time.time_ns()
+        created_ns = self.endpoint.created_ns
+        now_ns = time.time_ns()
         if timestamp_ns >= created_ns and not 0 <= now_ns - timestamp_ns <= _WAIT_NS:
             now_ns = timestamp_ns
         return min(self.found_at, time.monotonic() - (now_ns - created_ns) / NS_PER_S)

@@ -55,7 +55,8 @@ from orderwire.persistence.durability import TransientLocal
 
 _LOG = logging.getLogger(__name__)
 
-RECONNECT_MIN_S, RECONNECT_MAX_S = 0.1, 5.0
+RECONNECT_MIN_S = 0.1
+RECONNECT_MAX_S = 5.0
 ORDERED_TOPICS_MAX = 32
 """MQTT itself orders messages only within a topic."""
 LATE_S = 5.0
@@ -66,7 +67,8 @@ RETAINED_S = 3.0
 """How long the report of a connection waits for its retained messages."""
 ROUTES_MAX, SHARED_ROUTES_MAX = 4 * WRITERS_MAX, 8_192
 """Cached topics. In a shared Kafka topic, memory should not grow with their number."""
-_WATCH_S, _TIMER_SLACK_S = 1.0, 0.001
+_WATCH_S = 1.0
+_TIMER_SLACK_S = 0.001
 _RETAINED = TransientLocal()
 _BRIEF_S = 2 * RECONNECT_MAX_S
 _STALL = (
@@ -107,13 +109,15 @@ class MqttAdapter(Adapter):
 
         selected = Selection([*map(unshared, topics_in.patterns)], topics_in.excluded)
         super().__init__(selected, topics_out)
-        self._server, self._protocols = server, protocols
+        self._server = server
+        self._protocols = protocols
         self._address = join_address(server.host, server.port)
         self._given_origin = origin
         self._origins: list[bytes] = []
         self._aliases: set[bytes] = set()
         """All names of the server, including those that it has without `origin`."""
-        self._retained_out, self._sessions = retained, sessions
+        self._retained_out = retained
+        self._sessions = sessions
         self._max_age_s = max_age_s
         self.holds_writers = not max_age_s
         self._subscription = Subscription(
@@ -144,7 +148,8 @@ class MqttAdapter(Adapter):
         self._queue = ServerQueue(self.report, queue_size)
         self._queue.use(protocols[0])
         self._batch_timer: asyncio.TimerHandle | None = None
-        self._arrived, self._settled = asyncio.Event(), asyncio.Event()
+        self._arrived = asyncio.Event()
+        self._settled = asyncio.Event()
         self._publisher = Publisher(self.report, self._published, self._on_publish_result)
         self._echoes = Echoes()
         self.report.set_connected("mqtt", False)
@@ -153,7 +158,8 @@ class MqttAdapter(Adapter):
         """See `Adapter.run`. Raises OSError if the first login or certificate is rejected."""
         if self._owed and not self._inbound.complete:
             self._owed.clear()
-        self._inbound, self._subscribed = inbound, False
+        self._inbound = inbound
+        self._subscribed = False
         inbound.ordered_topics_max = ORDERED_TOPICS_MAX
         self._routes.clear()
         self._shortcuts.clear()
@@ -210,7 +216,8 @@ class MqttAdapter(Adapter):
                     )
 
     async def _stay_connected(self) -> None:
-        backoff, reported = Backoff(RECONNECT_MIN_S, RECONNECT_MAX_S), ""
+        backoff = Backoff(RECONNECT_MIN_S, RECONNECT_MAX_S)
+        reported = ""
         while True:
             began = time.monotonic()
             try:
@@ -238,7 +245,8 @@ class MqttAdapter(Adapter):
             await asyncio.sleep(backoff.next())
 
     async def _connect_and_serve(self) -> None:
-        connection, lasts = await self._resume(), bool(self._server.session_s)
+        connection = await self._resume()
+        lasts = bool(self._server.session_s)
         if not connection.session_present:
             self._owed.clear()
             self._retained.may_be_outdated = True
@@ -268,7 +276,8 @@ class MqttAdapter(Adapter):
 
     def _work_of(self, connection: Connection) -> list[Coroutine[Any, Any, None]]:
         """Return the tasks that last as long as a connection at most."""
-        subscription, has_values = self._subscription, asyncio.Event()
+        subscription = self._subscription
+        has_values = asyncio.Event()
         work = [self._start_serving(connection, has_values), self._queue.drain(connection)]
         if filters := subscription.retaining:
             replay = partial(subscription.request_replay, connection)
@@ -335,7 +344,8 @@ class MqttAdapter(Adapter):
         return connection
 
     def _name_origin(self, connection: Connection) -> None:
-        self._named, (host, port) = connection, connection.peer
+        self._named = connection
+        (host, port) = connection.peer
         # One name may have several addresses, and one address several names.
         hosts = [] if is_loopback(host) else [self._server.host, host]
         if is_loopback(host) or host == connection.own_host:
@@ -349,7 +359,8 @@ class MqttAdapter(Adapter):
         if self._connection is not None:
             since_s = self._connection.read_at
             self._connection.close()
-        self._connection, self._is_serving = None, False
+        self._connection = None
+        self._is_serving = False
         self._due = []
         self._publisher.disconnect()
         self._retained.end_replay()
@@ -360,9 +371,13 @@ class MqttAdapter(Adapter):
 
     def _receive(self, messages: list[Message]) -> None:
         """Write the messages of one read, and acknowledge those that need not be stored."""
-        connection, inbound, owed = self._connection, self._inbound, self._owed
+        connection = self._connection
+        inbound = self._inbound
+        owed = self._owed
         assert connection is not None
-        subscription, due, size = self._subscription, [], 0
+        subscription = self._subscription
+        due = []
+        size = 0
         leaves_to_session = self._stopping and self._server.session_s
         may_take_shortcuts = connection.protocol is not Protocol.V311 and not self._echoes
         for message in messages:
@@ -463,12 +478,11 @@ class MqttAdapter(Adapter):
         if len(self._routes) >= (SHARED_ROUTES_MAX if self._inbound.shares_log else ROUTES_MAX):
             self._routes = {k: v for k, v in self._routes.items() if v and v[0].writer}
             self._shortcuts = {k: v for k, v in self._shortcuts.items() if k in self._routes}
-        name, route = topic_name(topic), None
+        name = topic_name(topic)
+        route = None
         if self._subscription.selects(name, topic, self._connection):
-            channel, headers = (
-                self._inbound.channel(name, _RETAINED),
-                {VIA: b" ".join(self._origins)},
-            )
+            channel = self._inbound.channel(name, _RETAINED)
+            headers = {VIA: b" ".join(self._origins)}
             if (name != topic and is_shortened(name, topic)) or not channel.name.endswith(name):
                 headers[TOPIC] = topic.encode()
             route = channel, headers
@@ -480,7 +494,9 @@ class MqttAdapter(Adapter):
     def _forward(
         self, message: Message, connection: Connection, channel: Channel, headers: dict[str, bytes]
     ) -> None:
-        inbound, key, payload = self._inbound, None, message.payload
+        inbound = self._inbound
+        key = None
+        payload = message.payload
         self._has_received = True
         if NAMESPACE in message.topic:
             headers = headers | self._sequences.headers(message, time.monotonic())
@@ -489,7 +505,8 @@ class MqttAdapter(Adapter):
             if own := message.properties and headers_of(message.properties):
                 publisher = own.pop(PUBLISHER, b"").decode(errors="replace")
                 looped = bool(publisher) and publisher in inbound.participant.members
-                key, earlier = own.pop(KEY, None), own.get(VIA, b"").split()
+                key = own.pop(KEY, None)
+                earlier = own.get(VIA, b"").split()
                 via = b" ".join(dict.fromkeys([*earlier, *self._origins]))
                 headers = own | headers | {VIA: via}
         else:
@@ -510,7 +527,9 @@ class MqttAdapter(Adapter):
             await self._arrived.wait()
             self._arrived.clear()
             self._pacer.end_batch(time.monotonic())
-            connection, due, self._due = self._connection, self._due, []
+            connection = self._connection
+            due = self._due
+            self._due = []
             with self.report.waiting(*_STALL):
                 await self._inbound.drain()
                 if self._connection is not None:
@@ -526,7 +545,8 @@ class MqttAdapter(Adapter):
 
     def _check_batch(self) -> None:
         """Start a round of acknowledgements, unless further messages may share its sync."""
-        loop, timer = asyncio.get_running_loop(), self._batch_timer
+        loop = asyncio.get_running_loop()
+        timer = self._batch_timer
         delay_s = 0 if self._stopping else self._pacer.delay_s(time.monotonic())
         if timer is not None:
             if delay_s and timer.when() <= loop.time() + delay_s + _TIMER_SLACK_S:
@@ -561,7 +581,8 @@ class MqttAdapter(Adapter):
         elif sample.replayed and self._is_old(sample) and not self._retains(sample):
             self.report.events["out", "old"] += 1
         else:
-            name, retain = self._inbound.participant.name, self._retains(sample)
+            name = self._inbound.participant.name
+            retain = self._retains(sample)
             expires_s = time.monotonic() + self._lifetime_s(sample)
             self._publisher.publish(Publication(sample, topic_of(sample), retain, name, expires_s))
 
@@ -611,7 +632,8 @@ class MqttAdapter(Adapter):
     def _on_publish_result(self, publication: Publication, is_accepted: bool) -> None:
         if self._connection is None:
             return
-        topic, payload = publication.topic, publication.sample.data
+        topic = publication.topic
+        payload = publication.sample.data
         if is_accepted and publication.retain and publication.sample.topic in self.topics_in:
             self._retained.add(Message(0, 0, True, False, topic, payload))
         if not self._may_echo(publication):

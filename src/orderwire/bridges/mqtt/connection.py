@@ -31,7 +31,11 @@ _BUSY = ("Server unavailable", "Connection rate exceeded", *THROTTLING.values())
 _READ_BYTES = 1 << 16
 _CLOSING_READS = 256
 _LENGTH_BYTES_MAX = 4
-_PUBLISH, _PUBACK, _PUBREL, _PINGRESP, _DISCONNECT = 3, 4, 6, 13, 14
+_PUBLISH = 3
+_PUBACK = 4
+_PUBREL = 6
+_PINGRESP = 13
+_DISCONNECT = 14
 _UNSUBSCRIBE_FILTERS_MAX = 8
 """Per packet. Some hosted servers disconnect above this."""
 
@@ -94,15 +98,18 @@ class Connection:
         from paho.mqtt import client as paho
         from paho.mqtt.enums import CallbackAPIVersion
 
-        self.protocol, self._server = protocol, server
-        self._on_message, self._on_read = on_message, on_read
+        self.protocol = protocol
+        self._server = server
+        self._on_message = on_message
+        self._on_read = on_read
         self._on_acknowledged = on_acknowledged
         self._loop = asyncio.get_running_loop()
         self.closed: asyncio.Future[Exception] = self._loop.create_future()
         self._response: asyncio.Future[Any] = self._loop.create_future()
         self.limits: dict[str, Any] = {}
         self.session_present = self.is_throttled = False
-        self.peer, self.own_host = ("", 0), ""
+        self.peer = ("", 0)
+        self.own_host = ""
         self._descriptor = -1
         self._reads = self._reads_at_tick = self._unsubscribing = 0
         self._partial, self._packet_bytes = bytearray(), 0
@@ -110,7 +117,8 @@ class Connection:
         self._unacknowledged = 0
         self._held: list[Message] | None = None
         """Acknowledgements that wait for the response to a `ping`."""
-        self._has_acknowledged, self._pinging = asyncio.Event(), asyncio.Lock()
+        self._has_acknowledged = asyncio.Event()
+        self._pinging = asyncio.Lock()
         self._pings: deque[asyncio.Future[int]] = deque()
         self._paused = self._is_watching = self._is_writing = False
         self.read_pause_s = 0.0
@@ -148,7 +156,8 @@ class Connection:
         for name in ("_send_pingreq", "_send_publish", "_packet_queue", "_sock_recv"):
             assert hasattr(client, name), "unsupported version of paho-mqtt"
         client._send_pingreq = send_ping  # also counts those of the keep-alive
-        client.on_publish, client.on_unsubscribe = written, unsubscribed
+        client.on_publish = written
+        client.on_unsubscribe = unsubscribed
         client.on_connect = lambda _client, _data, *response: self._response.set_result(response)
         client.on_subscribe = client.on_connect
 
@@ -187,7 +196,8 @@ class Connection:
         self.session_present, self.limits = flags.session_present, vars(properties)
 
     def _connect(self, connected: Future[None]) -> None:
-        server, options = self._server, {}
+        server = self._server
+        options = {}
         if self.protocol is Protocol.V5:
             asked = {"SessionExpiryInterval": server.session_s, "ReceiveMaximum": RECEIVE_MAX}
             options = {"clean_start": not server.session_s, "properties": pack("CONNECT", asked)}
@@ -292,7 +302,8 @@ class Connection:
         if not self.limits.get("MaximumQoS", 1):
             return int(client.publish(topic, payload, 0, retain, properties).mid)
         mid = repeats or client._mid_generate()
-        name, dup = topic.encode(), bool(repeats)
+        name = topic.encode()
+        dup = bool(repeats)
         client._send_publish(mid, name, payload, 1, retain, dup, properties=properties)
         return int(mid)
 
@@ -330,7 +341,8 @@ class Connection:
         While the server has a queue, it refills its in-flight window after each acknowledgement.
         The queue is therefore empty once fewer messages are unacknowledged than before.
         """
-        before, deadline = 1, self._loop.time() + CATCH_UP_S
+        before = 1
+        deadline = self._loop.time() + CATCH_UP_S
         while (count := await self.ping()) is not None and self._loop.time() < deadline:
             if count < before:
                 return True
@@ -342,7 +354,8 @@ class Connection:
         return False
 
     def _release(self) -> None:
-        held, self._held = self._held, None
+        held = self._held
+        self._held = None
         self.acknowledge(held or [])
 
     def pause(self) -> None:
@@ -403,7 +416,8 @@ class Connection:
             self._next_read.cancel()
         if self._paused or self._descriptor < 0:
             return
-        stream, self.read_pause_s = self.client.socket(), 0.0
+        stream = self.client.socket()
+        self.read_pause_s = 0.0
         try:
             if data := _receive(stream):
                 self._reads, self.read_at = self._reads + 1, time.monotonic()
@@ -427,12 +441,17 @@ class Connection:
             self._partial += data
             if len(self._partial) < self._packet_bytes:
                 return
-            data, self._partial = bytes(self._partial), bytearray()
+            data = bytes(self._partial)
+            self._partial = bytearray()
         messages: list[Message] = []
-        at, size, is_v5 = 0, len(data), self.protocol is Protocol.V5
+        at = 0
+        size = len(data)
+        is_v5 = self.protocol is Protocol.V5
         self._packet_bytes = 0
         while at + 1 < size:
-            header, length, start = data[at], data[at + 1], at + 2
+            header = data[at]
+            length = data[at + 1]
+            start = at + 2
             if length > 127:
                 try:
                     length, start = read_varint(data, at + 1, _LENGTH_BYTES_MAX)

@@ -70,7 +70,8 @@ def properties_of(sample: Sample, publisher: str) -> dict[str, Any]:
         else:
             name = _text(name.encode()) or ascii(name)[1:-1]
             if text is None:
-                name, text = name + _BINARY, base64.b64encode(value).decode()
+                name = name + _BINARY
+                text = base64.b64encode(value).decode()
                 size = len(text)
             pairs.append((name, text))
         if (size := max(size, len(name.encode()))) > STRING_BYTES_MAX:

@@ -193,7 +193,8 @@ class Replay:
     """
 
     def __init__(self, filters: Sequence[str], qos: int) -> None:
-        self._filters, self._qos = filters, qos
+        self._filters = filters
+        self._qos = qos
         self._arrived: Counter[str] = Counter()
         self.count = self.queued = 0
         self.seems_complete = False
@@ -239,7 +240,9 @@ class Snapshot:
     """
 
     def __init__(self, main: Connection, values: Values, write: Callable[[Message], None]) -> None:
-        self._main, self._values, self._write = main, values, write
+        self._main = main
+        self._values = values
+        self._write = write
         self.outdated: set[str] = set()
         self._changed: dict[str, Message] = {}
         self._topics: set[str] = set()
@@ -273,7 +276,8 @@ class Snapshot:
                 self._changed[message.topic] = message
 
     async def _write_changed(self) -> None:
-        changed, self._changed = self._changed, {}
+        changed = self._changed
+        self._changed = {}
         while changed and not await self._main.catch_up():  # it may bring the same change
             await asyncio.sleep(QUIET_S)
         for topic, message in changed.items():
@@ -291,7 +295,9 @@ class Retained:
 
     def __init__(self, report: Report, scope: str, write: Callable[[Message], None]) -> None:
         """`write` takes the values that do not come from the main connection."""
-        self._report, self._scope, self._write = report, scope, write
+        self._report = report
+        self._scope = scope
+        self._write = write
         self.values = Values(scope)
         self._replay: Replay | None = None
         self._snapshot: Snapshot | None = None

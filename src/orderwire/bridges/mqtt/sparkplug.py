@@ -30,8 +30,10 @@ NODES_MAX = 100_000
 _NUMBERED = re.compile(
     r"(?P<group>(?:.*/)?spBv1\.0/[^/]+)/(?P<kind>[ND]BIRTH|[ND]DATA|[ND]DEATH)/(?P<id>[^/]+)(/[^/]+)?"
 )
-_TIME_FIELD, _SEQ_FIELD = 1, 3
-_VARINT, _LENGTH_DELIMITED = 0, 2
+_TIME_FIELD = 1
+_SEQ_FIELD = 3
+_VARINT = 0
+_LENGTH_DELIMITED = 2
 _VARINT_BYTES_MAX = 10
 
 
@@ -42,7 +44,9 @@ class _Saved(msgspec.Struct):
 
 def _time_and_number(payload: bytes) -> tuple[int, int | None]:
     """Read the top level of a payload, so that the bridge needs no Protobuf library."""
-    at, sent_ms, number = 0, 0, None
+    at = 0
+    sent_ms = 0
+    number = None
     try:
         while at < len(payload) and (number is None or not sent_ms):
             tag, at = read_varint(payload, at, _VARINT_BYTES_MAX)
@@ -77,7 +81,8 @@ class Sequences:
 
     def __init__(self, report: Report, receives_all: Callable[[str], bool]) -> None:
         """`receives_all` returns whether the bridge gets every message of an MQTT topic."""
-        self._report, self._receives_all = report, receives_all
+        self._report = report
+        self._receives_all = receives_all
         self._checked: dict[str, bool] = {}
         self._nodes: dict[str, _Followed] = {}
         self._unsettled: set[str] = set()
@@ -103,7 +108,9 @@ class Sequences:
             return headers
         if (followed := self._nodes.get(name)) is None:
             followed = self._nodes[name] = _Followed(Node(), now_s, is_new=True)
-        node, previous_s, followed.seen_s = followed.node, followed.seen_s, now_s
+        node = followed.node
+        previous_s = followed.seen_s
+        followed.seen_s = now_s
         is_next = node.last is not None and number == (node.last + 1) % MODULUS
         may_be_old = (message.retain or message.dup) and not is_next
         if topic["kind"] == "NBIRTH":
@@ -123,7 +130,8 @@ class Sequences:
             if topic["kind"] == "NBIRTH" and order:
                 self._unborn.pop(name, None)
             elif topic["kind"] != "NBIRTH" and followed.is_new:
-                headers[SKIPPED], self._unborn[name] = UNKNOWN, now_s + REORDER_S
+                headers[SKIPPED] = UNKNOWN
+                self._unborn[name] = now_s + REORDER_S
             followed.is_new = False
         if not node.is_settled:
             self._unsettled.add(name)

@@ -106,14 +106,16 @@ class Session:
         """Take a message, and return its `Order` unless it is the next one."""
         while self.steps and self.steps[0].message.arrived_s + REORDER_S <= message.arrived_s:
             self.steps.popleft()
-        skipped, position = self.gap_before(message), self._gap_for(message)
+        skipped = self.gap_before(message)
+        position = self._gap_for(message)
         filled = None if position is None else (position, self.awaited.pop(position))
         self.steps.append(_Step(message, self.high, self.newest_ms, filled))
         if skipped is None:
             return Order.LATE if filled else Order.EARLY
         self.newest_ms = message.sent_ms
         if self.high is None:
-            self.high, self.joined_s = message.number, message.arrived_s
+            self.high = message.number
+            self.joined_s = message.arrived_s
             return Order.EARLY
         self.high += skipped + 1
         if skipped:
@@ -145,7 +147,8 @@ class Session:
         due = {at: by for at, by in self.awaited.items() if by.arrived_s + REORDER_S <= now_s}
         # If a jump includes the number of an NBIRTH, the numbers before it may never have existed.
         births = {id(by): at for at, by in due.items() if self._may_be_birth(at)}
-        lost, self.lost = self.lost, []
+        lost = self.lost
+        self.lost = []
         for position, by in due.items():
             del self.awaited[position]
             if position >= births.get(id(by), position):
@@ -204,12 +207,14 @@ class Node:
         if message.kind == "NBIRTH":
             return self._start(message), 0
         session = self._session_of(message)
-        skipped, order = session.gap_before(message), session.add(message)
+        skipped = session.gap_before(message)
+        order = session.add(message)
         return order if session is self.sessions[-1] else Order.OLD, skipped or 0
 
     def _start(self, birth: Numbered) -> Order | None:
         earlier = self.sessions[-1]
-        taken, earlier.closes_s = earlier.take_back(birth), birth.arrived_s + REORDER_S
+        taken = earlier.take_back(birth)
+        earlier.closes_s = birth.arrived_s + REORDER_S
         session = Session(birth.number, birth.sent_ms, birth.sent_ms, birth.number == 0)
         self.sessions.append(session)
         for message in taken:

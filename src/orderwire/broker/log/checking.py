@@ -65,7 +65,8 @@ def checked(
     batches that may hold `unpacked_bytes`. Raises StorageError.
     """
     unpack = _CHECKED.unpack_from
-    epoch_now, epoch_until = epochs.at(offset), epochs.next_change(offset)
+    epoch_now = epochs.at(offset)
+    epoch_until = epochs.next_change(offset)
     wanted = PIECE_BYTES
     start = position
     has_empty = False
@@ -92,7 +93,8 @@ def checked(
                     wanted = max(batch_end - at, PIECE_BYTES)
                     break
                 if offset >= epoch_until:
-                    epoch_now, epoch_until = epochs.at(offset), epochs.next_change(offset)
+                    epoch_now = epochs.at(offset)
+                    epoch_until = epochs.next_change(offset)
                 if epoch != epoch_now:
                     fault = f"epoch {epoch}, expected {epoch_now}"
                     fault = f"at byte {position + at}, offset {offset}: {fault}"

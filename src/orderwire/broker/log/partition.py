@@ -332,8 +332,10 @@ class PartitionLog:
             self.producers.note(producer_id, producer_epoch, noted, now_ms)
         if admitted.transactional:
             self.producers.transactions.note_all(records, now_ms)
-        active.written_ms, active.modified_ms = now_ms, None
-        history, count = self._history, len(admitted.batches)
+        active.written_ms = now_ms
+        active.modified_ms = None
+        history = self._history
+        count = len(admitted.batches)
         self._batches_since_checkpoint += count
         history.batches_left -= count
         if history.batches_left <= 0:
@@ -860,7 +862,8 @@ class PartitionLog:
         """Switch to the compacted segment, once the decision is durable. Raises StorageError."""
         if self._swap is None:
             return
-        (old, new), self._swap = self._swap, None
+        (old, new) = self._swap
+        self._swap = None
         try:
             self.compaction.move_files()
             new.file = self._storage.open(segment_name(new.base_offset, LOG))
@@ -973,10 +976,8 @@ class PartitionLog:
 
     def rebuild_snapshot(self, base: int, now_ms: int) -> None:
         """Store the producers' state at a segment's base offset durably. Raises StorageError."""
-        before, interval = (
-            self._segments[: self._bases.index(base)],
-            self.config.index_interval_bytes,
-        )
+        before = self._segments[: self._bases.index(base)]
+        interval = self.config.index_interval_bytes
         table = producers_of(self._storage, before, self.epochs, interval, now_ms)
         self._storage.replace_file(segment_name(base, PRODUCERS), table.to_bytes(base))
 

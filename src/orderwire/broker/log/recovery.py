@@ -177,7 +177,8 @@ def open_segments(
 
 def _restore_indexes(storage: Storage, opened: Opened, config: LogConfig) -> None:
     """Rebuild lost indexes now. Otherwise a read would scan their segments on the event loop."""
-    names, left = set(storage.names()), _VERIFIED_BYTES
+    names = set(storage.names())
+    left = _VERIFIED_BYTES
     for segment in reversed(opened.segments[:-1]):
         if left > 0 or segment_name(segment.base_offset, INDEX) not in names:
             with suppress(LogDamaged):  # reported by the read that meets it
@@ -298,9 +299,11 @@ def _recover(
             _check_size(file, row, may_have_grown=row is durable.last)
             segment.began_ms = row.began_ms
             if row is not durable.last:
-                segment.next_offset, segment.newest_ms = row.next_offset, row.newest_ms
+                segment.next_offset = row.next_offset
+                segment.newest_ms = row.newest_ms
                 continue
-            behind, producers = durable.found, durable.producers
+            behind = durable.found
+            producers = durable.producers
         else:
             if base == durable.end:  # even if the earlier segments are deleted
                 producers = durable.producers

@@ -286,7 +286,8 @@ class Replicas:
 
         They ignore it until the next connection, so it must reopen through `lost`.
         """
-        topic, index = partition.of, partition.index
+        topic = partition.of
+        index = partition.index
         self._send_offline(topic, index, self._connected)
         states = self.disks.states
         if any(states.get(BrokerId(other), "") is None for other in topic.replicas[index]):
@@ -345,13 +346,15 @@ class Replicas:
 
         That leader cannot resign if a write has blocked its event loop.
         """
-        disks, space = self.disks, self._broker.space
+        disks = self.disks
+        space = self._broker.space
         full = disks.stays_full(now, full=space is not None and space.full is not None)
         if not (full or disks.hung or self._closed_at or DiskState.HUNG in disks.states.values()):
             return
         exhausted = full and not disks.hung and space is not None and space.exhausted
         for partition in self._all():
-            replica, topic = partition.replica, partition.of
+            replica = partition.replica
+            topic = partition.of
             if replica is None or (view := replica.view) is None or partition.given_up:
                 continue
             leader = view.original
@@ -437,7 +440,8 @@ class Replicas:
         if self.settling.misses_any:
             self.later(partial(self.settling.look, partition.topic_id, partition.index))
         while self._later and not self._depth:
-            later, self._later = self._later, []
+            later = self._later
+            self._later = []
             for work in later:
                 work(now)
 
@@ -584,7 +588,8 @@ class Replicas:
         now: Instant,
     ) -> None:
         """Pass a newly opened replica its view, its connections and the queued messages."""
-        topic, index = opening.topic, opening.index
+        topic = opening.topic
+        index = opening.index
         del self._opening[topic.topic_id, index]
         if opening.gone:
             replica.close()

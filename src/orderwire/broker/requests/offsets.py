@@ -230,7 +230,8 @@ def _deletion(
         and leader is not None
         and leader != broker.replicas.me
     ):  # this broker leads the client's lane, but only the partition's leader moves the start
-        cluster, topic = broker.replicas.cluster, partition.of
+        cluster = broker.replicas.cluster
+        topic = partition.of
 
         def begin(done: Done) -> None:
             def responded(result: int | Refused) -> None:

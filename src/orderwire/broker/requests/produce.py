@@ -253,7 +253,8 @@ def _store(
     broker: BrokerState, partition: Partition, records: memoryview, now: Instant
 ) -> Appended | Refused:
     """Append at a standalone broker."""
-    refused, log = broker.refused, partition.log
+    refused = broker.refused
+    log = partition.log
     if (
         refused.has_any
         and (batch := refused.batch_of(records)) is not None

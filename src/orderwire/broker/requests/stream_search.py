@@ -69,7 +69,8 @@ class _Scan:
                         leader_epoch=header.leader_epoch,
                     )
                     self.found[stream] = record.offset, bytes(batch)
-            self.offset, self.epoch = header.last_offset + 1, header.leader_epoch
+            self.offset = header.last_offset + 1
+            self.epoch = header.leader_epoch
 
     def result(self) -> bytes:
         """Return batches that take a consumer to the end of what was searched."""
@@ -94,7 +95,8 @@ class StreamSearch(FetchPlan):
         streams: set[bytes],
     ) -> None:
         super().__init__(broker, request, now)
-        self._claimant, self._streams = claimant, streams
+        self._claimant = claimant
+        self._streams = streams
         self._deadline = now + SEARCH_NS
         self._idle_until = now + request.body.max_wait_ms * NS_PER_MS
         self._scans: dict[tuple[str, int], _Scan] = {}
@@ -124,7 +126,8 @@ class StreamSearch(FetchPlan):
         answer = super()._read(
             self._broker, topic, further, partition, STEP_BYTES, first=True, at_deadline=True
         )
-        error, records = answer.error_code, answer.records
+        error = answer.error_code
+        records = answer.records
         if not error and partition is not None and not self._claim(partition, now):
             error = ErrorCode.OFFSET_NOT_AVAILABLE
         if not error and records:

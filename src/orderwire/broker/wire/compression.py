@@ -98,7 +98,9 @@ def zstd_size_bound(frame: Buffer) -> int:
     blocks = is_last = 0
     while at < len(frame) and not is_last:
         header = int.from_bytes(frame[at : at + 3], "little")
-        is_last, kind, size = header & 1, header >> 1 & 3, header >> 3
+        is_last = header & 1
+        kind = header >> 1 & 3
+        size = header >> 3
         at += 3 + (1 if kind == _ZSTD_RUN else size)
         blocks += 1
     return blocks * _ZSTD_BLOCK_BYTES_MAX
@@ -129,7 +131,8 @@ def _lz4_frame(data: bytes, level: int | None) -> bytes:
     frame = bytes(compressor.finish())
     if not frame.startswith(_LZ4_CHECKSUMMED):
         return frame
-    parts, at = [_LZ4_HEADER], len(_LZ4_HEADER)
+    parts = [_LZ4_HEADER]
+    at = len(_LZ4_HEADER)
     while size := int.from_bytes(frame[at : at + 4], "little") & 0x7FFF_FFFF:
         parts.append(frame[at : at + 4 + size])
         at += 4 + size + 4

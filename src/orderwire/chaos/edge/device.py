@@ -76,7 +76,9 @@ class Device(ABC):
     """Records each message before it is published."""
 
     def __init__(self, site: str, folder: Path) -> None:
-        self.site, self.journal, self._round = site, Journal(folder, site), folder.name
+        self.site = site
+        self.journal = Journal(folder, site)
+        self._round = folder.name
         self._numbers: dict[str, itertools.count[int]] = defaultdict(itertools.count)
 
     def message(self, topic: str, filling: str, fate: str = "row") -> tuple[str, str]:
@@ -125,7 +127,8 @@ class Robot(Device):
         def declare(name: str, **fields: object) -> Any:
             return dataclass(idl.make_idl_struct("Message", name, fields))
 
-        string, int32 = "std_msgs::msg::dds_::String_", idl.types.int32
+        string = "std_msgs::msg::dds_::String_"
+        int32 = idl.types.int32
         # A string has the layout of a sequence of octets that ends in NUL, and is encoded faster.
         header = {"sec": int32, "nanosec": int32, "frame_id": str}
         self._types = dict.fromkeys(TOPICS[site], declare(string, data=str)) | {
@@ -138,7 +141,8 @@ class Robot(Device):
             self._types[ALARM] = self._types["odom"]
         self._clock = open_clock(folder / site / "clock")
         self._refusal = core.DDSException
-        node, policy = domain.DomainParticipant(dds_domain), qos.Policy
+        node = domain.DomainParticipant(dds_domain)
+        policy = qos.Policy
         self._node = node
         self._writers: dict[str, Any] = {}
         self._readers: list[Any] = []
@@ -179,7 +183,8 @@ class Robot(Device):
         kind = self._types[EVENTS] = self._types["odom"]
         subject = topic.Topic(self._node, f"rt/{EVENTS}", kind)
         writer = pub.DataWriter(self._node, subject, self._writers["odom"].get_qos())
-        self._writers[EVENTS], heard = writer, 0
+        self._writers[EVENTS] = writer
+        heard = 0
         while heard < _MATCHED_EVENTS:
             self.publish(EVENTS, "")
             heard += _is_matched(writer)
@@ -239,7 +244,8 @@ class Plant(Device):
 
     def poison(self) -> None:
         """Send a byte order mark, an oversized property, invalid JSON, and to a refused topic."""
-        topic, value = TOPICS[PLANT][0], b"\xff{" + self._round.encode()
+        topic = TOPICS[PLANT][0]
+        value = b"\xff{" + self._round.encode()
         self.publish(topic, "", "\ufeffHall 1")
         self.publish(topic, "", "x" * 20_000, fate="dropped")
         self.undecodable(topic, value)
@@ -273,7 +279,9 @@ def _watch_bridge(journal: Journal) -> None:
         try:
             (status, text), (_, metrics) = _get("/readyz"), _get("/metrics")
         except (OSError, http.client.HTTPException):
-            status, text, metrics = 0, "", ""
+            status = 0
+            text = ""
+            metrics = ""
         counts = {name: total(series) for name, series in _SERIES.items()}
         journal.record("status", began=began, status=status, text=text, **counts)
         time.sleep(_POLL_S)
@@ -320,7 +328,9 @@ def _act(device: Device, command: str, tick: int) -> bool:
 
 def main() -> None:
     """Publish from `start` to `stop`, and run until the end of input."""
-    site, folder, dds_domain = sys.argv[1], Path(sys.argv[2]), int(sys.argv[3])
+    site = sys.argv[1]
+    folder = Path(sys.argv[2])
+    dds_domain = int(sys.argv[3])
     device = Plant(site, folder) if site == PLANT else Robot(site, folder, dds_domain)
     commands: list[str] = []
 

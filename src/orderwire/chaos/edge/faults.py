@@ -33,7 +33,8 @@ _UPLOADS = {(250, 300_000): 4, (1_000, 1_500_000): 3, (4_000, 6_000_000): 2, (25
 _STALL_MIN_S = 4.0
 _MQTT_STOP_MIN_S = 5.0
 _SENDING_IN_STOP = {"mqtt-expiry": "expiring", "mqtt-trusted": "qos0"}
-_FLEET_SAMPLES, _FLEET_SAMPLE_BYTES = 10, 500_000
+_FLEET_SAMPLES = 10
+_FLEET_SAMPLE_BYTES = 500_000
 _USES = {
     **dict.fromkeys((*LINK_FAULTS, "remove-records"), ("link",)),
     **dict.fromkeys(("wrong-clock", "corrupt-spool", *MEASURING_FAULTS), ("link", "processes")),
@@ -78,7 +79,8 @@ async def inject(sites: Sites, deployment: Deployment, removals: dict[str, Remov
 
 
 async def _cut_uplink(sites: Sites, fault: Fault) -> None:
-    site, floods = fault.member, fault.kind == "full-spool"
+    site = fault.member
+    floods = fault.kind == "full-spool"
     with sites.hosts[site].cut_off():
         began = time.monotonic()
         if floods:
@@ -95,7 +97,8 @@ async def _cut_uplink(sites: Sites, fault: Fault) -> None:
 
 async def _slow_uplink(sites: Sites, fault: Fault) -> None:
     """Send one large sample beside topics of 1 Hz. It gets twice the time that its bytes need."""
-    site, host = fault.member, sites.hosts[fault.member]
+    site = fault.member
+    host = sites.hosts[fault.member]
     rng = stream(fault.seed, "uplink")
     ((kilobits, size),) = rng.choices(list(_UPLOADS), list(_UPLOADS.values()))
     await sites.catch_up(site)
@@ -111,7 +114,8 @@ async def _slow_uplink(sites: Sites, fault: Fault) -> None:
 
 async def _busy_fleet(sites: Sites, fault: Fault) -> None:
     """Restart a bridge in an outage, while the second robot fills their Kafka topic."""
-    site, host = fault.member, sites.hosts[fault.member]
+    site = fault.member
+    host = sites.hosts[fault.member]
     await sites.catch_up(site)
     with host.cut_off():
         await sites.forwards(site)
@@ -119,7 +123,8 @@ async def _busy_fleet(sites: Sites, fault: Fault) -> None:
             for _ in range(_FLEET_SAMPLES):
                 await sites.command(NEIGHBOUR, f"send {_FLEET_SAMPLE_BYTES}")
         await sites.catch_up(NEIGHBOUR)
-        began, before = time.monotonic(), host.network.transferred(host.name)
+        began = time.monotonic()
+        before = host.network.transferred(host.name)
     await sites.catch_up(site)
     await sites.ready(site)
     moved = host.network.transferred(host.name) - before
@@ -128,7 +133,9 @@ async def _busy_fleet(sites: Sites, fault: Fault) -> None:
 
 async def _corrupt_spool(sites: Sites, fault: Fault) -> None:
     """Corrupt a spool with a backlog. The device pauses, so that nothing else explains a loss."""
-    site, host, rng = fault.member, sites.hosts[fault.member], stream(fault.seed, "damage")
+    site = fault.member
+    host = sites.hosts[fault.member]
+    rng = stream(fault.seed, "damage")
 
     def damage() -> None:
         if fields := corrupt(host.spool, rng):
@@ -176,7 +183,8 @@ async def _restore_log(sites: Sites, deployment: Deployment, fault: Fault) -> No
     await deployment.back_up()
     for site in sites.plan.sites:
         await sites.catch_up(site)
-    now_ns, deadline = time.time_ns(), time.monotonic() + INGEST_S
+    now_ns = time.time_ns()
+    deadline = time.monotonic() + INGEST_S
     while all(row.stamp_ns < now_ns for row in (await deployment.rows()).get(sites.plan.name, ())):
         if time.monotonic() > deadline:
             raise StuckError("the ingest does not continue after a backup")

@@ -125,16 +125,19 @@ class Comparison:
         return [each for messages in topics.values() for each in self._missing_of(messages)]
 
     def _missing_of(self, messages: list[Event]) -> Iterator[_Missing]:
-        copies, bridges = self.site.copies, self.site.bridges
+        copies = self.site.copies
+        bridges = self.site.bridges
         runs = [list(run) for _, run in groupby(messages, lambda each: each["id"] in copies)]
         for index, run in enumerate(runs):
             if run[0]["id"] in copies:
                 continue
             before = copies[runs[index - 1][-1]["id"]][0] if index else None
             after = copies[runs[index + 1][0]["id"]][0] if index + 1 < len(runs) else None
-            is_hole, restart = False, None
+            is_hole = False
+            restart = None
             if before and after:
-                first, second = bridges[before.stream], bridges[after.stream]
+                first = bridges[before.stream]
+                second = bridges[after.stream]
                 is_hole = first == second and not self.site.has_short_queue
                 if self.site.is_dds and second == first + 1:
                     restart = self.site.of["started"][second]["at"] + self.wall_offset
@@ -213,7 +216,9 @@ def _some(lines: list[str]) -> str:
 
 def missed_gap(case: Comparison) -> Iterator[str]:
     """A `lost` gap counts each missing message. `unknown` may cover one that is not countable."""
-    matching, outside, uncounted = case.new_matching(), [], []
+    matching = case.new_matching()
+    outside = []
+    uncounted = []
     for message in case.missing:
         is_unknown = bool(case.covering("unknown", message) or case.covering("stopped", message))
         if is_unknown and not case.must_count(message):
@@ -231,7 +236,9 @@ def missed_gap(case: Comparison) -> Iterator[str]:
 
 def unreported_duplicate(case: Comparison) -> Iterator[str]:
     """A message with several rows lies in a gap, and a `duplicate` gap has such messages."""
-    site, outside, found = case.site, [], set()
+    site = case.site
+    outside = []
+    found = set()
     for key, rows in site.copies.items():
         if len(rows) > 1:
             message = _Missing(site.published[key], [r.stamp_ns / 1e9 for r in rows], False, None)
@@ -387,7 +394,8 @@ def still_pending(case: Comparison) -> Iterator[str]:
 
 def dead_letters(case: Comparison) -> Iterator[str]:
     """The `dead_letter` gaps count the dead letters, under their topic."""
-    site, gaps = case.site, case.of["dead_letter"]
+    site = case.site
+    gaps = case.of["dead_letter"]
     stored = sum(site.dead[each["crc"]] for each in site.of["undecodable"])
     topics = [f"{site.prefix}/{each['topic']}" for each in site.of["undecodable"]]
     are_named = all(any(map(gap.names, topics)) for gap in gaps)

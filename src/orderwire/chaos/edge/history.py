@@ -89,7 +89,8 @@ class Tables:
         import pyarrow.parquet as pq
         from deltalake import DeltaTable
 
-        known, self._files = self._files, {}
+        known = self._files
+        self._files = {}
         rows = defaultdict(list)
         for table in {each.parents[1] for each in self._lake.glob("*/_delta_log/0*.json")}:
             for file in DeltaTable(table).file_uris():
@@ -117,7 +118,9 @@ class Site:
     """What one device has published, what its bridge has reported, and its rows."""
 
     def __init__(self, name: str, prefix: str, events: Iterable[Event], rows: list[Row]) -> None:
-        self.name, self.prefix, self.is_dds = name, prefix, name != "plant"
+        self.name = name
+        self.prefix = prefix
+        self.is_dds = name != "plant"
         self.has_ring = name == "blackbox"
         self.of: defaultdict[str, list[Event]] = defaultdict(list)
         for event in events:

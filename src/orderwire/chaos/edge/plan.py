@@ -16,7 +16,9 @@ BLACK_BOX = "blackbox"
 """A robot whose camera is kept in a ring, in rounds with `WINDOW_FAULTS`."""
 ALARM, WINDOW_S = "alarm", 3.0
 """Its trigger topic, and the length of a window on each side of an alarm."""
-CAMERA, REFUSED, EVENTS = "camera/image", "line/9/temp", "camera/events"
+CAMERA = "camera/image"
+REFUSED = "line/9/temp"
+EVENTS = "camera/events"
 TOPICS = {
     ROBOT: (CAMERA, "odom", "cmd_vel"),
     NEIGHBOUR: (CAMERA, "odom"),

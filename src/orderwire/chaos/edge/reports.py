@@ -31,7 +31,8 @@ class Reports:
     """Its methods raise StuckError if a command prints no report."""
 
     def __init__(self, servers: Servers, interval_s: float) -> None:
-        self._servers, self._interval_s = servers, interval_s
+        self._servers = servers
+        self._interval_s = interval_s
         self._lake = servers.folder / "lake"
         self._query_lock = asyncio.Lock()
         self._queried_at = 0.0
@@ -72,7 +73,8 @@ class Reports:
         return Report(report.gaps + trusted, None)
 
     async def _run(self, name: str, command: list[str]) -> Report:
-        log, output = self._servers.folder / f"{name}.log", self._servers.folder / f"{name}.json"
+        log = self._servers.folder / f"{name}.log"
+        output = self._servers.folder / f"{name}.json"
         with output.open("wb") as file:
             process = self._servers.spawn(SERVER, command, log, stdout=file)
         try:

@@ -31,7 +31,9 @@ class Round:
     """Needs the hosts of its slot until `exercise` returns."""
 
     def __init__(self, plan: Plan, deployment: Deployment, slot: int) -> None:
-        self._plan, self._deployment, self._began = plan, deployment, time.monotonic()
+        self._plan = plan
+        self._deployment = deployment
+        self._began = time.monotonic()
         self._folder = deployment.servers.folder / plan.name
         self._sites = Sites(plan, deployment.servers, self._folder, slot)
         if deployment.older_python is not None:
@@ -139,7 +141,8 @@ class Round:
 
     async def _wait_for_gaps(self) -> None:
         """Wait for a report from after the bridges' end, in which nothing of theirs is pending."""
-        deployment, began = self._deployment, time.monotonic()
+        deployment = self._deployment
+        began = time.monotonic()
         sources = {self._plan.prefix(site) for site in self._plan.sites}
         while True:
             report = await deployment.reports.shared()
@@ -160,7 +163,8 @@ class Round:
         self._violations += [Violation(*each) for each in found]
 
     async def _wait_for_tables(self) -> None:
-        began, unarrived = time.monotonic(), ["the tables have no rows"]
+        began = time.monotonic()
+        unarrived = ["the tables have no rows"]
         while unarrived:
             if time.monotonic() > max(began, self._deployment.killed_at) + INGEST_S:
                 raise StuckError("; ".join(unarrived))
@@ -169,7 +173,8 @@ class Round:
             own = tables.get(self._folder.name, [])
             rows = own + tables.get(DEAD_LETTERS, [])
             if len(rows) != len(self._rows):
-                self._rows, self.checked_rows = rows, len(own)
+                self._rows = rows
+                self.checked_rows = len(own)
                 # The last messages of a site that got stuck will never arrive.
                 awaited = Site.uningested if self._violations else Site.unarrived
                 unarrived = [text for site in self._survey() for text in awaited(site)]

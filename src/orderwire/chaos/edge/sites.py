@@ -58,8 +58,11 @@ class Sites:
     def __init__(self, plan: Plan, servers: Servers, folder: Path, slot: int) -> None:
         """Rounds that run at the same time have different slots, and so different hosts."""
         folder.mkdir()
-        self.plan, self.servers, self.folder = plan, servers, folder
-        self.journal, self.events = Journal(folder, "run"), Journals(folder).read
+        self.plan = plan
+        self.servers = servers
+        self.folder = folder
+        self.journal = Journal(folder, "run")
+        self.events = Journals(folder).read
         self.hosts = {
             site: Host(site, f"{site}{slot}", servers.network, folder) for site in plan.sites
         }
@@ -120,7 +123,9 @@ class Sites:
 
     def start_bridge(self, site: str) -> None:
         """Start a bridge that logs its site's topics, and is asked to send them from the log."""
-        plan, host, prefix = self.plan, self.hosts[site], self.plan.prefix(site)
+        plan = self.plan
+        host = self.hosts[site]
+        prefix = self.plan.prefix(site)
         options = ["ros2", f"--dds-domain={host.dds_domain}", "--out=/cmd_vel"]
         if site == PLANT:
             options = ["mqtt", *mosquitto.bridge_options(plan), "--out=line/#"]
@@ -156,7 +161,8 @@ class Sites:
 
     async def suspend_bridge(self, site: str, seconds: float) -> None:
         """Keep a bridge's process from running."""
-        process, began = self._running[site, "bridge"][0], time.monotonic()
+        process = self._running[site, "bridge"][0]
+        began = time.monotonic()
         process.send_signal(signal.SIGSTOP)
         await asyncio.sleep(seconds)
         process.send_signal(signal.SIGCONT)
@@ -173,7 +179,8 @@ class Sites:
     async def command(self, site: str, command: str) -> None:
         """Send a command to a device, and wait until it is done."""
         async with self._commanding[site]:
-            count, pipe = len(self._of(site, "done")), self._running[site, "device"][0].stdin
+            count = len(self._of(site, "done"))
+            pipe = self._running[site, "device"][0].stdin
             assert pipe is not None
             pipe.write(f"{command}\n".encode())
             problem = f"the {site} cannot {command}"
@@ -183,7 +190,8 @@ class Sites:
         self, site: str, holds: Callable[[dict[str, Any]], object], seconds: float = WAIT_S
     ) -> dict[str, Any] | None:
         """Return the first answer of a bridge from now on for which this holds, if there is one."""
-        now, found = time.monotonic(), list[dict[str, Any]]()
+        now = time.monotonic()
+        found = list[dict[str, Any]]()
 
         def arrived() -> bool:
             found.extend(e for e in self._of(site, "status") if e["began"] > now and holds(e))

@@ -10,7 +10,8 @@ from orderwire.bridges.triggers.syntax import Condition, parse_condition
 from orderwire.kernel import NS_PER_S, LocalProtocolError
 
 KEEP_MIB_DEFAULT = 10_240
-BEFORE_S_DEFAULT, AFTER_S_DEFAULT = 10.0, 5.0
+BEFORE_S_DEFAULT = 10.0
+AFTER_S_DEFAULT = 5.0
 SECONDS_MAX = 86_400
 UPLOAD_KBIT_MIN = 32
 """Status records and probes need a part of this."""

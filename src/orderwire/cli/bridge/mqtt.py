@@ -174,7 +174,8 @@ def command(
     Ctrl-C, and exits with status 1 if any message was lost.
     """
     secure, host, port, url_user = _parse_url(url)
-    username, password = username or url_user, _read_password(password_file)
+    username = username or url_user
+    password = _read_password(password_file)
     if password_file is not None and username is None:
         raise click.UsageError("--password-file requires a user: give --username or USER@ in --url")
     if not secure and (mqtt_ca or mqtt_cert or mqtt_key):
@@ -193,7 +194,8 @@ def command(
 
     def create() -> MqttAdapter:
         topics_in, topics_out = flow.selections(pattern_of)
-        retained, sessions = Selection([*map(pattern_of, retain)]), None
+        retained = Selection([*map(pattern_of, retain)])
+        sessions = None
         client_id = random_client_id()
         if mqtt_client_id or flow.durability == "persistent":
             owner = joining.me or socket.gethostname()

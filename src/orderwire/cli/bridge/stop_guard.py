@@ -16,7 +16,8 @@ import time
 STOP_SIGNALS = signal.SIGINT, signal.SIGTERM
 _MESSAGE_S = 1.0
 """The longest wait for standard error. A full pipe there may be what blocks the bridge."""
-_INPUT, _ERRORS = 0, 2
+_INPUT = 0
+_ERRORS = 2
 
 
 def _wait_for_signal() -> signal.Signals | None:

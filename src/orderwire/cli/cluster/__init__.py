@@ -306,7 +306,8 @@ def status(
 
     async def work(stop: asyncio.Event) -> int:
         tls = credentials(internal_cert, internal_key, internal_ca, options="--internal")
-        addresses, ensemble = list(broker), zookeeper
+        addresses = list(broker)
+        ensemble = zookeeper
         if address and not (broker or zookeeper):
             ensemble = await metadata_of(address)
             if ensemble is None:
@@ -355,7 +356,8 @@ async def _standalone_status(address: str, *, check: bool, as_json: bool) -> int
         disks = await asyncio.wait_for(query_bad_disks(address), STATUS_WAIT_S)
     except OSError as error:  # `up` itself responds even while its broker is down
         progress(f"the broker at {address} does not respond: {str(error) or 'timed out'}")
-        disks, is_healthy = {}, False
+        disks = {}
+        is_healthy = False
     else:
         is_healthy = not disks
     if disks is None:

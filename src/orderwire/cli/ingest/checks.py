@@ -102,7 +102,8 @@ def check_options(context: click.Context) -> None:
     _refuse(context, "needs --file", ("date_order",).__contains__)
     if given["robot"] is not None:
         raise click.UsageError("--robot needs --file; a topic's robot is its bridge's --prefix")
-    table, source_format = table_name(given), given["source_format"]
+    table = table_name(given)
+    source_format = given["source_format"]
     if given["table_per"]:
         _refuse(context, "does not apply to --table-per", _ONE_TABLE_OPTIONS.__contains__)
     elif given["types"] and table is None:

@@ -20,7 +20,8 @@ def ingest(given: Mapping[str, Any]) -> None:
     from orderwire.pipeline.ingestion.history.ingest import import_history
     from orderwire.pipeline.storage.lake import Lake
 
-    files, table = given["files"], given["table"]
+    files = given["files"]
+    table = given["table"]
     options = {name: given[name] for name in IMPORT_OPTIONS}
     options["topic"] = next(iter(given["topics"]), None)
     options["epoch_unit"] = next(iter(given["epoch_unit"].values()), None)

@@ -103,8 +103,10 @@ def serving(*, follow: bool, tied: bool) -> Iterator[IngestService]:
 
     So does the end of standard input for a `tied` ingest, which first prints one line of JSON.
     """
-    service, context = IngestService(), click.get_current_context()
-    loop, stopping = asyncio.new_event_loop(), asyncio.Event()
+    service = IngestService()
+    context = click.get_current_context()
+    loop = asyncio.new_event_loop()
+    stopping = asyncio.Event()
 
     async def attach() -> dict[str, str]:
         if tied:

@@ -110,7 +110,8 @@ def command(
             within_s=within_s,
             exclude=excluded,
         )
-        effects, causes = _items(answer.effects), _items(answer.causes)
+        effects = _items(answer.effects)
+        causes = _items(answer.causes)
     gaps = (*answer.gaps.gaps, *beyond_account(answer.gaps, answer.start_ns, answer.end_ns))
     account = report_json(replace(answer.gaps, gaps=gaps))
     result = {

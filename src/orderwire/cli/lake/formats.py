@@ -30,7 +30,8 @@ def table_lines(columns: Sequence[str], rows: Rows) -> Iterator[str]:
     """A value that is wider than its column moves the rest of its row to the right."""
     header = [_cell(name) for name in columns]
     body = (["NULL" if each == "null" else _cell(_text(each)) for each in row] for row in rows)
-    measured, characters = [], 0
+    measured = []
+    characters = 0
     for cells in body:
         measured.append(cells)
         characters += sum(map(len, cells))

@@ -128,7 +128,8 @@ def _selected(
         raise click.UsageError(f"{lake.root} has no tables; name a lake, not one of its tables")
     report = select(found, start_ns=start_ns, end_ns=end_ns)
     whole = cache(lambda: find_gaps(lake))
-    added, warnings = [], list(report.warnings)
+    added = []
+    warnings = list(report.warnings)
     # Each name is checked separately, so that the account of one does not hide the lack of another.
     for source in sources:
         part = select(found, sources=source)

@@ -107,7 +107,8 @@ def command(
             from orderwire.cli.record.window import save_window
             from orderwire.incidents.excerpt import Request
 
-        read, left_out = [*map(bridged_name, patterns)], [*map(bridged_name, excluded)]
+        read = [*map(bridged_name, patterns)]
+        left_out = [*map(bridged_name, excluded)]
         request = Request(read, start_ns, end_ns, scan_all, left_out)
         raise SystemExit(
             save_window(joining, file, request, overwrite=overwrite, as_json=as_json, robot=robot)

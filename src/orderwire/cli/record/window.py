@@ -73,7 +73,8 @@ def save_window(
 def _check(path: Path, request: Request) -> None:
     if path.suffix != ".mcap":
         raise click.UsageError(f"--start and --end save an MCAP file: end {str(path)!r} with .mcap")
-    start_ns, end_ns = request.start_ns, request.end_ns
+    start_ns = request.start_ns
+    end_ns = request.end_ns
     check_window(start_ns, end_ns)
     if start_ns == end_ns:
         raise click.UsageError("--end is not part of the window, so it must be after --start")
@@ -118,8 +119,10 @@ def _write(recorder: McapRecorder, excerpt: Excerpt) -> _Saved:
 
 
 def _report(file: str, request: Request, excerpt: Excerpt, saved: _Saved, *, as_json: bool) -> None:
-    gaps, warnings = excerpt.gaps, list(excerpt.warnings)
-    start, end = time_text(request.start_ns), time_text(excerpt.end_ns)
+    gaps = excerpt.gaps
+    warnings = list(excerpt.warnings)
+    start = time_text(request.start_ns)
+    end = time_text(excerpt.end_ns)
     if saved.samples == saved.latched:
         warnings.append(f"the log has no selected sample from {start or 'its start'} to {end}")
     if saved.displaced:

@@ -29,7 +29,8 @@ async def joined(participant: Participant, stop: asyncio.Event) -> AsyncIterator
 
 async def either_name(participant: Participant, name: str) -> str:
     """Return `shop/orders` for `shop.orders` if the log has that topic, and none of this name."""
-    brokers, other = participant._brokers, topic_name(name)
+    brokers = participant._brokers
+    other = topic_name(name)
     if (
         other is None
         or other == name

@@ -315,7 +315,9 @@ def alter(
         raise click.UsageError("nothing to change; pass --config KEY=VALUE or --reset KEY")
     if both := sorted(settings.keys() & reset):
         raise click.UsageError(f"{both[0]} is in both --config and --reset; choose one")
-    api, admin, topic = _api(), _admin(servers), _existing(servers, topic)
+    api = _api()
+    admin = _admin(servers)
+    topic = _existing(servers, topic)
     operations = api.AlterConfigOpType
     entries = [
         api.ConfigEntry(key, value, incremental_operation=operations.SET)
@@ -377,7 +379,8 @@ def delete_records(
         raise click.UsageError("pass exactly one of --before, --before-offset and --all")
     from confluent_kafka import OFFSET_END, TopicPartition
 
-    admin, topic = _admin(servers), _existing(servers, topic)
+    admin = _admin(servers)
+    topic = _existing(servers, topic)
     indexes = sorted(_topic(admin, servers, topic).partitions)
     if partition is not None:
         if partition not in indexes:
@@ -420,7 +423,8 @@ def _offsets(admin: Any, topic: str, indexes: list[int], spec: Any) -> dict[int,
 @_json
 def delete(topic: str, servers: Servers, as_json: bool) -> None:
     """Delete a topic and all its messages."""
-    admin, topic = _admin(servers), _existing(servers, topic)
+    admin = _admin(servers)
+    topic = _existing(servers, topic)
     futures = admin.delete_topics([topic], operation_timeout=REQUEST_SECONDS)
     _result(futures[topic], topic)
     if as_json:
@@ -534,7 +538,8 @@ def write(
         "compression.type": compression,
         "delivery.timeout.ms": int(DELIVERY_SECONDS * 1_000),
     }
-    producer, topic = servers.client(Producer, **settings), _existing(servers, topic)
+    producer = servers.client(Producer, **settings)
+    topic = _existing(servers, topic)
     failures: list[str] = []
 
     def delivered(error: Any, _: Any) -> None:
@@ -614,7 +619,8 @@ def read(
     from orderwire.cli.topic.losses import Losses
 
     check_output(out, overwrite=overwrite)
-    existing, name = _topics(_admin(servers), servers), SharedName(topic)
+    existing = _topics(_admin(servers), servers)
+    name = SharedName(topic)
     own, shared = _holders(servers, topic, existing)
     topic = own[0] if own else topic
     wanted = [(each, index) for each in own + shared for index in sorted(existing[each].partitions)]
@@ -667,7 +673,8 @@ def _holders(servers: Servers, name: str, existing: Container[str]) -> tuple[lis
     """Return a name's own Kafka topic, if it has one, and the shared ones that may hold it."""
     if name in existing:
         return [name], []
-    own, aliases = any_name(name, existing), {}
+    own = any_name(name, existing)
+    aliases = {}
     if own in existing:
         with suppress(click.ClickException):  # it is readable without access to the aliases
             aliases = _aliases(servers, existing)
@@ -686,7 +693,8 @@ def _decoding(servers: Servers) -> Callable[[Any], bytes | None]:
     """Return a function from a message to a line of JSON, if it has a binary schema."""
     from confluent_kafka import Consumer
 
-    schemas, decoder = LogSchemas(lambda fixed: servers.client(Consumer, **fixed)), Decoder()
+    schemas = LogSchemas(lambda fixed: servers.client(Consumer, **fixed))
+    decoder = Decoder()
 
     def show(message: Any) -> bytes | None:
         try:

@@ -51,7 +51,8 @@ def _restores(admin: Any) -> list[tuple[int, int]]:
     from confluent_kafka import KafkaException
     from confluent_kafka.admin import ConfigResource  # type: ignore[attr-defined]
 
-    futures, found = {}, []
+    futures = {}
+    found = []
     with suppress(KafkaException):
         for broker in admin.list_topics(timeout=_REQUEST_S).brokers:
             resource = ConfigResource("broker", str(broker))  # only one fits in a request

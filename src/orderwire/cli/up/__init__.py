@@ -206,7 +206,8 @@ def command(
             end_with_input(asyncio.get_running_loop(), stop)
         split_address(web)
         listed: tuple[str, ...] = ()
-        own, cause = listen, f"--listen {listen}"
+        own = listen
+        cause = f"--listen {listen}"
         if hosts is not None:
             finding = asyncio.create_task(find_own_host(hosts, chosen, split_address(listen)[1]))
             await first_of(asyncio.wait([finding]), stop.wait())
@@ -240,13 +241,15 @@ def command(
         async def serve(supervisor: Supervisor) -> None:
             ports = await supervisor.start()
             address = ",".join(listed) or join_address(settings.local_host, ports.brokers[0])
-            found, url = Deployment.at(settings.local_host, ports), None
+            found = Deployment.at(settings.local_host, ports)
+            url = None
             if not no_web or settings.monitored:
                 page = None if no_web else web
                 lakes = [f"--lake={ingest.lake}" for ingest in ingests]
                 options = (*_console_users(users, broker_options), *lakes, *web_options)
                 url = await start_console(supervisor, settings, found, page, users, options)
-            brokers, sql_address = address if listed else found.brokers, None
+            brokers = address if listed else found.brokers
+            sql_address = None
             for ingest in ingests:
                 await ingest.start(supervisor, brokers)
             if sql_service is not None:

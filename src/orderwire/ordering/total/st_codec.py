@@ -137,7 +137,8 @@ class TachikawaSTCodec:
 
     def _encode_data(self, pdu: Data) -> bytes:
         out = bytearray()
-        former, self._own = self._own, pdu
+        former = self._own
+        self._own = pdu
         follows = (
             len(pdu.ack) > PLAIN_MEMBERS_MAX
             and self._own_full_in > 0
@@ -238,11 +239,13 @@ class _Cursor:
     """Reads varints from an offset on. Raises RemoteProtocolError."""
 
     def __init__(self, data: bytes, at: int) -> None:
-        self._data, self.at = bytes(data), at
+        self._data = bytes(data)
+        self.at = at
 
     def number(self) -> Any:
         """Do what `read_varint` does."""
-        data, at = self._data, self.at
+        data = self._data
+        at = self.at
         value = shift = 0
         while at < len(data) and shift < 63:
             byte = data[at]
@@ -273,7 +276,8 @@ class _Cursor:
         left = len(self._data) - self.at
         if length > min(LIST_MAX, left):
             raise RemoteProtocolError(f"a list of {length} numbers in {left} bytes")
-        numbers, last = [], -1
+        numbers = []
+        last = -1
         for _ in range(length):
             last += self.number() + 1
             numbers.append(last)

@@ -52,7 +52,8 @@ class StreamsBase:
         """Set the members. Only they count as destinations and as sources of acknowledgements."""
         self.members = members
         self.ids = tuple(members_of(members))
-        self.voters, self._quorum = voters, quorum
+        self.voters = voters
+        self._quorum = quorum
         self._groups.clear()
         self._required.clear()
 

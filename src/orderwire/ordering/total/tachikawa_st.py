@@ -122,7 +122,9 @@ class TachikawaST(DataTransfer):
         self._broadcast_control(effects, RstPak(epoch, Destinations(0), self._known()), now)
 
     def _broadcast_control(self, effects: Effects, pdu: Control, now: Instant) -> None:
-        settings, before, self._current = self._settings, self._current, pdu
+        settings = self._settings
+        before = self._current
+        self._current = pdu
         assert self._collection is not None
         if not (settings.view_backoff and self._collection.changes_view):
             self._control_ns = settings.control_ns
@@ -138,7 +140,8 @@ class TachikawaST(DataTransfer):
         collection = self._collection
         assert collection is not None
         receipt = self._receipt
-        record, headers = None, []
+        record = None
+        headers = []
         if collection.changes_view:
             record = self._record
             departed = self._streams.members & ~collection.mask
@@ -152,7 +155,8 @@ class TachikawaST(DataTransfer):
 
     def repeat_control(self, now: Instant) -> Effects:
         """Resend this member's control PDU, naming the members whose PDU is missing."""
-        collection, current = self._collection, self._current
+        collection = self._collection
+        current = self._current
         if collection is None or current is None:
             return []
         need = collection.need(acks=isinstance(current, RstAck))
@@ -384,7 +388,8 @@ class TachikawaST(DataTransfer):
 
     def _replay_future(self, effects: Effects, now: Instant) -> None:
         """Process the buffered PDUs of the epoch that has just begun here."""
-        future, self._future = self._future, deque()
+        future = self._future
+        self._future = deque()
         for source, pdu in future:
             if isinstance(pdu, Data):
                 self._receive_data(effects, source, pdu, now)
@@ -415,7 +420,8 @@ class TachikawaST(DataTransfer):
         members = sum(1 << k for k in ids)
         joined = frozenset(members_of(members & ~self._streams.members))
         self._enter(effects, (view.number, 0), members, joined, now)
-        early, self._early = self._early, {}
+        early = self._early
+        self._early = {}
         for source, pdu in early.items():
             self._receive_control(effects, source, pdu, now)
 

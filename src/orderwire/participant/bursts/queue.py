@@ -59,9 +59,12 @@ class ReaderBase:
         self._errors: deque[Exception] = deque()
         """Errors without a sample, which `on_error` gets after the queued samples."""
         self._pop = self._queue.popleft
-        self._clock, self._monotonic_ns = clock, clock.monotonic_ns
-        self._lifetime_ns, self._decode = lifetime_ns, direct(decode)
-        self._limit, self._bytes_max = samples_max, bytes_max
+        self._clock = clock
+        self._monotonic_ns = clock.monotonic_ns
+        self._lifetime_ns = lifetime_ns
+        self._decode = direct(decode)
+        self._limit = samples_max
+        self._bytes_max = bytes_max
         self._bytes_in = self._bytes_out = 0
         """Updated by the loop and by the consumer. The difference is what is queued."""
         self._watches_space = False
@@ -74,7 +77,8 @@ class ReaderBase:
         """Held by a thread other than the loop's while it takes a sample, and by `expire`."""
         self._takers = 0
         """Compiled: the threads that are using `_taking`."""
-        self._acquire, self._release_lock = self._taking.acquire, self._taking.release
+        self._acquire = self._taking.acquire
+        self._release_lock = self._taking.release
         self._owner = LoopThread()
         loop = self._owner.loop
         self._shared = loop if isinstance(loop, SharedLoop) else None
@@ -233,7 +237,8 @@ class ReaderBase:
             return False
         own_ns = sample.lifetime_ns
         lifetime_ns = self._lifetime_ns if own_ns is None else own_ns
-        stamp, origin = sample.stamp, self._clock.origin_ns
+        stamp = sample.stamp
+        origin = self._clock.origin_ns
         if not elapsed:
             elapsed = self._monotonic_ns()
         return stamp < origin + elapsed - lifetime_ns and not sample.replayed
@@ -254,7 +259,8 @@ class ReaderBase:
             if self._watches_space and not self._is_crowded():
                 self._watches_space = False
                 self._space_freed()
-            expired, elapsed = self._is_expired(sample, elapsed), 0
+            expired = self._is_expired(sample, elapsed)
+            elapsed = 0
             if expired and (sample := self._outlived(sample)) is None:
                 continue
             if self._decode is not None and (sample := self._decoded(sample)) is None:
@@ -344,7 +350,8 @@ class BlockingIterator:
     """The per-message part of `sync.Reader`."""
 
     def __init__(self, poll: Callable[[], Sample | None], wait: Callable[[None], Sample]) -> None:
-        self._poll, self._wait = poll, wait
+        self._poll = poll
+        self._wait = wait
 
     def __next__(self) -> Sample:
         try:

@@ -38,7 +38,9 @@ class WriterBase:
         coalescer: Coalescer | None,
     ) -> None:
         self._owner = LoopThread()
-        self._name, self._encode, self._state = name, direct_encoder(encode), outlet
+        self._name = name
+        self._encode = direct_encoder(encode)
+        self._state = outlet
         self._coalescer = coalescer
         """None if `_send` must see every sample."""
         self._tap: Callable[[Sequence[Envelope]], None] | None = None
@@ -52,7 +54,8 @@ class WriterBase:
         self._release: Any = None
         self._inside: set[int] = set()
         if isinstance(loop, SharedLoop) and loop.appends_atomically:
-            self._acquire, self._release = loop.lock.acquire, loop.lock.release
+            self._acquire = loop.lock.acquire
+            self._release = loop.lock.release
             self._inside = loop._inside
 
     def _prepare(self) -> None:
@@ -104,7 +107,8 @@ class WriterBase:
         if self._owner.ident is None:
             self._owner.require_guest()
         if self._coalescer is not None and self._acquire is not None and self._acquire(False):
-            coalescer, written = self._coalescer, None
+            coalescer = self._coalescer
+            written = None
             try:
                 if self._ready and coalescer is not None and self._tap is None:
                     written = coalescer.append(self._state, payload, key, headers, None)
@@ -196,7 +200,8 @@ class BlockingWriter:
     """The per-message part of `sync.Writer`."""
 
     def __init__(self, writer: WriterBase, loop: SharedLoop) -> None:
-        self._writer, self._loop = writer, loop
+        self._writer = writer
+        self._loop = loop
 
     def write(
         self,
@@ -281,7 +286,8 @@ def checked_headers(headers: Any) -> bytes | None:
         raise PayloadTypeError(
             f"headers must be a mapping such as {{'unit': b'bar'}}, got {type(headers).__name__}"
         )
-    given, checked = headers if type(headers) is dict else dict(headers), {}
+    given = headers if type(headers) is dict else dict(headers)
+    checked = {}
     for name, value in given.items():
         if not isinstance(name, str):
             raise PayloadTypeError(f"header name {name!r} must be a str")

@@ -373,7 +373,9 @@ class Discovering:
 
     def trace(self, run: str, sink: "Sink", clock: GroupClock, *, timer_slack_ns: int) -> None:
         """Write buffered and future events to this sink, as the run `RUN/discovery`."""
-        host, core, recorder = self._host, self._core, self._recorder
+        host = self._host
+        core = self._core
+        recorder = self._recorder
         assert host is not None
         assert core is not None
         assert recorder is not None
@@ -410,7 +412,8 @@ class Discovering:
         """Return the traffic and error counters, including those of backbones."""
         assert self._host is not None
         hosts = self._host.hosts
-        faults, refusals = Counter[Fault](), Counter[str]()
+        faults = Counter[Fault]()
+        refusals = Counter[str]()
         for each in hosts:
             faults.update(each.transport.faults)
             refusals.update(each.transport.refusals)
@@ -483,7 +486,8 @@ class Discovering:
     def offer_tunnels(self, endpoint: Endpoint) -> None:
         """Let the data connections that fail directly pass through a rendezvous server."""
         assert self._host is not None
-        transport, connections = self._host.transport, endpoint.connections
+        transport = self._host.transport
+        connections = endpoint.connections
         if transport.rendezvous:
             tunnelled = partial(connections.protocol, None, True)
             transport.on_tunnel = partial(attach_accepted, tunnelled)

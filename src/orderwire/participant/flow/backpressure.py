@@ -88,7 +88,9 @@ class Backpressure:
 
     def admit(self, outlet: Outlet, size: int, samples: int) -> Destinations:
         """Return the destinations for samples of up to `size` bytes. Raises BufferFullError."""
-        channel, destinations, policy = self._channel, outlet.destinations, outlet.slow_member
+        channel = self._channel
+        destinations = outlet.destinations
+        policy = outlet.slow_member
         if channel.lifetime_ns is not None and policy != "block":
             return destinations  # the link drops the oldest messages
         own = self._holding is not None and self._holding.blocks(outlet)
@@ -109,7 +111,8 @@ class Backpressure:
 
     def _admit_by_pace(self, outlet: Outlet, slow: int, size: int, samples: int) -> int:
         """Apply the default policy; return the members to skip if their buffers overflow."""
-        channel, pace = self._channel, self._paces.of_write(outlet, samples)
+        channel = self._channel
+        pace = self._paces.of_write(outlet, samples)
         if slow and self._blocks(outlet, slow, size, pace):
             refusals = self._paced_refusals.items()
             self._paced_refusals = {each: at for each, at in refusals if each.writers}
@@ -160,7 +163,8 @@ class Backpressure:
         busy = () if sent_live is None else set(self._channel.busy_peers)
         for member in self._channel.peers:
             total = self._channel.counters(member).missed
-            new, self._link_losses[member] = total - self._link_losses.get(member, 0), total
+            new = total - self._link_losses.get(member, 0)
+            self._link_losses[member] = total
             if sent_live is not None:
                 unsettled = sent_live[member] - self._settled[member]
                 new = min(new, unsettled)
@@ -169,7 +173,8 @@ class Backpressure:
                 away = self._members.get(member)
                 self._missed[away.name if away and away.absent_from else self._names[member]] += new
         losses = Losses(+self._missed, self._unraised)
-        self._missed, self._unraised = Counter(), Counter()
+        self._missed = Counter()
+        self._unraised = Counter()
         return losses
 
     def _count_recent(self, state: _Skipped) -> None:
@@ -205,7 +210,8 @@ class Backpressure:
         """Start counting what a reader's member misses while it is unreachable."""
         state = self._of(member)
         state.absent_from.setdefault(outlet, outlet.samples)
-        state.left_at, state.name = self._loop.time(), self._names[member]
+        state.left_at = self._loop.time()
+        state.name = self._names[member]
         if state.replaced_at is not None and self._channel.has_responded(member, state.replaced_at):
             state.replaced_at = None
 
@@ -264,7 +270,8 @@ class Backpressure:
             self._forget_closed(member, state)
 
     def _of(self, member: ProcessId) -> _Skipped:
-        session, state = self._channel.session_of(member), self._members.get(member)
+        session = self._channel.session_of(member)
+        state = self._members.get(member)
         if state is None or state.session != session:
             if state is not None:
                 self._count_recent(state)

@@ -119,9 +119,12 @@ class Pace:
 
         A gap of `short_gap_s` is one if the thread has slept, and one of `long_gap_s` in any case.
         """
-        now, left_at = self._now(), self._left_at
-        self._entered_at, self._left_at = now, None
-        before, writes = self._usage, self._writes
+        now = self._now()
+        left_at = self._left_at
+        self._entered_at = now
+        self._left_at = None
+        before = self._usage
+        writes = self._writes
         if left_at is None or before is None or not writes:
             return
         gap_s = now - left_at
@@ -178,7 +181,9 @@ class Pace:
             self._score = max(SCORE_MIN, self._score - 2)
         self._credit_s = min(CREDIT_MAX_S, max(0.0, credit_s))
         self.paused_at = paused_at
-        self._work_s, self._writes, self._bytes = 0.0, 0, 0
+        self._work_s = 0.0
+        self._writes = 0
+        self._bytes = 0
 
 
 class _Threads(threading.local):
@@ -200,7 +205,8 @@ class _ThreadTiming:
     def __init__(self, outlet: Outlet, threads: _Threads) -> None:
         self.timed_until = 0
         """`Outlet.samples` after the last write that needed it."""
-        self._outlet, self._threads = outlet, threads
+        self._outlet = outlet
+        self._threads = threads
         self._pace: Pace | None = None
 
     def enter(self) -> None:
@@ -257,5 +263,6 @@ class Paces:
             self._iteration = None
 
     def _end_iteration(self, outlet: Outlet) -> None:
-        self._iteration, self._last = None, (outlet, outlet.samples)
+        self._iteration = None
+        self._last = (outlet, outlet.samples)
         self._own.leave()

@@ -47,8 +47,11 @@ class ByName:
         self, domain: TopicDomain, topic: Topic, stream: Stream, permit: Callable[[str], None]
     ) -> None:
         """`permit` raises if this participant may not write a topic."""
-        self._domain, self._matching, self._topic = domain, domain.matching, topic
-        self._stream, self._pattern = stream, Pattern(topic.name)
+        self._domain = domain
+        self._matching = domain.matching
+        self._topic = topic
+        self._stream = stream
+        self._pattern = Pattern(topic.name)
         coalescer = domain.coalescer
         self._send = domain.write_envelopes if coalescer is None else coalescer.write_many
         self._name_in = lru_cache(_CACHED_KEYS)(partial(_name_in, self._pattern, permit))
@@ -89,7 +92,8 @@ class ByName:
         return ""
 
     def _index_readers(self) -> None:
-        self._changes, self._wanted = self._matching.changes, None
+        self._changes = self._matching.changes
+        self._wanted = None
         if patterns := {each.pattern for each in self._readers() if each.durability != PERSISTENT}:
             self._wanted = PatternIndex()
             for pattern in patterns:
@@ -112,14 +116,16 @@ class ByName:
 
     def _meta(self, count: int) -> bytes | None:
         """Make a reader's later samples follow this one in the log."""
-        domain, stream = self._domain, self._stream
+        domain = self._domain
+        stream = self._stream
         if not (domain.causal and stream.durability.record_causes):
             return None
         own = Cause(stream.id, stream.written + count, stream.topic, domain.clock.now())
         return encode_past((*domain.past.causes(stream.id), own))
 
     def _declare(self, name: str) -> None:
-        matching, topic = self._matching, self._topic
+        matching = self._matching
+        topic = self._topic
         while self._outlets and (len(self._outlets) >= DECLARED_MAX or matching.is_full):
             matching.withdraw(self._outlets.popitem(last=False)[1])
         outlet = matching.declare(name, self._domain.key, PERSISTENT, 0, topic.schema)

@@ -270,7 +270,8 @@ class PersistentEndpoints:
             since = age // timedelta(microseconds=1) * NS_PER_US
         token = decode_token(str(start), pattern.text) if is_token(start) else None
         if token is not None:
-            since, replays = token.since, token.replays
+            since = token.since
+            replays = token.replays
         matching = domain.matching
         ignored: set[int] = set() if options["own"] else self._own
 
@@ -293,7 +294,8 @@ class PersistentEndpoints:
         journal = Journal(merge, pattern.text, since)
         tail = Tail(self.brokers, merge, matches, only, since, group, journal, token)
         if isinstance(merge, TotalMerge) and isinstance(domain, TotalDomain):
-            merge.is_pending, merge.on_forget = domain.is_pending, tail.sightings.forget
+            merge.is_pending = domain.is_pending
+            merge.on_forget = tail.sightings.forget
         tail.finds_shared = not durability.kafka_topic
         options["overflow"] = Overflow.HOLD  # the merge enforces the queue's limits
         reader = PersistentReader(domain, pattern, merge, tail, ignored, **options)

@@ -69,7 +69,8 @@ class Fetcher:
         if self._search is not None:
             if not self._search.done():
                 return {}
-            search, self._search = self._search, None
+            search = self._search
+            self._search = None
             self._accept(search)
         if self._batches:
             return self._batches.popleft()
@@ -167,7 +168,8 @@ def by_key(found: list[Any]) -> dict[Key, Any]:
 
 def are_consecutive(messages: list[Any], start: int) -> bool:
     """Whether these are the records from an offset on, without errors or gaps."""
-    first, last = messages[0], messages[-1]
+    first = messages[0]
+    last = messages[-1]
     return (
         first.offset() == start
         and last.offset() == start + len(messages) - 1
@@ -197,7 +199,8 @@ def _by_partition(messages: list[Any]) -> Batch:
     if not messages:
         return {}
     kind = type(messages[0])
-    logs, numbers = list(map(kind.topic, messages)), list(map(kind.partition, messages))
+    logs = list(map(kind.topic, messages))
+    numbers = list(map(kind.partition, messages))
     if logs.count(logs[0]) == numbers.count(numbers[0]) == len(messages):
         return {(logs[0], numbers[0]): messages}
     runs: Batch = {}

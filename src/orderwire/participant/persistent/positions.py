@@ -74,7 +74,8 @@ class PositionStore:
 
     def reconnect(self, consumer: Any) -> None:
         """Continue with another consumer and a new admin client."""
-        self._consumer, self._admin = consumer, None
+        self._consumer = consumer
+        self._admin = None
 
     def close(self) -> None:
         """Release the admin client."""

@@ -111,7 +111,8 @@ class PersistentReader(Reader):
         )
 
     def _warn_of_waiting(self) -> None:
-        merge, before = self._merge, self._waiting
+        merge = self._merge
+        before = self._waiting
         self._waiting = {}
         if (self.pending or merge.replaying) and not self._tail.brokers.failing:
             return
@@ -131,7 +132,9 @@ class PersistentReader(Reader):
 
     def put(self, samples: Sequence[Sample]) -> None:
         """Internal: queue live samples that are next in order, and keep the others waiting."""
-        merge, issued, journal = self._merge, self._issued, self._journal
+        merge = self._merge
+        issued = self._issued
+        journal = self._journal
         if merge.behind:
             return
         if journal.space <= 0:
@@ -197,7 +200,8 @@ class PersistentReader(Reader):
                 issued.append(entry)
 
     def _add_to_journal(self, entries: list[Entry]) -> None:
-        page, add = self._journal.page, self._journal.add
+        page = self._journal.page
+        add = self._journal.add
         for entry in entries:
             if type(entry.sample) is Hole:
                 self._add_hole(entry)
@@ -212,7 +216,8 @@ class PersistentReader(Reader):
 
     def _add_hole(self, entry: Entry) -> None:
         """Add a hole to the journal, and replace it with what the application gets."""
-        hole, entry.sample = entry.sample, None
+        hole = entry.sample
+        entry.sample = None
         self._journal.add(entry.stream, hole.last + 1, hole.last)
         if not hole.is_explained:
             entry.sample = self._missing(
@@ -225,7 +230,8 @@ class PersistentReader(Reader):
         """Move samples from the merge to the queue; return whether there were any."""
         if self._tail.schemas.pending:
             return False
-        merge, counters = self._merge, self.counters
+        merge = self._merge
+        counters = self.counters
         if self._issued is not None:
             self._bounds = merge.bounds()
         self._check_losses()
@@ -286,7 +292,8 @@ class PersistentReader(Reader):
 
     def _report_losses(self, entries: list[Entry]) -> list[Entry]:
         """Set `dropped_before` of the first sample after each loss, or insert an error there."""
-        lost, reported = 0, []
+        lost = 0
+        reported = []
         for entry in entries:
             lost = max(lost, entry.lost_so_far)
             is_wanted = entry.sample is not None and entry.stream not in self._ignored
@@ -299,7 +306,8 @@ class PersistentReader(Reader):
         return reported
 
     def _lost_records(self, lost: int) -> Entry:
-        count, self._lost_reported = lost - self._lost_reported, lost
+        count = lost - self._lost_reported
+        self._lost_reported = lost
         entry = self._loss(f"{count} records were deleted or corrupted before it read them")
         partitions = self._journal.page.snapshot.partitions
         entry.bounds = {plain: each.offset for plain, each in partitions.items()}
@@ -326,7 +334,9 @@ class PersistentReader(Reader):
     async def _run(self) -> None:
         maintaining = self._loop.create_task(self._tail.maintain())
         renewing = self._loop.create_task(self._tail.renew_position())
-        pause_s, now, check_at = POLL_MIN_S, self._loop.time, 0.0
+        pause_s = POLL_MIN_S
+        now = self._loop.time
+        check_at = 0.0
         page_ends = now() + PAGE_S
         try:
             while not self.closed:

@@ -39,7 +39,8 @@ class _Template:
 
     def __init__(self, header: RecordHeader) -> None:
         front, names, trace = constant_parts(header)
-        self._front, self._names = front.encode(), names.encode()
+        self._front = front.encode()
+        self._names = names.encode()
         self._causes = b"," + encode_header(header.causes) + trace.encode()
         self.sequence = header.sequence
         self.stamp = self.number = self.place = 0
@@ -49,16 +50,20 @@ class _Template:
 
     def advance(self, text: bytes) -> bool:
         """Read the next record's header; return whether it matches. If not, the run has ended."""
-        self._text, self._at, self._matches = text, 0, True
+        self._text = text
+        self._at = 0
+        self._matches = True
         sequence = self._integer_after(self._front)
         self.stamp = self._integer_after(self._names)
         self.number = self._integer_after(self._causes)
         self.place = self._integer_after(b",")
-        is_next, self.sequence = sequence - 1 == self.sequence, sequence
+        is_next = sequence - 1 == self.sequence
+        self.sequence = sequence
         return self._matches and is_next and self._at == len(text) - 1 and text.endswith(b"]")
 
     def _integer_after(self, constant: bytes) -> int:
-        text, at = self._text, self._at + len(constant)
+        text = self._text
+        at = self._at + len(constant)
         end = len(text)
         if at >= end or not text.startswith(constant, self._at):
             self._matches = False
@@ -66,7 +71,8 @@ class _Template:
         negative = text[at] == _MINUS
         if negative:
             at += 1
-        first, value = at, 0
+        first = at
+        value = 0
         while at < end and value < _TENTH_MAX:
             byte = text[at]
             if byte < _DIGIT_0 or byte > _DIGIT_9:
@@ -91,7 +97,8 @@ def decode_runs(
     If it `joins`, the records after the first of a run are one entry; see `Entry.preceding`.
     """
     entries: list[Entry] = []
-    at, pause = 0, 0
+    at = 0
+    pause = 0
     while at + RUN_MIN <= len(messages):
         pairs = list(_headers_of(messages[at]) or ())  # `decode` changes the message's list
         decoded = decode([messages[at]])
@@ -103,7 +110,8 @@ def decode_runs(
             at += length
         if length < RUN_MIN:
             entries += decode(messages[at : at + pause])
-            at, pause = at + pause, _BACKOFF * max(pause, RUN_MIN)
+            at = at + pause
+            pause = _BACKOFF * max(pause, RUN_MIN)
         else:
             pause = 0
     return entries + decode(messages[at:])
@@ -135,15 +143,22 @@ def _add_run(
     joins: bool,
 ) -> int:
     """Add the records that continue the last entry, whose Kafka headers were `pairs`."""
-    first, header = entries[-1], decode_header(pairs[0][1])
+    first = entries[-1]
+    header = decode_header(pairs[0][1])
     assert header is not None
-    template, others = _Template(header), pairs[1:]
+    template = _Template(header)
+    others = pairs[1:]
     schema = others[0][1] if others and others[0][0] == SCHEMA_HEADER else None
     model = first.sample
-    topic, source, now, headers = model.topic, model.source, model.arrived, model.headers
+    topic = model.topic
+    source = model.source
+    now = model.arrived
+    headers = model.headers
     overhead = first.size - len(model.data) - len(model.key or b"") - 2 * len(pairs[0][1])
     kind = type(messages[start])
-    value_of, key_of, header_name = kind.value, kind.key, HEADER
+    value_of = kind.value
+    key_of = kind.key
+    header_name = HEADER
     samples: list[Sample] = []
     total = 0
     for at in range(start, len(messages)):
@@ -157,7 +172,9 @@ def _add_run(
             break
         key = key_of(message)
         messages[at] = None  # frees it while it is in the cache, and before a garbage collection
-        number, stamp, place = template.number, template.stamp, template.place
+        number = template.number
+        stamp = template.stamp
+        place = template.place
         sample = _Sample(
             topic, data, source, number, stamp, now, now, 0, place, None, key, headers, True
         )

@@ -41,9 +41,13 @@ class Sender:
         by_name: ByName | None = None,
     ) -> None:
         """`backlog` describes a full buffer. With `by_name`, the writer keeps no last values."""
-        self._outlet, self._stream, self._backlog = outlet, stream, backlog
-        self._history, self._ranks = keeper.history, keeper.ranks
-        self._by_name, self._keeps = by_name, by_name is None
+        self._outlet = outlet
+        self._stream = stream
+        self._backlog = backlog
+        self._history = keeper.history
+        self._ranks = keeper.ranks
+        self._by_name = by_name
+        self._keeps = by_name is None
         self.stores_first = False
         """Whether `send` also keeps the samples that live delivery refuses."""
         self._has_warned = False
@@ -73,19 +77,22 @@ class Sender:
         self, data: bytes, key: bytes | None, headers: bytes | None, lifetime_ns: int | None
     ) -> Written | None:
         """See `WriterBase._send_one`. Requires a coalescer."""
-        stream, coalescer, outlet = self._stream, self.coalescer, self._outlet
+        stream = self._stream
+        coalescer = self.coalescer
+        outlet = self._outlet
         assert coalescer is not None
         self._begin()
         record = Record.__new__(Record)
-        record.data, record.key, record.envelope = data, key, None
+        record.data = data
+        record.key = key
+        record.envelope = None
         record.headers = None if headers is None else decode_headers(headers)
         size = self._size(data, key, record.headers, self._causes_bytes)
-        record.stream, record.sequence, record.previous = (
-            stream.id,
-            stream.written + 1,
-            stream.stamp,
-        )
-        record.causes, record.encoded_causes = self._causes, self._encoded_causes
+        record.stream = stream.id
+        record.sequence = stream.written + 1
+        record.previous = stream.stamp
+        record.causes = self._causes
+        record.encoded_causes = self._encoded_causes
         written = None
         if outlet.destinations:
             written = coalescer.write(outlet, data, key, headers, record.meta(), lifetime_ns)
@@ -94,7 +101,8 @@ class Sender:
         if written is None:
             record.number, record.stamp = -1, self._now()
         else:
-            record.number, record.stamp = written.number, written.stamp
+            record.number = written.number
+            record.stamp = written.stamp
         record.place, record.rank = 0, next(self._ranks)
         stream.stamp = record.stamp  # type: ignore[assignment]
         stream.reserve(size)
@@ -113,7 +121,8 @@ class Sender:
         if self._keeps:
             self._label(envelopes)
         sent = self._deliver(envelopes, lifetime_ns)
-        causes, at = self._causes, 0
+        causes = self._causes
+        at = 0
         messages: Any = sent or ((None, len(sizes)),)
         for written, count in messages:
             number = -1 if written is None else written.number
@@ -125,7 +134,8 @@ class Sender:
                     self._history.add(kept, sizes[at])
                 if not self._agreed:
                     stream.add(kept, causes)
-                causes, at = (), at + 1
+                causes = ()
+                at = at + 1
         self._finish()
         return sent
 
@@ -133,7 +143,8 @@ class Sender:
         self, envelopes: Sequence[Envelope], lifetime_ns: int | None
     ) -> list[tuple[Written, int]]:
         """Send samples to their live readers. Without any, nothing is encoded."""
-        by_name, name = self._by_name, ""
+        by_name = self._by_name
+        name = ""
         if by_name is not None:
             name = by_name.wanted_name(envelopes)
             if not name:
@@ -162,7 +173,8 @@ class Sender:
 
     def _begin(self) -> None:
         """Check that the stream accepts samples, and find the causes of the next one."""
-        stream, past = self._stream, self._past
+        stream = self._stream
+        past = self._past
         if past is not None and past.version != self._version:
             self._causes = past.causes(stream.id)
             self._causes_bytes = past.listed_bytes
@@ -177,7 +189,8 @@ class Sender:
             )
 
     def _finish(self) -> None:
-        stream, past = self._stream, self._past
+        stream = self._stream
+        past = self._past
         if past is not None:
             past.add(stream.id, stream.written, stream.topic, stream.stamp)
             self._version = past.version if len(self._causes) <= _REPEATED else -1
@@ -192,16 +205,19 @@ class Sender:
 
     def _label(self, envelopes: Sequence[Envelope]) -> None:
         """Give samples the metadata for live readers and the history."""
-        stream, causes = self._stream, self._encoded_causes
+        stream = self._stream
+        causes = self._encoded_causes
         previous = stream.stamp
         for count, envelope in enumerate(envelopes, 1):
             if count == 2:
-                previous, causes = self._now(), b""
+                previous = self._now()
+                causes = b""
             meta = _pack(TAG, stream.id, stream.written + count, previous) + causes
             force_setattr(envelope, "meta", meta)
 
     def _now(self) -> Any:
-        origin_ns, elapsed_ns = self._clock.origin_ns, self._monotonic_ns()
+        origin_ns = self._clock.origin_ns
+        elapsed_ns = self._monotonic_ns()
         return origin_ns + elapsed_ns
 
     def _size(

@@ -53,7 +53,8 @@ class SpoolWriter(PersistentWriter):
 
     async def drain(self) -> None:
         """Also wait for space in the spool."""
-        spool, stream = self._spool, self._stream
+        spool = self._spool
+        stream = self._stream
         await super().drain()
         while not self.closed and (spool.is_crowded or not spool.admits(stream)):
             with self._waits:

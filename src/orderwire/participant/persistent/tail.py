@@ -172,7 +172,9 @@ class Tail:
 
     async def _reconnect(self) -> None:
         """Continue with clients that load the renewed TLS files."""
-        consumer, fetcher, self._admin = self._consumer, self._fetcher, None
+        consumer = self._consumer
+        fetcher = self._fetcher
+        self._admin = None
         self._connect()
         self._positions.reconnect(self._consumer)
         self._paused |= self._partitions.keys()  # `_steer` assigns them again
@@ -289,8 +291,10 @@ class Tail:
     def _records(self, key: _Key, messages: list[Any]) -> tuple[list[Any], int]:
         """Handle errors and check leader epochs; return the new records and the next offset."""
         partition = self._partitions[key]
-        epochs, fetched = partition.epochs, partition.fetched
-        first, last = messages[0], messages[-1]
+        epochs = partition.epochs
+        fetched = partition.fetched
+        first = messages[0]
+        last = messages[-1]
         if (
             epochs.anchored
             and fetched == epochs.horizon
@@ -302,7 +306,8 @@ class Tail:
             return messages, fetched + len(messages)
         records = []
         for message in messages:
-            offset, error = message.offset(), message.error()
+            offset = message.offset()
+            error = message.error()
             if error is None:
                 verdict = epochs.check(offset, _epoch_of(message), partition.fetched)
             elif error.name() == "_PARTITION_EOF":
@@ -395,7 +400,8 @@ class Tail:
 
     async def maintain(self) -> None:
         """Find partitions, follow retention and probe for lost causes, until cancelled."""
-        merge, refresh_at = self._merge, 0.0
+        merge = self._merge
+        refresh_at = 0.0
         while True:
             now = time.monotonic_ns()
             try:
@@ -495,7 +501,8 @@ class Tail:
                     names[log] = "" if log in aliased else topic
         names |= {log: topic for topic, log in self._aliases.items() if self._matches(topic)}
         self._names |= names
-        keys, self._in_sync = [], {}
+        keys = []
+        self._in_sync = {}
         for log in sorted(names.keys() & listed.keys()):
             error = listed[log].error
             if error is not None and error.name() != "UNKNOWN_TOPIC_OR_PART":
@@ -609,8 +616,10 @@ class Tail:
         for key in keys:
             start = starts[key]
             low = start if since is None else 0
-            metadata, is_recreated = None, False
-            partial, epochs = start > 0, dict[int, int]()
+            metadata = None
+            is_recreated = False
+            partial = start > 0
+            epochs = dict[int, int]()
             if (position := committed.get(key)) is not None:
                 metadata = position.metadata
                 topic_id, epochs = decode_log(position.metadata)
@@ -619,7 +628,8 @@ class Tail:
                         f"Kafka topic {key[0]!r} was deleted and recreated after position "
                         f"{self.group!r} was committed"
                     )
-                    is_recreated, epochs = True, {}
+                    is_recreated = True
+                    epochs = {}
                 else:
                     start = position.offset
                     partial = start > 0 and not has_all_marks(position.metadata)
@@ -648,7 +658,8 @@ class Tail:
 
     def _inherit(self, streams: Iterable[int]) -> None:
         """Make tokens include the marks of the position from which reading began."""
-        consumed, unlogged = self._merge.delivered, self.sightings.live
+        consumed = self._merge.delivered
+        unlogged = self.sightings.live
         if marks := {each: Mark(consumed[each], 0, each not in unlogged) for each in streams}:
             self.journal.inherit(marks)
 

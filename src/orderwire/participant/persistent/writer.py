@@ -84,7 +84,8 @@ class PersistentWriter(Writer):
 
     def _use(self, stream: Stream, keeper_of: Callable[[Outlet], Keeper]) -> None:
         self._stream, self._keeper = stream, keeper_of(self._outlet)
-        domain, appender = self._topic_domain, self._appender
+        domain = self._topic_domain
+        appender = self._appender
         self._sender = sender = Sender(
             domain, self._outlet, stream, self._keeper, lambda: appender.backlog, self._by_name
         )
@@ -122,14 +123,16 @@ class PersistentWriter(Writer):
         self._former_streams = [
             each for each in self._streams if not (each.failure_raised and self._is_logged(each))
         ]
-        old, matching = self._outlet, self._domain.matching
+        old = self._outlet
+        matching = self._domain.matching
         matching.withdraw(old)
         self._keeper.release()
         self._outlet = new = matching.declare(
             old.name, old.domain, PERSISTENT, stream.id, old.schema
         )
         new.slow_member = old.slow_member
-        new._waiters, old._waiters = [*new._waiters, *old._waiters], []
+        new._waiters = [*new._waiters, *old._waiters]
+        old._waiters = []
         self._announced = self._ready = False
         self._use(stream, keeper_of)
 

@@ -26,7 +26,8 @@ class Background:
     def __init__(self, name: str, close: Callable[..., Coroutine[Any, Any, None]]) -> None:
         """`close(linger_s=...)` is awaited on the loop before it stops."""
         _require_native_threads()
-        self._name, self._close = name, close
+        self._name = name
+        self._close = close
         self._dispatchers: list[Dispatcher] = []
         self._owner: LoopThread | None = None
         self._stop = asyncio.Event()

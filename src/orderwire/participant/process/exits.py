@@ -134,7 +134,8 @@ def _after_fork() -> None:
         # Never finalise it here: a Kafka client would wait for threads that only the parent has.
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(participant))
     _OPEN.clear()
-    _exiting, _hooked = threading.Lock(), False
+    _exiting = threading.Lock()
+    _hooked = False
     atexit.unregister(_flush_all)
     if signal.getsignal(signal.SIGTERM) is _terminated:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)

@@ -26,7 +26,8 @@ class ControlPlane:
     def __init__(
         self, restarted: bool | None, on_member: Callable[[str, bool], None] | None
     ) -> None:
-        self._restarted, self._on_member = restarted, on_member
+        self._restarted = restarted
+        self._on_member = on_member
         self._permissions: Permissions | None = None
         self._first_writes: FirstWrites | None = None
         self._reached: dict[ProcessId, str] = {}
@@ -37,8 +38,10 @@ class ControlPlane:
         self, endpoint: Endpoint, members: Members | Discovering, matching: Matching, clocks: Clocks
     ) -> None:
         """Receive the endpoint's events. The caller closes `quiet` and `voting`."""
-        self._endpoint, self._members = endpoint, members
-        self._matching, self._clocks = matching, clocks
+        self._endpoint = endpoint
+        self._members = members
+        self._matching = matching
+        self._clocks = clocks
         matching.incarnations[endpoint.me] = endpoint.session
         self.quiet = Quiet(endpoint, matching, self._restarted, clocks.skew_ns)
         self.voting = VotingGroups(endpoint, members)
@@ -54,10 +57,8 @@ class ControlPlane:
         self._permissions = allowed = Permissions(
             me, identity, self._endpoint.connections.identities
         )
-        self._matching.table.may_read, self._matching.table.may_write = (
-            allowed.may_read,
-            allowed.may_write,
-        )
+        self._matching.table.may_read = allowed.may_read
+        self._matching.table.may_write = allowed.may_write
 
     def renumber(self, me: ProcessId) -> None:
         """Take another member id, before there is any peer."""
@@ -72,7 +73,9 @@ class ControlPlane:
         stack: AsyncExitStack,
     ) -> None:
         """Advertise the data address, writers and readers through discovery."""
-        endpoint, matching, secured = self._endpoint, self._matching, self._permissions is not None
+        endpoint = self._endpoint
+        matching = self._matching
+        secured = self._permissions is not None
         discovering.list_endpoints = self._endpoints_offered
         discovering.is_in_use = matching.shares_topics
         discovering.on_goodbye = matching.close_readers

@@ -115,7 +115,8 @@ class CallbackRunner(ReaderBase):
     def _serve(self) -> None:
         """Call the callback in this thread until the reader is closed and its queue is empty."""
         while True:
-            closed, self._pumping = self.closed, True
+            closed = self.closed
+            self._pumping = True
             while (pending := self._call_until_pending(1 << 62)) is not None:
                 with contextlib.suppress(ClosedError):
                     self._owner.run(partial(asyncio.ensure_future, pending))
@@ -205,7 +206,8 @@ class CallbackRunner(ReaderBase):
     def _call_on_error(self, error: BaseException, sample: Sample) -> _Pending | None:
         assert self._on_error is not None
         if not isinstance(error, Exception):
-            cause, error = error, RuntimeError(f"the callback raised {error!r}")
+            cause = error
+            error = RuntimeError(f"the callback raised {error!r}")
             error.__cause__ = cause
         try:
             result = self._on_error(error, sample)

@@ -97,7 +97,8 @@ class ReaderStatus:
         """Both hold each topic's last arrival, on the event loop's clock."""
         self._pattern = pattern
         self._only = () if "*" in pattern else (pattern,)
-        self._on_deadline, self._on_writer = on_deadline, on_writer
+        self._on_deadline = on_deadline
+        self._on_writer = on_writer
         self._writers: dict[object, WriterEvent] = {}
         self._warned: set[str] = set()
         self._loop = asyncio.get_running_loop()
@@ -135,7 +136,8 @@ class ReaderStatus:
         """Restart the deadline of the topics in a burst."""
         if not samples:
             return
-        now, active = self._loop.time(), self._active
+        now = self._loop.time()
+        active = self._active
         for topic in self._only or set(map(_topic_of, samples)):
             active[topic] = now
             active.move_to_end(topic)

@@ -168,7 +168,8 @@ class Subscribing(Finding):
         if asked.order is ANY_ORDER:
             part = partial(LivePart if persistent else create, **options)
             open_part = partial(self._open_part, part, overflow)
-            names, clock = self._members.names, self._clocks.clock
+            names = self._members.names
+            clock = self._clocks.clock
             domain = Following(names, clock, self.matching, open_part)
             create = create if persistent else FollowingReader
         else:
@@ -210,9 +211,11 @@ class Subscribing(Finding):
 
     def _add_live_reader(self, domain: TopicDomain, reader: Reader) -> None:
         """Add a reader, with a gate if samples from before a gap may still arrive."""
-        starts, parent = self.matching.starts, reader._parent
+        starts = self.matching.starts
+        parent = reader._parent
         following = None if parent is None else cast(Following, parent._domain)
-        withdrawn_ns, newest = starts.last_withdrawn_ns(domain.key), {}
+        withdrawn_ns = starts.last_withdrawn_ns(domain.key)
+        newest = {}
         if following is None or following.is_opening:  # a later part's topics are new
             newest = domain.overtaking_stamps()
         if withdrawn_ns is None and not newest and "*" not in reader.pattern.text:
@@ -250,6 +253,7 @@ class Subscribing(Finding):
             part.durability = PERSISTENT
         else:
             self.matching.table.accepts_volatile.add(part)
-        part._parent, part._takes_views = parent, parent._takes_views
+        part._parent = parent
+        part._takes_views = parent._takes_views
         parent._parts.append(part)
         self._subscribe(domain, part, parent._status)

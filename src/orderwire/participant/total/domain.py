@@ -155,7 +155,8 @@ class TotalDomain(Sending, Receiving):
         """Deliver messages until this member leaves or is excluded."""
         if self._was_member:
             _LOG.warning("%r has rejoined group %r", self._place.name, self.order.group)
-        self._group, self._was_member = group, True
+        self._group = group
+        self._was_member = True
         try:
             await self._read(group)
             if self._group is group and not self._leaving:
@@ -202,7 +203,8 @@ class TotalDomain(Sending, Receiving):
 
     def _end_term(self, why: str, *, recovers: bool) -> None:
         """Prepare for the next membership. Unless it `recovers`, all endpoints are lost."""
-        term, group = self._term, self._group
+        term = self._term
+        group = self._group
         is_unsent = group is not None and bool(group.waiting or not group._member.core.has_sent_all)
         self._seal()
         self._drop_backlog(why)

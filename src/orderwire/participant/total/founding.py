@@ -44,7 +44,8 @@ class Founding(Membership):
 
     def _remember_past(self) -> None:
         if self.agreed.complete:
-            self._former_past, self._former_names = self.agreed.past, frozenset(self._seats.names)
+            self._former_past = self.agreed.past
+            self._former_names = frozenset(self._seats.names)
             unlogged = {each.info.id for each in self.log.held.active}
             self._former_unlogged = tuple(it for it in self._former_past if it.stream in unlogged)
 
@@ -63,7 +64,8 @@ class Founding(Membership):
         agreed.finish_joining()
         self._send_past(())
         self._check_continuity()
-        early, self._early = self._early, []
+        early = self._early
+        self._early = []
         for deliver in early:
             deliver()
         self.log.joined()

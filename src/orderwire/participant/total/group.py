@@ -269,7 +269,8 @@ class TotalGroup:
                 group = cls._open(
                     own.process, own.incarnation, 1, host, (host, 0), settings, joining=True
                 )
-                group._views, group._own = views, own
+                group._views = views
+                group._own = own
                 views.epoch = group._epoch
                 views.on_view = group._follow
                 views.on_blocked = group._exclude
@@ -513,7 +514,8 @@ class TotalGroup:
                 "wait, and so do their senders' later ones",
                 self.name_of(ProcessId(process)),
             )
-        self._full, self._full_reported = full, stuck
+        self._full = full
+        self._full_reported = stuck
         self._watch_timer: asyncio.TimerHandle = self._owner.loop.call_later(
             FULL_CHECK_S, self._watch_buffers
         )

@@ -160,7 +160,8 @@ class HeldTopics:
         else:
             self.holders.pop(member, None)
         self._changed.set()
-        now_s, last_s = asyncio.get_running_loop().time(), self._warned_s.get(member)
+        now_s = asyncio.get_running_loop().time()
+        last_s = self._warned_s.get(member)
         stalled = [repr(each.pattern) for each in report if each.is_stalled]
         if stalled and (last_s is None or now_s - last_s >= WARNING_INTERVAL_S):
             self._warned_s[member] = now_s

@@ -118,7 +118,8 @@ class Membership(TopicDomain):
         self._leaving = False
         self._former_past: tuple[Cause, ...] = ()
         """The past at the end of the last membership."""
-        self._burst, self._split = OpenBurst(), OpenBodies()
+        self._burst = OpenBurst()
+        self._split = OpenBodies()
         self._loop = asyncio.get_running_loop()
         self.log = GroupLog(order, log, self._write_report, self._connection, self._uses_log)
         self._begin_term()
@@ -254,7 +255,9 @@ class Membership(TopicDomain):
 
     def _announce(self) -> None:
         """Send the changes of the readers to the members that have had the first greeting."""
-        group, changes, self._unannounced = self._group, self._unannounced, {}
+        group = self._group
+        changes = self._unannounced
+        self._unannounced = {}
         if not changes or group is None or self._leaving:
             return
         opened = tuple(each for each in changes.values() if each is not None)
@@ -278,7 +281,8 @@ class Membership(TopicDomain):
         return members
 
     def _write_report(self, report: Report) -> bool:
-        group, members = self._group, None
+        group = self._group
+        members = None
         if group is None or not self._term.joined.is_set():
             return False
         if self.order.relay is not None and report.past is None:

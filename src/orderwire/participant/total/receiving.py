@@ -69,7 +69,8 @@ class Receiving(Founding):
         except RemoteProtocolError:
             self._counters.malformed += 1
         else:
-            tally.entered, tally.next_number = position + 1, message.number + numbers
+            tally.entered = position + 1
+            tally.next_number = message.number + numbers
 
     def _hole_found(self, seat: Seat, samples: int) -> None:
         """Report a hole to all readers but those that find their own gaps."""
@@ -128,9 +129,12 @@ class Receiving(Founding):
         return allows(self._identities[source].publish, topic)
 
     def _take_samples(self, message: TotalMessage, entry: Entry, *, own: bool) -> None:
-        source, number, counters = message.source, message.number, self._counters
+        source = message.source
+        number = message.number
+        counters = self._counters
         durable = self._count_durable(entry.envelopes)
-        seat, may_publish = self._seats.at(source), self._may_publish(source, entry.topic)
+        seat = self._seats.at(source)
+        may_publish = self._may_publish(source, entry.topic)
         if seat is not None and not may_publish:
             counters.malformed += 1
             return
@@ -203,7 +207,8 @@ class Receiving(Founding):
 
     def _take_burst(self, message: TotalMessage, own: bool, stamp: Instant, burst: bytes) -> int:
         """Deliver an `OpenBurst` and return how many writes it has. Raises RemoteProtocolError."""
-        source, counters = message.source, self._counters
+        source = message.source
+        counters = self._counters
         seat = self._seats.at(source)
 
         def route(_: int, topic: str, *__: int) -> Route | None:

@@ -132,9 +132,11 @@ class Sending(Membership):
                 (self._write(group, mask, prefix, body, data_bytes), count)
                 for body, count, data_bytes in messages
             ]
-        sent, end = [], 0
+        sent = []
+        end = 0
         for body, count, data_bytes in messages:
-            stamp, end = Instant(self.clock.now()), end + count
+            stamp = Instant(self.clock.now())
+            end = end + count
             header = prefix + encode_stamp(stamp) + header_samples(envelopes[end - 1])
             self._last_number = self._split.add(group, mask, header, body)
             count_written(self._counters, 1, mask.bit_count(), data_bytes)
@@ -238,7 +240,8 @@ class Sending(Membership):
                         "writer.drain() and retry"
                     )
                 raise MembershipLostError(self._exclusion(group))
-            room, idle = group.room, not group.waiting
+            room = group.room
+            idle = not group.waiting
         else:
             full = self._term.backlog_bytes + size > BACKLOG_BYTES_MAX
             room = 0 if full else BACKLOG_MESSAGES_MAX - len(self._term.backlog)

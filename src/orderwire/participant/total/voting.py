@@ -34,7 +34,10 @@ class _Links:
     ) -> None:
         self.host = endpoint.address[0]
         self.credentials = endpoint.connections.credentials
-        self._endpoint, self._names, self._voters, self._head = endpoint, names, voters, head
+        self._endpoint = endpoint
+        self._names = names
+        self._voters = voters
+        self._head = head
 
     def voters(self) -> list[ProcessId]:
         return [peer for peer in self._endpoint.peers if self._names[peer] in self._voters]
@@ -43,7 +46,8 @@ class _Links:
         return self._endpoint._listed[peer][0]
 
     def send(self, peers: Iterable[ProcessId], message: Message) -> None:
-        endpoint, data = self._endpoint, self._head + encode(message)
+        endpoint = self._endpoint
+        data = self._head + encode(message)
         for peer in peers:
             if endpoint.is_connected(peer) and peer in endpoint._listed:
                 endpoint.send_control(peer, data)
@@ -53,12 +57,14 @@ class VotingGroups:
     """A participant's nodes, one for each group with voters that it has joined."""
 
     def __init__(self, endpoint: Endpoint, members: Members | Discovering) -> None:
-        self._endpoint, self._members = endpoint, members
+        self._endpoint = endpoint
+        self._members = members
         self._nodes: dict[bytes, VotingNode] = {}
 
     def check(self, order: SelectiveTotal, name: str) -> None:
         """Raise LocalProtocolError if this participant could never join the group."""
-        members, credentials = self._members, self._endpoint.connections.credentials
+        members = self._members
+        credentials = self._endpoint.connections.credentials
         if isinstance(members, Members) and (unknown := set(order.voters) - set(members.names)):
             raise LocalProtocolError(
                 f"the voters {sorted(unknown)} are not in members=, which lists "
@@ -77,7 +83,8 @@ class VotingGroups:
         """Return the node of a group, started if need be. Raises OSError."""
         head = VOTING_PREFIX + digest(order.key, self._members.group)
         if head not in self._nodes:
-            links, relay = _Links(self._endpoint, self._members.names, order.voters, head), None
+            links = _Links(self._endpoint, self._members.names, order.voters, head)
+            relay = None
             if name in order.voters:
                 address = links.host, order.relay_port
                 relay = await ChannelRelay.open(address, credentials=links.credentials)

@@ -93,7 +93,8 @@ class Keeper:
 
     def _serve(self) -> None:
         """Take a snapshot for each new reader to whose member later writes are addressed."""
-        matching, readers = self._domain.matching, self._readers()
+        matching = self._domain.matching
+        readers = self._readers()
         # A total-order member remains a destination while its control stream is down.
         readers |= {each for each in self._served if not matching.is_known(each[0])}
         readers = {each for each in readers if self._outlet.destinations >> each[0] & 1}

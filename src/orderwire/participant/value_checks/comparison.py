@@ -61,7 +61,8 @@ def _parts(written: Any, received: Any, path: _Path) -> _Parts | None:
     """Return what remains to be compared, or None if the two differ already."""
     if type(written) is msgspec.Raw or type(received) is msgspec.Raw:
         return _parts(_parsed(written), _parsed(received), path)
-    ours, theirs = _fields(written), _fields(received)
+    ours = _fields(written)
+    theirs = _fields(received)
     if ours is not None and theirs is not None:
         return _by_key(ours, theirs) if type(written) is type(received) else None
     if ours is not None and not _is_declared(path):

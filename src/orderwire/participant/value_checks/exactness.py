@@ -123,7 +123,8 @@ class _Checks:
 
     def _each(self, info: inspect.Type) -> Callable[[Collection[Any]], bool]:
         """Check the items of a collection; scalars need no Python call per item."""
-        scalar, check = _scalar_class(info), self.of(info)
+        scalar = _scalar_class(info)
+        check = self.of(info)
 
         def are_exact(items: Collection[Any]) -> bool:
             if scalar is not None and operator.countOf(map(type, items), scalar) == len(items):
@@ -136,7 +137,8 @@ class _Checks:
         key = inspect.StrType() if isinstance(info.key_type, inspect.AnyType) else info.key_type
         if _scalar_class(key) not in (str, int):
             return _undecided
-        keys, values = self._each(key), self._each(info.value_type)
+        keys = self._each(key)
+        values = self._each(info.value_type)
         return lambda value: type(value) is dict and keys(value) and values(value.values())
 
     def _typed_dict(self, info: inspect.TypedDictType) -> Check:

@@ -23,7 +23,8 @@ def believed(record: StatusRecord, source: str | None, enrolled: Container[str])
 
 def _own_page(page: Page, source: str) -> Page:
     """Turn each claim about another's topic into an uncounted gap of the source itself."""
-    streams, drops = [], []
+    streams = []
+    drops = []
 
     def refuse(start_ns: int, end_ns: int) -> None:
         drops.append(Drop(f"{source}/**", FORBIDDEN_NAME, start_ns, end_ns, None))

@@ -48,7 +48,9 @@ class TopicStatus(msgspec.Struct):
         elif heartbeat.serial > run.heartbeat.serial:
             if (elapsed_ns := heartbeat.time_ns - run.heartbeat.time_ns) > 0:
                 run.rate = max(0, heartbeat.written - run.heartbeat.written) * NS_PER_S / elapsed_ns
-            run.heartbeat, run.logged_ms, run.offset = heartbeat, logged_ms, offset
+            run.heartbeat = heartbeat
+            run.logged_ms = logged_ms
+            run.offset = offset
             del self.runs[run.id]
         else:
             return
@@ -93,7 +95,8 @@ class StatusFold(msgspec.Struct):
         """Include a record of a status topic, with its offset and Kafka timestamp."""
         if (topic := self.topics.get(kafka_topic)) is None:
             topic = self.topics[kafka_topic] = TopicStatus()
-        topic.position, topic.logged_ms = offset + 1, logged_ms
+        topic.position = offset + 1
+        topic.logged_ms = logged_ms
         record = decode_status(value)
         if record is not None and self.enrolled:
             record = believed(record, source_of(kafka_topic), self.enrolled)

@@ -211,7 +211,8 @@ class Run(msgspec.Struct):
                 drops.append(replace(drop, end_ns=max(drop.end_ns, end_ns)))
                 continue
             # An outdated page may still have an entry that was merged into another.
-            key, total = (drop.topic, drop.reason, drop.stream), drop.before + drop.count
+            key = (drop.topic, drop.reason, drop.stream)
+            total = drop.before + drop.count
             before = max(drop.before, counted.get(key, 0))
             if total > before:
                 counted[key] = total
@@ -376,7 +377,8 @@ def _shutdown(off: Uncovered) -> list[Uncovered]:
 def _between(run: Run, successor: Run, reason: str) -> list[Uncovered]:
     """Judge a downtime. It is unknown unless both runs show otherwise."""
     start_ns, end_ns = _downtime(run, successor)
-    whole, continuity = Uncovered(run, start_ns, end_ns, reason), successor.heartbeat.continuity
+    whole = Uncovered(run, start_ns, end_ns, reason)
+    continuity = successor.heartbeat.continuity
     if reason != "stopped" or continuity.previous != run.id:
         return [whole]
     if successor.trusts_stop:
@@ -397,8 +399,10 @@ def _between(run: Run, successor: Run, reason: str) -> list[Uncovered]:
 
 def _downtime(run: Run, successor: Run) -> tuple[int, int]:
     """If the clock was set between the runs, the brokers' clock dates the interval."""
-    start_ns, end_ns = run.covered_ns, successor.heartbeat.started_ns
-    before_ms, after_ms = _clock_offset_ms(run), _clock_offset_ms(successor)
+    start_ns = run.covered_ns
+    end_ns = successor.heartbeat.started_ns
+    before_ms = _clock_offset_ms(run)
+    after_ms = _clock_offset_ms(successor)
     if abs(before_ms - after_ms) > _CLOCK_STEP_MS:
         start_ns = _clamped(start_ns - before_ms * NS_PER_MS)
         end_ns = _clamped(end_ns - after_ms * NS_PER_MS)
@@ -442,7 +446,8 @@ def _successors(runs: list[Run]) -> dict[int, Run]:
 
 def _replaces(later: Run, earlier: Run) -> bool:
     """A successor has the run's spool or its topics. Other hosts may use the same spool path."""
-    new, old = later.identity, earlier.identity
+    new = later.identity
+    old = earlier.identity
     has_spool = old.spool != 0 and new.spool == old.spool and new.kind in (old.kind, "")
     if has_spool and new.participant == old.participant and earlier.heartbeat.state != "running":
         return True  # even if no clock shows that

@@ -94,9 +94,11 @@ class Contents:
 
     def _list_files(self, member: Holdings) -> Account:
         """Add a table's intact files, and return its account as these show it."""
-        account, lake = member.account(), member.lake
+        account = member.account()
+        lake = member.lake
         # Dead letters come first, because a retry moves them into the table.
-        letters, data = member.dead_letter_files(), member.data_files()
+        letters = member.dead_letter_files()
+        data = member.data_files()
         damaged = _damaged(lake, member.table, [file.path for file in data])
         if letters:
             damaged |= _damaged(lake, member.table + DEAD_SUFFIX, letters)
@@ -123,7 +125,8 @@ def _with_statistics(lake: Lake, table: str, files: Collection[DataFile]) -> Ite
 
 def _damaged(lake: Lake, table: str, paths: Collection[str]) -> set[str]:
     """Return the files that are missing, or have another size than the table's log says."""
-    sizes, damaged = data_file_sizes(lake.path(table), paths), set()
+    sizes = data_file_sizes(lake.path(table), paths)
+    damaged = set()
     snapshot = lake.snapshot(table)  # afterwards, so that it lacks what a vacuum has deleted
     logged = snapshot.files.column("size_bytes") if snapshot else {}
     for path in paths:

@@ -159,7 +159,8 @@ class _Letters:
         codes = np.concatenate([self._coded(part.names) for part in parts])
         self._ascending, unique = np.unique(numbers, return_index=True)
         order = unique[codes[unique].argsort(kind="stable")]
-        self._numbers, self._codes = numbers[order], codes[order]
+        self._numbers = numbers[order]
+        self._codes = codes[order]
         self._ranks = self._ranked(self._codes, self._numbers)
         self._times_ms = np.concatenate([part.times_ms for part in parts])[order]
         self._reasons = np.concatenate([part.reasons for part in parts])[order]
@@ -202,9 +203,12 @@ class _Letters:
             times_ms = self._times_ms[own]
             ends = _limited(np.diff(run_of[own]) > 0, abs(np.diff(times_ms)))
             for start, end in zip(*groups(ends), strict=True):
-                first, last, during = own[start], own[end], times_ms[start : end + 1]
+                first = own[start]
+                last = own[end]
+                during = times_ms[start : end + 1]
                 bounds = self._numbers[first], self._numbers[last], during.min(), during.max()
-                name, count = self._names[self._codes[first]], int(end - start + 1)
+                name = self._names[self._codes[first]]
+                count = int(end - start + 1)
                 yield LetterRun(name, Span(*map(int, bounds)), count, self._reasons[first])
 
 

@@ -20,7 +20,8 @@ from orderwire.pipeline.sequences.spans import NO_TIME, Numbers, Series, Span, h
 def derive(evidence: Evidence) -> GapReport:
     """Return the gaps and the coverage of the Kafka topics in `evidence.logs`."""
     evidence = _with_one_name_per_stream(evidence)
-    series, announced = defaultdict(list), defaultdict(list)
+    series = defaultdict(list)
+    announced = defaultdict(list)
     for each in evidence.arrived:
         series[each.kafka_topic].append(each)
     for stream in announced_streams(evidence.sources):
@@ -40,10 +41,8 @@ def derive(evidence: Evidence) -> GapReport:
     # A start-up precedes its writer's first row, so it explains no jump and no duplicate.
     startups = [gap for gap in gaps if gap.state == "startup"]
     gaps = [gap for gap in gaps if gap.state != "startup"]
-    gaps, ingested = (
-        _with_publishers(gaps, evidence, topics),
-        _since_upgrades(ingested, evidence.sources),
-    )
+    gaps = _with_publishers(gaps, evidence, topics)
+    ingested = _since_upgrades(ingested, evidence.sources)
     if evidence.backfills:
         gaps, ingested = with_backfills(gaps, ingested, evidence)
     gaps = in_order(gap for gap in gaps + startups if _is_relevant(gap, evidence))
@@ -144,7 +143,8 @@ def _coverage(
     continuing = {each.name for each in sources if not each.has_ended}
     counts: dict[tuple[str, str], Counter[str]] = defaultdict(Counter)
     times: dict[tuple[str, str], list[int]] = defaultdict(list)
-    reporting, unreported = set(), set()
+    reporting = set()
+    unreported = set()
     for each in ingested:
         key = each.source, each.topic
         counts[key]["rows"] += each.rows

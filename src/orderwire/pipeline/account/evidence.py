@@ -175,7 +175,9 @@ def announced_streams(sources: Iterable[Source]) -> list[Announced]:
 
 
 def _announced_by(source: Source) -> Iterator[Announced]:
-    drops, covered, active = defaultdict(list), {}, set()
+    drops = defaultdict(list)
+    covered = {}
+    active = set()
     for run in source.runs:
         for drop in run.drops():
             drops[drop.stream].append(drop)

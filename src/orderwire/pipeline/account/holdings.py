@@ -32,7 +32,9 @@ class Holdings:
     """
 
     def __init__(self, journal: Journal) -> None:
-        self.journal, self.lake, self.table = journal, journal.lake, journal.table
+        self.journal = journal
+        self.lake = journal.lake
+        self.table = journal.table
         self.root = self.lake.path(self.table)
         self.record: Record | None = journal.last
         self._removals = journal.removals
@@ -50,7 +52,8 @@ class Holdings:
 
     def account(self) -> Account:
         """Return the recorded account or an empty one, with the changes by other programs since."""
-        record, removals = self.record, self._removals
+        record = self.record
+        removals = self._removals
         account = record.account if record else None
         expected = record.rows if record else 0
         if account is None:
@@ -82,7 +85,8 @@ class Holdings:
     @cached_property
     def states(self) -> dict[str, IngestCommit]:
         """The position of each topic, whichever release has recorded it."""
-        journal, states = self.journal, {}
+        journal = self.journal
+        states = {}
         if ledger := self._fleet_ledger():
             states = ledger.states()
         for topic, newest in own_states(self.lake, self.table).items():
@@ -126,14 +130,16 @@ class Holdings:
         """The tables that have the rows: a fleet's, or else this one."""
         if not fleet_layout.is_position(self.journal):
             return [self]
-        lake, names = Lake(self.lake.root.parent), self.fleet_tables()
+        lake = Lake(self.lake.root.parent)
+        names = self.fleet_tables()
         for name in names:
             lake.declare(name)
         return [Holdings(Journal(lake, name)) for name in names]
 
     def fleet_tables(self) -> list[str]:
         """Return the names of the `members` of a fleet's position."""
-        lake, names = Lake(self.lake.root.parent), []
+        lake = Lake(self.lake.root.parent)
+        names = []
         if self.record and self.record.fleet:
             names = sorted({*self.record.fleet.tables, *self.record.fleet.staged})
         elif self._fleet_ledger():
@@ -169,7 +175,8 @@ class Holdings:
         """Return what a fleet's tables have yet to take; None if one lacks a batch for good."""
         if self.record is None or (fleet := self.record.fleet) is None:
             return []
-        folder, left = self.lake.root / fleet_layout.STAGED / str(self.record.batch), {}
+        folder = self.lake.root / fleet_layout.STAGED / str(self.record.batch)
+        left = {}
         for member in self.members:
             held = fleet_layout.held_batch(member.journal)
             held = -1 if held is None else held
@@ -193,7 +200,8 @@ class Holdings:
         return unpublished | {path: file["num_records"] or 0 for path, file in stored.items()}
 
     def _unpublished(self) -> dict[str, int]:
-        record, table = self.record, self._dead_table
+        record = self.record
+        table = self._dead_table
         if record is None or not record.dead_letters:
             return {}
         published = self.lake.recorded(table, APPLICATION)

@@ -12,7 +12,8 @@ from orderwire.pipeline.sequences.packing import FOLDER
 from orderwire.trace.locations import Location, put
 
 VERSION = 1
-WHOLE_TABLE, REQUESTED = "table", "requested"
+WHOLE_TABLE = "table"
+REQUESTED = "requested"
 
 
 class Horizon(msgspec.Struct, frozen=True, kw_only=True):

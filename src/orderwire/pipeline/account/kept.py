@@ -80,7 +80,8 @@ def _uploads_all(run: Run, topic: str) -> bool:
 
 def window_losses(source: Source, request: Request) -> list[Gap]:
     """Return the drops and downtimes that may concern a requested window."""
-    kept, gaps = kept_patterns(source), []
+    kept = kept_patterns(source)
+    gaps = []
     for run in source.runs:
         windows = {each.id for each in run.streams() if each.is_window}
         for drop in run.drops() if run.ring else ():

@@ -61,7 +61,9 @@ def find_gaps(
     """
     sources = [sources] if isinstance(sources, str) else list(sources)
     topics = [topics] if isinstance(topics, str) else list(topics)
-    concerned, others, unchecked = [], [], []
+    concerned = []
+    others = []
+    unchecked = []
     for report in table_reports(lake):
         part = select(report, sources=sources, topics=topics, start_ns=start_ns, end_ns=end_ns)
         if report.unchecked and not report.coverage:  # it may hold any source and topic
@@ -91,7 +93,8 @@ def table_reports(lake: Lake, run: RunTasks = map, *, recompute: bool = False) -
     """Return a report for each table, but only one for a fleet's. Raises PipelineError."""
     if not lake.root.is_dir():
         raise LakeError(f"there is no lake at {lake.root}; check the path, or ingest a topic first")
-    reports, checked = [], set()
+    reports = []
+    checked = set()
     for home, table in ingests_of(lake):
         reports.append(report := table_report(home, table, run, recompute=recompute))
         if home is lake and report != GapReport():
@@ -158,9 +161,11 @@ def _table_report(lake: Lake, table: str, run: RunTasks, recompute: bool) -> Gap
 def _derived(
     topics: Iterable[str], selection: str, reading: Reading, holdings: Holdings, contents: Contents
 ) -> GapReport:
-    logs, exclusion = {}, Exclusion(reading.excluded)
+    logs = {}
+    exclusion = Exclusion(reading.excluded)
     for topic in sorted(topics):
-        state, surveyed = holdings.states.get(topic), reading.logs.get(topic)
+        state = holdings.states.get(topic)
+        surveyed = reading.logs.get(topic)
         is_filtered = state is not None and state.subset.excluded == reading.excluded
         if exclusion.has(topic) and not is_filtered:
             continue
@@ -191,7 +196,8 @@ def _derived(
         has_upserts=holdings.has_upserts,
         rereads_batches=holdings.journal.is_typed and not holdings.has_upserts,
     )
-    report, warnings = restricted(derive(evidence), evidence, holdings.states), []
+    report = restricted(derive(evidence), evidence, holdings.states)
+    warnings = []
     if reading.problem:
         warnings.append(f"the ingest cannot read status records ({reading.problem})")
     if silent := _without_status(report.coverage):

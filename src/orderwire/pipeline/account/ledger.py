@@ -62,7 +62,8 @@ class Ledger:
         compacted: Callable[[Collection[str]], Mapping[str, bool]] = lambda _: {},
     ) -> None:
         """`compacted` is `Brokers.compacted`."""
-        self.journal, self._compacted = journal, compacted
+        self.journal = journal
+        self._compacted = compacted
         self._segments = Segments(journal.lake.path(journal.table))
         self.has_lost_tables = False
         """Set by a fleet that continues although one of its tables was deleted or restored."""
@@ -217,7 +218,8 @@ def _summarized(arrivals: Arrivals, states: _States) -> Arrivals:
 
 
 def _starts(states: _States, *, at_end: bool = False) -> Arrivals:
-    now_ms, starts = time_ns() // NS_PER_MS, {}
+    now_ms = time_ns() // NS_PER_MS
+    starts = {}
     for topic, state in states.items():
         for partition, position in state.partitions.items():
             if offset := position.end if at_end else position.first:

@@ -95,7 +95,8 @@ def merged(readings: Iterable[Reading]) -> Reading:
                 known = runs.pop(run_id, None)
                 runs[run_id] = run if known is None else known.merged(run)
             topics[name] = replace(newer, runs=runs)
-        logs, retired = result.logs | reading.logs, result.retired | reading.retired
+        logs = result.logs | reading.logs
+        retired = result.retired | reading.retired
         result = replace(reading, logs=logs, topics=topics, retired=retired)
     return result
 
@@ -111,7 +112,8 @@ def past_runs(kafka_topic: str, topic: TopicStatus) -> set[int]:
 
 def _with_early_pages(topic: TopicStatus) -> TopicStatus:
     """Give archived runs the pages that have arrived since without a heartbeat."""
-    runs, early_pages = dict(topic.runs), dict(topic.early_pages)
+    runs = dict(topic.runs)
+    early_pages = dict(topic.early_pages)
     for run_id in runs.keys() & early_pages.keys():
         run = runs[run_id]
         runs[run_id] = run.merged(replace(run, pages=early_pages.pop(run_id)))
@@ -187,7 +189,8 @@ class Readings:
 
     def add(self, reading: Reading) -> None:
         """Store what has changed, together with the newest files of up to twice its size."""
-        content, replaced = packing.pack(reading), []
+        content = packing.pack(reading)
+        replaced = []
         for file, size in reversed(self._sizes.items()):
             if size > max(SMALL_BYTES, 2 * len(content)):
                 break

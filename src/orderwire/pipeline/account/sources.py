@@ -29,7 +29,9 @@ class SourceAccount:
         self, source: Source, evidence: Evidence, since_ms: Mapping[str, int | None]
     ) -> None:
         """`since_ms` has the `TopicAccount.since_ms` of each Kafka topic."""
-        self._source, self._evidence, self._since_ms = source, evidence, since_ms
+        self._source = source
+        self._evidence = evidence
+        self._since_ms = since_ms
         self._now_ms = evidence.read_ms + evidence.clock_offset_ms
         self._uncovered = source.uncovered(self._now_ms)
         self._written = {

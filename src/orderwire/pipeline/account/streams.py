@@ -94,7 +94,8 @@ class Stream:
             if self.spans or state == "pending" or span.last_ms <= self.started_ms:
                 return None
             # Its last sample is newer than the start, but nothing shows how many others are.
-            span, state = span._replace(first_ms=self.started_ms), "unknown"
+            span = span._replace(first_ms=self.started_ms)
+            state = "unknown"
         return Hole(self.source, self.topic, span, state, span.size, reason)
 
     def _may_precede(self, span: Span, started_ms: int, is_head: bool) -> bool:

@@ -32,7 +32,8 @@ def restricted(
     if all(period.subset == WHOLE for state in own.values() for period in state.history):
         return report
     report = within_subsets(report, evidence, {topic: state.subset for topic, state in own.items()})
-    gaps, homes = list(report.gaps), _kafka_topics(evidence)
+    gaps = list(report.gaps)
+    homes = _kafka_topics(evidence)
     for each in report.coverage:
         for kafka_topic in sorted(own.keys() & homes.get(each.topic, ())):
             gaps += _not_selected(each, own[kafka_topic], evidence.expired_ms)
@@ -70,7 +71,8 @@ def takes_all(subset: Subset, written: str) -> bool:
 
 def additions(old: Subset, new: Subset, written: str) -> dict[str, Scope]:
     """Return the parts of a writer's pattern that only the new subset may have."""
-    scope, candidates = _scope(new), []
+    scope = _scope(new)
+    candidates = []
     if old.wanted is not None:
         beyond = replace(scope, excluded=scope.excluded + _patterns(old.wanted))
         candidates += [(pattern, beyond) for pattern in scope.selected]

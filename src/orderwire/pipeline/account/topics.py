@@ -57,7 +57,8 @@ class TopicAccount:
         series: Iterable[Series],
         announced: Iterable[Announced],
     ) -> None:
-        self._kafka_topic, self._evidence = kafka_topic, evidence
+        self._kafka_topic = kafka_topic
+        self._evidence = evidence
         self._log = evidence.logs[kafka_topic]
         self._series: dict[Kind, list[Series]] = defaultdict(list)
         for each in series:
@@ -118,7 +119,8 @@ class TopicAccount:
         """Give skipped offsets to the holes that can have been there, and report the others."""
         for series in self._series[kind]:
             for skipped in self._evidence.arrived[series]:
-                left, holes = skipped.size - skipped.records, []
+                left = skipped.size - skipped.records
+                holes = []
                 for hole in sorted(self.holes, key=lambda each: _offsets(each.span).last):
                     room = size_of(within([_offsets(hole.span)], [skipped]))
                     is_unexplained = hole.state != "unknown" and hole.reason in (None, NOT_INGESTED)
@@ -171,7 +173,8 @@ class TopicAccount:
         unused -= sum(span.records for span in self._spans("stream", "plain"))
         if unused <= 0:
             return
-        certain, doubtful = [], []
+        certain = []
+        doubtful = []
         for hole in self.holes:
             room = 0
             if hole.state == "lost" and hole.reason is None:
@@ -189,7 +192,8 @@ class TopicAccount:
             self.holes.append(Hole(source, topic, span, "lost", lost))
 
     def _add_stream(self, stream: Stream) -> None:
-        source, topic = stream.source, stream.topic
+        source = stream.source
+        topic = stream.topic
         holes, absent = self._without_rows(stream.series, stream.spans, source, topic)
         holes += [Hole(source, topic, span, "lost", span.size, DELETED) for span in absent]
         self.holes += [*holes, *self._duplicates(stream)]
@@ -240,7 +244,8 @@ class TopicAccount:
         self, series: Series, spans: Sequence[Span], source: str, topic: str
     ) -> tuple[list[Hole], list[Span]]:
         """Return the numbers that are withheld, and those that are nowhere in the lake."""
-        evidence, holes = self._evidence, []
+        evidence = self._evidence
+        holes = []
         for state, reason, numbers in evidence.withheld:
             if series in numbers:
                 found = within(numbers[series], spans)

@@ -33,7 +33,8 @@ class Trimming:
 
         That span keeps a stream that resumes from showing a loss, and goes when it has ended.
         """
-        numbers, kept = arrivals.numbers(), dict[Series, list[Span]]()
+        numbers = arrivals.numbers()
+        kept = dict[Series, list[Span]]()
         for series, spans in numbers.items():
             old = self._expired(series, spans)
             # There, the count of all records tells compacted ones from lost ones.

@@ -63,7 +63,8 @@ def run_metrics(
 
 def event_steps(events: DataFrame, *keep: str) -> DataFrame:
     """Return a row per relevant event, with the metrics' input columns and those in `keep`."""
-    kind, others = F.col("kind"), F.col("source") != F.col("process")
+    kind = F.col("kind")
+    others = F.col("source") != F.col("process")
     delivery = (kind == "deliver") & others
     return events.where(kind.isin("send", "deliver", "discard", "lost")).select(
         *keep,
@@ -97,13 +98,18 @@ def bit_count(mask: Column) -> Column:
 
 def totals(steps: DataFrame) -> DataFrame:
     """Sums and exact percentiles of each run (`process` null) and of each member."""
-    kind, reason = F.col("kind"), F.col("reason")
-    sent, delivered, dropped = kind == "send", kind == "deliver", kind == "discard"
+    kind = F.col("kind")
+    reason = F.col("reason")
+    sent = kind == "send"
+    delivered = kind == "deliver"
+    dropped = kind == "discard"
 
     def add(when: Column, value: Column) -> Column:
         return F.coalesce(F.sum(F.when(when, value.cast("bigint"))), F.lit(0))
 
-    control, payload, copies = F.col("control_bytes"), F.col("payload_bytes"), F.col("copies")
+    control = F.col("control_bytes")
+    payload = F.col("payload_bytes")
+    copies = F.col("copies")
     sums = {
         "messages": F.count_if(sent),
         "copies": add(sent, copies),

@@ -87,7 +87,8 @@ def window_rows(windows: DataFrame) -> DataFrame:
             for metric, unit, value, samples in _METRICS
         )
     )
-    start_us, end_us = F.unix_micros("window.start"), F.unix_micros("window.end")
+    start_us = F.unix_micros("window.start")
+    end_us = F.unix_micros("window.end")
     return (
         windows.select(
             "run_id",
@@ -127,7 +128,8 @@ def start_window_metrics(
         return {}
 
     def land(windows: DataFrame, batch: int) -> None:
-        application, rows = application_of(folder), window_rows(windows)
+        application = application_of(folder)
+        rows = window_rows(windows)
         if set(applications_of(lake, "metrics", folder.name)) - {application}:
             # The checkpoint was replaced, so the stream repeats windows that the table holds.
             known = lake.read(windows.sparkSession, "metrics").where(F.col("member").isNull())

@@ -256,13 +256,16 @@ def run_apart(run: Callable[[str], str], key: str, spec: str, limit_s: float) ->
         os.kill(child, signal.SIGKILL)
     _, how = os.waitpid(child, 0)
     if data is None:
-        status, text = "timeout", f"took longer than {limit_s:g} s"
+        status = "timeout"
+        text = f"took longer than {limit_s:g} s"
     elif not data or how:
         code = os.waitstatus_to_exitcode(how)
         why = f"signal {-code}" if code < 0 else f"exit status {code}"
-        status, text = "crashed", f"the process ended by {why}"
+        status = "crashed"
+        text = f"the process ended by {why}"
     else:
-        status, text = ("ok" if data[:1] == b"+" else "failed"), data[1:].decode()
+        status = "ok" if data[:1] == b"+" else "failed"
+        text = data[1:].decode()
     good = status == "ok"
     return Result(
         key=key,

@@ -103,9 +103,12 @@ def count_topic(messages: DataFrame) -> TextResult:
         )
     if has_numbers:
         kept = numbered.dropDuplicates(["number"])
-        order, counted = ["number"], about.distinct
+        order = ["number"]
+        counted = about.distinct
     else:
-        kept, order, counted = numbered, ["partition", "offset"], about.messages
+        kept = numbered
+        order = ["partition", "offset"]
+        counted = about.messages
     rows = (
         kept.repartition(1)
         .sortWithinPartitions(*order)

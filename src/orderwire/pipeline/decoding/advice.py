@@ -17,13 +17,18 @@ from orderwire.pipeline.decoding.kinds import VALUE_TEXT, Kind, is_stored, split
 from orderwire.trace.locations import Location, parquet_dataset
 
 _LOG = logging.getLogger(__name__)
-UNREADABLE, AMBIGUOUS, OVERSIZED = "unreadable ", "ambiguous ", "oversized "
+UNREADABLE = "unreadable "
+AMBIGUOUS = "ambiguous "
+OVERSIZED = "oversized "
 STRAY = "stray "
 LONE_HEADER = "lone header "
 INVALID_JSON = "invalid JSON: "
 """Begins the stored reason of a dead letter that is not JSON."""
-NO_TIME, WRONG_TIME, UNSURE_TIME = "no time ", "wrong time ", "unsure time "
-_NUMBERS, _WORDS = "numbers ", "words "
+NO_TIME = "no time "
+WRONG_TIME = "wrong time "
+UNSURE_TIME = "unsure time "
+_NUMBERS = "numbers "
+_WORDS = "words "
 REPEAT_S = 600
 """The least time between two warnings of one kind for a table."""
 _NAMES_MAX = 10
@@ -87,7 +92,8 @@ def _text_columns(
         if kind.written or split_key(key)[1] or prefix + key == VALUE_TEXT:
             continue
         while kind.name == "array" and kind.element:
-            values, kind = pc.list_flatten(values), kind.element
+            values = pc.list_flatten(values)
+            kind = kind.element
         if kind.name == "struct":
             yield from _text_columns(values.flatten(), kind, f"{prefix}{name}.")
         elif kind.name == "string" and kind.widens:

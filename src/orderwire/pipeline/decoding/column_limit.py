@@ -142,7 +142,9 @@ def combined(table: Kind, of_tasks: Sequence[tuple[int, Kind]]) -> Kind:
     Each task has applied the limits only to its own records. One whose fields no longer fit is left
     out, and so runs again with the result. The largest task that adds fields is never left out.
     """
-    initial, trial, kept = field_count(table), table, []
+    initial = field_count(table)
+    trial = table
+    kept = []
     for at, (_, kind) in sorted(enumerate(of_tasks), key=lambda each: -each[1][0]):
         is_first = field_count(trial) == initial
         merged = _merged(trial, kind, field_count(kind) if is_first else sys.maxsize)

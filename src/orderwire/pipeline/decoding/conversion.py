@@ -138,7 +138,8 @@ def with_strays(
             if (kind.name, new.name) == ("double", "string"):  # 4711, not 4711.0
                 numbers = strays.to_pylist()
                 texts = [n if n is None else repr(n).removesuffix(".0") for n in numbers]
-                strays, kind = pa.array(texts, pa.string()), new
+                strays = pa.array(texts, pa.string())
+                kind = new
             unused = columns.Rows(np.arange(len(strays)), np.zeros(len(strays), bool))
             fitting = _narrowed(strays, kind, new, path, Narrowing(unused, Counter()))
             values = pc.coalesce(values, fitting)
@@ -159,7 +160,8 @@ def _scalars(values: pa.Array, old: Kind, new: Kind) -> pa.Array:
     elif new.unit and old.name in INTEGERS and new.name in INTEGERS:
         values = _rescaled(values.cast(pa.int64()), evolution.unit_of(old) or new.unit, new.unit)
     elif new.unit and (old.name, new.name) == ("binary", "decimal"):
-        scale, stored = -Decimal(new.unit).adjusted(), values.to_pylist()
+        scale = -Decimal(new.unit).adjusted()
+        stored = values.to_pylist()
         numbers = [each if each is None else columns.decimal_of(each, scale) for each in stored]
         return pa.array(numbers, arrow_type(new))
     elif new.name == "decimal" and old.name != "decimal":

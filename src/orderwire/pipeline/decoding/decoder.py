@@ -129,10 +129,12 @@ class Decoder:
         Raises:
             TooManyCellsError: The rows could take too much memory.
         """
-        earlier_notes, places = self.notes, places or self._next_places(len(values))
+        earlier_notes = self.notes
+        places = places or self._next_places(len(values))
         self._check_cells(values)
         while True:
-            before, self.notes = self.kind, earlier_notes.copy()
+            before = self.kind
+            self.notes = earlier_notes.copy()
             batch = _Batch(values, places, np.arange(len(values)), {}, {}, text, words, values)
             rows = self._singly(batch) if text else self._screened(batch)
             if self.kind is before:
@@ -154,7 +156,8 @@ class Decoder:
         self._has_comma = any(each.comma for each in parts)
         self._is_provisional = any(each.since for each in parts)
         self._has_strays = any(kinds.strays_of(each) for each in parts if each.fields)
-        declared, only = [each for _, each in kind.fields.values() if each.declared], of_value(kind)
+        declared = [each for _, each in kind.fields.values() if each.declared]
+        only = of_value(kind)
         self._takes_text = declared == [only] and not only.fields and not only.element
 
     def _convert_as(self, kind: Kind) -> None:
@@ -194,9 +197,11 @@ class Decoder:
             return self._singly(batch)
         if (rows := self._in_bulk(batch)) is not None:
             return rows
-        before, suspect = self.kind, screening.suspects(batch.values, self.kind)
+        before = self.kind
+        suspect = screening.suspects(batch.values, self.kind)
         if suspect.any():
-            odd, regular = batch.part(np.flatnonzero(suspect)), batch.part(np.flatnonzero(~suspect))
+            odd = batch.part(np.flatnonzero(suspect))
+            regular = batch.part(np.flatnonzero(~suspect))
             pieces = [*self._pieces(regular), self._singly(odd)]
         else:
             pieces = list(self._divided(batch))
@@ -218,7 +223,8 @@ class Decoder:
             yield from self._divided(batch)
 
     def _divided(self, batch: _Batch) -> Iterator[pa.Table]:
-        before, step = self.kind, -(-len(batch.values) // PIECES)
+        before = self.kind
+        step = -(-len(batch.values) // PIECES)
         for at in range(0, len(batch.values), step):
             yield from self._pieces(batch.part(slice(at, at + step)))
             if screening.has_more_strays(self.kind, before):
@@ -228,7 +234,8 @@ class Decoder:
         values = batch.values
         if not self._options or values.null_count:
             return None
-        whole, lossy = values, np.zeros(len(values), bool)
+        whole = values
+        lossy = np.zeros(len(values), bool)
         try:
             if pc.all(pc.starts_with(values, "\0\0")).as_py():
                 values = pc.binary_replace_slice(values, 0, 5, b"")  # schema registry framing
@@ -272,7 +279,8 @@ class Decoder:
                 raise TooManyCellsError
 
     def _singly(self, batch: _Batch) -> pa.Table:
-        before, rows = self.kind, []
+        before = self.kind
+        rows = []
         records = batch.indexes.tolist(), batch.values.to_pylist(), batch.places.each()
         for index, value, place, topic in zip(*records, batch.places.topics(), strict=True):
             self.inference.place = place
@@ -352,13 +360,16 @@ class Decoder:
         self, record: dict[str, Any], owner: int, refusal: UndecodableError
     ) -> tuple[dict[str, Any], bool, Converter]:
         """Convert a record that the type has refused. The type changes only if that succeeds."""
-        kind, inference, share = self.kind, self.inference, self.inference.share
+        kind = self.kind
+        inference = self.inference
+        share = self.inference.share
         room = max(column_limit.LARGE_FIELDS, share.large_fields_max - share.total)
         inference.is_oversized = count_new_fields([record], kind) > room
         while True:
             inferred = inference.infer(record, kind)
             if inference.is_oversized or column_limit.is_oversized(kind, inferred, share):
-                wider, has_room = column_limit.with_oversized(kind, inferred, share), False
+                wider = column_limit.with_oversized(kind, inferred, share)
+                has_room = False
                 if not inference.is_oversized:
                     # Room that stayed open would make each later record infer its fields in vain.
                     wider = widen(wider, inferred, share.large_fields_max)
@@ -373,7 +384,8 @@ class Decoder:
             except UndecodableError as error:
                 if wider == kind:
                     raise
-                kind, refusal = wider, error
+                kind = wider
+                refusal = error
         if wider != self.kind:
             self._convert_as(column_limit.charged(wider, self.kind, owner))
         return row, complete, converter
@@ -405,7 +417,8 @@ def _parts(kind: Kind) -> Iterator[Kind]:
 
 def _overflowing(scale: int, names: set[str]) -> list[str]:
     """Return patterns that all match if a decimal may have an exponent or too many digits."""
-    whole, total = DECIMAL_DIGITS + 1 - scale, DECIMAL_DIGITS + 1
+    whole = DECIMAL_DIGITS + 1 - scale
+    total = DECIMAL_DIGITS + 1
     number = rf"[\d.]+[eE][-+]?\d+|\d{{{whole},}}[\d.]*|[\d.]{{{total},}}"
     value = rf"""\s*"?[-+]?({number})"?\s*[,}}\]]"""
     if not all(map(_PLAIN_NAME.fullmatch, names)):
@@ -456,7 +469,8 @@ def _parsed_fields(struct: Kind) -> dict[str, Kind]:
 
 
 def _stored_fields(columns: list[pa.Array], struct: Kind, lossy: np.ndarray) -> list[pa.Array]:
-    parsed, stored = dict(zip(_parsed_fields(struct), columns, strict=True)), []
+    parsed = dict(zip(_parsed_fields(struct), columns, strict=True))
+    stored = []
     for key, (_, kind) in struct.fields.items():
         name, suffix = kinds.split_key(key)
         if not kinds.is_stored(kind):

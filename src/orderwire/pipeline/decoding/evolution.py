@@ -199,7 +199,8 @@ def branches(kind: Kind, union: Kind) -> dict[str, tuple[str, Kind]]:
         own = {name: each for name, (_, each) in kind.fields.items()}
     else:
         own = {branch_of(kind, union): kind}
-    free, found = union.fields.keys() - own.keys(), {}
+    free = union.fields.keys() - own.keys()
+    found = {}
     for name, each in own.items():
         family = next((names for names in _PROMOTIONS if name in names), ())
         others = [] if name in union.fields else [other for other in family if other in free]

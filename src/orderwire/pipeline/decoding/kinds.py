@@ -203,7 +203,9 @@ class Kind(msgspec.Struct, frozen=True, omit_defaults=True):
     """In that type: the topic that has added each inferred field; see `column_limit.charged`."""
 
 
-UNKNOWN, EMPTY, JSON = Kind("unknown"), Kind("struct"), Kind("json")
+UNKNOWN = Kind("unknown")
+EMPTY = Kind("struct")
+JSON = Kind("json")
 ONLY_STRAYS = Kind("unknown", frozen=True)
 """A field that never gets a column of its own, so that all its values go to stray columns."""
 ANY_DECIMAL = Kind("decimal", digits=(DECIMAL_DIGITS, 18))
@@ -392,7 +394,8 @@ def _merged_fields(
     old: Kind, new: Kind, reserved: Iterable[str], room: Iterator[int] | None, evolving: bool
 ) -> dict[str, tuple[str, Kind]]:
     """Which values are strays depends on the deciding record, so its strays are those that stay."""
-    fields, strays = dict(old.fields), strays_of(old)
+    fields = dict(old.fields)
+    strays = strays_of(old)
     for key in sorted(new.fields, key=lambda each: _BEFORE_SUFFIX in each):
         name, suffix = split_key(key)
         if suffix and name in fields and name in new.fields:
@@ -424,7 +427,8 @@ def _kept_name(struct: Kind, key: str, others: dict[str, tuple[str, Kind]]) -> s
 
 def _named(struct: Kind, reserved: Iterable[str]) -> dict[str, tuple[str, Kind]]:
     """Name the new columns. Of several spellings, the first with a value keeps its own name."""
-    fields, strays = dict(struct.fields), strays_of(struct)
+    fields = dict(struct.fields)
+    strays = strays_of(struct)
     spellings = Counter(map(str.lower, fields))
     unnamed = [key for key, (column, _) in fields.items() if not column]
     for name in (key for key in fields if spellings[key.lower()] > 1 and not split_key(key)[1]):
@@ -450,7 +454,8 @@ def _named(struct: Kind, reserved: Iterable[str]) -> dict[str, tuple[str, Kind]]
             stem = f"{stem}__{_case_of(name)}"
         candidates = (f"{stem}_{number}" if number > 1 else stem for number in count(1))
         column = next(each for each in candidates if each.lower() not in taken)
-        fields[key], holders[column.lower()] = (column, fields[key][1]), key
+        fields[key] = (column, fields[key][1])
+        holders[column.lower()] = key
         taken.add(column.lower())
     return fields
 
@@ -657,7 +662,9 @@ def declare(stored: Kind, declared: Kind, reserved: Iterable[str] = RESERVED) ->
         with _inside("[]"):
             stored = replace(stored, element=declare(stored.element, declared.element, [""]))
     others = {name.lower(): name for name in stored.fields if name not in declared.fields}
-    fields, new, strays = dict(stored.fields), [], strays_of(stored)
+    fields = dict(stored.fields)
+    new = []
+    strays = strays_of(stored)
     for given, (_, kind) in declared.fields.items():
         name = given if given in fields else others.pop(given.lower(), None)
         if name is None:
@@ -739,7 +746,8 @@ def conflict(part: Kind, whole: Kind, *, columns: bool, path: str = "$") -> str 
         if field_kind(part, name).since != field_kind(whole, name).since:
             return f"{path}.{name} was decided by another record"
     for key, (column, kind) in part.fields.items():
-        name, (other_column, other) = split_key(key)[0], whole.fields.get(key, ("", UNKNOWN))
+        name = split_key(key)[0]
+        (other_column, other) = whole.fields.get(key, ("", UNKNOWN))
         if columns and column != other_column and kind.name != "unknown":
             return f"{path}.{name} is in column {other_column!r}"
         if found := conflict(kind, other, columns=columns, path=f"{path}.{name}"):
@@ -826,7 +834,8 @@ def from_arrow(stored: pa.DataType, *, json: bool = False) -> Kind:
             return JSON
         fields = {}
         for field in stored:
-            metadata, name = field.metadata or {}, field_name(field)
+            metadata = field.metadata or {}
+            name = field_name(field)
             if is_stray(field):
                 name = stray_key(name, metadata[_STRAY].decode())
             if name in fields or not field.nullable:

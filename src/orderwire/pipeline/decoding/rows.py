@@ -149,13 +149,15 @@ def in_groups(pieces: Iterable[pa.Table | Refused]) -> Iterator[list[pa.Table | 
         size += 0 if isinstance(piece, Refused) else piece.get_total_buffer_size()
         if size >= BATCH_BYTES:
             yield group
-            group, size = [], 0
+            group = []
+            size = 0
     yield group
 
 
 def _joined(pieces: Iterable[pa.Table | Refused]) -> Iterator[pa.Table | Refused]:
     """Join the neighbouring pieces of each sort that have the same columns."""
-    refusals, tables = [], []
+    refusals = []
+    tables = []
     for piece in pieces:
         if isinstance(piece, Refused):
             refusals.append(piece)

@@ -36,7 +36,8 @@ from orderwire.pipeline.decoding.time_fields import (
 )
 from orderwire.pipeline.log.arrays import by_row, repeated
 
-_MILLISECOND, _DAY_MS = 1_000, 86_400_000
+_MILLISECOND = 1_000
+_DAY_MS = 86_400_000
 _YEAR_10000_MS = 253_402_300_800_000
 _AHEAD_MAX = 3_600 * SECOND
 

@@ -46,7 +46,8 @@ _AHEAD_MAX = 24 * 60 * _MINUTE
 """How far a payload's time may be after its record's. It leaves room for a mistaken zone."""
 _SKEW_MAX = 15 * _MINUTE
 """How far a device's clock is assumed to be ahead at most, to decide a repeated local time."""
-_EPOCH, _MICROSECOND = datetime(1970, 1, 1), timedelta(microseconds=1)
+_EPOCH = datetime(1970, 1, 1)
+_MICROSECOND = timedelta(microseconds=1)
 _NUMBER = r"^\+?0*(?P<whole>[1-9]\d*)(?:[.,](?P<fraction>\d*))?(?:[eE]\+?(?P<exponent>\d\d?))?$"
 _UNIT_DIGITS = (10, 13, 16, 19)
 """The digits of a time from September 2001 on, in seconds, milli-, micro- and nanoseconds."""
@@ -81,7 +82,8 @@ def stated_times(
     """
     notation = record.notation or Notation()
     chosen = np.full(len(payloads), MISSING, np.int64)
-    left, wrong_in = np.flatnonzero(_mask(payloads.is_valid())), np.full(len(payloads), MISSING)
+    left = np.flatnonzero(_mask(payloads.is_valid()))
+    wrong_in = np.full(len(payloads), MISSING)
     for index, name in enumerate(notation.time_fields):
         if not len(left):
             break
@@ -160,7 +162,8 @@ def _texts(
     name: str, payloads: pa.Array, fields: pa.Table, record: Kind, rows: np.ndarray
 ) -> tuple[pa.Array, str]:
     """Return a field's value in these rows as text, and the zone of its local times."""
-    notation, path = record.notation or Notation(), name.split(".")
+    notation = record.notation or Notation()
+    path = name.split(".")
     values, kind = _column(fields, record, path)
     texts = values.take(rows).cast(pa.string()).combine_chunks()
     if kind.name == "json":
@@ -173,7 +176,8 @@ def _texts(
         if not notation.csv_fields:  # other devices' payloads need no parsing
             mention = rf"\W{re.escape(path[-1])}\W|\\u"
             is_mentioned = _mask(pc.match_substring_regex(doubtful, mention))
-            doubtful, is_doubtful[is_doubtful] = doubtful.filter(is_mentioned), is_mentioned
+            doubtful = doubtful.filter(is_mentioned)
+            is_doubtful[is_doubtful] = is_mentioned
         sent = pa.array([_sent(each, path, notation) for each in doubtful.to_pylist()], pa.string())
         texts = pc.replace_with_mask(
             texts, is_doubtful, pc.coalesce(sent, texts.filter(is_doubtful))
@@ -191,7 +195,8 @@ def _step(names: Any, path: Sequence[str]) -> tuple[str, Sequence[str]]:
 
 def _column(fields: pa.Table, kind: Kind, path: Sequence[str]) -> tuple[pa.ChunkedArray, Kind]:
     """Return the values and the type of a field; nulls unless it has a column of scalars."""
-    absent, values = (pa.chunked_array([pa.nulls(len(fields))]), UNKNOWN), None
+    absent = (pa.chunked_array([pa.nulls(len(fields))]), UNKNOWN)
+    values = None
     while path:
         name, path = _step(kind.fields, path)
         column, kind = kind.fields.get(name, ("", UNKNOWN))
@@ -219,14 +224,16 @@ def _sent(payload: bytes, path: Sequence[str], notation: Notation) -> str | None
 
 def _times(texts: pa.Array, zone: str, recorded: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Read texts, and mark the local times that a change of the clocks has repeated or skipped."""
-    times, is_local = np.full(len(texts), MISSING, np.int64), np.zeros(len(texts), bool)
+    times = np.full(len(texts), MISSING, np.int64)
+    is_local = np.zeros(len(texts), bool)
     is_left = np.ones(len(texts), bool)
     for name, pattern in _COMMON.items():
         if (is_common := _mask(pc.match_substring_regex(texts, pattern))).any():
             common = pc.replace_substring_regex(texts.filter(is_common), r"(\.\d{6})\d+", r"\1")
             with suppress(pa.ArrowInvalid):  # such as 30 February
                 times[is_common] = common.cast(SCALARS[name]).cast(pa.int64())
-                is_local[is_common], is_left[is_common] = name == "timestamp_ntz", False
+                is_local[is_common] = name == "timestamp_ntz"
+                is_left[is_common] = False
     if is_left.any():
         times[is_left] = _since_epoch(texts.filter(is_left))
         is_left &= times == MISSING
@@ -275,7 +282,8 @@ def _in_zone(local: np.ndarray, zone: str, recorded: np.ndarray) -> tuple[np.nda
         times: np.ndarray = local - np.array(offsets, "timedelta64[us]").astype(np.int64)[inverse]
         return times
 
-    first, second = in_utc(0), in_utc(1)
+    first = in_utc(0)
+    second = in_utc(1)
     return np.where(_is_second(first, second, recorded), second, first), first != second
 
 

@@ -145,7 +145,8 @@ class Converter:
     def __init__(
         self, record: Kind, new_fields: NewFields = "refuse", inference: Inference | None = None
     ) -> None:
-        self._new_fields, self._inference = new_fields, inference or Inference()
+        self._new_fields = new_fields
+        self._inference = inference or Inference()
         self._complete = True
         self._bad_fields = record.notation.bad_fields if record.notation else ""
         self._cells = 0
@@ -161,7 +162,9 @@ class Converter:
 
     def convert(self, record: dict[str, Any]) -> tuple[dict[str, Any], bool]:
         """Return the columns, and whether they hold all of the record. Raises UndecodableError."""
-        self._complete, self.lacked_room, self._cells = True, False, 0
+        self._complete = True
+        self.lacked_room = False
+        self._cells = 0
         self.notes.clear()
         self.problems.clear()
         return self._convert(record), self._complete
@@ -206,7 +209,8 @@ class Converter:
             self.problems.append(str(problem))
 
     def _leave_out(self) -> None:
-        self._complete, self.lacked_room = False, True
+        self._complete = False
+        self.lacked_room = True
 
     def _of_array(self, element: Kind, path: str, convert_element: Convert) -> Convert:
         width = 0 if element.element else field_count(element)
@@ -267,7 +271,8 @@ class Converter:
     def _of_struct(self, kind: Kind, path: str, prefix: str) -> Convert:
         """Paths consist of the names of fields, and `prefix` of those of the enclosing columns."""
         fields: dict[str, tuple[str, Kind, Convert]] = {}  # on demand: the type may change often
-        layout, inference = Layout(kind, is_nested=bool(prefix)), self._inference
+        layout = Layout(kind, is_nested=bool(prefix))
+        inference = self._inference
         own_fields: set[str] = set()
         """Those that need no search for a field in another case."""
 
@@ -418,7 +423,8 @@ def _remedy(value: Any, kind: Kind) -> str:
     if isinstance(value, str) and kind.name in NUMBERS and not kind.encoding:
         if kind.name == "decimal" and value.endswith("="):
             return "; for Kafka Connect's decimals, pass --base64-decimals"
-        with_point, with_comma = is_number(value), is_number(value, comma=True)
+        with_point = is_number(value)
+        with_comma = is_number(value, comma=True)
         if kind.comma and with_point and not with_comma:
             return "; with --decimal-comma, this point could also separate thousands"
         if not kind.comma and with_comma and not with_point:

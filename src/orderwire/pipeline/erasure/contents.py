@@ -150,7 +150,8 @@ def _has_match(strings: pa.Array, pattern: bytes) -> bool:
 def _decompressed(content: bytes, codec: str) -> bytes:
     try:
         with pa.CompressedInputStream(pa.BufferReader(content), codec) as stream:
-            parts, size = [], 0
+            parts = []
+            size = 0
             while size <= DECOMPRESSED_BYTES_MAX and (part := stream.read(1 << 20)):
                 parts.append(part)
                 size += len(part)

@@ -148,7 +148,8 @@ class _Erasure:
 
     def find(self) -> None:
         """Count the rows, without changing anything."""
-        table, keys = self.lake.existing(self.name), defaultdict(set)
+        table = self.lake.existing(self.name)
+        keys = defaultdict(set)
         columns = self.device.columns(table.columns)
         named = tuple(f"{table.root}/data/{each}/" for each in self._forgotten_applications())
         files = self.lake.partitions(self.name).items()
@@ -206,7 +207,8 @@ class _Erasure:
 
     def run(self) -> None:
         """Erase what `find` has found."""
-        lake, name = self.lake, self.name
+        lake = self.lake
+        name = self.name
         with operations.exclusively(lake, name):
             with lake.files_lock(name):
                 journal = None if name.endswith(SUFFIX) else Journal(lake, name)
@@ -227,7 +229,9 @@ class _Erasure:
 
     def _commit(self, journal: Journal | None) -> None:
         """Commit as the table's ingest would, so that it continues without further options."""
-        lake, name, table = self.lake, self.name, self.lake.existing(self.name)
+        lake = self.lake
+        name = self.name
+        table = self.lake.existing(self.name)
         if not table.files.keys() >= set(self.files):
             raise LakeError(f"table {name} was changed during the erasure; run it again")
         record_removal(lake, name, self.files)
@@ -261,7 +265,8 @@ class _Erasure:
 
     def _other_rows(self) -> list[Location]:
         """Write each file again without the device's rows."""
-        table, partitions = self.lake.existing(self.name), self.lake.partitions(self.name)
+        table = self.lake.existing(self.name)
+        partitions = self.lake.partitions(self.name)
         written: dict[str, int] = {}
         for file in self.files:
             writer = PartWriter(table.root, prefix=sorting.name_prefix(file), compact=True)

@@ -13,7 +13,9 @@ import pyarrow.compute as pc
 from orderwire.pipeline.erasure.values import Value, is_text, variants_as_json
 from orderwire.pipeline.storage.masks import as_mask, where
 
-_PATH, _ENCODING, _UNION = b"orderwire.path", b"orderwire.encoding", b"orderwire.union"
+_PATH = b"orderwire.path"
+_ENCODING = b"orderwire.encoding"
+_UNION = b"orderwire.union"
 _STRING = r""""(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'"""
 _SCALAR = rf"{_STRING}|[^\s,:\[\]{{}}]+"
 _MEMBER = re.compile(rf"({_STRING})\s*:\s*(?=(\[(?:\s*(?:{_SCALAR})\s*,?)*+|{_SCALAR}))")
@@ -30,7 +32,8 @@ class Match:
     """A field, such as `meta.serial`, and its value. In an array, any element may have it."""
 
     def __init__(self, path: str, text: str) -> None:
-        self.path, self._value = path, Value(text)
+        self.path = path
+        self._value = Value(text)
         self._names = {path.lower(), path.lower().rpartition(".")[2]}
         self._hint = _hint(self._value)
         self.was_in_payload = False
@@ -87,7 +90,8 @@ class Match:
 
     def _masks(self, values: pa.Array, column: pa.Field, path: str) -> Iterator[np.ndarray]:
         """`column` is the nearest field of a struct, whose metadata also describes its elements."""
-        kind, metadata = values.type, column.metadata or {}
+        kind = values.type
+        metadata = column.metadata or {}
         if isinstance(kind, pa.BaseExtensionType):
             yield from self._masks(values.storage, column, path)
         elif (texts := variants_as_json(values)) is not None:

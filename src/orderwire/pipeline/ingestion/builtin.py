@@ -217,7 +217,8 @@ def run_builtin(spark: SparkSession, lake: Lake, options: IngestOptions) -> Inge
     loop = Loop(spark, options)
     if work:
         loop.run(*work)
-    rows, skipped = loop.totals.rows, tuple(loop.totals.skipped)
+    rows = loop.totals.rows
+    skipped = tuple(loop.totals.skipped)
     return Ingested(rows["raw_messages"], rows["events"], rows["dests"], skipped)
 
 

@@ -126,7 +126,8 @@ class Loop:
         self._poll_s = POLL_S if isinstance(interval_s, str) else interval_s
         self._expiries: dict[str, Expiry] = {}
         self._lag, self._caught_up_at = 0, time.time()
-        self._outage, self._has_connected = "", False
+        self._outage = ""
+        self._has_connected = False
         self._lag_reporter = LagReporter(self.options.source, follows=self.options.follows)
 
     def run(self, *work: tuple[Wanted, Destination]) -> None:
@@ -300,7 +301,8 @@ class Loop:
     def _after_step(self, feeds: Sequence[_Feed], *, is_behind: bool) -> None:
         if self._outage:
             _LOG.warning("the ingest continues after the outage")
-        self._outage, self._has_connected = "", True
+        self._outage = ""
+        self._has_connected = True
         for feed in feeds:
             if feed.status:
                 feed.status.save()

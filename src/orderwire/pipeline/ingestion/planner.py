@@ -80,7 +80,9 @@ class Planner:
     def __init__(
         self, lake: Lake, table: str, brokers: Brokers, recovery: Recovery, totals: Totals
     ) -> None:
-        self.brokers, self.recovery, self.totals = brokers, recovery, totals
+        self.brokers = brokers
+        self.recovery = recovery
+        self.totals = totals
         self.journal = open_journal(lake, table, recovery)
         self.ledger = Ledger(self.journal, brokers.compacted)
         self.states: dict[str, IngestCommit] = {}
@@ -128,7 +130,8 @@ class Planner:
             self.journal.refresh(self.states.keys() | self.surveyed.bounds.keys())
 
     def _check_topic(self, state: IngestCommit) -> None:
-        topic, bounds = state.topic, self.surveyed.bounds[state.topic]
+        topic = state.topic
+        bounds = self.surveyed.bounds[state.topic]
         if self.surveyed.ids.get(topic) != state.topic_id:
             raise _recreated(topic)
         for number, (low, high) in bounds.items():
@@ -146,10 +149,12 @@ class Planner:
 
     def backlog(self) -> tuple[Offsets, Offsets]:
         """Return the position and the surveyed end of each partition that has new records."""
-        starts, ends = {}, {}
+        starts = {}
+        ends = {}
         for where, marks in named(self.surveyed.bounds).items():
             if (start := self.position(where).end) < marks.high:
-                starts[where], ends[where] = start, marks.high
+                starts[where] = start
+                ends[where] = marks.high
         return starts, ends
 
     def plan(self, ends: Offsets) -> Batch:
@@ -196,7 +201,8 @@ class Planner:
 
     def commit(self, batch: Batch, number: int, append: Append, **more: Any) -> Appended:
         """Commit a batch under a claimed number; see `Journal.commit`."""
-        journal, verify = self.journal, partial(self._after_reading, batch)
+        journal = self.journal
+        verify = partial(self._after_reading, batch)
         account = partial(self.ledger.account_after, batch.ranges, batch.arrivals)
         appended = journal.commit(
             append, number, batch.states, verify=verify, account=account, **more
@@ -206,7 +212,8 @@ class Planner:
             self.totals.skipped += state.skipped
             for each in state.skipped:
                 _LOG.warning("skipped %s", each)
-        self.unrecorded, self.must_commit = set(), False
+        self.unrecorded = set()
+        self.must_commit = False
         if appended.rows:
             self.totals.rows[journal.table] += appended.rows
         self.totals.batches += 1

@@ -53,7 +53,9 @@ class RawMessages(Destination):
     planner: Planner
 
     def __init__(self, spark: SparkSession, source: TopicSource, lake: Lake) -> None:
-        self.spark, self.source, self.lake = spark, source, lake
+        self.spark = spark
+        self.source = source
+        self.lake = lake
         has_jvm = compat.has_jvm(spark)
         self._is_copied = self.table == RAW and has_jvm and source.format == OWN_FORMAT
         self._cores = spark.sparkContext.defaultParallelism if has_jvm else 1
@@ -124,7 +126,8 @@ class RawMessages(Destination):
         return partial(self.lake.append_files, self.table, TABLES[self.table].schema, lambda _: ())
 
     def _copy(self, batch: Batch) -> None:
-        planner, journal = self.planner, self.planner.journal
+        planner = self.planner
+        journal = self.planner.journal
         folder = journal.folder(number := journal.claim())
         client = tuple(self.source.native_settings().items())
         parts = shares.divide(client, batch.ranges, batch.estimated_bytes, self._cores)

@@ -110,7 +110,8 @@ def resume_topics(
     `starts` has the `startingOffsets` of each, which apply if it was never ingested. With None it
     starts at offset 0, so that its expired records are a gap.
     """
-    stored, tallies = {}, _tallies(journal, starts)
+    stored = {}
+    tallies = _tallies(journal, starts)
     for topic, starting in starts.items():
         bounds = survey.bounds[topic]
         stored[topic] = _stored(journal, topic, bounds, starting, tallies.get(topic, {}), recovery)
@@ -123,9 +124,11 @@ def resume_topics(
         survey.bounds[topic] = _after_open_transactions(state, brokers, survey.bounds[topic])
     ingested = named({topic: state.partitions for topic, state in same.items()})
     replaced = replaced_logs(brokers.last_records, ingested, named(survey.bounds))
-    plans, versions = {}, journal.versions()
+    plans = {}
+    versions = journal.versions()
     for topic, (old, is_new, must_commit, rebuild_dests) in stored.items():
-        bounds, topic_id = survey.bounds[topic], survey.ids.get(topic)
+        bounds = survey.bounds[topic]
+        topic_id = survey.ids.get(topic)
         positions = _checked_positions(journal.log(topic), old, brokers, survey, replaced, recovery)
         state = replace(
             old, topic_id=topic_id, partitions=positions, skipped=(), read_versions=versions
@@ -145,7 +148,9 @@ def resume_topics(
 
 def _tallies(journal: Journal, topics: Iterable[str]) -> dict[str, dict[int, Tally]]:
     """Count the topics' rows in `raw_messages`, unless the records account for all of its rows."""
-    lake, table, last = journal.lake, journal.table, journal.last
+    lake = journal.lake
+    table = journal.table
+    last = journal.last
     if table != RAW:
         return {}
     recorded = {topic: state.tallies for topic, state in journal.topics.items()}
@@ -168,7 +173,8 @@ def _stored(
     tallies: dict[int, Tally],
     recovery: Recovery,
 ) -> _Stored:
-    log, latest = journal.log(topic), journal.topics.get(topic)
+    log = journal.log(topic)
+    latest = journal.topics.get(topic)
     earlier = rebuild = False
     if is_migrated := latest is None and journal.has_own_commits(topic):
         if log.typed:
@@ -330,14 +336,16 @@ def _checked_positions(
     recovery: Recovery,
 ) -> dict[int, Position]:
     """Return a position for each of the broker's partitions, if this is still the same log."""
-    bounds, topic_id = survey.bounds[log.topic], survey.ids.get(log.topic)
+    bounds = survey.bounds[log.topic]
+    topic_id = survey.ids.get(log.topic)
     beginning = dict.fromkeys(bounds, Position(0, 0, 0))
     if survey.is_recreated(log.topic, state.topic_id):
         _accept_change(log, f"its id is {topic_id}, not {state.topic_id}", recovery)
         return {n: Position(0, 0, 0, reread_end=marks.high) for n, marks in bounds.items()}
     positions = beginning | state.partitions
     for number, position in state.partitions.items():
-        marks, last = bounds.get(number), position.last
+        marks = bounds.get(number)
+        last = position.last
         if marks is None:
             _accept_change(log, f"partition {number} no longer exists", recovery)
             del positions[number]
@@ -402,7 +410,8 @@ def after_gaps(
     state: IngestCommit, bounds: Mapping[int, Watermarks], recovery: Recovery
 ) -> IngestCommit:
     """Move a position past the records that the broker has deleted. Raises DataLossError."""
-    topic, positions = state.topic, dict.fromkeys(bounds, Position(0, 0, 0)) | state.partitions
+    topic = state.topic
+    positions = dict.fromkeys(bounds, Position(0, 0, 0)) | state.partitions
     gaps = tuple(
         Skipped(topic=topic, partition=n, start=at, end=low, records=low - at, reason="gap")
         for n, (low, _) in sorted(bounds.items())

@@ -79,7 +79,10 @@ class Selection:
     def __init__(
         self, source: TopicSource, wanted: Wanted, catalog: names.Catalog | None, *, follows: bool
     ) -> None:
-        self._source, self._wanted, self._catalog, self._follows = source, wanted, catalog, follows
+        self._source = source
+        self._wanted = wanted
+        self._catalog = catalog
+        self._follows = follows
         self.named: set[str] = set()
         self.patterns = [] if wanted.pattern is None else [wanted.pattern]
         self._absent: dict[str, str] = {}
@@ -104,7 +107,8 @@ class Selection:
 
     def survey(self, planner: Planner) -> dict[str, Resume]:
         """Let the planner survey the topics that are selected now. Raises PipelineError."""
-        catalog, journal = self._catalog, planner.journal
+        catalog = self._catalog
+        journal = planner.journal
         if self._topics is None:
             self._is_marked = (marker := self._marker(journal)).exists()
             self._predates_parts = self._is_marked and not marker.read_bytes()
@@ -115,7 +119,8 @@ class Selection:
         elif catalog and (catalog.refresh() or self._is_outdated):
             self._topics = self._select(planner, is_first=False)
         plans = planner.survey(self._topics, self._start_of)
-        self._has_started, self._is_outdated = True, False
+        self._has_started = True
+        self._is_outdated = False
         # A writer registers its alias before its first record, which may be newer than the catalog.
         filled = {where.topic for where in planner.backlog()[0]}
         if catalog and not filled <= self._filled:
@@ -153,7 +158,8 @@ class Selection:
         return {self._catalog.names.get(topic) or topic}
 
     def _select(self, planner: Planner, *, is_first: bool) -> set[str]:
-        topics, excluded = self._matching(planner, is_first=is_first), self._wanted.excluded
+        topics = self._matching(planner, is_first=is_first)
+        excluded = self._wanted.excluded
         shared = self._catalog.shared if self._catalog else {}
         kept = {topic for topic in topics if topic in shared or not excluded.has(topic)}
         if self._catalog and excluded:
@@ -203,7 +209,8 @@ class Selection:
         selected: set[str],
     ) -> set[str]:
         """Return the shared Kafka topics to filter, given those that each name selects whole."""
-        wanted, parts = self._wanted.in_shared, set()
+        wanted = self._wanted.in_shared
+        parts = set()
         named = self.named.union(*(whole[each] for each in self.patterns if each not in wanted))
         for given in wanted:
             is_unmatched = whole.get(given) == set()
@@ -226,7 +233,8 @@ class Selection:
 
     def _may_replace(self, stored: Subset, planner: Planner, aliases: set[str]) -> bool:
         """Return False if two ingests may be taking turns at the table's one position."""
-        old, new = Subset(stored.wanted), Subset(self._wanted.in_shared)
+        old = Subset(stored.wanted)
+        new = Subset(self._wanted.in_shared)
         if not added_topics(new, old, aliases):
             return True
         return planner.journal.is_typed and not added_topics(old, new, aliases)

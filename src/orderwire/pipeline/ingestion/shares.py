@@ -28,7 +28,8 @@ def copy_records(
     """Write records as rows of `raw_messages`. Return the rows per file, and their numbers."""
     if isinstance(folder, Path) and not folder.is_dir():
         raise LakeError(f"an executor cannot see {folder}. {NOT_SHARED}")
-    writer, arrivals = PartWriter(folder), Collector()
+    writer = PartWriter(folder)
+    arrivals = Collector()
     for records in share.read(TABLES["raw_messages"].schema):
         writer.write(pa.table(kept(records)))
         arrivals.add(records)

@@ -63,14 +63,19 @@ class StatusWatch:
         self._is_committing = False
         self._settlement = Settlement()
         self._excluded = tuple(excluded)
-        self._source, self._planner, self._patterns = source, planner, tuple(patterns)
+        self._source = source
+        self._planner = planner
+        self._patterns = tuple(patterns)
         table = planner.journal.lake.path(planner.journal.table)
         self._files = Readings(status_folder(table) / selection_id)
         stored = self._files.resume()
         if self._files.corruption:
             _LOG.warning("%s; reading the status records again", self._files.corruption)
-        self._fold, self._logs, self._serial = ChangeFold(stored.topics), stored.logs, stored.serial
-        self._saved_read_ms, self._retired = stored.read_ms, stored.retired
+        self._fold = ChangeFold(stored.topics)
+        self._logs = stored.logs
+        self._serial = stored.serial
+        self._saved_read_ms = stored.read_ms
+        self._retired = stored.retired
         complete_ms = 0 if stored.problem else stored.read_ms
         self._clock = BrokerClock(self._fold, stored.clock_offset_ms, complete_ms)
         self._clients = ExitStack()
@@ -109,7 +114,8 @@ class StatusWatch:
             self._clock.after_read(time.time_ns() // NS_PER_MS, is_complete=not problem)
         if problem and not self._problem:
             _LOG.warning("cannot read status records, so some losses go unnoticed: %s", problem)
-        self._read_ms, self._problem = read_ms, problem
+        self._read_ms = read_ms
+        self._problem = problem
 
     def save(self) -> None:
         """Store what `read` has found, with the planner's last survey, if that is due."""
@@ -117,7 +123,8 @@ class StatusWatch:
         if self._read_ms is None or not is_due:
             return
         with self._timed():
-            is_first, latest = not self._serial, self._fold.latest_changes()
+            is_first = not self._serial
+            latest = self._fold.latest_changes()
             logs = self._surveyed()
             if self._defers_commits:
                 logs = self._with_settlement(logs)
@@ -126,7 +133,8 @@ class StatusWatch:
                 self._store(changes, logs, self._saved_read_ms, is_first=is_first)
             self._store(latest, logs, self._read_ms, is_first=is_first)
             self._fold.mark_saved()
-        self._saved_read_ms, self._read_ms = self._read_ms, None
+        self._saved_read_ms = self._read_ms
+        self._read_ms = None
         if not self._due_at:
             self._spent_s = 0.0  # the first reading also connects, and reads the history
         pause_s = min(INTERVAL_MAX_S, max(INTERVAL_S, self._spent_s / TIME_SHARE))
@@ -161,7 +169,8 @@ class StatusWatch:
             retired=dict(retired.items() - self._retired.items()),
         )
         self._files.add(reading)
-        self._logs, self._retired = dict(logs), retired
+        self._logs = dict(logs)
+        self._retired = retired
 
     @contextmanager
     def _timed(self) -> Iterator[None]:

@@ -33,7 +33,8 @@ def apply_subsets(
     planner: Planner, subsets: Mapping[str, Subset], aliases: Mapping[str, Collection[str]]
 ) -> None:
     """Filter the next batches of these Kafka topics, whose commits then record the subsets."""
-    filtered, latest_ms = defaultdict(list), cache(planner.ledger.latest_times_ms)
+    filtered = defaultdict(list)
+    latest_ms = cache(planner.ledger.latest_times_ms)
     for topic, subset in subsets.items():
         if subset != WHOLE:
             filtered[subset].append(topic)

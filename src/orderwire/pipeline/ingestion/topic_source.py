@@ -133,7 +133,8 @@ class TopicSource(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
     def select(self, given: Iterable[str]) -> tuple[list[str], list[str]]:
         """Return the Kafka topics that these names mean, and the names that are patterns."""
-        topics, patterns = [], []
+        topics = []
+        patterns = []
         for name in given:
             topic = self.kafka_topic(name)
             if names.has_wildcard(name) and not self.matching(re.escape(topic)):

@@ -156,10 +156,13 @@ class Traces(RawMessages):
 
     def land_frame(self, batch: Batch, messages: DataFrame | None) -> None:
         """See `RawMessages.land_frame`."""
-        planner, lake, skip_bad = self.planner, self.lake, self.planner.recovery.skip_bad_records
+        planner = self.planner
+        lake = self.lake
+        skip_bad = self.planner.recovery.skip_bad_records
         with trace_lock(lake), ExitStack() as held:
             self._finish_last_batch()
-            number, events = planner.journal.claim(), None
+            number = planner.journal.claim()
+            events = None
             if messages is not None:
                 for topic in batch.topics if skip_bad else ():
                     bad = self._save_bad_records(topic, number, messages)
@@ -172,14 +175,17 @@ class Traces(RawMessages):
     def _finish_last_batch(self) -> None:
         """Give `dests` the last commit of `events`, if it lacks it."""
         self.planner.refresh()
-        lake, journal = self.lake, self.planner.journal
-        number, held = journal.records.newest(), lake.recorded(DESTS, APPLICATION)
+        lake = self.lake
+        journal = self.planner.journal
+        number = journal.records.newest()
+        held = lake.recorded(DESTS, APPLICATION)
         if number == held:
             return
         if number is None or (held is not None and held > number):  # `events` has lost commits
             number = journal.claim()
             journal.commit(self.appender(None), number, {})
-        last, files = journal.last, lake.batch_files(EVENTS, APPLICATION, number)
+        last = journal.last
+        files = lake.batch_files(EVENTS, APPLICATION, number)
         if last and last.previous == held and 0 < len(files) == len(last.files):
             added = _add_dests(self.spark, lake, APPLICATION, number, files)
         else:

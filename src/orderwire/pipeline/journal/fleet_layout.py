@@ -5,7 +5,9 @@ from orderwire.pipeline.journal.journal import Journal
 from orderwire.pipeline.journal.records import FLEET_FOLDER
 from orderwire.pipeline.storage.lake import Lake
 
-FOLDER, POSITION, STAGED = FLEET_FOLDER, "position", "staged"
+FOLDER = FLEET_FOLDER
+POSITION = "position"
+STAGED = "staged"
 
 
 def home_of(lake: Lake) -> Lake:

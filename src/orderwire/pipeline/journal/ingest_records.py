@@ -57,7 +57,8 @@ def _needed_after(journal: Journal, batch: int) -> set[Location]:
 def key_files(lake: Lake, name: str, records: Iterable[Location]) -> set[Location]:
     """Return the files of the key index that these commit records, or those in effect, name."""
     journal = Journal(lake, name)
-    files, unmigrated = _key_files(journal.topics.values()), set()
+    files = _key_files(journal.topics.values())
+    unmigrated = set()
     for record in (_decode(file) for file in records if file.suffix == ".json"):
         if isinstance(record, Record):
             files |= _key_files(record.topics.values())

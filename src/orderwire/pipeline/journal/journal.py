@@ -42,7 +42,9 @@ from orderwire.pipeline.storage.batches import Guarded
 from orderwire.pipeline.storage.lake import COMMIT_KEY, Appended, Lake
 from orderwire.trace.locations import Location, remove_folder
 
-RAW, EVENTS, DESTS = "raw_messages", "events", "dests"
+RAW = "raw_messages"
+EVENTS = "events"
+DESTS = "dests"
 PARTIAL_RECORDS_MAX = 100
 """Records between two complete ones. A start reads them all."""
 _CHECKPOINT_ID = re.compile(r"\.[0-9a-f]{12}$")
@@ -65,7 +67,8 @@ class Journal:
 
     def __init__(self, lake: Lake, table: str) -> None:
         """Read the records. Raises LakeError."""
-        self.lake, self.table = lake, table
+        self.lake = lake
+        self.table = table
         self.tables = (EVENTS, DESTS) if table == EVENTS else (table,)
         self.is_typed = table not in (RAW, EVENTS)
         self.records = Records(lake, table)
@@ -197,12 +200,15 @@ class Journal:
         """Take in the commits of other topics. Raises FencedError if one of `own` has moved."""
         if self.records.newest() == self._recorded:
             return
-        before, checked, rows = self.topics, self._checked, self._rows
+        before = self.topics
+        checked = self._checked
+        rows = self._rows
         self._load()
         if any(self.topics.get(topic) != before.get(topic) for topic in own):
             self._recorded = -1
             raise self.fenced()
-        self._checked, self._rows = checked, rows
+        self._checked = checked
+        self._rows = rows
 
     def check_fence(self) -> None:
         """Raise FencedError if another ingest has committed."""
@@ -303,7 +309,8 @@ class Journal:
 
     def _commit(self, append: Append, draft: Record, store: Callable[[_Files], Record]) -> Appended:
         """`store` gets the new files, and returns the final record once that is durable."""
-        record, batch = draft, draft.batch
+        record = draft
+        batch = draft.batch
 
         def describe(files: _Files) -> dict[str, Any]:
             nonlocal record
@@ -318,8 +325,12 @@ class Journal:
         if appended.skipped:
             raise self.fenced()
         self.topics |= record.topics
-        self.last, self._recorded, self._rows = record, batch, record.rows
-        self.removals, self.has_lost_records, self._claimed_at = [], False, {}
+        self.last = record
+        self._recorded = batch
+        self._rows = record.rows
+        self.removals = []
+        self.has_lost_records = False
+        self._claimed_at = {}
         self._partial_left = PARTIAL_RECORDS_MAX if record.complete else self._partial_left - 1
         return appended
 
@@ -328,10 +339,8 @@ class Journal:
     ) -> Record:
         """Add what is known only once the files are written."""
         added = {Path(path).name: file["num_records"] for path, file in files.items()}
-        versions, rows = (
-            dict(self._checked),
-            {each: self.lake.rows_ever(each) for each in self.tables},
-        )
+        versions = dict(self._checked)
+        rows = {each: self.lake.rows_ever(each) for each in self.tables}
         rows[self.table] = 0 if replaces_rows else rows[self.table] + sum(added.values())
         tallies = {topic: state.tallies for topic, state in topics.items()}
         if self.table == RAW:

@@ -20,7 +20,8 @@ def effective_record(records: Records, version: int) -> tuple[Record | None, lis
 
     Raises LakeError if that record is lost.
     """
-    lake, table = records.lake, records.table
+    lake = records.lake
+    table = records.table
     batch, version, removals = _search(lake, table, version, batch_in)
     if version == 0:
         return None, []
@@ -55,7 +56,8 @@ def effective_commit(log: IngestLog) -> tuple[IngestCommit | None, list[str]]:
 
 def effective_own_commit(log: IngestLog) -> tuple[IngestCommit | None, list[str]]:
     """Like `effective_commit`, among the commits under the topic's own application id."""
-    lake, table = log.lake, log.table
+    lake = log.lake
+    table = log.table
     commit, version, removals = _search(lake, table, lake.version(table) or 0, log.commit_in)
     if version == 0:
         return None, []

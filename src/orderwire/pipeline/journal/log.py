@@ -43,7 +43,9 @@ class IngestLog:
             raise OptionError(
                 f"invalid topic name {topic!r}; expected 1 to 249 letters, digits, '.', '_' or '-'"
             )
-        self.lake, self.topic, self.trace = lake, topic, trace
+        self.lake = lake
+        self.topic = topic
+        self.trace = trace
         self.tables = ("events", "dests") if trace else (table or "raw_messages",)
         self.typed = table is not None
         self.table = self.tables[0]

@@ -210,7 +210,8 @@ class Records:
     """The records of one table. Reading raises LakeError if one is corrupt."""
 
     def __init__(self, lake: Lake, table: str) -> None:
-        self.lake, self.table = lake, table
+        self.lake = lake
+        self.table = table
         self.folder = lake.path(table) / RECORDS / APPLICATION
         self.shared = SharedRecords(lake)
 
@@ -307,7 +308,8 @@ class Records:
         version: int | None = None
         while batch is not None and (record := self.read(batch, version)):
             yield record
-            batch, version = record.previous, record.read_version
+            batch = record.previous
+            version = record.read_version
 
     def basis(self, record: Record | None) -> Iterator[Record]:
         """Yield a record and its predecessors, back to a complete one or a missing one."""

@@ -199,7 +199,8 @@ def _partition(chunk: _Chunk) -> pa.Array:
 
 
 def _offset(chunk: _Chunk) -> pa.Array:
-    first, last = chunk.messages[0].offset(), chunk.messages[-1].offset()
+    first = chunk.messages[0].offset()
+    last = chunk.messages[-1].offset()
     if chunk.topic and last - first + 1 == len(chunk):  # ascending, so there are no gaps
         return pa.array(np.arange(first, last + 1, dtype=np.int64))
     return pa.array(np.fromiter(chunk.all("offset"), np.int64, len(chunk)))

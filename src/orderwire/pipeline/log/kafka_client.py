@@ -192,11 +192,13 @@ class KafkaClient:
 
     def topic_ids(self, topics: Iterable[str]) -> dict[str, str]:
         """Return the ids of the topics that exist and have one."""
-        left, found = list(topics), {}
+        left = list(topics)
+        found = {}
         deadline = time.monotonic() + REQUEST_SECONDS_MAX
         while left:
             admin = self._admin_client()
-            request, left = TopicCollection(left), []
+            request = TopicCollection(left)
+            left = []
             futures = admin.describe_topics(request, request_timeout=REQUEST_SECONDS_MAX)
             for topic, future in futures.items():
                 try:
@@ -247,7 +249,8 @@ class KafkaClient:
 
     def last_polled(self, wanted: list[OffsetRange]) -> dict[TopicPartition, Polled]:
         """Return the last record of each range that has one, reading all ranges at once."""
-        consumer, limits = self._consumer, ReadLimits()
+        consumer = self._consumer
+        limits = ReadLimits()
         left = {TopicPartition(each.topic, each.partition): each for each in wanted}
         last: dict[TopicPartition, Polled] = {}
         consumer.assign([ClientPartition(*each[:3]) for each in wanted])
@@ -333,7 +336,8 @@ class KafkaClient:
         consumer = self._consumer
         consumer.assign([ClientPartition(topic, number, position)])
         waiting: list[Message] = []
-        waiting_bytes, rejected = 0, False
+        waiting_bytes = 0
+        rejected = False
         progress = looked = time.monotonic()
         try:
             while position < end:
@@ -383,7 +387,8 @@ class KafkaClient:
                     or position >= end
                 ):
                     yield waiting
-                    waiting, waiting_bytes = [], 0
+                    waiting = []
+                    waiting_bytes = 0
                 now = time.monotonic()
                 if position > before:
                     progress = looked = now
@@ -397,7 +402,8 @@ class KafkaClient:
                     elif limits.outage_s:
                         progress += time.monotonic() - now
                     if found > position or rejected:
-                        position, rejected = found, False
+                        position = found
+                        rejected = False
                         consumer.assign([ClientPartition(topic, number, position)])
             if waiting:
                 yield waiting
@@ -415,15 +421,20 @@ class KafkaClient:
         Each partition's records are in order. After an error or a timeout, `read` takes over the
         unfinished ranges and finds the cause.
         """
-        consumer, limits, epochs = self._consumer, limits or ReadLimits(), epochs or {}
+        consumer = self._consumer
+        limits = limits or ReadLimits()
+        epochs = epochs or {}
         ends = {(each.topic, each.partition): each.end for each in wanted}
         positions = {(each.topic, each.partition): each.start for each in wanted}
-        assigned, has_failed = set(positions), False
+        assigned = set(positions)
+        has_failed = False
         consumer.assign([ClientPartition(*each[:3]) for each in wanted])
         try:
             progress = time.monotonic()
             while positions and not has_failed and time.monotonic() - progress < _TOGETHER_SECONDS:
-                records, passed, last = [], set(), {}
+                records = []
+                passed = set()
+                last = {}
                 for each in self._poll(limits.chunk_messages, POLL_SECONDS_MAX):
                     where, offset = (each.topic(), each.partition()), each.offset()
                     error = each.error()

@@ -14,7 +14,8 @@ from orderwire.pipeline.log.offsets import Bounds, OffsetRange, refuse_unanswere
 
 _LOG = logging.getLogger(__name__)
 KAFKA_NAME = re.compile(r"[A-Za-z0-9._-]+")
-_ONE, _ANY = "[^/]+(/|$)", "([^/]+(/|$))*"
+_ONE = "[^/]+(/|$)"
+_ANY = "([^/]+(/|$))*"
 _READER = {"*": _ONE, "**": _ANY}
 _MQTT = {"+": _ONE, "#": _ANY}
 _AS_READER = {"+": "*", "#": "**", "*": "*", "**": "**"}
@@ -75,7 +76,8 @@ class Catalog:
         has_aliases = ALIASES_TOPIC in topics and self._read_aliases()
         if not has_aliases and topics == list(self.names):
             return False
-        self.names, self.shared = {topic: topic_name(topic) for topic in topics}, {}
+        self.names = {topic: topic_name(topic) for topic in topics}
+        self.shared = {}
         for name, topic in self.aliases.items():
             if topic in self.names and (shared := parse_shared(name)) is not None:
                 self.shared.setdefault(topic, set()).add(shared[0])
@@ -85,7 +87,8 @@ class Catalog:
 
     def _read_aliases(self) -> bool:
         """Read the aliases again if their topic has changed, and return whether it has."""
-        client, limits = self._client, ReadLimits(fail_on_data_loss=False)
+        client = self._client
+        limits = ReadLimits(fail_on_data_loss=False)
         aliases = {}
         try:
             partitions = client.partitions([ALIASES_TOPIC])
@@ -99,7 +102,8 @@ class Catalog:
                     aliases[name] = (each.value() or b"").decode(errors="replace")
         except TopicAccessError:
             return False
-        self.aliases, self._read = aliases, bounds
+        self.aliases = aliases
+        self._read = bounds
         return True
 
     def matching(
@@ -113,7 +117,8 @@ class Catalog:
         A shared topic that `was_read` before stays selected when it gains other topics. The
         `divided` ones do not match by their own names.
         """
-        matches, found = matcher(pattern), []
+        matches = matcher(pattern)
+        found = []
         for topic, name in self.names.items():
             written = self.shared.get(topic, set())
             others = {each for each in written if not _covers(matches, each)}

@@ -255,7 +255,8 @@ def clip(wanted: Iterable[OffsetRange], bounds: Bounds) -> list[OffsetRange]:
     kept = []
     for topic, partition, start, end in wanted:
         marks = bounds.get(TopicPartition(topic, partition), Watermarks(start, end))
-        start, end = max(start, marks.low), min(end, marks.high)
+        start = max(start, marks.low)
+        end = min(end, marks.high)
         if end > start:
             kept.append(OffsetRange(topic, partition, start, end))
     return kept

@@ -31,7 +31,8 @@ def despite_outages(call: Callable[[], T], seconds_max: float, *, has_connected:
 
     It stops if the parent process ends, because a killed JVM cannot stop its Python workers.
     """
-    deadline, parent = time.monotonic() + seconds_max, os.getppid()
+    deadline = time.monotonic() + seconds_max
+    parent = os.getppid()
     while True:
         try:
             return call()

@@ -99,7 +99,8 @@ def _joined(chunks: Iterable[Sequence[Polled]], limits: ReadLimits) -> Iterator[
     for chunk in chunks:
         if len(waiting) + len(chunk) > limits.chunk_messages or size >= BATCH_BYTES:
             yield _by_topic(waiting)
-            waiting, size = [], 0
+            waiting = []
+            size = 0
         waiting += chunk
         size += sum(map(len, chunk))
     if waiting:

@@ -62,7 +62,8 @@ class Surveyor:
         known = self._known
         # First the ids of new topics: if they still hold later, the watermarks are of those logs.
         ids = self._topic_ids([topic for topic in topics if topic not in known.bounds])
-        bounds, changed = bounds_of(topics), []
+        bounds = bounds_of(topics)
+        changed = []
         for topic in bounds.keys() & known.bounds.keys():
             if bounds[topic] != known.bounds[topic]:
                 changed.append(topic)

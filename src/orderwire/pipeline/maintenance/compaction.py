@@ -130,7 +130,8 @@ def _by_partition(table: Snapshot, files: Iterable[str], by_day: bool = False) -
     """
     by_day = by_day or table.transaction_version(EXPIRY) is not None
     by_day = by_day or sorting.is_sortable(table.columns)
-    stored, columns = table.files, table.metadata().partition_columns
+    stored = table.files
+    columns = table.metadata().partition_columns
     partitions = defaultdict(list)
     for file in sorted(files, key=lambda each: (stored[each]["modification_time"], each)):
         if DELETED in stored[file]:  # only Delta itself can apply a deletion vector
@@ -144,15 +145,18 @@ def _packed(table: Snapshot, files: Iterable[str], limit: int, rows_max: float) 
     """Divide files into groups that each fit into one file."""
     groups: list[list[str]] = []
     group: list[str] = []
-    bytes_left, rows_left = -1, rows_max
+    bytes_left = -1
+    rows_left = rows_max
     for file in files:
-        size, rows = table.files[file]["size_bytes"], table.files[file]["num_records"] or 0
+        size = table.files[file]["size_bytes"]
+        rows = table.files[file]["num_records"] or 0
         if size >= limit or rows > rows_max / 2 or sorting.is_full(file):
             groups.append([file])
             continue
         if size > bytes_left or rows > rows_left:
             groups.append(group := [])
-            bytes_left, rows_left = limit, rows_max
+            bytes_left = limit
+            rows_left = rows_max
         group.append(file)
         bytes_left -= size
         rows_left -= rows

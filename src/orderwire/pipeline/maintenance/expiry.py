@@ -101,7 +101,8 @@ class Expiry:
     ) -> None:
         """Move the cutoff, if that is due. See `fail` for errors."""
         if not is_behind and not self._has_caught_up:  # the backlog may have had old rows
-            self._has_caught_up, self._due_at = True, -math.inf
+            self._has_caught_up = True
+            self._due_at = -math.inf
             self._exact.clear()
         if time.monotonic() < self._due_at or (is_behind and not self.follows):
             return
@@ -278,7 +279,9 @@ def erase_before(
 
     Returns the rows per table, and why the other tables keep theirs. Raises PipelineError.
     """
-    removed, spared, cutoff = {}, {}, Cutoff(before_ms)
+    removed = {}
+    spared = {}
+    cutoff = Cutoff(before_ms)
     for name in lake.tables():
         if name not in tables and name.removesuffix(DEAD_SUFFIX) not in tables:
             continue

@@ -79,7 +79,8 @@ class Vacuumed(msgspec.Struct, frozen=True):
 def status(lake: Lake, name: str) -> TableStatus:
     """Describe a table from its log."""
     table = lake.existing(name)
-    files, journal = table.files.values(), Journal(lake, name)
+    files = table.files.values()
+    journal = Journal(lake, name)
     if not journal.topics and fleet_layout.held_batch(journal) is not None:
         journal = Journal(fleet_layout.home_of(lake), fleet_layout.POSITION)
     holdings = Holdings(journal)
@@ -87,7 +88,8 @@ def status(lake: Lake, name: str) -> TableStatus:
         topic: {number: at.end for number, at in sorted(state.partitions.items())}
         for topic, state in holdings.states.items()
     }
-    rows, size = lake.rows(name, table.version()), sum(file["size_bytes"] for file in files)
+    rows = lake.rows(name, table.version())
+    size = sum(file["size_bytes"] for file in files)
     return TableStatus(table.version(), rows, len(files), size, offsets, tuple(holdings.skipped()))
 
 
@@ -218,7 +220,8 @@ def respected(name: str, table: Snapshot, retain_hours: float) -> Retention:
 
 def remove_expired(lake: Lake, name: str, kept: Retention, *, dry_run: bool = False) -> Vacuumed:
     """Vacuum a table. Call it within `exclusively`."""
-    root, cutoff = lake.path(name), time_before(kept.seconds)
+    root = lake.path(name)
+    cutoff = time_before(kept.seconds)
     with lake.files_lock(name):
         stored, recent = _listing(root, cutoff)
         table = lake.existing(name)
@@ -241,7 +244,8 @@ def remove_expired(lake: Lake, name: str, kept: Retention, *, dry_run: bool = Fa
         files = {file for file in unused if not str(file).startswith(pending)}
         files -= {file for file in files if fleet_files.is_pending(table, file)}
 
-        records_folder, keys_folder = root / RECORDS, root / KEYS
+        records_folder = root / RECORDS
+        keys_folder = root / KEYS
         old_records = {file for file in stored if file.parent.parent == records_folder}
         until = cutoff if oldest == table.version() else log.time_of(oldest)
         if until is None:
@@ -279,7 +283,8 @@ def remove_expired(lake: Lake, name: str, kept: Retention, *, dry_run: bool = Fa
 
 def _listing(root: Location, cutoff: float) -> tuple[dict[Location, FileInfo], list[str]]:
     """Return the files outside the log that are old enough to expire, and the paths of the rest."""
-    stored, recent = {}, []
+    stored = {}
+    recent = []
     for path, info in walk_files(root, skip="_delta_log"):
         if info.modified <= cutoff:
             stored[locate(path)] = info

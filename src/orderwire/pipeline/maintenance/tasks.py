@@ -78,7 +78,8 @@ class Cutoff:
 
     def ages(self, times: Iterable[np.ndarray], rows: int, ingested_ms: int) -> np.ndarray:
         """Return the time that counts for each row, given its times with `_time` first."""
-        chosen, is_known = np.full(rows, -NEVER), np.zeros(rows, bool)
+        chosen = np.full(rows, -NEVER)
+        is_known = np.zeros(rows, bool)
         for each in times:
             counts = (each > self.earliest_ms) & (each <= self.latest_ms)
             counts &= each > chosen if self.needs_both else ~is_known
@@ -148,7 +149,9 @@ class Separator:
         return found - self.topics.keys()
 
     def _survey(self, file: StoredFile) -> Survey:
-        oldest, newest, rows = NEVER, -NEVER, 0
+        oldest = NEVER
+        newest = -NEVER
+        rows = 0
         for ages in filter(len, self._read_ages(file)):
             oldest = min(oldest, int(ages.min()))
             newest = max(newest, int(ages.max()))

@@ -198,7 +198,8 @@ class Upkeep:
         self, schedule: _Schedule, expiry: "Expiry | None", budget: float, locks: ExitStack
     ) -> list[_Planned]:
         """Return the table's work, and lock the table if it has any."""
-        lake, name = schedule.lake, schedule.name
+        lake = schedule.lake
+        name = schedule.name
         now = time.monotonic()
         schedule.conflict = None
         schedule.visit_at = schedule.retry_at if now < schedule.retry_at else now + IDLE_VISIT_S
@@ -250,7 +251,8 @@ class Upkeep:
         if is_lost or not schedule.is_stored:
             wanted |= settings.delta_properties(self._settings, table)
             if (configured := _configured(lake, name, table, wanted)) is not table:
-                table, schedule.vacuum_at = configured, -math.inf
+                table = configured
+                schedule.vacuum_at = -math.inf
             schedule.is_stored = True
             if self._settings.retain_hours is not None:
                 operations.respected(name, table, self._settings.retain_hours)

@@ -23,7 +23,8 @@ TASK_ROWS = 1_000_000
 SLICES_PER_TASK = 32
 """Slices are assigned by hash, so tasks are of similar size only if each has many."""
 SLICES_MAX = 8_192
-_BEFORE, _AFTER = -1, 1
+_BEFORE = -1
+_AFTER = 1
 _SIDES = {"backward": (_BEFORE,), "forward": (_AFTER,), "nearest": (_BEFORE, _AFTER)}
 
 

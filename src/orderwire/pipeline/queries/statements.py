@@ -108,7 +108,8 @@ class LakeSession:
         self, statement: str, time_zone: str | None = None, virtual: VirtualTables | None = None
     ) -> DataFrame:
         """See `run_statement`. Use the result before the next call."""
-        statement, virtual = statement.rstrip("; \t\r\n"), virtual or {}
+        statement = statement.rstrip("; \t\r\n")
+        virtual = virtual or {}
         if time_zone is not None:
             self._session.conf.set("spark.sql.session.timeZone", time_zone)
         try:

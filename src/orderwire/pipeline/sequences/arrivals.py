@@ -69,7 +69,8 @@ class Arrivals(NamedTuple):
         differences = [np.frombuffer(each, f"<i{width}") for _, width, each in stored]
         fields = np.empty((FIELDS, 1 + len(differences[0])), np.int64)
         for at, (first, _, _) in enumerate(stored):
-            fields[at, 0], fields[at, 1:] = first, differences[at]
+            fields[at, 0] = first
+            fields[at, 1:] = differences[at]
         return cls(series, fields.cumsum(axis=1, out=fields))
 
 
@@ -91,7 +92,8 @@ def union(parts: Iterable[Arrivals], *, marks_repeats: bool = False) -> Arrivals
     owner = np.concatenate(owners)
     fields = np.concatenate([part.fields for part in filled], axis=1)
     # With starts and ends sorted separately, a hole lies wherever a start exceeds the previous end.
-    by_first, by_last = np.lexsort((fields[FIRST], owner)), np.lexsort((fields[LAST], owner))
+    by_first = np.lexsort((fields[FIRST], owner))
+    by_last = np.lexsort((fields[LAST], owner))
     owner = owner[by_first]
     has_holes = np.array([each.kind not in SUMMARIES for each in indexes])[owner[1:]]
     is_apart = fields[FIRST][by_first[1:]] - 1 > fields[LAST][by_last[:-1]]
@@ -156,12 +158,14 @@ def gathered(parcels: Iterable[Parcel]) -> Arrivals:
     One partition of a keyed stream has almost a span per record. In the order of time, the other
     partitions fill its holes before they take much memory.
     """
-    parts, waiting = [NOTHING], 0
+    parts = [NOTHING]
+    waiting = 0
     for _, content in sorted(parcels, key=lambda parcel: parcel.first_ms):
         parts.append(
             Arrivals.decode(content, "a task's result") if isinstance(content, bytes) else content
         )
         waiting += parts[-1].size
         if waiting > max(4 * SPANS_AT_ONCE, parts[0].size):
-            parts, waiting = [union(parts)], 0
+            parts = [union(parts)]
+            waiting = 0
     return union(parts)

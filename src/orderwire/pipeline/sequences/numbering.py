@@ -64,7 +64,8 @@ class Collector:
         """Return everything that was added."""
         if parts := [part for part in self._parts if part.size]:
             self._parcels.append(Parcel.of(parts[0] if len(parts) == 1 else union(parts)))
-        self._parts, self._size = [], 0
+        self._parts = []
+        self._size = 0
         return self._parcels
 
 
@@ -96,7 +97,8 @@ class _Sorted:
     def __init__(self, rows: np.ndarray, numbers: np.ndarray, *keys: np.ndarray) -> None:
         keys = tuple(key for key in keys if (key != key[0]).any())
         order = np.lexsort((numbers, *keys))
-        self.rows, self.numbers = rows[order], numbers[order]
+        self.rows = rows[order]
+        self.numbers = numbers[order]
         differs = np.zeros(len(rows) - 1, bool)
         for key in keys:
             differs |= np.diff(key[order]) != 0
@@ -106,7 +108,8 @@ class _Sorted:
 
     def fields(self, times_ms: np.ndarray, offsets: np.ndarray) -> np.ndarray:
         """Return `Arrivals.fields` with a series per group, given two columns of the batch."""
-        first, last = self.rows[self.starts], self.rows[self.ends]
+        first = self.rows[self.starts]
+        last = self.rows[self.ends]
         return np.array(
             [
                 self.group_of_span,
@@ -137,7 +140,8 @@ class _Batch:
 
     def arrivals(self) -> list[Arrivals]:
         """Return the spans of its streams, bridged publishers and plain records."""
-        found, headers = [], self._records["headers"]
+        found = []
+        headers = self._records["headers"]
         bounds = headers.offsets.to_numpy()
         if bounds[0] < bounds[-1]:
             self._names, self._values = map(Texts, headers.values[bounds[0] : bounds[-1]].flatten())
@@ -163,7 +167,8 @@ class _Batch:
 
     def _find(self, name: str) -> np.ndarray:
         """Return for each record the index of a header in `_values`, or -1."""
-        indexes, found = np.full(len(self._records), -1), self._names.find(name.encode())
+        indexes = np.full(len(self._records), -1)
+        found = self._names.find(name.encode())
         indexes[self._header_rows[found]] = found
         return indexes
 
@@ -183,7 +188,8 @@ class _Batch:
 
     def _stream_numbers(self, rows: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Return a code for the stream, and the sequence number, of headers like `[1,7342,15,`."""
-        values, headers = self._values, self._own_headers[rows]
+        values = self._values
+        headers = self._own_headers[rows]
         starts = values.starts[headers] + _STREAM_AT
         width = int(values.next_commas(starts[:1])[0] - starts[0])
         ids = values.at(starts, width + 1).tobytes()
@@ -206,7 +212,8 @@ class _Batch:
             self._partitions[rows].tolist(),
             strict=True,
         )
-        indexes, is_spread = np.full(len(rows), -1), np.zeros(len(rows), bool)
+        indexes = np.full(len(rows), -1)
+        is_spread = np.zeros(len(rows), bool)
         names_bytes = np.zeros(len(rows), np.int64)
         summaries: dict[Series, list[Span]] = {}
         for group, (value, prefix, topic, partition) in enumerate(examples):
@@ -237,7 +244,8 @@ class _Batch:
         return times
 
     def _stamps(self, rows: np.ndarray) -> np.ndarray:
-        values, starts = self._values, self._stamp_at[rows]
+        values = self._values
+        starts = self._stamp_at[rows]
         if values.at(starts - 2, 2).tobytes() == b'",' * len(rows):
             with suppress(ValueError):
                 return values.integers(starts, values.next_commas(starts))
@@ -249,7 +257,8 @@ class _Batch:
         return np.array([getattr(decode_header(each), field, 0) for each in headers])
 
     def _of_publishers(self, header_name: str) -> list[Arrivals]:
-        values, headers = self._values, self._find(header_name)
+        values = self._values
+        headers = self._find(header_name)
         if not len(rows := np.flatnonzero((headers >= 0) & (self._stream_of_row >= 0))):
             return []
         starts = values.starts[headers[rows]]
@@ -259,7 +268,8 @@ class _Batch:
             return []
         guids = values.at(starts, PUBLISHER_DIGITS).view(np.int64).reshape(len(rows), -1).T
         found = _Sorted(rows, numbers, *guids, self._stream_of_row[rows])
-        rows, series = found.rows[found.group_ends], []
+        rows = found.rows[found.group_ends]
+        series = []
         for index, value, key in zip(
             self._stream_of_row[rows].tolist(),
             values.values(headers[rows]),

@@ -32,7 +32,8 @@ def without_unbroken_writers(parts: Callable[[], Iterable[Arrivals]]) -> Iterato
     These are most of an old fleet's series. One per source and topic stays, because it shows that
     the topic was recorded. The parts are read twice, so that only one is in memory with them all.
     """
-    hashes, span_hashes = [], []
+    hashes = []
+    span_hashes = []
     for part in parts():
         own = np.array([hash(series.publisher) for series in part.series], np.int64)
         hashes.append(own)

@@ -83,7 +83,8 @@ class Segments:
         self, account: Account, is_wanted: Callable[[Series], bool], batch: int
     ) -> tuple[Account, Arrivals]:
         """Take some series and the recent arrivals out of an account, one file at a time."""
-        files, taken = [], []
+        files = []
+        taken = []
         for name, size in account.files:
             part = self._read(name)
             wanted = np.array([is_wanted(series) for series in part.series])

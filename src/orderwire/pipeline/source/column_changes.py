@@ -18,7 +18,8 @@ def check_columns(before: Mapping[str, str], now: Mapping[str, str]) -> None:
     """
     added = []
     for name, definition in now.items():
-        old, new = _types(before.get(name, "")), _types(definition)
+        old = _types(before.get(name, ""))
+        new = _types(definition)
         if any(old[path] != new[path] for path in old.keys() & new.keys()):
             raise OptionError(
                 f"the records now suggest the column {definition}, but this checkpoint's query had "

@@ -79,7 +79,8 @@ def resolve(
     refuse_unanswered(partitions, bounds := client.bounds(partitions))
     _report_losses(options, ranges, {**dict.fromkeys(own, Watermarks(0, 0)), **bounds})
 
-    planned, added = [], []
+    planned = []
+    added = []
     for now in Subscription(_restricted(options, bounds)).ranges(client, bounds):
         if (before := own.get(now.where)) is None:
             added.append(now)

@@ -57,7 +57,8 @@ class OrderwireReader(DataSourceReader):
 
     def partitions(self) -> Sequence[InputPartition]:
         """Resolve the offsets and cut them into tasks."""
-        reading, subscription = self.reading, self.reading.subscription
+        reading = self.reading
+        subscription = self.reading.subscription
         with reading.connected() as client:
             bounds = subscription.bounds(client)
             subscription.check_matches(may_appear=False)
@@ -71,7 +72,8 @@ class OrderwireReader(DataSourceReader):
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         """Read a task's ranges as Arrow batches, up to their present ends; see `open_ends`."""
-        reading, task = self.reading, task_of(partition)
+        reading = self.reading
+        task = task_of(partition)
         work = task.work if task else Work([])
         ends = task.open_ends if task else OpenEnds(all_except=frozenset())
         with reading.connected() as client:
@@ -239,7 +241,8 @@ class OrderwireStreamReader(DataSourceStreamReader, compat.SupportsTriggerAvaila
         return tracker.advance(self._with_columns(replace(resumed, first=first)), end)
 
     def _tasks_between(self, start: StreamPosition, end: StreamPosition) -> list[InputPartition]:
-        tracker, reading = self._track(), self.reading
+        tracker = self._track()
+        reading = self.reading
         is_replay = self._planned is None or end != StreamPosition.decode(self._planned)
         if is_replay:
             check_columns(end.columns, reading.inferred_columns or {})
@@ -254,7 +257,8 @@ class OrderwireStreamReader(DataSourceStreamReader, compat.SupportsTriggerAvaila
 
     def _delays(self, backlog: int) -> bool:
         """Whether to wait for `minOffsetsPerTrigger`. availableNow never waits: it would stop."""
-        options, now = self.reading.options, time.monotonic()
+        options = self.reading.options
+        now = time.monotonic()
         in_time = now - self._triggered_at < options.trigger_delay_s
         if backlog < options.rows_min and in_time and self._target is None:
             return True

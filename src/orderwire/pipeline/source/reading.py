@@ -74,7 +74,8 @@ class RangePartition(InputPartition):
         self, wanted: OffsetRange, epoch_max: int | None = None, *, work: Work | None = None
     ) -> None:
         """`work` has all ranges, beginning with `wanted`."""
-        self.wanted, self.epoch_max = wanted, epoch_max
+        self.wanted = wanted
+        self.epoch_max = epoch_max
         self.work = work or Work([wanted], {wanted.where: epoch_max})
         self.open_ends: OpenEnds | None = None
         super().__init__(", ".join(map(str, self.work.ranges[:_SHOWN_MAX])))

@@ -17,7 +17,8 @@ class NamedTopics:
     """Finds the Kafka topics that hold the wanted topics, and their records in shared ones."""
 
     def __init__(self, wanted: Sequence[str], excluded: Sequence[str]) -> None:
-        self._wanted, self._exclusion = tuple(wanted), Exclusion(excluded)
+        self._wanted = tuple(wanted)
+        self._exclusion = Exclusion(excluded)
         self._catalog: names.Catalog | None = None
         self._found: dict[str, set[str]] = {}
         """The Kafka topics of each wanted name or pattern."""

@@ -47,7 +47,8 @@ class _Sink:
         self._topic = given.get("topic", "").strip() or None
         self._columns: dict[str, int] = {}
         for at, field in enumerate(schema):
-            name, kind = field.name.lower(), field.dataType.simpleString()
+            name = field.name.lower()
+            kind = field.dataType.simpleString()
             if name not in _TYPES or (name == "topic" and self._topic):
                 continue
             if name in self._columns:
@@ -86,7 +87,8 @@ class _Task:
         # The callbacks do not refer to self, so the producer closes as soon as the task ends.
         failed: list[str] = []
         connection = [""]
-        self._failed, self._connection = failed, connection
+        self._failed = failed
+        self._connection = connection
 
         def on_delivery(error: KafkaError | None, message: Message) -> None:
             if error is not None and not failed:

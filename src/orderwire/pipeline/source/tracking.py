@@ -41,7 +41,8 @@ class Tracker:
     """
 
     def __init__(self, subscription: Subscription, client: TopicClient) -> None:
-        self.client, self._subscription = client, subscription
+        self.client = client
+        self._subscription = subscription
         self._options = subscription.options
         self._surveyor = Surveyor(client.topic_ids)
         self.bounds: Bounds = {}

@@ -117,7 +117,9 @@ def repartition_by_id(frame: DataFrame, count: int, ids: Column) -> DataFrame:
 
 def _key_with_hash(value: int) -> int:
     """Invert Spark's `hash` of an int, by undoing each step of 32-bit Murmur3 with the seed 42."""
-    modulus, seed, key_bytes = 1 << 32, 42, 4
+    modulus = 1 << 32
+    seed = 42
+    key_bytes = 4
 
     def divide(number: int, factor: int) -> int:
         return number * pow(factor, -1, modulus) % modulus

@@ -20,7 +20,9 @@ class JobGroup:
     """The jobs of one query, in a pool that no other query uses meanwhile."""
 
     def __init__(self, spark: SparkSession, pool: str) -> None:
-        self._spark, self._pool, self._name = spark, pool, uuid.uuid4().hex
+        self._spark = spark
+        self._pool = pool
+        self._name = uuid.uuid4().hex
 
     def enter(self) -> None:
         """Add the jobs that the calling thread starts from now on."""

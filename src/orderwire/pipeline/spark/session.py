@@ -163,7 +163,8 @@ def _explaining_jvm_failure(session: SparkSession) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        text, running = "", False
+        text = ""
+        running = False
         with suppress(Py4JError, OSError):
             text = str(error)  # a Java exception's text comes from the JVM
             running = compat.was_stopped_by_caller(session) or not is_stopped(session)

@@ -19,6 +19,7 @@ def groups_of(items: Iterable[T], sizes: Iterable[int], limit: int) -> Iterator[
         group.append(item)
         if (total := total + size) >= limit:
             yield tuple(group)
-            group, total = [], 0
+            group = []
+            total = 0
     if group:
         yield tuple(group)

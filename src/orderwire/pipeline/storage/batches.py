@@ -34,7 +34,8 @@ def file_actions(
     table: Snapshot, files: Sequence[Location], removed: Sequence[str]
 ) -> tuple[list[Action], dict[str, dict[str, Any]]]:
     """Return the actions that replace `removed` by `files`, and the statistics of each new file."""
-    root, stored = table.root, table.files
+    root = table.root
+    stored = table.files
     actions: list[Action] = [
         statistics.removal_action(root, path, stored[path]["size_bytes"], table.partition(path))
         for path in removed
@@ -66,7 +67,8 @@ def takes_files_of(newer: Snapshot, table: Snapshot) -> bool:
 
     They do after comments, other properties and added columns.
     """
-    now, before = newer.metadata(), table.metadata()
+    now = newer.metadata()
+    before = table.metadata()
     types = dict(zip(newer.columns.names, newer.columns.types, strict=True))
     return (
         (now.id, now.partition_columns) == (before.id, before.partition_columns)

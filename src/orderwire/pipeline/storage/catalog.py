@@ -144,7 +144,8 @@ class Catalog:
 
         They are listed newest first, with whether the history still reaches back that far.
         """
-        operations, newest = list[str](), self.version(name) or 0
+        operations = list[str]()
+        newest = self.version(name) or 0
         for version in range(newest, after, -1):
             if (actions := delta_log.read_commit(self.path(name), version)) is None:
                 return operations, False

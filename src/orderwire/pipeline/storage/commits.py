@@ -82,7 +82,8 @@ def alter(table: Snapshot, properties: Mapping[str, str], schema: Schema | None 
 
 def _write(table: Snapshot, info: _Entry, entries: list[_Entry]) -> Snapshot:
     features.check_writable(table)
-    version, now = table.version() + 1, _now_ms()
+    version = table.version() + 1
+    now = _now_ms()
     info = {"timestamp": now, "isBlindAppend": False, "txnId": str(uuid.uuid4()), **info}
     if features.is_enabled(table, "delta.enableInCommitTimestamps"):
         info["inCommitTimestamp"] = max(now, table.commit_timestamp() + 1)
@@ -97,7 +98,8 @@ def _write(table: Snapshot, info: _Entry, entries: list[_Entry]) -> Snapshot:
 
 def publish(table: Snapshot, content: bytes) -> None:
     """Store the next commit durably, and its checkpoint if one is due. See `commit`."""
-    root, version = table.root, table.version() + 1
+    root = table.root
+    version = table.version() + 1
     # The name of an expired commit is free again, but no reader would see a new one there.
     if not table.is_retained():
         raise CommitFailedError(f"version {version - 1} has expired, or the table was replaced")
@@ -149,9 +151,12 @@ def _spelling(table: Snapshot, path: str) -> str:
 
 def _definition(table: Snapshot, schema: Schema, properties: Mapping[str, str]) -> Iterator[_Entry]:
     """Yield the table's new metadata, and a protocol that allows its types."""
-    about, protocol, columns = table.metadata(), table.protocol(), schema.to_json()
+    about = table.metadata()
+    protocol = table.protocol()
+    columns = schema.to_json()
     if _NAIVE_TIMESTAMP.search(columns) and "timestampNtz" not in (protocol.reader_features or ()):
-        readers, writers = protocol.reader_features, protocol.writer_features
+        readers = protocol.reader_features
+        writers = protocol.writer_features
         if writers is None:
             versions = range(2, protocol.min_writer_version + 1)
             writers = [each for version in versions for each in _LEGACY_FEATURES[version]]

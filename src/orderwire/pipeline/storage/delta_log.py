@@ -20,7 +20,9 @@ from orderwire.trace.locations import Location, locate, walk_files
 COMMIT_KEY = "orderwire"
 """The key of our metadata in a Delta commit's `commitInfo`."""
 RESTORE = "RESTORE"
-LOG, HINT, CHECKPOINT = "_delta_log", "_last_checkpoint", "checkpoint.parquet"
+LOG = "_delta_log"
+HINT = "_last_checkpoint"
+CHECKPOINT = "checkpoint.parquet"
 _PLAIN_PATH = re.compile(r"\w[-\w.]*(/\w[-\w.]*)*")
 _UNWRITTEN_BLOCK = bytes(4_096)
 """A power cut can leave these anywhere in a file, and Parquet may decode them without an error."""
@@ -134,7 +136,8 @@ def logged_field(root: Location, version: int, paths: Iterable[str], field: str)
     deltalake omits `deletionVector`, and the `stats` of every column that follows a struct.
     Raises InterferenceError if the version expires meanwhile.
     """
-    wanted, found = set(paths), dict[str, Any]()
+    wanted = set(paths)
+    found = dict[str, Any]()
     additions = _additions(root, version, field)
     while wanted:
         if (add := next(additions, None)) is None:

@@ -112,7 +112,8 @@ def _leaves(
 ) -> Iterator[_Leaf]:
     """Yield the columns that Parquet stores for these fields."""
     for field in fields:
-        path, kind = prefix + field.name, field.type
+        path = prefix + field.name
+        kind = field.type
         if not kind.num_fields:
             yield _Leaf(path, pa.types.is_integer(kind) or pa.types.is_temporal(kind), is_repeated)
         elif pa.types.is_struct(kind):

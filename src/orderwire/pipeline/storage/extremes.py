@@ -67,7 +67,9 @@ class _Search:
     """The search at one end. A reading's rank is its time multiplied by `sign`."""
 
     def __init__(self, selection: Selection, extremes: Extremes, sign: int) -> None:
-        self._selection, self._extremes, self._sign = selection, extremes, sign
+        self._selection = selection
+        self._extremes = extremes
+        self._sign = sign
         self._thresholds: dict[_Series, int] = {}
         """The series has enough rows of at least this rank."""
 
@@ -77,7 +79,8 @@ class _Search:
 
     def positions(self, file: TagFile, group: RowGroup) -> np.ndarray:
         """Return the rows of a group that may be among the extremes."""
-        per, selection = self._extremes.per, self._selection
+        per = self._extremes.per
+        selection = self._selection
         if not per and self._can_skip(group, [()]):
             return _NO_ROWS
         names = {column: file.names(group, column) for column in {*per, *selection.names}}
@@ -87,7 +90,8 @@ class _Search:
         series = list(zip(*values, strict=True)) if per else [()] * len(distinct)
         if self._can_skip(group, series):
             return _NO_ROWS
-        times, is_selected = file.times(group), np.isin(codes, distinct)
+        times = file.times(group)
+        is_selected = np.isin(codes, distinct)
         if selection.times_us is not None:
             is_selected &= _mask(is_within(times, selection.times_us))
         has_time = _mask(times.is_valid())

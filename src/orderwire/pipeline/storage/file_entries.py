@@ -41,7 +41,8 @@ class _Row(Mapping[str, Any]):
     __slots__ = "_columns", "_index"
 
     def __init__(self, columns: _Columns, index: int) -> None:
-        self._columns, self._index = columns, index
+        self._columns = columns
+        self._index = index
 
     def __getitem__(self, name: str) -> Any:
         return self._columns.column(name)[self._index].as_py()
@@ -61,7 +62,8 @@ class FileEntries(Mapping[str, Entry]):
 
     def __init__(self, columns: _Columns, entries: dict[str, int | Entry]) -> None:
         """A number in `entries` is a row of `columns`."""
-        self._columns, self._entries = columns, entries
+        self._columns = columns
+        self._entries = entries
 
     @classmethod
     def of(cls, paths: Iterable[str], table: pa.Table) -> "FileEntries":

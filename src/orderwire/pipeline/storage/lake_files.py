@@ -126,7 +126,8 @@ def write_parquet(
         return reported_files(folder, {report.name: report.rows for report in reports})
     observation = Observation()
     # As text, because older versions of PySpark return an observed array as a Java object.
-    rows, tasks = F.count(F.lit(1)), F.to_json(F.collect_set("_task"))
+    rows = F.count(F.lit(1))
+    tasks = F.to_json(F.collect_set("_task"))
     (
         frame.withColumn("_task", F.spark_partition_id())
         .observe(observation, rows.alias("rows"), tasks.alias("tasks"))
@@ -177,7 +178,8 @@ def checked_files(folder: Path, rows: int, tasks: Iterable[int]) -> list[Path]:
             found += count
         else:
             file.unlink()
-    expected, present = set(tasks), {int(file.stem.split("-")[1]) for file in files}
+    expected = set(tasks)
+    present = {int(file.stem.split("-")[1]) for file in files}
     if (found, present) != (rows, expected):
         raise LakeError(
             f"{len(expected)} tasks wrote {rows} rows, but the driver finds {found} rows from "

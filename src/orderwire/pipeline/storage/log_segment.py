@@ -198,7 +198,8 @@ def read_checkpoint(
 
 def _names_since(root: Path, first: int) -> list[str]:
     """Find the commits and single-file checkpoints from a version on, without a listing."""
-    log, names = str(root / LOG), []
+    log = str(root / LOG)
+    names = []
     version = newest = first
     while version <= newest + PROBED_VERSIONS:
         for name in (f"{version:020}.json", f"{version:020}.{CHECKPOINT}"):

@@ -118,7 +118,9 @@ class PartWriter:
             self._writer = self._open(rows)
         self._writer.write_table(rows, row_group_size=ROW_GROUP_ROWS)
         self._files[self._name] = self._files.get(self._name, 0) + self._rows
-        self._waiting, self._rows, self._bytes = [], 0, 0
+        self._waiting = []
+        self._rows = 0
+        self._bytes = 0
 
     def _open(self, rows: pa.Table) -> pq.ParquetWriter:
         """Start a file, given its first row group."""
@@ -148,7 +150,8 @@ class PartitionWriter:
         file_rows: int | None = None,
         prefix: str = FILE_PREFIX,
     ) -> None:
-        self._writer, self._columns = PartWriter(folder, file_rows, prefix), list(columns)
+        self._writer = PartWriter(folder, file_rows, prefix)
+        self._columns = list(columns)
         self._waiting: list[pa.Table] = []
         self._bytes = 0
 
@@ -171,7 +174,9 @@ class PartitionWriter:
         return self._writer.close()
 
     def _flush(self) -> None:
-        rows, self._waiting, self._bytes = pa.concat_tables(self._waiting), [], 0
+        rows = pa.concat_tables(self._waiting)
+        self._waiting = []
+        self._bytes = 0
         keys = [str(number) for number in range(len(self._columns))]
         indexed = pa.table(
             [*rows.select(self._columns).columns, np.arange(len(rows))], [*keys, "row"]
@@ -182,7 +187,8 @@ class PartitionWriter:
                 f"one task has rows of {len(groups)} partitions, more than {PARTITIONS_MAX}; "
                 f"partition a new table by fewer distinct values than {', '.join(self._columns)}"
             )
-        ordered, at = rows.take(pc.list_flatten(groups)), 0
+        ordered = rows.take(pc.list_flatten(groups))
+        at = 0
         for count in pc.list_value_length(groups).to_pylist():
             self._writer.write(ordered.slice(at, count))
             self._writer.close()
@@ -199,7 +205,8 @@ def dataset(
     known = [pc.scalar(True)] * len(files)
     for at, file in enumerate(files):
         for name, value in partitions.get(file, {}).items():
-            column, scalar = pc.field(name), pa.scalar(value, schema.field(name).type)
+            column = pc.field(name)
+            scalar = pa.scalar(value, schema.field(name).type)
             known[at] &= column.is_null() if value is None else column == scalar
     return type(rows).from_paths(rows.files, schema, rows.format, rows.filesystem, known)
 
@@ -213,7 +220,8 @@ def searched(
     """
     remaining = iter(tables)
     while True:
-        group, rows = [], 0
+        group = []
+        rows = 0
         for table in remaining:
             group.append(table)
             rows += len(table)

@@ -104,7 +104,8 @@ def table_seconds(table: Snapshot, key: str) -> float:
 
 def without_former_default(table: Snapshot) -> dict[str, str]:
     """Return the properties that undo the retention of one hour which release 0.5.0 has set."""
-    present, keys = table.metadata().configuration, (FILE_RETENTION, MAINTAINED)
+    present = table.metadata().configuration
+    keys = (FILE_RETENTION, MAINTAINED)
     is_set = all(present.get(key) == _FORMER_DEFAULT for key in keys)
     return dict.fromkeys(keys, _RESTORED_DEFAULT) if is_set else {}
 
@@ -155,7 +156,8 @@ class LogFiles:
     def __init__(self, table: Snapshot) -> None:
         self._table = table
         self._other_files: list[tuple[int, str]] = []
-        versions, times = array("q"), array("d")
+        versions = array("q")
+        times = array("d")
         for path, info in walk_files(table.root / "_delta_log"):
             found = _VERSIONED.fullmatch(path.rpartition("/")[2])
             if not found or (version := int(found[1])) > table.version():
@@ -166,7 +168,8 @@ class LogFiles:
             else:
                 self._other_files.append((version, path.removeprefix(f"{table.root}/")))
         order = np.argsort(versions)
-        self._versions, self._times = np.asarray(versions)[order], np.asarray(times)[order]
+        self._versions = np.asarray(versions)[order]
+        self._times = np.asarray(times)[order]
 
     @property
     def commits(self) -> int:
@@ -202,7 +205,8 @@ class LogFiles:
 
     def before(self, version: int) -> list[Location]:
         """Return the files of earlier versions, oldest first. Delete them in this order."""
-        root, commits = self._table.root, self._versions[self._versions < version].tolist()
+        root = self._table.root
+        commits = self._versions[self._versions < version].tolist()
         files = [(own, log_file(root, own)) for own in commits]
         files += [(own, root / path) for own, path in self._other_files if own < version]
         return [file for _, file in sorted(files, key=lambda each: each[0])]

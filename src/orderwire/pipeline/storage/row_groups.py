@@ -17,7 +17,8 @@ from orderwire.trace.locations import INT96_UNIT, locate, open_input
 NAME_COLUMNS = "topic", "tag"
 FOOTERS_MAX = 100
 """A worker keeps this many parsed footers. A data file never changes."""
-EARLIEST_US, LATEST_US = -(2**63) + 1, 2**63 - 1
+EARLIEST_US = -(2**63) + 1
+LATEST_US = 2**63 - 1
 
 
 class Selection(NamedTuple):
@@ -75,7 +76,8 @@ def _may_have(bounds: tuple[bytes, bytes] | None, values: Sequence[bytes]) -> bo
 def _footer(file: str) -> _Footer:
     with open_input(locate(file)) as opened:
         stored = pq.ParquetFile(opened)
-        about, leaves = stored.metadata, [path[0] for path in stored.reader.column_paths]
+        about = stored.metadata
+        leaves = [path[0] for path in stored.reader.column_paths]
         described = [name for name in NAME_COLUMNS if name in leaves]
         if TIME.name in leaves and stored.schema_arrow.field(TIME.name).type == TIME.type:
             described.append(TIME.name)  # in another writer's unit, its bounds would mislead
@@ -135,7 +137,8 @@ class TagFile:
             return
         # A batch without a column would have no length.
         leaves = [at for at, name in enumerate(self._leaves) if name in columns] or [0]
-        start, end = 0, int(positions[-1]) + 1
+        start = 0
+        end = int(positions[-1]) + 1
         for batch in self._reader.iter_batches(end, [group.number], leaves, False):
             low, high = np.searchsorted(positions, [start, start + len(batch)])
             yield batch.take(positions[low:high] - start)

@@ -126,7 +126,8 @@ def _scan(
         compat.java_type(spark, partition_columns),
         zlib.compress(json.dumps(listing).encode(), 1),  # Py4J passes long texts slowly
     )
-    java_columns, rows = compat.java_type(spark, columns), table.files.column("num_records")
+    java_columns = compat.java_type(spark, columns)
+    rows = table.files.column("num_records")
     total_rows = sum(rows[path] or 0 for path in files)
     index.estimateSize(total_rows, java_columns)
     has_lookups = (

@@ -213,7 +213,8 @@ class Snapshot:
     def after(self, entries: Iterable[Mapping[str, Any]], content: bytes) -> "Snapshot":
         """Return the next version, given a commit of this writer that keeps the metadata."""
         added: dict[str, Entry] = {}
-        removed, transactions = [], dict(self._transactions)
+        removed = []
+        transactions = dict(self._transactions)
         listed = statistics.listed_columns(self) or []
         for entry in entries:
             if add := entry.get("add"):

@@ -136,7 +136,9 @@ def file_statistics(
 
     A footer has no bounds for long texts or for Spark's INT96 times. They are read from `opened`.
     """
-    least, greatest, nulls = {}, {}, {}
+    least = {}
+    greatest = {}
+    nulls = {}
     at = {about.schema.column(i).path: i for i in range(len(about.schema))}
     rows_only = {"numRecords": about.num_rows}
     for column in columns:
@@ -190,7 +192,8 @@ def _read_summaries(
             values = values.cast(pa.timestamp(INT96_UNIT, "UTC"))
         low, high = pc.min_max(values).as_py().values()
         if isinstance(low, str):  # whole texts would add up in memory
-            low, high = _text_bound(low, upper=False), _text_bound(high, upper=True)
+            low = _text_bound(low, upper=False)
+            high = _text_bound(high, upper=True)
         yield _Summary(values.null_count, () if low is None else (low, high))
 
 
@@ -207,7 +210,8 @@ def add_action(
         statistics = file_statistics(pq.read_metadata(opened), columns, opened)
         size = opened.size()
         partition = {name: _partition_value(opened, file, name) for name in partition_by}
-    path, now = str(file).removeprefix(f"{root}/"), time.time_ns() // 1_000_000
+    path = str(file).removeprefix(f"{root}/")
+    now = time.time_ns() // 1_000_000
     return AddAction(path, size, partition, now, data_change, log_json(statistics))
 
 
@@ -215,7 +219,8 @@ def removal_action(
     root: Location, file: str, size: int, partition: PartitionValues, *, data_change: bool = True
 ) -> RemoveAction:
     """Describe the removal of a file below a table's folder."""
-    values, now = partition_strings(partition), time.time_ns() // 1_000_000
+    values = partition_strings(partition)
+    now = time.time_ns() // 1_000_000
     return RemoveAction(file.removeprefix(f"{root}/"), data_change, now, size, values)
 
 

@@ -284,7 +284,8 @@ class RingFiles:
 
     def victims(self, size: int, pinned: Container[FrameSegment]) -> list[FrameSegment] | None:
         """Return the oldest segments that must go for this many bytes; `None` if too few can."""
-        excess, victims = self._excess(size), []
+        excess = self._excess(size)
+        victims = []
         for segment in self._sealed:
             if excess <= 0 and segment.name.number > self._surplus_number:
                 break
@@ -358,11 +359,13 @@ class RingFiles:
 
     def overwritten(self, history: History) -> Iterator[Extent]:
         """Yield the samples of a stream that the ring no longer has."""
-        first, start = 1, history.first_stamp
+        first = 1
+        start = history.first_stamp
         for part, last in self.streams[history.id].runs() if history.id in self.streams else ():
             if first < part.span.first:
                 yield Extent(first, part.span.first - 1, start, part.preceding_stamp)
-            first, start = last.span.last + 1, last.span.stamp + 1
+            first = last.span.last + 1
+            start = last.span.stamp + 1
         if first <= history.last:
             yield Extent(first, history.last, start, history.last_stamp)
 
@@ -378,7 +381,8 @@ class RingFiles:
         stream.add(_part(segment, state))
 
     def _start_segment(self) -> FrameSegment:
-        self._number, self._commits = self._number + 1, 0
+        self._number = self._number + 1
+        self._commits = 0
         name = Name(self._number)
         self._active = FrameSegment(name, name.path(self._directory.path, ".db"))
         self._active.create(min(_PREALLOCATED_BYTES_MAX, self.segment_bytes // 8))

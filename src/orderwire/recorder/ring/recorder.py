@@ -51,7 +51,8 @@ LATCHED_WRITERS_MAX = 256
 """Per topic. With more, the next sample of the least recently active one starts a new stream."""
 SESSION = new_id()
 """Identifies this process. A bridge that joins again gets no latched sample a second time."""
-_FRAMING_BYTES, _HEADER_FRAMING_BYTES = 256, 10
+_FRAMING_BYTES = 256
+_HEADER_FRAMING_BYTES = 10
 
 
 class Uploader(Protocol):
@@ -120,7 +121,9 @@ class Ring(Storage):
         super().__init__(appender.window_bytes)
         bytes_max, self.patterns = (role.ring_bytes, role.kept) if role else (0, ())
         self._store = RingStore(spool.directory / FOLDER, bytes_max, self.patterns)
-        self._appender, self._wall, self._status = appender, wall, status
+        self._appender = appender
+        self._wall = wall
+        self._status = status
         self._sync_s = spool.sync_ms / 1_000
         self._clock = Timeline.begin(wall)
         self.position = self._given_position = RequestPosition()
@@ -210,7 +213,8 @@ class Ring(Storage):
         if self._unstored_bytes >= BUFFER_BYTES_MAX:
             raise BufferFullError(f"the disk of the ring {self._store.directory} is too slow")
         if topic.group_origin_ns != self._wall.group_origin_ns:
-            topic.group_origin_ns, topic.stamp = self._wall.group_origin_ns, 0
+            topic.group_origin_ns = self._wall.group_origin_ns
+            topic.stamp = 0
             topic.template = replace(topic.template, id=new_id(), timeline=self.now().timeline)
         topic.stamp = max(topic.stamp + 1, self._wall.clock.now())
         self._entries.append(Entry(topic.template, envelope, Instant(topic.stamp), size))
@@ -255,7 +259,8 @@ class Ring(Storage):
             self._wanted.clear()
             is_last = self._is_closing
             if self._loop.time() >= self._due_at():
-                finished, self._next_round = self._next_round, asyncio.Event()
+                finished = self._next_round
+                self._next_round = asyncio.Event()
                 await self._round()
                 finished.set()
             if self.to_load and not is_last and self._loop.time() >= self._load_at:
@@ -273,10 +278,15 @@ class Ring(Storage):
         return min(self._checkpoint_at, self._store_at if self._entries else math.inf)
 
     async def _round(self) -> None:
-        began, now = self._loop.time(), self.now()
-        entries, windows = self._entries, list(self._windows.values())
-        self._entries, self._windows, self._is_awaited = [], {}, False
-        ended_ns, self._ended_ns = self._ended_ns, {}
+        began = self._loop.time()
+        now = self.now()
+        entries = self._entries
+        windows = list(self._windows.values())
+        self._entries = []
+        self._windows = {}
+        self._is_awaited = False
+        ended_ns = self._ended_ns
+        self._ended_ns = {}
         if has_checkpoint := bool(windows) or self._is_closing or began >= self._checkpoint_at:
             self._checkpoint_at = began + CHECKPOINT_S
         if windows or self.position != self._given_position:
@@ -302,7 +312,8 @@ class Ring(Storage):
         self.unstored -= len(entries)
         self._unstored_bytes -= sum(each.record_bytes for each in entries)
         self._set_problem("append", refused[-1].problem if refused else "")
-        times_ns, by_ns = defaultdict(list), offset_ns(now.timeline)
+        times_ns = defaultdict(list)
+        by_ns = offset_ns(now.timeline)
         for batch, reason, _ in refused:
             for entry in batch:
                 times_ns[entry.template.name, reason].append(entry.stamp + by_ns)
@@ -310,7 +321,8 @@ class Ring(Storage):
             self.report(Drop(name, reason, min(own), max(own), len(own)))
 
     async def _checkpoint(self, now: Moment) -> None:
-        updated, self.to_update = self.to_update, {}
+        updated = self.to_update
+        self.to_update = {}
         progress = {each.source.id: _progress_of(each) for each in updated}
         is_logged = self._status.logged_serial >= self._losses_serial
         try:
@@ -345,7 +357,8 @@ class Ring(Storage):
         for transfer_id, (found, start, may_grow) in view.uploads.items():
             if (backlog := self._backlogs.get(transfer_id)) is None:
                 backlog = Backlog.inherited(found, self._appender.incoming, self._wall)
-                backlog.oldest_stamp, backlog.source.is_background = start, True
+                backlog.oldest_stamp = start
+                backlog.source.is_background = True
                 assert isinstance(found.state, KeptState)
                 backlog.latched_writer = found.state.latched_writer
                 start_ns = self._status.monotonic_ns(backlog.oldest_stored_ns)
@@ -353,7 +366,8 @@ class Ring(Storage):
                 self._backlogs[transfer_id] = backlog
             source = backlog.source
             source.written = source.ordered = source.acknowledged = found.last
-            source.stamp, backlog.may_grow = Instant(found.stamp), may_grow
+            source.stamp = Instant(found.stamp)
+            backlog.may_grow = may_grow
 
     def _start_uploads(self) -> None:
         """Upload each topic's windows in turn, so that the first is whole as early as possible."""

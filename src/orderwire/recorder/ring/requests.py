@@ -47,9 +47,12 @@ class Requests:
         describe_topic: Callable[[str], Awaitable[Any]],
         end_offsets: Callable[[str, Iterable[int]], Awaitable[dict[int, int]]],
     ) -> None:
-        self._ring, self._topic, self._brokers = ring, requests_topic(status.source), brokers
+        self._ring = ring
+        self._topic = requests_topic(status.source)
+        self._brokers = brokers
         self._status = status
-        self._describe_topic, self._end_offsets = describe_topic, end_offsets
+        self._describe_topic = describe_topic
+        self._end_offsets = end_offsets
         self._has_warned = False
         self._loop = asyncio.get_running_loop()
         self._caught_up_at = -math.inf
@@ -99,7 +102,8 @@ class Requests:
         position = self._ring.position
         start = position.offset if position.topic_id == topic_id and position.offset <= end else 0
         if start >= end:
-            self._caught_up_at, self._caught_up_end = self._loop.time(), end
+            self._caught_up_at = self._loop.time()
+            self._caught_up_end = end
             return
         for message in await self._read(start):
             self._ring.position = RequestPosition(topic_id, message.offset() + 1)
@@ -115,7 +119,8 @@ class Requests:
     async def _read(self, start: int) -> list[Any]:
         """Return some records from this offset on, or none if the link is too slow for now."""
         consumer = self._brokers.client(kafka().Consumer, {"fetch.wait.max.ms": 50}, _CONSUMER)
-        loop, records = asyncio.get_running_loop(), list[Any]()
+        loop = asyncio.get_running_loop()
+        records = list[Any]()
         deadline = loop.time() + 15 * REQUEST_S
         try:
             consumer.assign([kafka().TopicPartition(self._topic, PARTITION, start)])

@@ -92,7 +92,8 @@ class RingStore:
     """Its methods block, raise OSError, and must all be called from one thread."""
 
     def __init__(self, directory: Path, bytes_max: int, patterns: tuple[str, ...]) -> None:
-        self.directory, self._patterns = directory, patterns
+        self.directory = directory
+        self._patterns = patterns
         self._files = RingFiles(directory, bytes_max)
         self._ledger = Ledger()
         self._windows = Windows(self._ledger, self._files, patterns)
@@ -143,7 +144,8 @@ class RingStore:
         """Accept triggers and requests. They are durable after `checkpoint`."""
         for window in windows:
             self._windows.add(window)
-        self._ledger.position, self._is_changed = position, True
+        self._ledger.position = position
+        self._is_changed = True
 
     def end_topics(self, times_ns: Mapping[str, int]) -> None:
         """See `LatchedStreams.end_topics`."""
@@ -237,7 +239,8 @@ class RingStore:
     def _numbered(
         self, entries: list[Entry], stream_id: int, present: TimelineState
     ) -> tuple[KeptState, Chunk]:
-        template, opening_stamp = entries[0].template, entries[0].stamp
+        template = entries[0].template
+        opening_stamp = entries[0].stamp
         history = self._ledger.streams.get(stream_id)
         if history is None:
             timeline = replace(template.timeline, wall_origin_ns=present.wall_origin_ns)
@@ -262,13 +265,17 @@ class RingStore:
 
     def _update_history(self, stream_id: int) -> History:
         stream = self._files.streams[stream_id]
-        state, span = stream.state, stream.parts[-1].span
+        state = stream.state
+        span = stream.parts[-1].span
         if (history := self._ledger.streams.get(stream_id)) is None:
             history = History(stream_id, state.name, state.timeline, state.first_stamp)
-            self._ledger.streams[stream_id], self._is_changed = history, True
+            self._ledger.streams[stream_id] = history
+            self._is_changed = True
         if span.last > history.last:
-            history.last, history.last_stamp = span.last, span.stamp
-            history.longest_pause_ns, history.timeline = state.longest_pause_ns, state.timeline
+            history.last = span.last
+            history.last_stamp = span.stamp
+            history.longest_pause_ns = state.longest_pause_ns
+            history.timeline = state.timeline
         return history
 
     def _follow_clock(self, present: TimelineState) -> None:
@@ -298,10 +305,12 @@ class RingStore:
         self._is_changed |= not self._files.check_presence()
         self._follow_clock(now.timeline)
         for transfer_id in progress.keys() & ledger.transfers.keys():
-            ledger.transfers[transfer_id].progress, self._is_changed = progress[transfer_id], True
+            ledger.transfers[transfer_id].progress = progress[transfer_id]
+            self._is_changed = True
         if done := max(0, self._shown_losses - (0 if has_logged_losses else LOSSES_MAX)):
             del ledger.losses[:done]
-            self._shown_losses, self._is_changed = self._shown_losses - done, True
+            self._shown_losses = self._shown_losses - done
+            self._is_changed = True
         for window in self._windows.open_windows():
             has_ended = _has_ended(window, now)
             stored_ns = now.stamp + offset_ns(now.timeline)
@@ -329,7 +338,8 @@ class RingStore:
         for transfer in self._ledger.transfers.values():
             kept = self._files.streams[transfer.stream].state
             state = replace(kept, id=transfer.id, **asdict(transfer.progress))
-            end, history = transfer.end, self._ledger.streams[transfer.stream]
+            end = transfer.end
+            history = self._ledger.streams[transfer.stream]
             if history.timeline.boot != boot:
                 # A stream that ended after the reboot would be taken for one with a wrong clock.
                 end = min(end, history.last_stamp)
@@ -337,7 +347,8 @@ class RingStore:
             yield transfer.id, Upload(found, transfer.start, self._windows.can_grow(transfer))
 
     def _view(self) -> View:
-        files, losses = self._files, self._ledger.losses[self._shown_losses :]
+        files = self._files
+        losses = self._ledger.losses[self._shown_losses :]
         self._shown_losses += len(losses)
         transfers = self._ledger.transfers.values()
         waiting_bytes = sum(files.streams[it.stream].size_of(it.waiting) for it in transfers)
@@ -357,7 +368,8 @@ class RingStore:
         loaded = []
         for transfer_id, after, size in requests:
             transfer = self._ledger.transfers[transfer_id]
-            first, count = transfer.first, self._uploads[transfer_id].found.last
+            first = transfer.first
+            count = self._uploads[transfer_id].found.last
             samples = self._files.streams[transfer.stream].samples(
                 range(first + after, first + count)
             )
@@ -374,7 +386,8 @@ def _batches(entries: Sequence[Entry], bytes_max: int) -> Iterator[Sequence[Entr
     for index, entry in enumerate(entries):
         if size and size + entry.record_bytes > bytes_max:
             yield entries[start:index]
-            start, size = index, 0
+            start = index
+            size = 0
         size += entry.record_bytes
     if entries:
         yield entries[start:]

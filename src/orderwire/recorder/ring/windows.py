@@ -55,14 +55,17 @@ class Windows:
     """Changes a ledger in memory. Its methods may read segments, and raise OSError."""
 
     def __init__(self, ledger: Ledger, files: RingFiles, patterns: tuple[str, ...]) -> None:
-        self._ledger, self._files, self._patterns = ledger, files, patterns
+        self._ledger = ledger
+        self._files = files
+        self._patterns = patterns
 
     def add(self, window: Window) -> None:
         """Accept a new window, or the later end of a known one."""
         ledger = self._ledger
         if (known := ledger.windows.get(window.id)) is not None:
             if window.end > known.end:
-                known.end, known.is_open = window.end, True
+                known.end = window.end
+                known.is_open = True
             return
         ledger.windows[window.id] = window
         forgotten_ns = ledger.forgotten_ns
@@ -83,7 +86,8 @@ class Windows:
         for history in self._ledger.streams.values():
             if (stamps := _stamps_of(window, history)) is None:
                 continue
-            window.has_match, known = True, history.last_stamp
+            window.has_match = True
+            known = history.last_stamp
             if stored_ns is not None:
                 known = max(known, stored_ns - offset_ns(history.timeline))
             for piece in difference([(stamps[0], min(stamps[1], known))], history.requested):
@@ -136,7 +140,9 @@ class Windows:
             return False
         last = max(transfer.last, stream.last_until(end))
         window.samples += last - transfer.last
-        transfer.window, transfer.last, transfer.end = window.id, last, end
+        transfer.window = window.id
+        transfer.last = last
+        transfer.end = end
         return True
 
     def _add_transfers(self, window: Window, history: History, start: int, end: int) -> None:
@@ -148,18 +154,22 @@ class Windows:
                 continue
             since = max(start, extent.start)
             until = end if extent.last == history.last else min(end, extent.end)
-            first, last = stream.first_from(since), stream.last_until(until)
+            first = stream.first_from(since)
+            last = stream.last_until(until)
             if first <= last:
-                ids, progress = (new_id(), history.id, window.id), Progress(history.timeline)
+                ids = (new_id(), history.id, window.id)
+                progress = Progress(history.timeline)
                 transfers.append(Transfer(*ids, first, last, since, until, progress))
         for transfer in transfers:  # only now, so that a read error schedules nothing twice
             self._ledger.transfers[transfer.id] = transfer
             window.samples += len(transfer.waiting)
 
     def _add_losses(self, history: History, start: int, end: int) -> None:
-        by_ns, forgotten_ns = offset_ns(history.timeline), self._ledger.forgotten_ns
+        by_ns = offset_ns(history.timeline)
+        forgotten_ns = self._ledger.forgotten_ns
         for extent in self._files.overwritten(history):
-            since, until = max(start, extent.start), min(end, extent.end)
+            since = max(start, extent.start)
+            until = min(end, extent.end)
             if since > until:
                 continue
             count, is_exact = _samples_within(extent, since, until, history.longest_pause_ns)
@@ -274,7 +284,8 @@ def _stamps_of(window: Window, history: History) -> Interval | None:
     if not _is_comparable(window, history):
         return None
     by_ns = offset_ns(window.timeline) - offset_ns(history.timeline)
-    start, end = max(window.start + by_ns, history.first_stamp), window.end + by_ns
+    start = max(window.start + by_ns, history.first_stamp)
+    end = window.end + by_ns
     has_overlap = start <= min(end, history.last_stamp)
     return (start, end) if has_overlap and _selects(window, history.name) else None
 

@@ -517,8 +517,10 @@ class SpoolAppender(Appender):
             return False
         self._collect()
         self._is_behind = False
-        now, batches = self._loop.time(), self._batches
-        spare_bytes, window = self._disk.spare_bytes, self.window_bytes()
+        now = self._loop.time()
+        batches = self._batches
+        spare_bytes = self._disk.spare_bytes
+        window = self.window_bytes()
         batches.select(self._pending, now, spare_bytes=spare_bytes, window_bytes=window)
         unacknowledged = self.buffer.samples
         self._poll()
@@ -551,7 +553,8 @@ class SpoolAppender(Appender):
     def _produce(self, stream: Stream) -> bool:
         if stream.produced == stream.ordered or not self._is_verified.is_set():
             return False
-        size_class, producer = self._uplink.class_for(stream), stream.producer
+        size_class = self._uplink.class_for(stream)
+        producer = stream.producer
         config = self._uplink.config_for(stream, size_class)
         if producer.config != config:
             stream.attach(self._producer(producer.limit, producer.client_id, config))
@@ -626,7 +629,8 @@ class SpoolAppender(Appender):
     # Starting uploads.
 
     async def _upload(self, backlog: Backlog) -> None:
-        source, backoff = backlog.source, Backoff(REFUSED_MIN_S, REFUSED_MAX_S)
+        source = backlog.source
+        backoff = Backoff(REFUSED_MIN_S, REFUSED_MAX_S)
         while not backlog.is_finished:
             await self._is_verified.wait()
             if await move_out_of_future(source, self._backlogs, self._log_clock):
@@ -674,7 +678,8 @@ class SpoolAppender(Appender):
         while not backlog.is_next():
             await asyncio.sleep(RETRY_S)
             await self._is_verified.wait()
-        name, ends = upload.kafka_topic, None
+        name = upload.kafka_topic
+        ends = None
         description = await self._describe_topic(name)
         topic_id = str(description.topic_id)
         if not backlog.may_be_in(topic_id):

@@ -143,7 +143,9 @@ class Backlog:
         self.is_inherited = self.is_on_disk = True
         self.oldest_stamp = found.stamp
         self.acknowledged = self.sent = state.acknowledged
-        self.offsets, self.topic_id, self._routing = state.offsets, state.topic_id, state.routing
+        self.offsets = state.offsets
+        self.topic_id = state.topic_id
+        self._routing = state.routing
         self.last_offsets = state.offsets or {}
         self.arrival_limit_ms = state.arrival_limit_ms
         return self
@@ -195,7 +197,8 @@ class Backlog:
         """Return whether this stream's pattern includes the topic of a writer of `topic/**`."""
         if self.source.kafka_topic != other.kafka_topic or self.source.schema != other.schema:
             return False
-        outer, inner = parse_shared(self.source.topic), parse_shared(other.topic)
+        outer = parse_shared(self.source.topic)
+        inner = parse_shared(other.topic)
         if outer is None or inner is None:
             return False
         topic = inner[0].removesuffix("/**")
@@ -217,7 +220,8 @@ class Backlog:
             if sum(sizes) > wanted:
                 count = bisect_left(list(accumulate(sizes)), wanted) + 1
                 del samples[count:], causes[count:], sizes[count:]
-            after, size = after + len(sizes), size - sum(sizes)
+            after = after + len(sizes)
+            size = size - sum(sizes)
             chunks.append(Chunk(after, samples, causes, sizes))
         return chunks
 
@@ -239,7 +243,8 @@ class Backlog:
     def new_upload(self, buffer: Buffer) -> Stream:
         """Return a stream for `start`, once the appender has prepared it."""
         upload = _stream_of(self.state(), buffer)
-        upload.header, upload.timeline = self.source.header, self.source.timeline
+        upload.header = self.source.header
+        upload.timeline = self.source.timeline
         upload.is_background = self.source.is_background
         return upload
 
@@ -258,7 +263,8 @@ class Backlog:
 
     def begin_at(self, upload: Stream, topic_id: str, ends: dict[int, int]) -> None:
         """Record the end of a Kafka topic that has none of the unacknowledged samples."""
-        self.offsets, self.topic_id = ends, topic_id
+        self.offsets = ends
+        self.topic_id = topic_id
         if upload.router is not None:
             routing = self._routing or upload.router.state()
             self._routing = replace(routing, partitions=upload.router.partitions)
@@ -266,7 +272,9 @@ class Backlog:
     def start(self, upload: Stream, logged: dict[int, int]) -> None:
         """Send from the first unacknowledged sample, except what `logged` shows in the log."""
         assert self.offsets is not None
-        self.upload, self._logged, upload.offsets = upload, logged, dict(self.offsets)
+        self.upload = upload
+        self._logged = logged
+        upload.offsets = dict(self.offsets)
         self._unkeyed_logged = None
         self.stopped.clear()
 
@@ -276,8 +284,10 @@ class Backlog:
             if not (self._window or self._logged):
                 self.offsets = None
             self._update_checksum()
-            self.upload, self._is_whole = None, False
-        self.sent, self.sent_bytes = self.acknowledged, 0
+            self.upload = None
+            self._is_whole = False
+        self.sent = self.acknowledged
+        self.sent_bytes = 0
         self._window.clear()
         self.stopped.set()
 
@@ -303,7 +313,9 @@ class Backlog:
         upload = self.upload
         assert upload is not None
         first = max(0, len(chunk.samples) - (chunk.last - self.sent))
-        samples, causes, sizes = chunk.samples[first:], chunk.causes[first:], chunk.sizes[first:]
+        samples = chunk.samples[first:]
+        causes = chunk.causes[first:]
+        sizes = chunk.sizes[first:]
         stamp = self._window[-1].stamp if self._window else self.oldest_stamp
         losses = self._corrupt_before(chunk.last - len(samples) + 1, stamp, samples)
         if samples:
@@ -316,7 +328,8 @@ class Backlog:
                 router.route(kept.envelope.key, size, kept.stamp, each, self.acknowledged)
                 for kept, each, size in zip(samples, causes, sizes, strict=True)
             ]
-            routing, router.partitions = router.state(), available
+            routing = router.state()
+            router.partitions = available
         if self._logged or max(sizes, default=0) > upload.record_bytes_max:
             wanted = []
             for at, (kept, size) in enumerate(zip(samples, sizes, strict=True)):
@@ -329,8 +342,10 @@ class Backlog:
                     sequences = range(kept.sequence, kept.sequence + 1)
                     losses.append(Loss("too_large", sequences, kept.stamp, kept.stamp))
                 wanted.append(is_new and size <= upload.record_bytes_max)
-            samples, causes = list(compress(samples, wanted)), list(compress(causes, wanted))
-            sizes, routes = list(compress(sizes, wanted)), list(compress(routes, wanted))
+            samples = list(compress(samples, wanted))
+            causes = list(compress(causes, wanted))
+            sizes = list(compress(sizes, wanted))
+            routes = list(compress(routes, wanted))
         self._is_whole &= not losses
         upload.extend(samples, causes, sizes, routes)
         self.sent, size = chunk.last, sum(sizes)
@@ -361,7 +376,8 @@ class Backlog:
         complete = []
         while self._window and self._window[0].records <= upload.acknowledged:
             sent = self._window.popleft()
-            self.acknowledged, self._routing = sent.last, sent.routing
+            self.acknowledged = sent.last
+            self._routing = sent.routing
             self.oldest_stamp = sent.stamp
             self.sent_bytes -= sent.size
             complete.append(sent.losses)
@@ -377,7 +393,8 @@ class Backlog:
     def progress(self, unclaimed: int) -> LogProgress | None:
         """As `Stream.progress`."""
         self._update_checksum()
-        source, before = self.source, self._traced
+        source = self.source
+        before = self._traced
         counts = self._traced = source.written, self._produced, self.acknowledged
         if counts == before:
             return None
@@ -385,12 +402,15 @@ class Backlog:
 
     def _update_checksum(self) -> None:
         if self._is_whole and self.upload and (sent := self.upload.progress(0)):
-            self._produced, self._checksum = sent.produced, sent.checksum
+            self._produced = sent.produced
+            self._checksum = sent.checksum
 
 
 def _stream_of(state: StreamState, buffer: Buffer) -> Stream:
     stream = Stream(state.topic, state.durability, state.source, state.schema, buffer)
     stream.id = stream.header.stream = state.id
-    stream.header.run, stream.header.process = state.run, state.process
-    stream.schema_header, stream.has_inline_schema = state.schema_header, state.has_inline_schema
+    stream.header.run = state.run
+    stream.header.process = state.process
+    stream.schema_header = state.schema_header
+    stream.has_inline_schema = state.has_inline_schema
     return stream

@@ -52,7 +52,8 @@ class Batches:
         to be read back from the disk.
         """
         size = 0
-        is_empty, is_full = True, False
+        is_empty = True
+        is_full = False
         for backlog in pending:
             if not self.holds(backlog):
                 self.send([backlog])

@@ -10,7 +10,8 @@ CODEC_PROPERTIES = "compression.type", "compression.codec"
 SMALL_RECORDS = {"compression.type": "zstd"}
 LARGE_RECORDS = {"compression.type": "zstd", "compression.level": 1}
 """Producer properties."""
-_SLICES, _SLICE_BYTES = 4, 512
+_SLICES = 4
+_SLICE_BYTES = 512
 _RATIO_MAX = 0.9
 
 

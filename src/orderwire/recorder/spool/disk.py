@@ -64,7 +64,8 @@ class Disk(Storage):
         self.topic_bytes: Counter[str] = Counter()
         """The size of the unacknowledged samples on disk, by topic. `stored_bytes` is their sum."""
         self._memory = memory
-        self._held, self._on_store = held, on_store
+        self._held = held
+        self._on_store = on_store
         self._free_bytes = self.stored_bytes = 0
         self._task: asyncio.Task[None] | None = None
         self._retry_at = self._store_at = self._load_at = self._saved_at = 0.0
@@ -90,7 +91,8 @@ class Disk(Storage):
 
     async def finish(self) -> None:
         """Write what is due, even beyond the limit."""
-        self._closing, self._retry_at = True, 0.0
+        self._closing = True
+        self._retry_at = 0.0
         self.wake()
         try:
             if self._task is not None:
@@ -108,7 +110,8 @@ class Disk(Storage):
         """Update the sizes after the store has changed."""
         size = self.store.sizes.get(backlog.source.id, 0)
         change = size - backlog.stored_bytes
-        backlog.stored_bytes, backlog.is_on_disk = size, size > 0
+        backlog.stored_bytes = size
+        backlog.is_on_disk = size > 0
         self.topic_bytes[backlog.source.topic] += change
         self.stored_bytes += change
 
@@ -160,7 +163,8 @@ class Disk(Storage):
                 await self._pause(self._pause_s())
             self._wanted.clear()
             is_last = self._closing
-            finished, self._next_round = self._next_round, asyncio.Event()
+            finished = self._next_round
+            self._next_round = asyncio.Event()
             if is_last or self._loop.time() >= self._save_at():
                 await self._save()
             finished.set()
@@ -191,7 +195,8 @@ class Disk(Storage):
         return min(pause_s, CHECK_S) if pause_s > 0 else DELETE_S
 
     async def _save(self) -> None:
-        began, was_awaited = self._loop.time(), self._is_awaited
+        began = self._loop.time()
+        was_awaited = self._is_awaited
         self._is_awaited = False
         size = self.store.batch_bytes
         if not self._closing:
@@ -205,7 +210,8 @@ class Disk(Storage):
                 break
             del self.to_store[backlog]
             if chunks := backlog.cut(backlog.source.acknowledged, size, self._window_bytes()):
-                batch[backlog], backlog.is_on_disk = chunks, True
+                batch[backlog] = chunks
+                backlog.is_on_disk = True
                 self._on_store(backlog, chunks)
                 size -= sum(sum(each.sizes) for each in chunks)
                 if chunks[-1].last < backlog.source.ordered:
@@ -221,7 +227,8 @@ class Disk(Storage):
             self.to_store |= {backlog: None for backlog, chunks in batch.items() if chunks}
             self.to_update |= dict.fromkeys(batch)
         else:
-            self.failure, self._free_bytes = "", self.store.free_bytes
+            self.failure = ""
+            self._free_bytes = self.store.free_bytes
             for backlog, chunks in batch.items():
                 if chunks:
                     backlog.release(chunks[-1].last)
@@ -236,5 +243,6 @@ class Disk(Storage):
         text = f"cannot use the spool {self.store.directory}: {error!r}" if is_bug else str(error)
         if text != self.failure:
             _LOG.error("%s; retrying", text, exc_info=is_bug)
-        self.failure, self._free_bytes = text, 0
+        self.failure = text
+        self._free_bytes = 0
         self._retry_at = self._loop.time() + CHECK_S

@@ -78,7 +78,8 @@ def import_crc32c() -> Callable[[bytes], int]:
 
 def split_into_frames(updates: Sequence[Update]) -> Iterator[FrameContent]:
     """Group the samples of some streams by time, keeping each stream's order."""
-    content, crc32c = FrameContent(), import_crc32c()
+    content = FrameContent()
+    crc32c = import_crc32c()
     merged = sorted(chain.from_iterable(map(_samples_of, updates)), key=itemgetter(0))
     for _, stream, kept, causes, record_bytes in merged:
         envelope = kept.envelope

@@ -77,7 +77,9 @@ async def last_logged(brokers: Brokers, search: Search) -> dict[int, dict[int, i
 
 class _Scan:
     def __init__(self, consumer: Any, worker: Worker, search: Search) -> None:
-        self._consumer, self._worker, self._search = consumer, worker, search
+        self._consumer = consumer
+        self._worker = worker
+        self._search = search
         self._found: dict[int, dict[int, int]] = {stream: {} for stream in search.streams}
         self._unfinished = set(search.offsets)
         self._until_ms = search.until_ms

@@ -97,7 +97,8 @@ class Segment(ABC):
     """Stored samples that are removed together."""
 
     def __init__(self, name: Name, path: Path) -> None:
-        self.name, self.path = name, path
+        self.name = name
+        self.path = path
         self.spans: dict[int, Span] = {}
         """By id, every stream that the segment mentions."""
         self.waiting: set[int] = set()
@@ -157,7 +158,8 @@ class FrameSegment(Segment):
         assert self._index is not None
         assert self._positions is not None
         spans = {each.state.id: self._extended_span(each) for each in updates}
-        parts, position = [], self._data.position
+        parts = []
+        position = self._data.position
         for content in split_into_frames(updates):
             start = encode_frame(Kind.SAMPLES, position, content.metadata(), content.payload_bytes)
             for stream, last, size in content.shares(len(start)):
@@ -241,7 +243,8 @@ class FrameSegment(Segment):
         directory_at = len(index)
         index += encode_frame(Kind.DIRECTORY, directory_at, _encode(directory))
         index += directory_at.to_bytes(4, "little")
-        self._states, self._committed = {}, {}
+        self._states = {}
+        self._committed = {}
         with contextlib.suppress(OSError):  # the next process then reads the samples' file
             write_atomically(self._index_path, bytes(index), sync=True)
             self._positions = None
@@ -267,7 +270,8 @@ class FrameSegment(Segment):
                 if frame.kind == Kind.SUMMARY:
                     summaries.append(summary := _decode_summary(frame.metadata))
                     if summary.is_sealed:
-                        self.spans, self._positions = summary.spans, None
+                        self.spans = summary.spans
+                        self._positions = None
                         return summary.states
         summaries += self._scan()
         for summary in sorted(summaries, key=lambda each: each.position):

@@ -17,9 +17,12 @@ MARKER_PROPERTY = "socket.receive.buffer.bytes"
 _MARKERS = itertools.cycle(range(65_521, 61_441, -2))
 _LIBC = ctypes.CDLL(None)  # a socket object could change a descriptor's blocking mode
 IS_LINUX = sys.platform == "linux"
-_TCP_INFO, _SO_BUF_LOCK, _RECEIVE_BUFFER_LOCK = 11, 72, 2
+_TCP_INFO = 11
+_SO_BUF_LOCK = 72
+_RECEIVE_BUFFER_LOCK = 2
 _TCP_NOTSENT_LOWAT = 25
-_SO_MAX_PACING_RATE, _UNPACED = 47, 2**32 - 1
+_SO_MAX_PACING_RATE = 47
+_UNPACED = 2**32 - 1
 _INFO = struct.Struct("=16xI4xI92xQ16xII48xQQ")
 """Of Linux's `struct tcp_info`: `snd_mss`, `unacked`, `bytes_acked`, `notsent_bytes`, `min_rtt`,
 `bytes_sent` and `bytes_retrans`. The last two stay 0 before Linux 4.19."""
@@ -83,7 +86,8 @@ class Socket(NamedTuple):
     def marker(self) -> int:
         """The receive buffer's size as it was set, or 0."""
         # This runs for every descriptor several times per second, so it avoids `_get`'s buffer.
-        size, length = ctypes.c_int(), ctypes.c_uint32(_INT.size)
+        size = ctypes.c_int()
+        length = ctypes.c_uint32(_INT.size)
         value = ctypes.byref(size), ctypes.byref(length)
         _LIBC.getsockopt(self.descriptor, socket.SOL_SOCKET, socket.SO_RCVBUF, *value)
         return size.value // 2 if IS_LINUX else size.value
@@ -145,7 +149,8 @@ class Socket(NamedTuple):
         _LIBC.shutdown(self.descriptor, socket.SHUT_RDWR)
 
     def _get(self, level: int, option: int, size: int) -> bytes:
-        value, length = ctypes.create_string_buffer(size), ctypes.c_uint32(size)
+        value = ctypes.create_string_buffer(size)
+        length = ctypes.c_uint32(size)
         _LIBC.getsockopt(self.descriptor, level, option, value, ctypes.byref(length))
         return value.raw
 
@@ -175,7 +180,8 @@ class Meter:
         usages = {marker: Usage(0, [], False) for marker in (*self._markers, None)}
         counters = {}
         for connection in sockets_where(self._is_counted):
-            traffic, peer = connection.traffic(), connection.peer
+            traffic = connection.traffic()
+            peer = connection.peer
             if traffic is None or not peer:
                 continue
             self._peers.add(peer)

@@ -144,7 +144,8 @@ class SizeClass:
         """Account for what its connections have sent."""
         self.usage = usage
         self.transmitted.add(usage.sent_bytes, now)
-        sent, acknowledged = self.transmitted.total(now), self._acknowledged.total(now)
+        sent = self.transmitted.total(now)
+        acknowledged = self._acknowledged.total(now)
         is_compressed = 0 < sent < acknowledged
         self.wire_ratio = max(sent / acknowledged, 1 / _COMPRESSION_MAX) if is_compressed else 1
         if self.bucket is not None:
@@ -313,7 +314,8 @@ class LargeClass(SizeClass):
 
     def adjust(self, now: float) -> None:
         """Keep the queues of a slow link short, and end connections that have stalled."""
-        self._previous_counters, self._counters = self._counters, {}
+        self._previous_counters = self._counters
+        self._counters = {}
         if self._sending_at < now:
             self._idle_at = now
         if not (self.flights and self._previous_counters):
@@ -518,7 +520,8 @@ class Uplink:
         for size_class in self.classes:
             size_class.measure(usages[size_class.marker], now)
         if self._cap is not None:
-            overhead, has_request = usages[None].sent_bytes, bool(self._background.flights)
+            overhead = usages[None].sent_bytes
+            has_request = bool(self._background.flights)
             self._cap.refill(now - since, overhead, has_background_request=has_request)
         others_wait = any(each.waits_for_link(since, now) for each in self._ordinary)
         rate = sum(each.transmitted.per_s(now) for each in self.classes)

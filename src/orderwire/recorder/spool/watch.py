@@ -26,7 +26,8 @@ ROUTINE_S = 120.0
 """The same without a cause."""
 RESPONSE_TIMEOUT_S = 5.0
 """The log is unreachable after this long without a response; after `PROBE_S` with an error."""
-_POLL_S, _OUTAGE_POLL_S = 0.005, 0.05
+_POLL_S = 0.005
+_OUTAGE_POLL_S = 0.05
 
 
 class LogWatch:
@@ -52,8 +53,11 @@ class LogWatch:
         """Describes the present outage, and is empty while the brokers respond."""
         self.rejection = ""
         """Why the brokers that respond must not get the samples, or do not let this client in."""
-        self._brokers, self._disk, self._directory = brokers, disk, disk.store.directory
-        self._holds_samples, self._replaced = holds_samples, replaced
+        self._brokers = brokers
+        self._disk = disk
+        self._directory = disk.store.directory
+        self._holds_samples = holds_samples
+        self._replaced = replaced
         self._loop = asyncio.get_running_loop()
         self._cluster: str | None = None
         """The id of the cluster that this process last accepted."""
@@ -82,8 +86,10 @@ class LogWatch:
 
     async def _probe(self, admin: Callable[[], Any]) -> None:
         cluster = await self._cluster_id(admin)
-        self._doubts, self._disconnections = self._brokers.doubts, self._brokers.disconnections
-        had_outage, self.outage = self.outage, ""
+        self._doubts = self._brokers.doubts
+        self._disconnections = self._brokers.disconnections
+        had_outage = self.outage
+        self.outage = ""
         if cluster != self._cluster:
             self.is_verified.clear()
             if self._cluster is not None:
@@ -99,11 +105,14 @@ class LogWatch:
             self.is_verified.set()
 
     async def _cluster_id(self, admin: Callable[[], Any]) -> str:
-        brokers, began, response = self._brokers, self._loop.time(), None
+        brokers = self._brokers
+        began = self._loop.time()
+        response = None
         client = admin()
         while not (response and response.done() and response.exception() is None):
             if client is not admin():
-                client, response = admin(), None
+                client = admin()
+                response = None
             client.poll(0)
             if brokers.rejection is not None:
                 self._reject(f"cannot log in to {brokers}")

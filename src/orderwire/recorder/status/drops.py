@@ -75,7 +75,8 @@ class _Entries:
             elif is_hole:
                 return  # the stream's numbers still show it
             else:
-                series, drop = series._replace(topic=""), replace(drop, topic="")
+                series = series._replace(topic="")
+                drop = replace(drop, topic="")
         slots = self._series.setdefault(series, [])
         if slots:
             last = self.slots[slots[-1]]

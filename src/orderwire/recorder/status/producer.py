@@ -12,7 +12,8 @@ from orderwire.persistence.status.records import StatusRecord, encode_status, st
 from orderwire.recorder.upload.brokers import Brokers, kafka
 from orderwire.recorder.upload.kafka_topics import KafkaTopics, request
 
-_POLL_MIN_S, _POLL_MAX_S = 0.001, 0.05
+_POLL_MIN_S = 0.001
+_POLL_MAX_S = 0.05
 _ROUND_TRIP_MAX_NS = 2 * NS_PER_S
 """A slower append does not measure the brokers' clock."""
 _CONFIG = {
@@ -34,7 +35,8 @@ class StatusProducer:
     def __init__(self, brokers: Brokers, monotonic_ns: Callable[[], int]) -> None:
         self.log_origin_ns: int | None = None
         """The brokers' time minus the monotonic clock, as of the last fast append."""
-        self._brokers, self._monotonic_ns = brokers, monotonic_ns
+        self._brokers = brokers
+        self._monotonic_ns = monotonic_ns
         self._client: Any = None
         self._admin: Any = None
 
@@ -43,7 +45,8 @@ class StatusProducer:
         if self._client is None:
             self._client = self._brokers.client(kafka().Producer, self._brokers.quiet, _CONFIG)
         reports: list[Any] = []
-        began_ns, pause_s = self._monotonic_ns(), _POLL_MIN_S
+        began_ns = self._monotonic_ns()
+        pause_s = _POLL_MIN_S
         unsent = list(reversed(records))
         while len(reports) < len(records):
             with contextlib.suppress(BufferError):  # `broker_config` may allow only a short queue
@@ -76,7 +79,8 @@ class StatusProducer:
 
     def close(self) -> None:
         """Discard the client with its records and metadata. The next append creates another."""
-        client, self._client = self._client, None
+        client = self._client
+        self._client = None
         if client is not None:
             with contextlib.suppress(kafka().KafkaException):
                 client.purge(blocking=False)

@@ -35,7 +35,8 @@ STOP_S = 3.0
 """How long the last status waits for a log that seems reachable."""
 DOUBT_S = 0.5
 """The same after an error, which may be old or concern another broker, if status still arrived."""
-_POLL_MIN_S, _POLL_MAX_S = 0.001, 0.05
+_POLL_MIN_S = 0.001
+_POLL_MAX_S = 0.05
 
 
 class StatusReporter:
@@ -44,7 +45,8 @@ class StatusReporter:
     def __init__(self, run: RunStatus, brokers: Brokers, appender: Appender) -> None:
         self.run = run
         run.use_login(brokers.security_for(brokers.servers or "").get("sasl.username"))
-        self._brokers, self._appender = brokers, appender
+        self._brokers = brokers
+        self._appender = appender
         self._producer = StatusProducer(brokers, run.now_ns)
         self._delivery = Delivery(brokers, self._producer, lambda: appender.accepts_log)
         self._loop = asyncio.get_running_loop()
@@ -70,7 +72,9 @@ class StatusReporter:
 
     async def stop(self) -> None:
         """Report that the run has ended in order."""
-        tasks, self._tasks, self._has_stopped = self._tasks, None, True
+        tasks = self._tasks
+        self._tasks = None
+        self._has_stopped = True
         if tasks is None:
             return
         reporting, delivering = tasks
@@ -84,7 +88,8 @@ class StatusReporter:
         await asyncio.wait(tasks)
 
     async def _keep_reporting(self) -> None:
-        due_at, changes = 0.0, 0
+        due_at = 0.0
+        changes = 0
         while True:
             began = self._loop.time()
             self.run.logged_serial = self._delivery.serial
@@ -122,7 +127,8 @@ class StatusReporter:
         delivery.offer(snapshot)
         was_current = delivery.serial == snapshot.heartbeat.serial - 1 > 0
         doubt_s = DOUBT_S if was_current and self._appender.accepts_log else 0
-        began, pause_s = self._loop.time(), _POLL_MIN_S
+        began = self._loop.time()
+        pause_s = _POLL_MIN_S
         while delivery.serial < snapshot.heartbeat.serial and not delivery.is_refused:
             if self._loop.time() >= began + (doubt_s if self._appender.is_cut_off else wait_s):
                 self._brokers.doubts += 1

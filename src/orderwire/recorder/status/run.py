@@ -71,7 +71,8 @@ class RunStatus:
             self.source = participant
             is_stable = spool is not None and not _GENERATED_NAME.search(participant)
         else:
-            self.source, is_stable = role.prefix or participant, True
+            self.source = role.prefix or participant
+            is_stable = True
             identity = replace(
                 identity, kind=role.kind, patterns=role.patterns, kafka_topic=role.kafka_topic
             )
@@ -124,7 +125,8 @@ class RunStatus:
         while entries or number in self._pages:
             content = {field: tuple(entries[:PAGE_ENTRIES])}
             self._set_page(replace(Page(self.id, 0, number), **content))
-            entries, number = entries[PAGE_ENTRIES:], number - 2
+            entries = entries[PAGE_ENTRIES:]
+            number = number - 2
 
     def _set_page(self, page: Page) -> None:
         known = self._pages.get(page.number)
@@ -133,7 +135,9 @@ class RunStatus:
 
     def update(self) -> bool:
         """Read the streams and the clock; return whether the last snapshot is outdated."""
-        serial, pages, totals = self._serial + 1, self._pages, self._totals
+        serial = self._serial + 1
+        pages = self._pages
+        totals = self._totals
         if abs((origin_ns := self._present_origin_ns()) - self._origin_ns) > _ORIGIN_STEP_NS:
             self._origin_ns = origin_ns
             for number, page in pages.items():
@@ -164,7 +168,9 @@ class RunStatus:
         """Return the status as of `update`. Without `interval_s`, it is the run's last."""
         self._serial += 1
         self._reported_continuity = self.continuity
-        totals, accounted_ns, now_ns = self._totals, self.accounted_ns(), self.now_ns()
+        totals = self._totals
+        accounted_ns = self.accounted_ns()
+        now_ns = self.now_ns()
         if totals.oldest_unannounced_ns is not None:
             accounted_ns = min(accounted_ns, totals.oldest_unannounced_ns - NS_PER_MS)
         offset_ms = None

@@ -35,7 +35,9 @@ class Totals(NamedTuple):
 
 class _Watched:
     def __init__(self, stream: Stream, backlog: "Backlog | None", slot: int, now_ns: int) -> None:
-        self.stream, self.backlog, self.slot = stream, backlog, slot
+        self.stream = stream
+        self.backlog = backlog
+        self.slot = slot
         self.settled = 0
         """Its number of samples when the log was last seen to have all of them."""
         self.has_failed = False
@@ -51,7 +53,8 @@ class StreamTable:
 
     def __init__(self, drops: DropLog, *, is_bridge: bool) -> None:
         self.slots: Slots[StreamStatus] = Slots()
-        self._drops, self._is_bridge = drops, is_bridge
+        self._drops = drops
+        self._is_bridge = is_bridge
         self._watched: dict[_Watched, None] = {}
         self._failed: deque[int] = deque()
         self._ended_latched: deque[int] = deque()
@@ -68,10 +71,13 @@ class StreamTable:
 
     def update(self, origin_ns: int) -> Totals:
         """Bring the entries up to date. `origin_ns` is record time minus monotonic time."""
-        written, waiting = self._written_by_failed, 0
-        oldest_waiting, oldest_unannounced = [], []
+        written = self._written_by_failed
+        waiting = 0
+        oldest_waiting = []
+        oldest_unannounced = []
         for watched in list(self._watched):
-            stream, backlog = watched.stream, watched.backlog
+            stream = watched.stream
+            backlog = watched.backlog
             if backlog is not None and stream.is_background:  # its samples' age is no delay
                 waiting += stream.written - self._update(watched, origin_ns).acknowledged
                 if backlog.is_finished:
@@ -102,7 +108,9 @@ class StreamTable:
         )
 
     def _update(self, watched: _Watched, origin_ns: int) -> StreamStatus:
-        stream, backlog, before = watched.stream, watched.backlog, self.slots[watched.slot]
+        stream = watched.stream
+        backlog = watched.backlog
+        before = self.slots[watched.slot]
         stored = stream.acknowledged
         announces_memory = not self._is_bridge and (backlog is None or stream.failure)
         last = stream.written if announces_memory else stored

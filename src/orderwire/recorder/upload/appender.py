@@ -93,7 +93,9 @@ class _Producer:
     def __init__(
         self, brokers: Brokers, limit: int, client_id: str | None, config: Mapping[str, Any]
     ) -> None:
-        self.limit, self.client_id, self.config = limit, client_id, config
+        self.limit = limit
+        self.client_id = client_id
+        self.config = config
         self.stopped = False
         self.refusal = ""
         """Why no other producer would succeed either."""
@@ -249,7 +251,9 @@ class Appender:
                 stream.failure_raised = False
             elif stream.acknowledged == stream.written:
                 stream.failure_raised = True  # there is nothing to report
-            stream.failure, stream.doubtful, stream.producer = reason, stream.may_be_logged, None
+            stream.failure = reason
+            stream.doubtful = stream.may_be_logged
+            stream.producer = None
             if stream.id in self._guards:
                 stream.doubtful = stream.written - stream.acknowledged
             self._failures += 1
@@ -258,7 +262,8 @@ class Appender:
 
     def guard(self, stream: Stream, may_append: Callable[[], bool]) -> None:
         """Check a condition before each append of a stream that others may append too."""
-        self._guards[stream.id], stream.offsets = may_append, {}
+        self._guards[stream.id] = may_append
+        stream.offsets = {}
 
     def unguard(self, stream: Stream) -> None:
         """Reverse `guard`."""
@@ -397,7 +402,8 @@ class Appender:
 
     def _step(self) -> bool:
         """Collect acknowledgements and produce; return whether more can be produced at once."""
-        before, more = self.buffer.samples, False
+        before = self.buffer.samples
+        more = False
         self._poll()
         for stream in list(self.buffer.active):
             if stream.sizes and stream.producer is not None:
@@ -549,8 +555,10 @@ class Appender:
 
     async def _add_partitions(self, stream: Stream) -> int:
         """Give the Kafka topic as many partitions as the stream asks for; return their number."""
-        name, wanted = stream.kafka_topic, stream.durability.partitions or 1
-        count, obstacle = 0, _COMPACTED if stream.compacted else ""
+        name = stream.kafka_topic
+        wanted = stream.durability.partitions or 1
+        count = 0
+        obstacle = _COMPACTED if stream.compacted else ""
         while True:
             try:
                 count = await self._count_partitions(name)

@@ -51,7 +51,8 @@ class UntaggedUnionFormat:
         self.decode: Callable[[bytes], Any] = self._decode
 
     def _encode(self, value: Any) -> bytes:
-        prefix, fields = self._prefixes[type(value)], _encode_json(value)
+        prefix = self._prefixes[type(value)]
+        fields = _encode_json(value)
         return prefix + (b"}" if fields == b"{}" else b"," + fields[1:])
 
     def _decode(self, data: bytes) -> Any:

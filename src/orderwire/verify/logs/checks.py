@@ -191,7 +191,8 @@ class _StreamCheck:
 
     def __init__(self, checks: LogChecks, stream: int) -> None:
         self._survey = survey = checks.survey
-        self._stream, self._checks = stream, checks
+        self._stream = stream
+        self._checks = checks
         self._last_in: dict[int, _Record] = {}
         """By partition."""
         self._removed = 0
@@ -205,7 +206,8 @@ class _StreamCheck:
         self._from_start = True
 
     def record(self, record: _Record) -> Output:
-        header, last = record.header, self._last
+        header = record.header
+        last = self._last
         if header.sequence == self._sequence:
             yield record.violates("L2", f"duplicates {last}")
             return
@@ -219,7 +221,9 @@ class _StreamCheck:
             logged = min(end, max(header.spread.acknowledged, traced, self._sequence))
             yield from self._gap(logged, header.kafka_topic, spread=True)
             if logged < end:
-                self._checksum, self._past, self._from_start = None, {}, False
+                self._checksum = None
+                self._past = {}
+                self._from_start = False
                 yield Finding("unflushed", end - logged)
         else:
             yield from self._gap(end, header.kafka_topic, spread=False)
@@ -228,7 +232,8 @@ class _StreamCheck:
         elif (before := self._last_in.get(record.partition)) and record.offset < before.offset:
             yield record.violates("L3", f"was written after {before}")
         self._last_in[record.partition] = record
-        self._last, self._sequence = record, header.sequence
+        self._last = record
+        self._sequence = header.sequence
         if self._checksum is not None:
             self._checksum += record.checksum
         if header.causes:
@@ -258,7 +263,8 @@ class _StreamCheck:
         if self._checksum not in (None, progress.checksum):
             samples = self._range(self._verified, self._sequence)
             yield Finding("L6", 1, f"wrong checksum for {samples}, ending at record {self._last}")
-        self._checksum, self._verified = progress.checksum, self._sequence
+        self._checksum = progress.checksum
+        self._verified = self._sequence
 
     def finish(self) -> Output:
         if (traced := self._traced) is not None:
@@ -271,7 +277,9 @@ class _StreamCheck:
         """Account for the absent samples up to sequence number `end`."""
         if (absent := end - self._sequence) <= 0:
             return
-        self._checksum, self._past, self._from_start = None, {}, False
+        self._checksum = None
+        self._past = {}
+        self._from_start = False
         first = self._checks.log_starts.get(topic, 0)
         if spread:
             removed = min(absent, self._checks.trimmed.get(topic, first) - self._removed)

@@ -15,7 +15,8 @@ from orderwire.aio.launch.service import ORDERWIRE
 from orderwire.aio.monitoring.families import Family, Labels, gauge
 from orderwire.web.polling import Row, Snapshot
 
-PAUSE_MIN_S, PAUSE_MAX_S = 60.0, 900.0
+PAUSE_MIN_S = 60.0
+PAUSE_MAX_S = 900.0
 TIME_SHARE = 0.005
 """Between these limits, readings take this share of the time."""
 READING_S = 600.0
@@ -70,7 +71,8 @@ class Lakes:
 
 async def _gaps_of(location: str) -> Any:
     command = *ORDERWIRE, "lake", "gaps", f"--lake={location}", "--json"
-    pipe, nothing = asyncio.subprocess.PIPE, asyncio.subprocess.DEVNULL
+    pipe = asyncio.subprocess.PIPE
+    nothing = asyncio.subprocess.DEVNULL
     child = await asyncio.create_subprocess_exec(*command, stdin=nothing, stdout=pipe, stderr=pipe)
     try:
         output, errors = await asyncio.wait_for(child.communicate(), READING_S)

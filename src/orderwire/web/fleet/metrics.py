@@ -62,7 +62,8 @@ def _source_families(rows: list[Row]) -> list[Family]:
 
 def _ingest_families(rows: list[Row]) -> list[Family]:
     ingests = [({"ingest": row["ingest"]}, row) for row in rows]
-    records, seconds = _values(ingests, "lag"), _values(ingests, "lag_s")
+    records = _values(ingests, "lag")
+    seconds = _values(ingests, "lag_s")
     return [
         *_state_families("ingest", ingests),
         gauge("fleet_ingest_lag_records", "Offsets that are not in its tables yet.", records),

@@ -80,7 +80,8 @@ class Roster:
         return [row for own in self._summaries.values() for each in own for row in each.windows]
 
     def _shown(self, topic: str) -> list[Source]:
-        finished, others = [], []
+        finished = []
+        others = []
         for source in filter(None, map(self.fold.unretired, self.fold.sources([topic]))):
             if _has_finished_cleanly(source, self.fold.past(topic, source)):
                 finished.append(source)

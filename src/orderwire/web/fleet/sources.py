@@ -120,7 +120,8 @@ class SourceSummary:
         state = self._state(online, offline) if is_readable else "unknown"
         # An unreachable recorder cannot report its spool, which grows if it is still running.
         unreported = sum(_mean_rate(run) * _age_s(run.logged_ms, now_ms) for run in offline)
-        last_record_ms, expiry_ms = fixed["last_record_ms"], fixed["certificate_expiry_ms"]
+        last_record_ms = fixed["last_record_ms"]
+        expiry_ms = fixed["certificate_expiry_ms"]
         if state == "finished" and not fixed["stable"]:  # it will never report a renewal
             expiry_ms = None
         left_s = None if expiry_ms is None else (expiry_ms - now_ms) / 1_000
@@ -183,7 +184,8 @@ def _log_ms(run: Run, time_ns: int) -> int:
 
 
 def _backlog_age_s(run: Run, now_ms: int) -> float:
-    heartbeat, oldest_ns = run.heartbeat, run.heartbeat.backlog.oldest_ns
+    heartbeat = run.heartbeat
+    oldest_ns = run.heartbeat.backlog.oldest_ns
     reported_s = 0.0 if oldest_ns is None else max(0, heartbeat.time_ns - oldest_ns) / NS_PER_S
     if run.is_online(now_ms) or (heartbeat.state == "stopped" and oldest_ns is None):
         return reported_s
@@ -266,7 +268,8 @@ def _losses(source: Source) -> Iterator[tuple[Run, Row]]:
             and interval.reason != LONG_SHUTDOWN  # only a lake knows whether it was planned
             and interval.run.id in source.successors
         ):
-            run, successor = interval.run, source.successors[interval.run.id]
+            run = interval.run
+            successor = source.successors[interval.run.id]
             while run.identity.kind and not successor.identity.kind:  # it only uploaded the spool
                 successor = source.successors[successor.id]
             start_ms = _log_ms(run, run.covered_ns)

@@ -43,7 +43,8 @@ class Fleet:
 
     def _disconnect(self) -> None:
         with self._in_use:
-            clients, self._clients = self._clients, None
+            clients = self._clients
+            self._clients = None
             if clients is not None:
                 clients[1].close()
 
@@ -62,7 +63,8 @@ class Fleet:
                 raise UnavailableError(f"cannot read the status: {error.args[0].str()}") from None
 
     def _snapshot(self, client: Client, follower: StatusFollower) -> Snapshot:
-        requests, metadata = Requests(client), client.metadata()
+        requests = Requests(client)
+        metadata = client.metadata()
         client.api.poll(0)
         self._roster.keep_only(metadata.topics)
         sources = self._read_sources(follower)

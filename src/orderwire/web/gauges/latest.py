@@ -24,7 +24,8 @@ class Latest:
     """One thread updates it, and any may call `families`."""
 
     def __init__(self, selection: Selection, series_max: int, saved: Iterable[Reading]) -> None:
-        self._selection, self._series_max = selection, series_max
+        self._selection = selection
+        self._series_max = series_max
         selected = [
             each
             for each in saved
@@ -71,7 +72,8 @@ class Latest:
 
     def _set(self, topic: str, field: str, value: float, record: Any, current: Pass) -> None:
         previous = self.readings.get((topic, field))
-        partition, timestamp_ms = record.partition(), record.timestamp()[1]
+        partition = record.partition()
+        timestamp_ms = record.timestamp()[1]
         if previous is None:
             if len(self.readings) >= self._series_max:
                 self._refuse(topic, field)

@@ -86,7 +86,8 @@ class TagNumbers:
             "timestamp_ms": record.timestamp()[1],
             "headers": [{"key": key, "value": value} for key, value in headers_of(record)],
         }
-        log, without_births = record.topic(), MetricRows(None, {})
+        log = record.topic()
+        without_births = MetricRows(None, {})
         try:
             read_metrics(message, self._decoders.get(log, without_births), columns)
         except ForeignPayloadError:

@@ -57,7 +57,9 @@ class Gauges:
         self, brokers: Brokers, selection: Selection, series_max: int, path: Path | None
     ) -> None:
         """`path` is the file that keeps the values across restarts."""
-        self._brokers, self._selection, self._path = brokers, selection, path
+        self._brokers = brokers
+        self._selection = selection
+        self._path = path
         saved = state.load(path) if path else None
         self._timeline = state.Timeline(saved)
         self._latest = Latest(selection, series_max, saved.readings if saved else ())
@@ -70,7 +72,8 @@ class Gauges:
         """When the last finished pass began, on `_timeline`."""
         # Other fields are looked up in the log.
         if saved and (saved.gauges, saved.lists) == (selection.gauges, selection.lists):
-            self._offsets, self._passed_ms = dict(self._saved_offsets), saved.saved_ms
+            self._offsets = dict(self._saved_offsets)
+            self._passed_ms = saved.saved_ms
         self._has_caught_up = False
         """Whether this process has finished a pass. Nothing is saved before that."""
         self._save_at_ms = 0
@@ -123,12 +126,14 @@ class Gauges:
 
     def _poll(self, settings: Mapping[str, Any] | None) -> str | None:
         with self._in_use, self._connection as connection:  # a failure closes the consumer
-            clients, self._clients = self._clients, None
+            clients = self._clients
+            self._clients = None
             if clients is None:
                 assert settings is not None
                 log = connection.enter_context(opened(settings, "the topics", "read_committed"))
                 clients = log, LogSchemas(settings)
-                self._settings, self._tags = settings, None
+                self._settings = settings
+                self._tags = None
             problem = self._pass(*clients)
             self._clients, self._connection = clients, connection.pop_all()
             return problem
@@ -136,7 +141,8 @@ class Gauges:
     def _pass(self, log: Log, schemas: LogSchemas) -> str | None:
         """Read each partition up to its present end. Return why some could not be read."""
         names, bounds, offline = self._survey(log)
-        now_ms, previous_ms = self._timeline.now_ms(), self._passed_ms
+        now_ms = self._timeline.now_ms()
+        previous_ms = self._passed_ms
         is_live = self._has_caught_up and now_ms - (previous_ms or 0) <= LIVE_MS
         current = state.Pass(now_ms, state.wall_ms(), previous_ms, is_live)
         log.denied.clear()
@@ -151,7 +157,8 @@ class Gauges:
         if len(self._offsets) > len(bounds) + _ABSENT_PARTITIONS_MAX:
             self._offsets = {key: at for key, at in self._offsets.items() if key in bounds}
         self._offsets |= {key: it.stop for key, it in bounds.items() if key[0] not in log.denied}
-        self._passed_ms, self._has_caught_up = now_ms, True
+        self._passed_ms = now_ms
+        self._has_caught_up = True
         if now_ms >= self._save_at_ms:
             self._latest.expire(now_ms)
             self._save()
@@ -218,7 +225,8 @@ class Gauges:
             groups[topic, record.partition(), key].append(record)
         content = partial(content_of, schema_of=schemas.of)
         for (topic, partition, key), group in groups.items():
-            name, owner = names[topic] or split_key(key)[0], owner_of(topic)
+            name = names[topic] or split_key(key)[0]
+            owner = owner_of(topic)
             if owner is None or is_own(owner, name):
                 known_before = self._saved_offsets.get((topic, partition), 0)
                 tags_of = partial(self._tags_of, name, is_shared=not names[topic])
@@ -254,7 +262,8 @@ class Gauges:
 
 def _chunk(records: Iterable[Any]) -> list[Any]:
     """Take the next records, as many as are held in memory at a time."""
-    chunk, size = [], 0
+    chunk = []
+    size = 0
     for record in islice(records, _CHUNK_RECORDS):
         chunk.append(record)
         if (size := size + len(record)) >= _CHUNK_BYTES:

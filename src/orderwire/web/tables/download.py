@@ -23,7 +23,8 @@ def csv_pieces(table: Scanner, view: View) -> Iterator[bytes]:
 
     `_time` is exact and has its offset. `_local_time` has a form that spreadsheets can read.
     """
-    zone, selection = _zone(view.zone), selection_of(table, view)
+    zone = _zone(view.zone)
+    selection = selection_of(table, view)
     if not selection.numbers:
         raise LocalProtocolError("there is nothing to download; choose a column or a tag")
     selected = [f"{sql} AS c{at}" for at, (_, sql) in enumerate(selection.stored)]

@@ -130,7 +130,8 @@ def _shades(gaps: Iterable[Gap], view: View) -> list[list[float]]:
     apart_ms = (view.end - view.start) / SHADES_MAX
     shades: list[list[float]] = []
     for start_ns, end_ns in sorted(gap.bounds for gap in gaps if gap.state != "startup"):
-        start, end = max(view.start, start_ns / NS_PER_MS), min(view.end, end_ns / NS_PER_MS)
+        start = max(view.start, start_ns / NS_PER_MS)
+        end = min(view.end, end_ns / NS_PER_MS)
         if start - (shades[-1][1] if shades else -inf) > apart_ms:
             shades.append([start, end])
         else:

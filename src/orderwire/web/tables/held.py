@@ -31,15 +31,20 @@ class HeldSeries:
 
     def __init__(self, start: int, end: int, interval: int, gaps: Sequence[Interval]) -> None:
         """The gaps are disjoint and in order, and the last one never ends."""
-        self._start, self._end, self._interval = start, end, interval
+        self._start = start
+        self._end = end
+        self._interval = interval
         self._slots = np.arange(start - start % interval, end, interval)
         self._gap_starts, gap_ends = np.array(gaps, np.int64).T
         tolerances = np.minimum(GAP_END_TOLERANCE_US, (gap_ends - self._gap_starts) // 2)
         self._gap_ends = gap_ends - tolerances
         size = len(self._slots)
-        self._min, self._max = np.full(size, np.inf), np.full(size, -np.inf)
-        self._count, self._sum = np.zeros(size, np.int64), np.zeros(size)
-        self._held, self._area = np.zeros(size), np.zeros(size)
+        self._min = np.full(size, np.inf)
+        self._max = np.full(size, -np.inf)
+        self._count = np.zeros(size, np.int64)
+        self._sum = np.zeros(size)
+        self._held = np.zeros(size)
+        self._area = np.zeros(size)
         self._states: list[str] = []
         self._state_held = np.zeros((STATES_MAX + 1, size))
         self._state_count = np.zeros(STATES_MAX + 1, np.int64)
@@ -90,10 +95,13 @@ class HeldSeries:
         """Account for the time from the previous reading to the last of these."""
         time, number, state = self._last
         times = np.append(time, times)
-        numbers, states = np.append(number, numbers), np.append(state, states)
+        numbers = np.append(number, numbers)
+        states = np.append(state, states)
         self._last = times[-1], numbers[-1], states[-1]
         ends = np.minimum(times[1:], self._next_gaps(times[:-1]))
-        starts, numbers, states = times[:-1].clip(min=self._start), numbers[:-1], states[:-1]
+        starts = times[:-1].clip(min=self._start)
+        numbers = numbers[:-1]
+        states = states[:-1]
         # Where a value holds beyond its interval, each further interval gets a piece of its own.
         edges = self._slots[1:][(times[0] < self._slots[1:]) & (self._slots[1:] < times[-1])]
         before = np.searchsorted(times, edges) - 1
@@ -117,7 +125,8 @@ class HeldSeries:
         slots = (starts[with_state] - self._slots[0]) // self._interval
         np.add.at(self._state_held, (states[with_state], slots), lengths[with_state])
         held = _where(has_length & np.isfinite(numbers))
-        numbers, lengths = numbers[held], lengths[held]
+        numbers = numbers[held]
+        lengths = lengths[held]
         slots, firsts = self._widen(starts[held], numbers)
         self._held[slots] += np.add.reduceat(lengths, firsts)
         with np.errstate(over="ignore"):

@@ -21,7 +21,9 @@ INTERVALS_MAX = 750
 EARLIER_ROWS_MAX = 50_000_000
 """How far a wide table is searched for the value before a range. Unlike a tag table, it is not
 sorted by device, so a device without such a value would cost a scan of all rows."""
-_MINUTE, _HOUR, _DAY = 60_000, 3_600_000, 86_400_000
+_MINUTE = 60_000
+_HOUR = 3_600_000
+_DAY = 86_400_000
 _INTERVALS_MS = (
     *(1, 2, 5, 10, 20, 50, 100, 200, 500),
     *(count * unit for unit in (1_000, _MINUTE) for count in (1, 2, 5, 10, 15, 30)),
@@ -50,7 +52,8 @@ def read_history(table: Scanner, view: View) -> Row:
 
 def _held(table: Scanner, view: View, interval_ms: int) -> tuple[int, list[list[Row]]]:
     selection = selection_of(table, view)
-    sources, numbers = range(len(selection.sources)), range(len(selection.numbers))
+    sources = range(len(selection.sources))
+    numbers = range(len(selection.numbers))
     gaps = unknown_times(table, [source.view for source in selection.sources], time.time_ns())
     series = {
         _Key(source, number): HeldSeries(*view.range_us, interval_ms * 1_000, gaps[source])
@@ -151,7 +154,8 @@ def _mixed(table: Scanner, view: View, interval_ms: int) -> tuple[int, list[list
     device has it, and otherwise has the plain mean of its values.
     """
     numbers = selection_of(table, view).numbers
-    selected, results = [], [f"micros / {interval_ms * 1_000} AS slot", "count(*) AS rows"]
+    selected = []
+    results = [f"micros / {interval_ms * 1_000} AS slot", "count(*) AS rows"]
     for at, number in enumerate(numbers):
         is_finite = f"abs({number}) <= {sys.float_info.max!r}"  # NaN sorts above all numbers
         selected.append(f"CASE WHEN {is_finite} THEN {number} END AS v{at}")

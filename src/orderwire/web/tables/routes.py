@@ -46,7 +46,8 @@ class Tables:
 
     async def read(self, request: Request) -> Row:
         """Return one aspect of a view of a table."""
-        reader, view = request.path_params["reader"], _view(request)
+        reader = request.path_params["reader"]
+        view = _view(request)
         return await self._run(request, lambda: self._read(reader, view))
 
     async def download(self, request: Request) -> ASGIApp:

@@ -58,9 +58,12 @@ class Scanner:
 
     def __init__(self, lake: Lake, name: str, delta: DeltaTable) -> None:
         """Raises LocalProtocolError if its rows have no time."""
-        self.lake, self.name, self.delta = lake, name, delta
+        self.lake = lake
+        self.name = name
+        self.delta = delta
         schema = pa.schema(delta.schema().to_arrow())
-        self.numbers, self.groupings = numeric_columns(schema), device_columns(schema)
+        self.numbers = numeric_columns(schema)
+        self.groupings = device_columns(schema)
         self.has_tags = is_tag_table(schema.names)
         self.times = time_columns(schema)
         if self.has_tags:  # a reading without a time was replayed, and is older than its record
@@ -75,7 +78,8 @@ class Scanner:
     @cached_property
     def files(self) -> list[File]:
         """The data files, starting with the one that has the newest row."""
-        logged, time = logged_files(self.delta), self.times[0]
+        logged = logged_files(self.delta)
+        time = self.times[0]
         root = self.lake.root / self.name
 
         def statistic(kind: str, default: int) -> list[int]:
@@ -144,18 +148,21 @@ class Scanner:
         stored = sum(f.rows for f in self.files if f.first_us < end and start <= f.last_us)
         step = (end - start) // (_STEP_GROWTH**2 if stored > _ONE_STEP_ROWS else 1)
         while start < end:
-            step_end, size = min(end, start + step + 1), 1
+            step_end = min(end, start + step + 1)
+            size = 1
             for part in self._sorted_parts(start, step_end, selected, conditions):
                 size += part.nbytes
                 yield part
             growth = min(_STEP_GROWTH, SORTED_BYTES_MAX * 0.8 / size)
-            start, step = step_end, int((step + 1) * growth)
+            start = step_end
+            step = int((step + 1) * growth)
 
     def _sorted_parts(
         self, start: int, end: int, selected: Sequence[str], conditions: Sequence[str]
     ) -> Iterator[pa.Table]:
         """A range that proves too large is divided, down to a single time."""
-        batches, size = [], 0
+        batches = []
+        size = 0
         with self._stream(f"SELECT * FROM {self.rows(start, end, selected, conditions)}") as stream:
             schema = _plain(stream.schema)
             for batch in stream:
@@ -165,7 +172,8 @@ class Scanner:
                     if end - start > 1:
                         break
                     yield _sorted(batches)
-                    batches, size = [], 0
+                    batches = []
+                    size = 0
         if size > SORTED_BYTES_MAX:
             rows_max = sum(map(len, batches)) * SORTED_BYTES_MAX // size * 7 // 8
             batches.clear()

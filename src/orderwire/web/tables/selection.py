@@ -76,7 +76,8 @@ def require_tags(table: Scanner) -> None:
 
 def _tags(table: Scanner, view: View) -> Selection:
     require_tags(table)
-    sources, all_deaths = [], []
+    sources = []
+    all_deaths = []
     for topic, tag in zip(view.topic, view.tag, strict=True):
         topics, deaths = related_topics(topic)
         condition = f"{_has_topic(topics)} AND t.tag = {text_literal(tag)} OR {_has_topic(deaths)}"

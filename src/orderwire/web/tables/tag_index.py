@@ -51,7 +51,8 @@ class TagIndex:
 
     def update(self, table: Scanner) -> pa.Table:
         """Read further files, and return an entry for each tag that is known so far."""
-        deadline, masks = time.monotonic() + UPDATE_S, _kept_rows(table)
+        deadline = time.monotonic() + UPDATE_S
+        masks = _kept_rows(table)
         files = self._list(table.files, masks)
         self._read(masks, deadline)
         if not self.unread:
@@ -61,7 +62,8 @@ class TagIndex:
 
     def _list(self, files: Sequence[File], masks: dict[str, pa.Array]) -> dict[int, File]:
         """Number the files. New ones have higher numbers, so that their rows win a tie."""
-        known, self._numbers = self._numbers, {}
+        known = self._numbers
+        self._numbers = {}
         for file in sorted(files, key=lambda file: file.written_ms):
             key = file, masks[file.path].true_count if file.path in masks else None
             self._numbers[key] = known[key] if key in known else next(self._counter)
@@ -72,13 +74,16 @@ class TagIndex:
         return listed
 
     def _read(self, masks: dict[str, pa.Array], deadline: float) -> None:
-        found, size, finished = [], 0, []
+        found = []
+        size = 0
+        finished = []
         for number, file in sorted(self.unread.items(), key=lambda each: -each[1].last_us):
             for entries in _entries_of(file.path, number, masks.get(file.path)):
                 found.append(matching(entries, self._words))
                 if (size := size + len(found[-1])) > TAGS_MAX:
                     self._merge(found)
-                    found, size = [], 0
+                    found = []
+                    size = 0
             finished.append(number)
             if time.monotonic() >= deadline:
                 break
@@ -90,7 +95,8 @@ class TagIndex:
     def _merge(self, found: Sequence[pa.Table]) -> None:
         entries = _last_of_each_tag(pa.concat_tables([self._entries, *found]))
         if len(entries) > TAGS_MAX:
-            entries, self.is_cut = _newest_of_each_topic(entries), True
+            entries = _newest_of_each_topic(entries)
+            self.is_cut = True
         self._entries = entries
 
     def _forget_removed(self, files: dict[int, File]) -> None:
@@ -121,7 +127,8 @@ def _kept_rows(table: Scanner) -> dict[str, pa.Array]:
     """Return a mask for each file with a deletion vector."""
     if "deletionVectors" not in (table.delta.protocol().reader_features or ()):
         return {}
-    vectors, root = pa.table(table.delta.deletion_vectors()), table.lake.root / table.name
+    vectors = pa.table(table.delta.deletion_vectors())
+    root = table.lake.root / table.name
     prefix = f"{table.delta.table_uri.rstrip('/')}/"
     return {
         data_file(root, uri.as_py().removeprefix(prefix)): mask.values
@@ -153,7 +160,8 @@ def _entries_of(path: str, number: int, mask: pa.Array | None) -> Iterator[pa.Ta
 
 
 def _as_entries(rows: pa.Table, number: int, group: int) -> pa.Table:
-    size, micros = len(rows), rows["_time"].cast(pa.timestamp("us"), safe=False).cast(pa.int64())
+    size = len(rows)
+    micros = rows["_time"].cast(pa.timestamp("us"), safe=False).cast(pa.int64())
     positions = rows[POSITION] if POSITION in rows.column_names else pa.nulls(size, pa.int64())
     columns = {
         "topic": rows["topic"],
@@ -172,10 +180,8 @@ def _codes(names: pa.ChunkedArray) -> np.ndarray:
 
 
 def _last_of_each_tag(entries: pa.Table) -> pa.Table:
-    tags, times = (
-        _codes(entries["topic"]) << 32 | _codes(entries["tag"]),
-        entries["micros"].to_numpy(),
-    )
+    tags = _codes(entries["topic"]) << 32 | _codes(entries["tag"])
+    times = entries["micros"].to_numpy()
     # In a sorted file, this leaves about one row per tag to sort.
     is_followed = (tags[:-1] == tags[1:]) & (times[:-1] < times[1:])
     rows = np.flatnonzero(np.append(~is_followed, True))
@@ -186,7 +192,8 @@ def _last_of_each_tag(entries: pa.Table) -> pa.Table:
 
 def _newest_of_each_topic(entries: pa.Table) -> pa.Table:
     """Keep each topic's newest tag, then each one's second newest, and so on up to the limit."""
-    topics, ages = _codes(entries["topic"]), -entries["micros"].to_numpy()
+    topics = _codes(entries["topic"])
+    ages = -entries["micros"].to_numpy()
     rows = np.lexsort([ages, topics])
     ranks = np.arange(len(rows)) - np.searchsorted(topics[rows], topics[rows])
     return entries.take(rows[np.lexsort([ages[rows], ranks])[:TAGS_MAX]])

@@ -42,7 +42,8 @@ def read_tags(table: Scanner, view: View) -> Row:
         index = _index(view.lake, table.name, ())
         if index.is_cut:  # a search must also find the tags that it lacks
             index = _index(view.lake, table.name, words)
-        entries, paths = index.update(table), index.paths
+        entries = index.update(table)
+        paths = index.paths
         progress = {"files": len(paths), "unread_files": len(index.unread), "more": index.is_cut}
     entries = matching(entries, words).sort_by(_ORDERS[view.sort])
     page = min(view.page, max(0, len(entries) - 1) // view.size)
@@ -61,7 +62,8 @@ def read_tags(table: Scanner, view: View) -> Row:
 
 def _values(path: str, group: int, rows: Sequence[int]) -> Iterator[tuple[int, Row]]:
     """Yield these rows of a row group, with short texts and with the size of their bytes."""
-    columns, first = ["number", "text", "bytes", "quality"], 0
+    columns = ["number", "text", "bytes", "quality"]
+    first = 0
     with open_input(locate(path)) as opened:
         file = pq.ParquetFile(opened, buffer_size=1 << 20, pre_buffer=False)
         for batch in file.iter_batches(_VALUE_ROWS, [group], columns, use_threads=False):

@@ -105,7 +105,8 @@ class Lookups:
         return found
 
     def _may_arrive(self, source: Source, now_s: float) -> bool:
-        wanted, age_s = self._unknown[source], now_s - source.found_at
+        wanted = self._unknown[source]
+        age_s = now_s - source.found_at
         if wanted in self.service.requested or self._files.covered_s < source.found_at:
             return age_s < self._wait_s
         return bool(wanted.type_hash) and age_s < SERVICE_DISCOVERY_S

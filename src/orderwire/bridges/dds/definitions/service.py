@@ -19,7 +19,8 @@ from orderwire.bridges.report import Report
 from orderwire.persistence.node_graph import participant_of
 from orderwire.schemas import Schema, SchemaError
 
-RETRY_MIN_S, RETRY_MAX_S = 0.25, 4.0
+RETRY_MIN_S = 0.25
+RETRY_MAX_S = 4.0
 REQUESTS_MAX = 4
 """Requests to one node per call of `request`. A service's queue holds ten."""
 OPENED_MAX = 8

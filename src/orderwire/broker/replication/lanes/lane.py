@@ -83,7 +83,8 @@ class Lane:
         """Return the number of bytes above this position."""
         pending = 0
         for segment in reversed(self._segments):
-            size, ahead = segment.file.size, segment.base - ordered
+            size = segment.file.size
+            ahead = segment.base - ordered
             if ahead <= 0:
                 return pending + max(size + ahead, 0)
             pending += size

@@ -86,7 +86,8 @@ class Register:
         if not self.is_acceptor or (proposal.lineage, proposal.version - 1) != self.slot:
             return None
         if self._request is None:
-            self._proposal, self._proposal_from = proposal, NO_BALLOT
+            self._proposal = proposal
+            self._proposal_from = NO_BALLOT
             return self._ask(Prepare(self.me, self.slot, (self._promised[0] + 1, self.me.name)))
         if isinstance(self._request, Prepare) and self._proposal_from == NO_BALLOT:
             self._proposal = proposal
@@ -121,19 +122,22 @@ class Register:
     def _promise(self, ballot: Ballot) -> None:
         """Refuse lower ballots from now on, including this node's own."""
         if ballot > self._promised:
-            self._promised, self._request = ballot, None
+            self._promised = ballot
+            self._request = None
 
     def _vote(self, request: Prepare | Accept) -> Promise | Accepted:
         self._promise(request.ballot)
         if isinstance(request, Accept) and request.ballot == self._promised:
-            self._accepted_in, self._accepted = request.ballot, request.proposal
+            self._accepted_in = request.ballot
+            self._accepted = request.proposal
             return Accepted(self.me, self.slot, request.ballot)
         return Promise(self.me, self.slot, self._promised, self._accepted_in, self._accepted)
 
     def _ask(self, request: Prepare | Accept) -> PaxosMessage:
         """Begin a phase with this node's own vote, which a sole voter needs no other for."""
         vote = self._vote(request)
-        self._request, self._responders = request, frozenset()
+        self._request = request
+        self._responders = frozenset()
         return self._count(vote) or request
 
     def _count(self, vote: Promise | Accepted) -> PaxosMessage | None:
@@ -144,7 +148,8 @@ class Register:
             return None
         self._responders |= {vote.sender}
         if isinstance(vote, Promise) and vote.accepted and vote.accepted_in > self._proposal_from:
-            self._proposal, self._proposal_from = vote.accepted, vote.accepted_in
+            self._proposal = vote.accepted
+            self._proposal_from = vote.accepted_in
         assert self.decision is not None
         assert self._proposal is not None
         if len(self._responders) < self.decision.quorum:

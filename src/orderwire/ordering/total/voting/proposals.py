@@ -36,7 +36,8 @@ class Coordinator:
 
     def proposal(self) -> Decision | None:
         """Return the next version, or None if no change is needed or allowed."""
-        decision, acceptors = self.decision, self._acceptors()
+        decision = self.decision
+        acceptors = self._acceptors()
         unresponsive = {
             member
             for each in self.alive.values()
@@ -88,7 +89,8 @@ class Coordinator:
         return self._view_of(sorted(admitted, key=lambda each: each.member), acceptors)
 
     def _view_of(self, admitted: list[Admission], acceptors: tuple[Node, ...]) -> VotedView | None:
-        view, quorum = self.decision.view, self.decision.quorum
+        view = self.decision.view
+        quorum = self.decision.quorum
         ids = {each.node: each.member.process for each in admitted}
         others = [ids[each] for each in acceptors if each in ids and each != self.me]
         if self.me not in ids or 1 + len(others) < quorum:

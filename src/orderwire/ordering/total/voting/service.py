@@ -149,7 +149,8 @@ class VotingService:
         match command:
             case Join() | Leave():
                 self._request = self._draw() if isinstance(command, Join) else 0
-                self.member, self._installed = None, -1
+                self.member = None
+                self._installed = -1
                 self._unresponsive.clear()
             case HasInstalled():
                 self._installed = command.number
@@ -221,7 +222,8 @@ class VotingService:
                 break
             self._follow(effects)
         if (state := self.heartbeat()) != self._sent:
-            is_periodic, self._sent = self._sent is None, state
+            is_periodic = self._sent is None
+            self._sent = state
             effects.append(Broadcast(state))
             if is_periodic:
                 self._send_to_clients(effects, state)
@@ -305,7 +307,8 @@ class VotingService:
 
     def _partners(self) -> dict[Node, Heartbeat]:
         """Return the other acceptors that exchange heartbeats with this one in both directions."""
-        decision, me = self.register.decision, self.register.me
+        decision = self.register.decision
+        me = self.register.me
         if decision is None or me not in decision.acceptors:
             return {}
         return {
@@ -348,7 +351,9 @@ class VotingService:
 
     def _found(self) -> Decided | None:
         """Found the group, if all voters have confirmed to this incarnation that they have none."""
-        me, voters, heard = self.register.me, self._settings.voters, self.voters_heard()
+        me = self.register.me
+        voters = self._settings.voters
+        heard = self.voters_heard()
         if me.name != voters[0] or any(each.is_bound for each in heard.values()):
             return None
         nodes = {node.name: node for node, state in heard.items() if me.incarnation in state.hears}
@@ -373,7 +378,9 @@ class VotingService:
         return len(decision.acceptors) - len(gone) < decision.quorum
 
     def _propose(self) -> PaxosMessage | None:
-        me, decision, own = self.register.me, self.register.decision, self.heartbeat()
+        me = self.register.me
+        decision = self.register.decision
+        own = self.heartbeat()
         assert decision is not None
         supporters = sum(each.supports == me for each in self._partners().values())
         if own.supports != me or 1 + supporters < decision.quorum:

@@ -82,7 +82,8 @@ class Remainder:
 
     def route(self, router: Router, kept: Kept, causes: tuple[Cause, ...]) -> Route:
         """Choose a partition that has no later sample. That of a key never has one."""
-        envelope, highest = kept.envelope, self.highest
+        envelope = kept.envelope
+        highest = self.highest
         if envelope.key is None and kept.sequence < max(highest.values(), default=0):
             partition = min(range(router.partitions), key=lambda each: highest.get(each, 0))
             router.restore(replace(router.state(), turn=partition, sticky_bytes=0))
@@ -147,10 +148,12 @@ class Takeover:
         info = held.info
         upload = Stream(info.topic, info.durability, held.writer.name, info.schema, appender.buffer)
         upload.id = upload.header.stream = info.id
-        upload.header.run, upload.header.process = info.run, held.writer.member.process
+        upload.header.run = info.run
+        upload.header.process = held.writer.member.process
         upload.timeline = Timeline.begin(self._wall)
         if info.inline_schema_header:
-            upload.schema_header, upload.has_inline_schema = info.inline_schema_header, True
+            upload.schema_header = info.inline_schema_header
+            upload.has_inline_schema = True
         appender.guard(upload, self._is_current)
         appender.open(upload)
         return upload
@@ -239,10 +242,12 @@ class Takeover:
         remainder.refusal = upload.failure
 
     async def _flush(self, appender: Appender, upload: Stream) -> None:
-        progress_at, acknowledged = time.monotonic(), upload.acknowledged
+        progress_at = time.monotonic()
+        acknowledged = upload.acknowledged
         while upload.sizes:
             if upload.acknowledged > acknowledged:
-                progress_at, acknowledged = time.monotonic(), upload.acknowledged
+                progress_at = time.monotonic()
+                acknowledged = upload.acknowledged
             if not self._is_current():
                 raise TimeoutError("this process has stalled")
             if time.monotonic() > progress_at + STALLED_S:

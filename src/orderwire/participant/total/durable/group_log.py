@@ -46,7 +46,9 @@ class GroupLog:
     ) -> None:
         is_fixed = order.relay is not None
         lease_ns = math.inf if is_fixed else order.session_ns
-        self.access, self._connection, self._uses = access, connection, uses
+        self.access = access
+        self._connection = connection
+        self._uses = uses
         self.channel = ReportChannel(write)
         self.held = HeldStreams()
         self.own = OwnStreams(self.held, self.channel, access.wall.clock.now, lease_ns)
@@ -59,7 +61,8 @@ class GroupLog:
     def install(self, me: ProcessId, view: Sequence[Member], stayed: Collection[ProcessId]) -> None:
         """Advance to the next view."""
         if not (self._is_joining or self._is_member):
-            self._me, self._is_joining = me, True
+            self._me = me
+            self._is_joining = True
             self.channel.reset(is_member=True)
         self.held.keep_writers(view)
         self.takeovers.install(me, stayed, sum(each.process < me for each in view))
@@ -67,7 +70,8 @@ class GroupLog:
 
     def joined(self) -> None:
         """Take part in takeovers, now that all delivered samples have their causes."""
-        self._is_joining, self._is_member = False, True
+        self._is_joining = False
+        self._is_member = True
         self._wake()
 
     def leave(self, why: str) -> bool:

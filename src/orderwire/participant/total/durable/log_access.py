@@ -42,7 +42,8 @@ class HeaderReader:
     """Its methods raise KafkaException and TimeoutError."""
 
     def __init__(self, consumer: Any, worker: Worker) -> None:
-        self._consumer, self._call = consumer, worker.call
+        self._consumer = consumer
+        self._call = worker.call
 
     async def partitions(self, kafka_topic: str | None = None) -> list[Key]:
         """Return the partitions of one Kafka topic, or of all."""
@@ -81,7 +82,8 @@ class HeaderReader:
         while left:
             messages = self._consumer.consume(_RECORDS, 0)
             for message in messages:
-                key, error = (message.topic(), message.partition()), message.error()
+                key = (message.topic(), message.partition())
+                error = message.error()
                 if error is None:
                     progress_at = time.monotonic()
                     if (header := header_of(message)) is not None and header.belongs(*key):
@@ -101,7 +103,8 @@ class HeaderReader:
 @asynccontextmanager
 async def header_reader(brokers: Brokers) -> AsyncIterator[HeaderReader]:
     """Connect to the brokers. Raises LocalProtocolError."""
-    worker, consumer = Worker(), None
+    worker = Worker()
+    consumer = None
     try:
         library = await worker.call(kafka)  # its first import is slow
         consumer = brokers.client(

@@ -85,7 +85,8 @@ async def find_last_samples(
     This reads the Kafka topics that are used, and those that their records refer to. Unless it
     `awaits_brokers`, it stops at the first connection error.
     """
-    tail, deadline = _Tail(), time.monotonic() + STALLED_S
+    tail = _Tail()
+    deadline = time.monotonic() + STALLED_S
     reading = asyncio.create_task(tail.read(brokers, is_used))
     try:
         while not reading.done() and time.monotonic() < deadline:

@@ -43,14 +43,18 @@ class OwnStreams:
         self.current: dict[int, Stream] = {}
         self.confirmed_ns = 0
         """The timestamp of this member's last message that was delivered."""
-        self._held, self._channel, self._now, self._lease_ns = held, channel, now, lease_ns
+        self._held = held
+        self._channel = channel
+        self._now = now
+        self._lease_ns = lease_ns
         self._appender: Appender
         self._reported: dict[int, int] = {}
         """The last progress of each stream that has been described."""
         self._unreported: dict[Stream, None] = {}
         self._ended: dict[int, _Ended] = {}
         self._in_doubt: list[Stream] = []
-        self._report_at, self._freed_bytes = 0.0, 0
+        self._report_at = 0.0
+        self._freed_bytes = 0
         self._refused_at = self._refused_since = -math.inf
 
     @property
@@ -61,7 +65,8 @@ class OwnStreams:
     def add(self, stream: Stream, appender: Appender) -> None:
         """Register a writer's stream."""
         if stream.id not in self.current:
-            self.current[stream.id], self._appender = stream, appender
+            self.current[stream.id] = stream
+            self._appender = appender
             appender.guard(stream, partial(self._may_append, stream))
 
     def introduction(self, stream_id: int) -> Report | None:
@@ -94,7 +99,8 @@ class OwnStreams:
         self, stream: Stream, first: int, entry: Entry, number: int, causes: tuple[Cause, ...]
     ) -> None:
         """Queue a delivered message for the log."""
-        self.confirmed_ns, self._unreported[stream] = entry.stamp, None
+        self.confirmed_ns = entry.stamp
+        self._unreported[stream] = None
         if not stream.failure:
             for place, envelope in enumerate(entry.envelopes):
                 kept = Kept(first + place, envelope, number, entry.stamp, place, 0)
@@ -137,7 +143,8 @@ class OwnStreams:
                 self._forget(stream)
         if news:
             self._channel.send(Report(progress=tuple(news)))
-            self._report_at, self._freed_bytes = time.monotonic() + REPORT_S, 0
+            self._report_at = time.monotonic() + REPORT_S
+            self._freed_bytes = 0
 
     def _forget(self, stream: Stream) -> None:
         """Leave a failed stream to the other holders."""
@@ -174,7 +181,9 @@ class OwnStreams:
         self._in_doubt = []
 
     def _complete(self, ended: _Ended) -> bool:
-        stream, held, appender = ended.stream, ended.held, self._appender
+        stream = ended.stream
+        held = ended.held
+        appender = self._appender
         logged, offsets = appender.logged(stream)
         if held is not None:
             self._held.advance(Progress(stream.id, logged, offsets))

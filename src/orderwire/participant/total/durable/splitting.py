@@ -59,7 +59,8 @@ class OpenBodies:
         size = len(header) + len(body)
         if mask != self._mask or self._size + size > BURST_BYTES:
             self.seal()
-        self.group, self._mask = group, mask
+        self.group = group
+        self._mask = mask
         self._headers.append(header)
         self._bodies.append(body)
         self._size += size
@@ -75,8 +76,12 @@ class OpenBodies:
     def seal(self) -> None:
         """Queue the waiting messages, if any."""
         if (group := self.group) is not None:
-            headers, bodies = self._headers, self._bodies
-            self.group, self._headers, self._bodies, self._size = None, [], [], 0
+            headers = self._headers
+            bodies = self._bodies
+            self.group = None
+            self._headers = []
+            self._bodies = []
+            self._size = 0
             with contextlib.suppress(MembershipLostError, ClosedError):  # the next call raises it
                 group.write_parts(fragments(BODIES + msgspec.msgpack.encode(bodies)), self._mask)
                 group.write_parts(headers, None)

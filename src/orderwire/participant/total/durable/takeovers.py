@@ -51,8 +51,11 @@ class Takeovers:
         """The claims that this member sent last."""
         self.claimants: dict[int, list[ProcessId]] = {}
         """By stream, in the order of their claims."""
-        self._log, self._held, self._channel = log, held, channel
-        self._connection, self._is_fixed = connection, is_fixed
+        self._log = log
+        self._held = held
+        self._channel = channel
+        self._connection = connection
+        self._is_fixed = is_fixed
         self._me: ProcessId | None = None
         self._rank = 0
         self._claimed_at = 0.0
@@ -61,14 +64,16 @@ class Takeovers:
 
     def install(self, me: ProcessId, stayed: Collection[ProcessId], rank: int) -> None:
         """Forget the claims of members that have left."""
-        self._me, self._rank = me, rank
+        self._me = me
+        self._rank = rank
         for member in {each for members in self.claimants.values() for each in members}:
             if member not in stayed:
                 self.receive(member, ())
 
     def leave(self) -> None:
         """Forget all claims."""
-        self.claimed, self.claimants = (), {}
+        self.claimed = ()
+        self.claimants = {}
 
     def receive(self, member: ProcessId, claims: Collection[int]) -> None:
         """Replace a member's claims. Those that it repeats keep their position."""
@@ -88,7 +93,8 @@ class Takeovers:
         is_probe_due = claims and self._channel.is_idle and now > self._claimed_at + RETRY_S
         is_due = may_claim and (claims != self.claimed or is_probe_due)
         if is_due and self._channel.send(Report(claims=claims)):
-            self.claimed, self._claimed_at = claims, now
+            self.claimed = claims
+            self._claimed_at = now
         for task, streams in self._running.values():
             if not task.cancelling() and not all(map(self._is_abandoned, streams)):
                 task.cancel()  # a writer has proved to be alive
@@ -129,7 +135,9 @@ class Takeovers:
         task.add_done_callback(lambda _: self._running.pop(name))
 
     async def _run(self, takeover: Takeover) -> None:
-        remainders, refusal, is_done = takeover.remainders.values(), "", False
+        remainders = takeover.remainders.values()
+        refusal = ""
+        is_done = False
         try:
             await takeover.run()
             is_done = True
@@ -176,7 +184,8 @@ class Takeovers:
 
     def _refused(self, remainder: Remainder, refusal: str) -> None:
         stream = remainder.held
-        stream.refusals, stream.refusal = stream.refusals + 1, refusal
+        stream.refusals = stream.refusals + 1
+        stream.refusal = refusal
         stream.retry_at = time.monotonic() + RETRY_S * 2**stream.refusals
         if is_last := stream.refusals >= REFUSALS_MAX:
             self._held.release(stream, remainder.last)

@@ -31,7 +31,8 @@ def with_backfills(
     for each in ingested:
         if each.source in robots:
             robots[each.source].add(each)
-    remaining, by_source = [], defaultdict(list)
+    remaining = []
+    by_source = defaultdict(list)
     for gap in gaps:
         by_source[gap.source].append(gap)
         remaining += robots[gap.source].rest_of(gap) if gap.source in robots else [gap]

@@ -189,7 +189,8 @@ def audit_frame(events: DataFrame, options: AuditOptions | None = None) -> Itera
     for name in SINCE:  # columns that an older trace does not have
         if name not in events.columns:
             events = events.withColumn(name, F.lit(None).cast("bigint"))
-    spark, splitter = events.sparkSession, None
+    spark = events.sparkSession
+    splitter = None
     with closing(ShuffledRounds(events)) as rounds, ExitStack() as held:
         if compat.has_jvm(spark):  # Spark Connect has no RDDs
             splitter = LargeRuns(spark, held.enter_context(Engine(spark)), options, events)

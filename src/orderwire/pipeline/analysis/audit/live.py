@@ -177,7 +177,8 @@ class LiveAudit:
         Any further events from those members count as late.
         """
         before = self.progress()
-        runs, found = dict(before.runs), []
+        runs = dict(before.runs)
+        found = []
         for run_id, about in before.runs.items():
             if about.left_behind:
                 live = self.load(run_id, about)
@@ -238,7 +239,8 @@ class Patience:
         """Return whether only unresponsive members remain and progress stopped for `silence_ns`."""
         progress = self._audit.progress()
         if self._seen is None or progress.runs != self._seen.runs:
-            self._seen, self._since_s = progress, now_s
+            self._seen = progress
+            self._since_s = now_s
         waited_ns = (now_s - self._since_s) * NS_PER_S
         return self._audit.left_behind(progress) and waited_ns >= self._audit.silence_ns
 

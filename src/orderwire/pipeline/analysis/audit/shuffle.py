@@ -191,7 +191,8 @@ def _shared_out(events: DataFrame, tasks: Sequence[Task]) -> DataFrame:
     rows = []
     for number, task in enumerate(tasks):
         assert task.share is not None
-        share, kinds = task.share, list(share_kinds(task.settings))
+        share = task.share
+        kinds = list(share_kinds(task.settings))
         row = {"run_id": share.run_id, "low": share.low, "high": share.high, "kinds": kinds}
         rows.append({**row, "slice": number})
     plan = F.broadcast(events.sparkSession.createDataFrame(pa.Table.from_pylist(rows)))
@@ -222,7 +223,8 @@ def _sliced(events: DataFrame, tasks: Sequence[Task]) -> DataFrame:
             {"run_id": piece.run_id, "base": number, "count": 0, "origin": 0, "step": 1},
         )
         row["count"] = number - int(row["base"]) + 1
-        row["back"], row["ahead"] = piece.epsilon_ns, piece.window_ns + piece.epsilon_ns
+        row["back"] = piece.epsilon_ns
+        row["ahead"] = piece.window_ns + piece.epsilon_ns
         if row["count"] == 2:  # the second slice has two finite bounds, unless it is the last
             row["origin"] = piece.low
             row["step"] = piece.high - piece.low if piece.high != TIME_MAX else TIME_MAX
@@ -231,7 +233,8 @@ def _sliced(events: DataFrame, tasks: Sequence[Task]) -> DataFrame:
     since = "(time_ns {} - origin)"
     floor = f"(({since} - pmod({since}, step)) div step)"
     index = f"least(count - 1, greatest(0, 1 + {floor}))"
-    first, last = index.replace("{}", "- back"), index.replace("{}", "+ ahead")
+    first = index.replace("{}", "- back")
+    last = index.replace("{}", "+ ahead")
     return (
         events.select(*NEEDED)
         .join(plan, "run_id")

@@ -67,7 +67,8 @@ class SparkSpread:
         rdd: RDD[Any],
         load: Callable[[Iterable[Any]], Iterable[Tables]] | None = None,
     ) -> None:
-        self._engine, self._rdd = engine, rdd
+        self._engine = engine
+        self._rdd = rdd
         self._load = partial(_counted, load or _assembled, engine.task_rows)
 
     def run(

@@ -80,10 +80,13 @@ def read_batch(client: TopicClient, cursor: Cursor, *, skip_bad: bool) -> Batch:
             for message in chunk:
                 yield name, message
 
-    tables, errors, last = [arrow_schema().empty_table()], [], {}
+    tables = [arrow_schema().empty_table()]
+    errors = []
+    last = {}
     events = count = 0
     for name, message in heapq.merge(*map(records, names), key=lambda r: r[1].timestamp()[1]):
-        offsets[name.partition], last[name.partition] = message.offset() + 1, message
+        offsets[name.partition] = message.offset() + 1
+        last[name.partition] = message
         count += 1
         try:
             tables.append(events_of(message, name))

@@ -40,7 +40,8 @@ _TIMES_OF_DAY = {("int", "time-millis"): "ms", ("long", "time-micros"): "us"}
 _NAMED = (*_RECORDS, "enum", "fixed")
 _DEFAULT = " default"
 _INVALID = (SchemaParseException, ValueError, LookupError, TypeError, AttributeError)
-_END, _END_FIELD = os.urandom(8), " end"
+_END = os.urandom(8)
+_END_FIELD = " end"
 _RECURSIVE_BYTES_MAX = 2_000
 """fastavro's compiled reader has no depth limit, so a longer payload could overflow its stack."""
 EMPTY_VALUES_MAX = 100_000
@@ -130,7 +131,8 @@ def with_dependencies(root: Any, others: Iterable[Any]) -> bytes:
 
 
 def _full_name(schema: dict[str, Any]) -> str:
-    name, namespace = str(schema.get("name")), schema.get("namespace")
+    name = str(schema.get("name"))
+    namespace = schema.get("namespace")
     return f"{namespace}.{name}" if namespace and "." not in name else name
 
 
@@ -309,7 +311,8 @@ class _Types:
                 for name, each in branches.items()
             }
             return columns.optional(columns.struct(fields))
-        name, logical = schema["type"], schema.get("logicalType")
+        name = schema["type"]
+        logical = schema.get("logicalType")
         match name, logical:
             case "record" | "error", _:
                 if not nesting.expands(schema["name"], above, len(schema["fields"])):
@@ -363,7 +366,8 @@ class _Types:
             case "enum":
                 return avro_bulk.enum(schema["symbols"])
             case "fixed" if type(schema["size"]) is int and 0 < schema["size"] < 2**31:
-                name, read = "bytes", avro_bulk.fixed(schema["size"])
+                name = "bytes"
+                read = avro_bulk.fixed(schema["size"])
             case name if name in avro_bulk.PRIMITIVES:
                 read = avro_bulk.PRIMITIVES[name]
             case _:
@@ -384,7 +388,8 @@ class _Types:
             yield from self.defaults(schema["items"], kind.element, path)
         elif kind.fields:
             for field in schema["fields"]:
-                inner, default = f"{path}.{field['name']}", None
+                inner = f"{path}.{field['name']}"
+                default = None
                 with suppress(*_INVALID, ArithmeticError, RecursionError, pa.ArrowException):
                     column = columns.deepest(partial(self.column, field["type"], ()))
                     rows = Rows(np.zeros(1, int), np.zeros(1, bool))

@@ -88,7 +88,9 @@ def union(count: int, branches: Mapping[str, tuple[int, Read]]) -> Read:
     """
 
     def read(cursors: Cursors, active: np.ndarray) -> pa.Array:
-        indexes, children, is_null = cursors.indexes(active, count), [], np.ones(len(active), bool)
+        indexes = cursors.indexes(active, count)
+        children = []
+        is_null = np.ones(len(active), bool)
         for index, branch in branches.values():
             chosen = indexes == index
             values = branch(cursors, active[chosen])
@@ -112,7 +114,8 @@ def array(item: Read) -> Read:
         while len(unfinished):
             counts = cursors.longs(active[unfinished])  # of a block; negative if a size follows
             require(counts >= 0)
-            unfinished, counts = unfinished[counts > 0], counts[counts > 0]
+            unfinished = unfinished[counts > 0]
+            counts = counts[counts > 0]
             lists.extend(unfinished, counts)
         return lists.finish()
 

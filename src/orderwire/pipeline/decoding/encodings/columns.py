@@ -91,7 +91,8 @@ class Nesting:
     """Decides which nested types become structs. The others become JSON text."""
 
     def __init__(self, depth_max: int) -> None:
-        self._depth_max, self._fields = depth_max, 0
+        self._depth_max = depth_max
+        self._fields = 0
 
     def expands(self, name: str, above: tuple[str, ...], fields: int) -> bool:
         """Return whether a record type inside these types is a struct, and count its fields."""

@@ -26,7 +26,8 @@ class Cursors:
         _, offsets, self._buffer = payloads.buffers()
         bounds = np.frombuffer(offsets, np.int32, len(payloads) + 1, 4 * payloads.offset)
         self._bytes = np.frombuffer(self._buffer or b"", np.uint8)
-        self._positions, self._ends = bounds[:-1].astype(np.int64), bounds[1:]
+        self._positions = bounds[:-1].astype(np.int64)
+        self._ends = bounds[1:]
         self._origins: np.ndarray = bounds[:-1]
         self.rows = rows
         self.steps_left = int(bounds[-1] - bounds[0]) // bytes_per_step
@@ -49,14 +50,17 @@ class Cursors:
         """Read a zigzag varint from each payload."""
         starts = self._start_step(active)
         first = self._bytes[starts]
-        bits, ends = (first & 0x7F).astype(np.uint64), starts + 1
-        longer, shift = np.flatnonzero(first > 0x7F), 7
+        bits = (first & 0x7F).astype(np.uint64)
+        ends = starts + 1
+        longer = np.flatnonzero(first > 0x7F)
+        shift = 7
         while len(longer):
             following = self._bytes[ends[longer]]
             require(shift + 7 < _LONG_BITS or following.max() <= 1)
             bits[longer] |= (following & 0x7F).astype(np.uint64) << np.uint64(shift)
             ends[longer] += 1
-            longer, shift = longer[following > 0x7F], shift + 7
+            longer = longer[following > 0x7F]
+            shift = shift + 7
         self._positions[active] = ends
         one = np.uint64(1)
         numbers: np.ndarray = (bits >> one).view(np.int64) ^ -(bits & one).view(np.int64)
@@ -70,7 +74,8 @@ class Cursors:
 
     def numbers(self, active: np.ndarray, dtype: str) -> np.ndarray:
         """Read a number of fixed width."""
-        starts, size = self._start_step(active), np.dtype(dtype).itemsize
+        starts = self._start_step(active)
+        size = np.dtype(dtype).itemsize
         self._positions[active] = starts + size
         count = max(0, len(self._bytes) - size + 1)
         at_each_byte = np.ndarray(count, dtype, self._bytes, strides=(1,))

@@ -80,7 +80,8 @@ class Grouper:
 
         `type_hashes` has each record's `TYPE_HASH_HEADER`, or null.
         """
-        left, groups = values.is_valid().to_numpy(zero_copy_only=False), []
+        left = values.is_valid().to_numpy(zero_copy_only=False)
+        groups = []
         for header, listed in named.items():
             rows = listed[left[listed]]
             for type_hash, own in _by_hash(rows, type_hashes):

@@ -71,9 +71,11 @@ class PayloadDecoder(Decoder):
         for reader, _, _ in groups:
             if isinstance(reader, Reader):
                 self.declare(reader.kind, text=reader.read is None, is_ros=reader.is_ros)
-        earlier_notes, self._places = self.notes, places or self._next_places(len(values))
+        earlier_notes = self.notes
+        self._places = places or self._next_places(len(values))
         while True:
-            before, self.notes = self.kind, earlier_notes.copy()
+            before = self.kind
+            self.notes = earlier_notes.copy()
             pieces: list[tuple[pa.Table, np.ndarray]] = []
             reasons: dict[int, str] = {}
             self._problems = {}
@@ -85,7 +87,8 @@ class PayloadDecoder(Decoder):
         accepted = np.concatenate([np.arange(0), *(rows for _, rows in pieces)])
         if len(pieces) > 1:
             order = accepted.argsort()
-            table, accepted = table.take(order), accepted[order]
+            table = table.take(order)
+            accepted = accepted[order]
         self.problems = by_row(self._problems, accepted)
         advice.note_text_columns(table, self.kind, self.notes)
         return table, reasons
@@ -114,10 +117,12 @@ class PayloadDecoder(Decoder):
         whole = values if len(rows) == len(values) else values.take(rows)
         payloads = pc.binary_replace_slice(whole, 0, skip, b"") if skip else whole
         if reader.read is None:
-            notation, kept = self.kind.notation, rows
+            notation = self.kind.notation
+            kept = rows
             if notation and (notation.charset or notation.csv_fields) and not reader.schema_id:
                 payloads, readable = _normalized(payloads, notation, rows, reasons)
-                whole, kept = whole.filter(readable), rows[readable]
+                whole = whole.filter(readable)
+                kept = rows[readable]
             words = not (reader.schema_id or reader.kind.fields or reader.note)
             yield self._from_json(payloads, whole, kept, reasons, text=reader is TEXT, words=words)
             if reader.note:
@@ -228,12 +233,14 @@ def _normalized(
     payloads: pa.Array, notation: Notation, rows: np.ndarray, reasons: dict[int, str]
 ) -> tuple[pa.Array, np.ndarray]:
     """Return the readable payloads as UTF-8, and a mask of them. Add the others' reasons."""
-    texts, readable = [], np.ones(len(rows), bool)
+    texts = []
+    readable = np.ones(len(rows), bool)
     for at, payload in enumerate(payloads.to_pylist()):
         try:
             texts.append(None if payload is None else normalized(payload, notation))
         except UndecodableError as error:
-            reasons[int(rows[at])], readable[at] = str(error), False
+            reasons[int(rows[at])] = str(error)
+            readable[at] = False
     return pa.array(texts, pa.binary()), readable
 
 
@@ -260,7 +267,8 @@ def _fields(records: pa.Array, written: Kind, wanted: Kind) -> list[pa.Array]:
 
 def _conformed(values: pa.Array, written: Kind, wanted: Kind) -> pa.Array:
     """Convert a writer's values to a column's type. Raises ValueError unless that is exact."""
-    stored, mask = kinds.arrow_type(wanted), values.is_null() if values.null_count else None
+    stored = kinds.arrow_type(wanted)
+    mask = values.is_null() if values.null_count else None
     if wanted.name == "json" and written.name != "json":
         return converted(values, written, wanted, ())
     if written.name != wanted.name:

@@ -69,7 +69,8 @@ class Registry:
             SchemaError: The registry has no such schema, or the schema is invalid.
             SchemaLookupError: The registry did not answer, or refused.
         """
-        client, shown = self._client, key if isinstance(key, int) else str(UUID(bytes=key))
+        client = self._client
+        shown = key if isinstance(key, int) else str(UUID(bytes=key))
         get: Any = client.get_schema if isinstance(key, int) else client.get_schema_by_guid
         root = None
         if subject and isinstance(key, int):

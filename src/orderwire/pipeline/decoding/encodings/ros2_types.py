@@ -40,7 +40,8 @@ class SuppliedTypes:
 
         One logged schema can cover different payloads, such as those of robots with two releases.
         """
-        found, problem = [], None
+        found = []
+        problem = None
         try:
             found += self._supplied(logged.name)
         except SchemaError as error:

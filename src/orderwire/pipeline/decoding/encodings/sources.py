@@ -42,7 +42,9 @@ class SchemaSources:
         types: TypeFiles = (),
     ) -> None:
         self.known: dict[Reference, Schema | str] = {}
-        self._log, self._unframed, self._decode_keys = LogSchemas(client), unframed, decode_keys
+        self._log = LogSchemas(client)
+        self._unframed = unframed
+        self._decode_keys = decode_keys
         values = _by_id(value_files)
         ros2 = {key: file for key, file in values.items() if file.suffix.lower() in SUFFIXES}
         self._types = SuppliedTypes([*paths_of(types), *ros2.values()])

@@ -13,7 +13,8 @@ class Layout:
     """One struct of a record's type."""
 
     def __init__(self, struct: Kind, *, is_nested: bool) -> None:
-        self.struct, self._is_nested = struct, is_nested
+        self.struct = struct
+        self._is_nested = is_nested
         self._record: dict[str, Any] = {}
         self._folded = Counter[str]()
 

@@ -157,7 +157,8 @@ class Inference:
         if NOT_TEXT.search(name):
             return None
         struct = layout.struct
-        value, own = record[name], name if name in struct.fields else None
+        value = record[name]
+        own = name if name in struct.fields else None
         field = layout.spellings.get(name.lower(), name)
         if field == name or layout.is_ambiguous(name, record):
             return own

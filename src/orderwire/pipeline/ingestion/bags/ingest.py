@@ -56,7 +56,8 @@ from orderwire.trace.locations import Location, files_under, locate, remove_fold
 
 _LOG = logging.getLogger(__name__)
 
-TASK_BYTES_MIN, TASK_BYTES_MAX = 1 << 20, 32 << 20
+TASK_BYTES_MIN = 1 << 20
+TASK_BYTES_MAX = 32 << 20
 ROUND_BYTES_PER_CORE = 2 << 30
 """Limits the staged data, and the work that a crash can undo."""
 _ROW_BYTES = 100
@@ -107,7 +108,8 @@ def ingest_files(
         raise OptionError("ingesting files needs a session with its own JVM")
     paths, folders = _find([files] if isinstance(files, str | PathLike) else files)
     type_files = paths_of(types)
-    known, robot = find_types(type_files), robot_name(robot)
+    known = find_types(type_files)
+    robot = robot_name(robot)
     sources = SchemaSources({}, types=type_files)
     prepare_executors(spark, "lz4", "mcap", "zstandard")
     staging = lake.root / "_staging" / "bags" / uuid.uuid4().hex
@@ -247,7 +249,8 @@ class _Run:
                 _LOG.warning("%s", cut_notice(path, layout.cut_at))
             sizes = [block.size for block in layout.blocks]
             for blocks in groups_of(layout.blocks, sizes, task_bytes) if layout.identity else ():
-                folder, defined = self.staging / str(len(shares)), layout.counts is not None
+                folder = self.staging / str(len(shares))
+                defined = layout.counts is not None
                 shares.append(Share(path, layout.identity, blocks, defined, folder, compressed))
         sizes = [sum(block.size for block in share.blocks) for share in shares]
         yield from map(list, groups_of(shares, sizes, ROUND_BYTES_PER_CORE * cores))
@@ -398,7 +401,8 @@ class _Run:
         works = []
         for path, contents in self.contents.items():
             assert self._live is not None
-            layout, topics = self.layouts[path], self.topics_of(path)
+            layout = self.layouts[path]
+            topics = self.topics_of(path)
             if reconcile(str(path), layout, self.read[path], self.skipped[path]):
                 continue
             tables = {topic: table_of(topic) for topic in topics.values()}

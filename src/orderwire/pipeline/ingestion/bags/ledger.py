@@ -115,7 +115,8 @@ class Ledger:
         self, wanted: Mapping[str, Collection[str]], cuts: Mapping[str, int]
     ) -> Iterator[tuple[str, str, set[str]]]:
         """Yield table, application and blocks of each commit to make, and count it as made."""
-        commits, new = [], {}
+        commits = []
+        new = {}
         for table, blocks in wanted.items():
             left = set(blocks) - self._held[table]
             # An interrupted commit is repeated under its own id: it may have left dead letters.

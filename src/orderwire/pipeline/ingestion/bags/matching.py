@@ -95,7 +95,8 @@ class StagePrints:
         schema = pa.schema([*fields, TIME, METADATA.field("_offset"), *FILE_COLUMNS, *NAME_COLUMNS])
         wanted = (pc.field("_robot") == self.robot) & pc.field(TIME.name).is_valid()
         if self.live_us is not None:
-            time_us, (first, last) = pc.field(TIME.name).cast(pa.int64()), self.live_us
+            time_us = pc.field(TIME.name).cast(pa.int64())
+            (first, last) = self.live_us
             wanted &= pc.field("_log_time_ns").is_null() & (time_us >= first) & (time_us <= last)
         for batch in file_batches(file.path, schema, file.partition):
             rows = pa.table(batch).filter(wanted)
@@ -150,7 +151,8 @@ def recorded_live(messages: Iterable[Print], live: Iterable[Print]) -> Iterator[
     for message in sorted(each for each in messages if each.digest in times):
         groups[message.digest].append(message)
     for digest, equal in groups.items():
-        unpaired, tolerance_us = times[digest], _tolerance_us(equal)
+        unpaired = times[digest]
+        tolerance_us = _tolerance_us(equal)
         for message in equal:
             while unpaired and unpaired[-1] < message.time_us - tolerance_us:
                 unpaired.pop()

@@ -62,16 +62,19 @@ def check(
 
     With `retry`, first delete their dead letters, so that those messages count as lost.
     """
-    dead_table, removal = table + DEAD_SUFFIX, removals(lake, table)
+    dead_table = table + DEAD_SUFFIX
+    removal = removals(lake, table)
     lake.declare(dead_table)
     erased = {key for key, each in blocks.items() if each.block in removal.blocks}
     erased.update(key for plan in removal.plans for key in plans.get(plan, ()) if key in blocks)
     if retry:
         yield from _delete_letters(lake, dead_table, blocks, plans, erased)
     counts = yield from count_rows(lake, {table: blocks, dead_table: blocks})
-    rows, letters = counts[table], counts[dead_table]
+    rows = counts[table]
+    letters = counts[dead_table]
     missing = {key: each.messages - rows[key] - letters[key] for key, each in blocks.items()}
-    held, undone = set[str](), set[str]()
+    held = set[str]()
+    undone = set[str]()
     for plan, digests in plans.items():
         by_file = defaultdict(list)
         for key in blocks.keys() & digests:

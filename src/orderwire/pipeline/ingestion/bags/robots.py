@@ -42,7 +42,9 @@ class Robot:
     """The `robot` of one ingest of files. Its methods raise PipelineError."""
 
     def __init__(self, lake: Lake, name: str, staging: Location) -> None:
-        self._lake, self._name, self._staging = lake, name, staging
+        self._lake = lake
+        self._name = name
+        self._staging = staging
         report = find_gaps(lake, sources=name)
         self.has_live_rows = any(each.rows for each in report.coverage)
         self._pending = [gap for gap in report.gaps if gap.state == "pending" and gap.source]
@@ -127,7 +129,8 @@ class Robot:
             compared_ns = next(unchanged, self._compared_ns)
             names = self._name, full_name(self._name, topic), table
             topics.append(Backfill(*names, *span, rows, compared_ns))
-        (partition, _), now_ms = everything[0].block, time_ns() // NS_PER_MS
+        (partition, _) = everything[0].block
+        now_ms = time_ns() // NS_PER_MS
         entry = BagEntry(self._name, tuple(topics), partition, now_ms, is_bridged)
         BAGS.store(self._lake, name, entry)
 

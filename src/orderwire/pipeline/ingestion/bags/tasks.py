@@ -109,7 +109,8 @@ def _divide(file: BagFile, share: Share, finished: set[str], planned: set[str]) 
         if not share.folder.parent.is_dir():
             raise LakeError(f"an executor cannot see {share.folder.parent}. {NOT_SHARED}")
         share.folder.mkdir(exist_ok=True)
-    report, definitions = Divided(), Definitions()
+    report = Divided()
+    definitions = Definitions()
     rows: dict[int, list[tuple[Any, ...]]] = defaultdict(list)
     for block in share.blocks:
         try:
@@ -185,7 +186,8 @@ def _runs(
     If the file has grown, an earlier plan has a part of the block, which must end there again.
     """
     while messages:
-        content, known = hashlib.sha256(identity.encode()), None
+        content = hashlib.sha256(identity.encode())
+        known = None
         for count, (each, _) in enumerate(messages, 1):
             topic = definitions.channel(each.channel_id).topic.encode()
             content.update(_ROW.pack(each.sequence, each.log_time, len(topic), len(each.data)))

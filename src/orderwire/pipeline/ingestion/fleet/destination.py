@@ -86,7 +86,8 @@ class Fleet(Destination):
 
     def open(self, planner: Planner) -> None:
         """Check that the tables are as they were left, and give them the last batch."""
-        self.planner, self._tables = planner, {}
+        self.planner = planner
+        self._tables = {}
         last = planner.journal.last
         creators = dict(last.fleet.creators) if last and last.fleet else {}
         self._routes = Routes(self.lake, self.schemas, self._tables, self._open_table, creators)
@@ -133,7 +134,8 @@ class Fleet(Destination):
     def _retry_refused(self, topics: Collection[str]) -> None:
         """Stage these topics' refused records again, as a batch without new offsets."""
         if files := dead_letters.files_by_topic(self.lake, REFUSED, topics):
-            batch, number = self.planner.plan({}), self.planner.journal.claim()
+            batch = self.planner.plan({})
+            number = self.planner.journal.claim()
             parts = [Input(each, self.planner.shared) for each in letters_of(files)]
             staged = self._divide(batch, number, parts)
             self._commit(batch, number, {**staged, REFUSED: staged.get(REFUSED, {})}, tuple(files))
@@ -166,7 +168,8 @@ class Fleet(Destination):
         task_rows_min = 1 + min(shares.TASK_ROWS_MIN, self._rows_max // 8) // cores
         parts = shares.divide(client, batch.ranges, batch.estimated_bytes, cores, task_rows_min)
         parts = self.planner.without_known(parts)
-        shared, kept = self.planner.shared, self.planner.record_filter
+        shared = self.planner.shared
+        kept = self.planner.record_filter
         tables = self._divide(batch, number, [Input(each, shared, kept=kept) for each in parts])
         size = sum(sum(files.values()) for files in tables.values())
         fitting = 1 + batch.size * ROUND_BYTES_PER_CORE // (size + 1)
@@ -274,7 +277,8 @@ class Fleet(Destination):
         """Raise LakeError if a table lacks its finished batch, or has an unknown one."""
         others = set(self.lake.tables()) - {*finished, *pending}
         for name in sorted({*finished, *pending, *filter(self._is_ours, others)}):
-            table, expected = self._open_table(name), finished.get(name)
+            table = self._open_table(name)
+            expected = finished.get(name)
             held = table.held
             if held != expected and (held is None or held != pending.get(name)):
                 self.planner.journal.check_fence()
@@ -293,7 +297,9 @@ class Fleet(Destination):
 
     def _migrate(self, ledger: fleet_migration.Ledger) -> None:
         """Continue from the ledger of 0.4.0, and finish its last batch."""
-        planner, lake, done = self.planner, self.lake, {}
+        planner = self.planner
+        lake = self.lake
+        done = {}
         ends = ledger.unfinished()
         for name in lake.tables() if ledger.finished < ledger.batch else ():
             if lake.recorded(name, fleet_migration.APPLICATION) == ledger.batch:
@@ -306,7 +312,8 @@ class Fleet(Destination):
         planner.journal.topics |= ledger.states()
         planner.journal.number_after(ledger.batch)
         planner.survey({where.topic for where in ends}, lambda _: None)
-        bounds, left = named(planner.surveyed.bounds), {}
+        bounds = named(planner.surveyed.bounds)
+        left = {}
         for where, end in ends.items():
             if where not in bounds:
                 if not planner.recovery.skip_gaps:

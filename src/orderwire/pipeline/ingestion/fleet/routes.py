@@ -82,7 +82,8 @@ class Routes:
 
     def _open_for_source(self, source: str, new: Collection[str]) -> set[str]:
         """Open none if they exceed the source's limit. Return the names that are in use."""
-        creator, in_use = zlib.crc32(source.encode()), set[str]()
+        creator = zlib.crc32(source.encode())
+        in_use = set[str]()
         if new and Counter(self.creators.values())[creator] + len(new) > TABLES_MAX:
             _LOG.warning("%s gets no new tables, because it needs over %d", source, TABLES_MAX)
             return in_use

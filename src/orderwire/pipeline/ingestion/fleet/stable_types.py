@@ -69,7 +69,8 @@ def _part(kind: Kind, path: _Path) -> Kind:
 def _with_part(kind: Kind, path: _Path, part: Kind) -> Kind:
     if not path:
         return part
-    step, rest = path[0], path[1:]
+    step = path[0]
+    rest = path[1:]
     if step is None:
         return structs.replace(kind, element=kind.element and _with_part(kind.element, rest, part))
     if step not in kind.fields:

@@ -64,9 +64,12 @@ class FleetTable:
         trim_headers: bool,
     ) -> None:
         """Check the table, and finish its last commit. Raises PipelineError."""
-        self._landing, self._declared, self._totals = landing, declared, totals
+        self._landing = landing
+        self._declared = declared
+        self._totals = totals
         self._trim_headers = trim_headers
-        lake, accept = landing.lake, recovery.accept_deleted_rows
+        lake = landing.lake
+        accept = recovery.accept_deleted_rows
         check_table_name(lake, landing.table)
         with landing.locked():
             landing.open_for_appends(declared)
@@ -100,7 +103,8 @@ class FleetTable:
 
     def preparing(self, change: Change, number: int) -> Steps[Prepared]:
         """Decode the records, and give the table the columns that they need."""
-        landing, journal = self._landing, self.journal
+        landing = self._landing
+        journal = self.journal
         journal.check_unchanged()
         landing.keeps_types = change.keeps_types
         if not landing.target.is_current():
@@ -124,7 +128,8 @@ class FleetTable:
 
     def append(self, prepared: Prepared) -> None:
         """Commit the rows and then the dead letters. The record must have been stored."""
-        landing, journal = self._landing, self.journal
+        landing = self._landing
+        journal = self.journal
         record, schema, staged = prepared
         landing.target.check_columns()
         append = partial(landing.lake.append_files, landing.table, schema, lambda _: staged.files)
@@ -144,7 +149,8 @@ class FleetTable:
 
         Returns those that have a record. Their writer can commit them until the next commit.
         """
-        journal, lake = self.journal, self.journal.lake
+        journal = self.journal
+        lake = self.journal.lake
         recorded = []
         for name in self._names:
             committed = (journal.newest, lake.recorded(name, APPLICATION))

@@ -35,7 +35,8 @@ DIVIDED_BYTES = 32 << 20
 """Records that a task divides at once. Each table gets one extent of them."""
 REFUSED = "orderwire_refused"
 """A table without rows. Its dead letters are the records that have no table, for these reasons:"""
-TOO_MANY_TABLES, TABLE_IN_USE = "too_many_tables", "table_in_use"
+TOO_MANY_TABLES = "too_many_tables"
+TABLE_IN_USE = "table_in_use"
 
 
 class Group(NamedTuple):
@@ -95,7 +96,8 @@ class Divide:
         self, records: pa.RecordBatch, file: StagedWriter, unrouted: dict[str, set[Group]]
     ) -> None:
         origins, origin_of_row = self._origins(records)
-        tables, reasons = [], []
+        tables = []
+        reasons = []
         for topic, group in origins:
             tables.append(self.routes.get(group, REFUSED))
             reasons.append(TABLE_IN_USE if group in self.in_use else TOO_MANY_TABLES)

@@ -92,7 +92,8 @@ def divide(folder: Location, options: ImportOptions, file: TextFile) -> Divided:
 
 
 def _head(lines: Iterator[str]) -> list[str]:
-    head, characters = [], 0
+    head = []
+    characters = 0
     for line in islice(lines, HEAD_LINES):
         head.append(line)
         characters += len(line)
@@ -137,6 +138,7 @@ def _in_blocks(entries: Iterator[tuple[Context, Entry]]) -> Iterator[Sections]:
         characters += len(entry[2])
         if characters >= BLOCK_CHARACTERS:
             yield sections
-            sections, characters = [], 0
+            sections = []
+            characters = 0
     if sections:
         yield sections

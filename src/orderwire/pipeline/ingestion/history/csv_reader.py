@@ -35,7 +35,8 @@ class CsvReader(RowReader):
     def read(self, context: Context, text: str) -> list[Row]:
         """See `Reader.read`."""
         if context is not self._context:
-            self._columns, self._context = self._columns_of(context), context
+            self._columns = self._columns_of(context)
+            self._context = context
         columns = self._columns
         written = cells_of(text, self.dialect.delimiter)
         if (
@@ -72,7 +73,8 @@ class CsvReader(RowReader):
         return self._cached_value(cell)
 
     def _any_value(self, cell: str) -> Value:
-        marks, comma = self.dialect.decimal_marks, self.options.decimal_comma
+        marks = self.dialect.decimal_marks
+        comma = self.options.decimal_comma
         is_text = self._columns.measurement is not None and self.dialect.delimiter == ","
         plain = cell if is_text else respelled(cell, marks, decimal_comma=comma)
         number, text = number_and_text(bare_value(plain))
@@ -93,7 +95,8 @@ class CsvReader(RowReader):
 
     def _fit(self, cells: list[str | None]) -> None:
         """Home Assistant leaves out the cells of attributes that an entity does not have."""
-        columns, count = self._columns, len(self._columns.names)
+        columns = self._columns
+        count = len(self._columns.names)
         missing = range(len(cells), count)
         are_optional = columns.value is not None and set(missing) <= set(columns.others)
         if any(cells[count:]) or (missing and not are_optional):

@@ -80,7 +80,8 @@ def decode(folder: Location, options: ImportOptions, now_us: int, block: Block) 
             rows, error = _read(reader, context, text)
             for each in earlier:
                 if rows and each.differs(context, text, rows):
-                    rows, error = [], LineError(_IMPORTED_BEFORE, each.reader.options.as_flags())
+                    rows = []
+                    error = LineError(_IMPORTED_BEFORE, each.reader.options.as_flags())
             if error:
                 report.tally.refused.add(error, line, span)
             elif rows:

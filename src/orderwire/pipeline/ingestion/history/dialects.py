@@ -111,13 +111,15 @@ def _with_delimiter(
 
 def _named_header(rows: list[list[str]], time_fields: Sequence[str]) -> tuple[int, int] | None:
     """Return the indexes of the header and of its time. A title may have such a name too."""
-    found, width = None, 0
+    found = None
+    width = 0
     for at, names in enumerate(rows[: TITLE_LINES_MAX + 1]):
         if found and any(has_date(cell) or is_number(cell) for cell in names[found[1] :][:1]):
             break
         time = time_columns(names, time_fields) if could_be_header(names) else []
         if time and (len(names) > width or width == 2):
-            found, width = (at, time[0]), len(names)
+            found = (at, time[0])
+            width = len(names)
     return found
 
 

@@ -20,7 +20,8 @@ Entry = tuple[int, int, str]
 """The number of its first line, the count of its lines, and its text."""
 _ANNOTATIONS = ("#group", "#datatype", "#default")
 _STATEMENT = re.compile(r"CREATE (DATABASE|RETENTION POLICY) ")
-_DATABASE, _POLICY = "# CONTEXT-DATABASE:", "# CONTEXT-RETENTION-POLICY:"
+_DATABASE = "# CONTEXT-DATABASE:"
+_POLICY = "# CONTEXT-RETENTION-POLICY:"
 
 
 class Context(NamedTuple):
@@ -49,11 +50,14 @@ class Splitter:
 
     def entries(self, lines: Iterable[str]) -> Iterator[tuple[Context, Entry]]:
         """Raises FileError."""
-        quotes, is_data = None, self._is_json_data
+        quotes = None
+        is_data = self._is_json_data
         if self._dialect.syntax == "csv":
-            quotes, is_data = quoting.csv_quoting(self._dialect.delimiter), self._is_csv_data
+            quotes = quoting.csv_quoting(self._dialect.delimiter)
+            is_data = self._is_csv_data
         elif self._dialect.syntax == "line protocol":
-            quotes, is_data = quoting.LINE_PROTOCOL_QUOTING, self._is_point
+            quotes = quoting.LINE_PROTOCOL_QUOTING
+            is_data = self._is_point
         for span, text in quoting.joined(lines, quotes):
             try:
                 if text.strip(" \t\r\n\x1a") and is_data(text):
@@ -104,7 +108,8 @@ class Splitter:
 
     def _is_later_header(self, text: str) -> bool:
         """Joined files and restarted loggers repeat the header, perhaps with other columns."""
-        name, header = self._dialect.time_name, self._context.header
+        name = self._dialect.time_name
+        header = self._context.header
         if name.lower() not in text.lower():
             return False
         with suppress(LineError):

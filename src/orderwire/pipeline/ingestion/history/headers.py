@@ -117,7 +117,8 @@ def columns_of(
         grouped: The columns of InfluxDB's annotation `#group`.
     """
     _check_names(names)
-    columns, left = Columns(names, time), _Unassigned(names, time)
+    columns = Columns(names, time)
+    left = _Unassigned(names, time)
     if "_measurement" in names:
         left.take_exactly(*_FLUX)
         columns.measurement = names.index("_measurement")
@@ -128,7 +129,8 @@ def columns_of(
         columns.series = left.take_exactly(*grouped)
     elif list(names[:3]) == ["name", "tags", "time"]:
         left.take_exactly("name", "tags")
-        columns.measurement, columns.tag_set = 0, 1
+        columns.measurement = 0
+        columns.tag_set = 1
     else:
         left.take_exactly(*in_topic, *_OWN)
         _assign_usual(columns, left)

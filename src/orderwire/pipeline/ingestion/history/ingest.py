@@ -179,7 +179,9 @@ class _Run:
     ) -> list[Waiting]:
         """Return the last block's readings, because the next round may continue their last time."""
         make_folder(folder)
-        waiting, heads, reports = [], [], self._decode(blocks, folder)
+        waiting = []
+        heads = []
+        reports = self._decode(blocks, folder)
         for block, report in zip(blocks, reports, strict=True):
             self.files[block.file].tally.extend(report.tally)
             if report.waiting:
@@ -222,7 +224,8 @@ class _Run:
         return list(reports.values())
 
     def _commit(self, waiting: Sequence[Waiting]) -> None:
-        lake, table = self.lake, self.table
+        lake = self.lake
+        table = self.table
         reports: list[Matched] = []
 
         def write(folder: Location) -> list[Location]:
@@ -253,7 +256,8 @@ class _Run:
         bounds = {path: bounds_ms(file, kinds.TIME.name) for path, file in table.files.items()}
         found = []
         for period in periods:
-            first_ms, last_ms = period.first_us // _US_PER_MS, period.last_us // _US_PER_MS
+            first_ms = period.first_us // _US_PER_MS
+            last_ms = period.last_us // _US_PER_MS
             files = [
                 path
                 for path, own in bounds.items()

@@ -75,7 +75,8 @@ class Matched(NamedTuple):
 def write_waiting(readings: pa.Table, folder: Location, origin: Location) -> Waiting:
     """Write at least one row with the columns of `READINGS`."""
     readings = readings.sort_by(TIME.name)
-    rows, size = len(readings), readings.nbytes
+    rows = len(readings)
+    size = readings.nbytes
     path = folder / f"{uuid.uuid4().hex}.parquet"
     with open_output(path) as output:
         group_rows = max(1, rows * _GROUP_BYTES // size)
@@ -129,7 +130,8 @@ def _new_rows(period: Period) -> tuple[pa.Table, np.ndarray]:
     wanted = _distinct(_identities(readings))
     starts_place = _changes(readings.select(_PLACE))
     places = readings.select(_PLACE).filter(starts_place)
-    same_value, same_place = np.zeros(len(wanted), int), np.zeros(len(places), int)
+    same_value = np.zeros(len(wanted), int)
+    same_place = np.zeros(len(places), int)
     for stored in _stored_rows(period, wanted):
         same_value += _counts(wanted, stored, _IDENTITY)
         same_place += _counts(places, stored, _PLACE)
@@ -198,13 +200,15 @@ def _stored_rows(period: Period, wanted: pa.Table) -> Iterator[pa.Table]:
     condition = _within(period)
     for name in ("topic", "tag"):
         condition &= pc.field(name).isin(wanted[name].unique())
-    batches, size = [], 0
+    batches = []
+    size = 0
     for batch in _scan(period.stored, condition):
         batches.append(batch)
         size += batch.nbytes
         if size >= PERIOD_BYTES:
             yield _identities(pa.Table.from_batches(batches))
-            batches, size = [], 0
+            batches = []
+            size = 0
     if batches:
         yield _identities(pa.Table.from_batches(batches))
 

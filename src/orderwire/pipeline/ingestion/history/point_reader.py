@@ -34,7 +34,8 @@ class PointReader(Reader):
         # Another retention policy usually has means of the same series.
         policy = "" if context.retention_policy in _DEFAULT_POLICIES else context.retention_policy
         topic = self.topic_of(named, "" if self.options.topic else context.database, policy)
-        time_us, tags = self.time_of(point.time), tuple(point.tags)
+        time_us = self.time_of(point.time)
+        tags = tuple(point.tags)
         rows: list[Row] = []
         for field, value in point.fields:
             tag = checked_name(self._tag_of(point.measurement, tags, field))

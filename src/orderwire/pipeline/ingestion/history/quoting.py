@@ -25,7 +25,8 @@ class Quoting(NamedTuple):
 
 def csv_quoting(delimiter: str) -> Quoting:
     """Return the patterns for CSV."""
-    mark, inside = re.escape(delimiter), r'(?:[^"]++|"")*+'
+    mark = re.escape(delimiter)
+    inside = r'(?:[^"]++|"")*+'
     cell = rf'(?: *+"{inside}" *|(?! *+")[^{mark}]*+)'
     opens = rf'(?:{cell}{mark})*+ *+"{inside}'
     return Quoting(*map(re.compile, (opens, inside, rf'" *(?:{mark}|\s*+\Z)')))

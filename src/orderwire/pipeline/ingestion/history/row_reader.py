@@ -74,7 +74,8 @@ class RowReader(Reader):
     def _stored(self, cells: dict[str, Any]) -> tuple[float | None, str | None, bytes | None]:
         """Read the columns `number`, `text` and `bytes` of an exported tag table."""
         number, other = self.value_of(cells.get("number"))
-        text, encoded = cells.get("text"), cells.get("bytes")
+        text = cells.get("text")
+        encoded = cells.get("bytes")
         if text is None and number is None:
             text = other
         try:

@@ -124,7 +124,8 @@ class TimeReader:
         if (found := _WRITTEN.fullmatch(" ".join(text.split()))) is None:
             raise ValueError(text)
         parts = dict(zip(self._order(found), found.group("first", "second", "third"), strict=True))
-        year, month = int(parts["y"]), _month(parts["m"])
+        year = int(parts["y"])
+        month = _month(parts["m"])
         if month > len(_MONTHS) and self._options.date_order:
             raise LineError("the date in {} has no such month; check --date-order", text)
         if len(parts["y"]) == 2:

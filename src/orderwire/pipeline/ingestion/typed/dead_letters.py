@@ -35,7 +35,8 @@ def publish_last(journal: Journal) -> int:
     last = journal.last
     if last is None or not (last.dead_letters or last.retried):
         return 0
-    lake, table = journal.lake, journal.table
+    lake = journal.lake
+    table = journal.table
     folder = fleet_files.folder_for(lake, table + SUFFIX, last)
     return _publish(lake, table, APPLICATION, last.batch, folder, last.dead_letters, last.retried)
 
@@ -164,7 +165,8 @@ def _batch_of(state: IngestCommit) -> int:
 
 def _remove_undone(journal: Journal, states: Mapping[str, IngestCommit]) -> None:
     """After a restore or a removal of the typed table, later records are decoded again."""
-    lake, table = journal.lake, journal.table + SUFFIX
+    lake = journal.lake
+    table = journal.table + SUFFIX
     oldest = min(map(_batch_of, states.values()))
     later = lake.files_where(table, lambda f: f.get("max.batch") is None or f["max.batch"] > oldest)
     wanted = ds.field("topic").isin(list(states)) & (ds.field("batch") > oldest)

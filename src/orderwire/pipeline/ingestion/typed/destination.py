@@ -103,7 +103,8 @@ class TypedTable(Landing, Destination):
         """See `Destination.open`. It also applies new declarations."""
         self.planner = planner
         self._open_target()
-        journal, accept = planner.journal, planner.recovery.accept_deleted_rows
+        journal = planner.journal
+        accept = planner.recovery.accept_deleted_rows
         added = dead_letters.resume(journal, accept_deleted_rows=accept)
         planner.totals.rows[self.dead_table] += added
         remove_folder(self.lake.path(self.table) / STAGING)
@@ -114,7 +115,8 @@ class TypedTable(Landing, Destination):
 
     def add_topics(self, plans: Mapping[str, Resume]) -> None:
         """Match the topics' dead letters to their positions, and retry them on request."""
-        planner, states = self.planner, {topic: plan.state for topic, plan in plans.items()}
+        planner = self.planner
+        states = {topic: plan.state for topic, plan in plans.items()}
         with self.lake.files_lock(self.dead_table):
             planner.totals.rows[self.dead_table] += dead_letters.reconcile_topics(
                 planner.journal, states, accept_deleted_rows=planner.recovery.accept_deleted_rows
@@ -200,8 +202,10 @@ class TypedTable(Landing, Destination):
 
     def _commit(self, batch: Batch, retried: Mapping[str, list[str]]) -> None:
         """Commit the records of a batch, or else these files of dead letters per topic."""
-        planner, upsert = self.planner, self.target.upsert
-        number, topics = planner.journal.claim(), batch.topics or sorted(retried)
+        planner = self.planner
+        upsert = self.target.upsert
+        number = planner.journal.claim()
+        topics = batch.topics or sorted(retried)
         planner.journal.check_fence()
         self._staged_letters = 0
         task = self._task(number, topics)
@@ -240,7 +244,8 @@ class TypedTable(Landing, Destination):
         planner.totals.rows[self.dead_table] += dead_letters.publish_last(planner.journal)
 
     def _task(self, number: int, topics: Sequence[str]) -> DecodeTask:
-        planner, target = self.planner, self.target
+        planner = self.planner
+        target = self.target
         is_named = kinds.NAME_COLUMNS[0].name in target.columns.names
         is_named |= self._format.mixes_topics
         is_named |= not planner.shared.isdisjoint(planner.states)
@@ -280,7 +285,8 @@ class TypedTable(Landing, Destination):
         ranges = defaultdict(list)
         for each in batch.ranges:
             ranges[each.topic].append(each)
-        kind, done = task.kind, dict[str, _Rows]()
+        kind = task.kind
+        done = dict[str, _Rows]()
         while left := [topic for topic in ranges or retried if topic not in done]:
             self._staged_letters = sum(sum(each.dead_letters.values()) for each in done.values())
             for topic in left:
@@ -307,7 +313,8 @@ class TypedTable(Landing, Destination):
     ) -> _Rows:
         """Decode one topic, and choose the records that replace their keys' rows."""
         chooser = Chooser(self.target, self.planner.states[topic], task.batch)
-        ends, again = {each.partition: each.end for each in ranges}, set[tuple[int, int]]()
+        ends = {each.partition: each.end for each in ranges}
+        again = set[tuple[int, int]]()
         while True:
             rereads = chooser.rereads(self._client, again, self.planner.surveyed.bounds[topic])
             kind, reports, files, letters, dead = staged = self.stage(task, [*parts, *rereads])
@@ -368,8 +375,12 @@ class TypedTable(Landing, Destination):
             )
 
     def _appender(self, decoded: _Rows) -> Append:
-        lake, table = self.lake, self.table
-        kind, schema, files, upserts = decoded.kind, decoded.schema, decoded.files, None
+        lake = self.lake
+        table = self.table
+        kind = decoded.kind
+        schema = decoded.schema
+        files = decoded.files
+        upserts = None
         if decoded.upserts:
             upserts = replace(decoded.upserts[0], others=tuple(decoded.upserts[1:]))
         if self.options.transform is None:

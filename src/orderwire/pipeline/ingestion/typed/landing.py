@@ -97,7 +97,8 @@ def appending(
 
     `reduce` gets the decoded files, and may return fewer records to decode instead.
     """
-    lake, table = landing.lake, landing.table
+    lake = landing.lake
+    table = landing.table
     check_table_name(lake, table)
     with landing.locked():
         landing.open_for_appends(kinds.EMPTY)
@@ -228,7 +229,8 @@ class Landing:
 
     def resume(self) -> None:
         """Continue with the schemas that the table remembers."""
-        target, keys = self.target, self.target.remembered.keys
+        target = self.target
+        keys = self.target.remembered.keys
         if target.is_legacy and kinds.KEY_JSON.name in target.columns.names:
             keys = KeyDecoding(requested=True)
         self.sources.resume(keys)

@@ -71,7 +71,8 @@ class Widen(Rewrite):
 
     def __call__(self, files: Iterable[StoredFile]) -> Rewritten:
         """Rewrite these files."""
-        writer, report = PartitionWriter(self.folder, self.partition_by), Rewritten()
+        writer = PartitionWriter(self.folder, self.partition_by)
+        report = Rewritten()
         try:
             for file, values in files:
                 for batch in self.batches(file, values):

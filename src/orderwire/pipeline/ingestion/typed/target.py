@@ -62,8 +62,11 @@ class Target:
     def __init__(
         self, lake: Lake, name: str, run: RunTasks, partition_by: Sequence[str], upsert: bool
     ) -> None:
-        self.lake, self.name, self.run = lake, name, run
-        self.partition_by, self.upsert = tuple(partition_by), upsert
+        self.lake = lake
+        self.name = name
+        self.run = run
+        self.partition_by = tuple(partition_by)
+        self.upsert = upsert
         self.columns = pa.schema([])
         self.declared = kinds.EMPTY
         self.remembered = remembered.Remembered(remembered.FORMAT_VERSION)
@@ -79,8 +82,10 @@ class Target:
         self._properties: Mapping[str, str] = {}
         if (table := lake.snapshot(name)) is None:
             return
-        about, self.columns = table.metadata(), table.columns
-        self._about, self._properties = about, about.configuration
+        about = table.metadata()
+        self.columns = table.columns
+        self._about = about
+        self._properties = about.configuration
         self.partition_by = tuple(about.partition_columns)
         if about.configuration.get(UPSERT) == "true":
             self.upsert = True
@@ -226,7 +231,8 @@ class Target:
         if version is not None and not wanted.keys() <= self._expected.keys():
             self._check_added(version, table)
         if not table.columns.equals(self._checked):
-            known, found = wanted | self._expected, ownership.column_types(table.columns)
+            known = wanted | self._expected
+            found = ownership.column_types(table.columns)
             self._expected = {path: name for path, name in found.items() if path in known}
 
     def _check_added(self, version: int, table: Snapshot) -> None:
@@ -308,7 +314,8 @@ class Target:
         before: Kind | None = None,
     ) -> Iterator[Widening | None]:
         """Plan the rewrite of `widen` and lock the table's files; None if no type changes."""
-        lake, name = self.lake, self.name
+        lake = self.lake
+        name = self.name
 
         def plan(schema: pa.Schema) -> tuple[pa.Schema, _Changes, Kind]:
             old = before or (self._kind_of(schema) if kind.fields else kinds.EMPTY)
@@ -420,7 +427,8 @@ def _changes(
     stored: pa.Schema, wanted: pa.Schema, to_text: bool, before: Kind, after: Kind
 ) -> tuple[pa.Schema, _Changes]:
     """Return the new schema. `before` and `after` have the types of the records' own columns."""
-    changes, others = {}, {field.name: field for field in wanted}
+    changes = {}
+    others = {field.name: field for field in wanted}
     names = {column: name for name, (column, _) in before.fields.items()}
     for at, column in enumerate(list(stored)):
         other = others.get(column.name, column)
@@ -443,7 +451,8 @@ def _changes(
         (field,) = kinds.arrow_fields(Kind("struct", fields={name: (column.name, new)}))
         field = ownership.with_comments(field, column)
         if not field.equals(column, check_metadata=True):  # or a crash followed the rewrite
-            stored, changes[column.name] = stored.set(at, field), (old, new)
+            stored = stored.set(at, field)
+            changes[column.name] = (old, new)
     return stored, changes
 
 

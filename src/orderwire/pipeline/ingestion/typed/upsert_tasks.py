@@ -51,7 +51,9 @@ class Upsert(Rewrite):
     def __call__(self, files: Iterable[StoredFile]) -> Rewritten:
         """Rewrite those of these files that belong to the batch or hold one of its keys."""
         writer = PartitionWriter(self.folder, self.partition_by, UPSERT_FILE_ROWS)
-        report, kept, replacing = Rewritten(), {}, {}
+        report = Rewritten()
+        kept = {}
+        replacing = {}
         for part in (self, *self.others):
             records = part._records()
             replacing[part.topic] = _keys(records.filter(pc.field("replaces")))
@@ -181,7 +183,8 @@ class Tombstones:
         rows = dataset(staged, METADATA).to_table(names, filter=pc.field("_tombstone"))
         wanted = (pc.field("topic") == self.topic) & pc.field("key").isin(rows["_key"])
         keys = dataset(self.dead, DEAD_LETTERS).to_table(["key"], filter=wanted)["key"]
-        rows, writer = rows.filter(pc.is_in(rows["_key"], keys)), PartWriter(self.folder)
+        rows = rows.filter(pc.is_in(rows["_key"], keys))
+        writer = PartWriter(self.folder)
         rest = ([each] * len(rows) for each in (None, TOMBSTONE_REASON, self.batch))
         writer.write(pa.table([*rows.columns, *rest], DEAD_LETTERS))
         return writer.close()

@@ -140,7 +140,8 @@ class _Graphs:
 
     def is_replaced(self, message: Message, later: Message) -> bool:
         """Return whether a later message is from the same ROS 2 node after a restart."""
-        old, new = self.since(message, message.time_ns), self.since(later, later.time_ns)
+        old = self.since(message, message.time_ns)
+        new = self.since(later, later.time_ns)
         if not (old and new) or participant_of(message.writer) == participant_of(later.writer):
             return False
         started_ns, _ = self._changes[later.topic, later.writer][0]
@@ -152,7 +153,9 @@ class InferredSearch:
     """Takes two Spark jobs per hop. The driver receives one message per edge and writer."""
 
     def __init__(self, windows: Windows, findings: Findings, *, is_exhaustive: bool) -> None:
-        self._windows, self._findings, self._is_exhaustive = windows, findings, is_exhaustive
+        self._windows = windows
+        self._findings = findings
+        self._is_exhaustive = is_exhaustive
         self._graphs = _Graphs(windows)
         self._visited: dict[tuple[object, ...], int] = {}
         """The time up to which each edge has been read."""
@@ -311,7 +314,9 @@ class InferredSearch:
         self, edge: _Edge, messages: list[Message], older: list[Latched]
     ) -> Iterator[_Visit]:
         """Add an edge's messages to the findings, and yield the visits to their nodes."""
-        visit, topic, hops = edge.visit, edge.input.topic, edge.visit.hops + 1
+        visit = edge.visit
+        topic = edge.input.topic
+        hops = edge.visit.hops + 1
         if messages or edge.input.is_recorded:
             self._findings.topics.add((visit.reader.effect, topic))
         if edge.input.is_from_listener and (messages or older):

@@ -27,7 +27,8 @@ class Latched(NamedTuple):
 
     def is_replaced_by(self, later: "Latched") -> bool:
         """Return whether the other is from the same ROS 2 node after a restart."""
-        old, new = self.message, later.message
+        old = self.message
+        new = later.message
         is_restart = participant_of(old.writer) != participant_of(new.writer) and old < new
         return is_restart and bool(self.node) and self.node == later.node
 
@@ -85,9 +86,11 @@ class Request:
 
 def search_latched(windows: Windows, requests: list[Request]) -> None:
     """Answer the requests, with one Spark job per step that has files."""
-    near_ns, far_ns = 0, FIRST_STEP_NS
+    near_ns = 0
+    far_ns = FIRST_STEP_NS
     while requests:
-        unfinished, step = [], []
+        unfinished = []
+        step = []
         for request in requests:
             start_ns, end_ns = request.interval(near_ns, far_ns)
             if request.is_answered or start_ns > end_ns:
@@ -102,7 +105,8 @@ def search_latched(windows: Windows, requests: list[Request]) -> None:
         if step:
             _read(windows, step, near_ns, far_ns)
         requests = unfinished
-        near_ns, far_ns = far_ns, far_ns * STEP_FACTOR
+        near_ns = far_ns
+        far_ns = far_ns * STEP_FACTOR
 
 
 def _read(windows: Windows, requests: list[Request], near_ns: int, far_ns: int) -> None:

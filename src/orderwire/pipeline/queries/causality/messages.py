@@ -155,7 +155,9 @@ class Windows:
     def __init__(
         self, spark: SparkSession, lake: Lake, effects: Collection[Message], within_ns: int
     ) -> None:
-        self.spark, self.within_ns, self._lake = spark, within_ns, lake
+        self.spark = spark
+        self.within_ns = within_ns
+        self._lake = lake
         self._any_table = next(iter(effects)).table
         self._frames: dict[str, DataFrame] = {}
         ends_ns = {at for each in effects for at in (each.time_ns, each.record_ns)}
@@ -280,7 +282,8 @@ def _merged(intervals: Iterable[Interval]) -> list[Interval]:
 
 
 def _may_overlap(file: Mapping[str, Any], start_ns: int, end_ns: int) -> bool:
-    low_ns, high_ns = file.get("min._stamp_ns"), file.get("max._stamp_ns")
+    low_ns = file.get("min._stamp_ns")
+    high_ns = file.get("max._stamp_ns")
     if low_ns is None or high_ns is None or (low_ns <= end_ns and start_ns <= high_ns):
         return True
     try:
@@ -295,7 +298,8 @@ def _may_overlap(file: Mapping[str, Any], start_ns: int, end_ns: int) -> bool:
 def _may_hold(file: Mapping[str, Any], columns: Iterable[str], values: Iterable[Any]) -> bool:
     """Return whether the first of the columns that is not null may have one of the values."""
     for column in columns:
-        low, high = file.get(f"min.{column}"), file.get(f"max.{column}")
+        low = file.get(f"min.{column}")
+        high = file.get(f"max.{column}")
         if low is None or high is None:
             continue
         if "*" in str(low) + str(high):  # a pattern, whose topics are in an earlier column

@@ -17,7 +17,9 @@ class RecordedSearch:
     """Takes two Spark jobs per hop. It stops at a bridge's rows."""
 
     def __init__(self, windows: Windows, findings: Findings, *, is_exhaustive: bool) -> None:
-        self._windows, self._findings, self._is_exhaustive = windows, findings, is_exhaustive
+        self._windows = windows
+        self._findings = findings
+        self._is_exhaustive = is_exhaustive
         self._followed: dict[tuple[Message, int], int] = {}
         """By effect and stream: the sequence number whose causes have been read."""
         self._hops: dict[Message, dict[int, int]] = defaultdict(dict)
@@ -89,7 +91,8 @@ class RecordedSearch:
         messages = sorted(Message(*row) for row in rows.select(*Message._fields).collect())
         found = {(each.stream, each.sequence): each for each in messages}
         for reader, cause in causes:
-            effect, hops = reader.effect, reader.hops + 1
+            effect = reader.effect
+            hops = reader.hops + 1
             message = found.get((cause.stream, cause.sequence))
             shared = parse_shared(cause.topic)
             topic = shared[0] if shared else cause.topic

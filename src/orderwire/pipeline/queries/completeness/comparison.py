@@ -102,7 +102,8 @@ def _compare(rows: DataFrame, job: Job, survey: Survey, *, has_keys: bool) -> Fi
         selected = offsets.with_partitions(rows, survey, has_keys=has_keys)
         records = offsets.records_of(selected, tasks)
         stored.callback(records.persist(StorageLevel.DISK_ONLY).unpersist)
-        absent, logged = offsets.absent_offsets(records, survey), None
+        absent = offsets.absent_offsets(records, survey)
+        logged = None
         if absent.ranges:
             settings = job.source.native_settings()
             read = read_metadata(rows.sparkSession, settings, absent.ranges, survey.subsets)

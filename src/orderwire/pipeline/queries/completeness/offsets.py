@@ -44,7 +44,8 @@ class Absent(NamedTuple):
 
 def extents_of(rows: DataFrame, starting_ms: int | None) -> dict[TopicPartition, Extent]:
     """Return the partitions of the result of `metadata_of`."""
-    offset, time_ms = F.col("offset"), F.col("timestamp_ms")
+    offset = F.col("offset")
+    time_ms = F.col("timestamp_ms")
     found = rows.groupBy(*_PARTITION).agg(
         F.max(offset) + 1,
         F.max_by(time_ms, offset),
@@ -86,7 +87,8 @@ def records_of(rows: DataFrame, tasks: int) -> DataFrame:
 
 def absent_offsets(records: DataFrame, survey: Survey) -> Absent:
     """Compare the result of `records_of` with the log's offsets."""
-    held, absent = _held_offsets(records), Absent([], {})
+    held = _held_offsets(records)
+    absent = Absent([], {})
     corrupt = defaultdict(list)
     for lost in survey.corrupt:
         corrupt[lost.topic, lost.partition].append(Span(lost.start, lost.end - 1))

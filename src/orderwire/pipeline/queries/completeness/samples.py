@@ -116,7 +116,8 @@ def _arrived(
     single: DataFrame, shares: list[Row], partition_counts: Counter[str]
 ) -> dict[Series, list[Span]]:
     """`shares` has a row for each stream in each partition."""
-    arrived, streams = defaultdict(list), {}
+    arrived = defaultdict(list)
+    streams = {}
     spread = {each.stream for each in shares if each.partition != PARTITION}
     for each in shares:
         if each.stream == PLAIN:

@@ -28,8 +28,10 @@ from orderwire.pipeline.log.status_follower import StatusFollower
 from orderwire.pipeline.sequences.spans import NO_TIME
 from orderwire.pipeline.source.selection import NamedTopics, subset_of
 
-CHANGED, DELETED_TOPIC = "changed_topic", "topic_deleted"
-EXPIRED, BEFORE_ACCOUNT = "expired", "before_account"
+CHANGED = "changed_topic"
+DELETED_TOPIC = "topic_deleted"
+EXPIRED = "expired"
+BEFORE_ACCOUNT = "before_account"
 
 
 @dataclass(frozen=True)
@@ -104,7 +106,8 @@ class Survey:
     def __init__(
         self, client: KafkaClient, job: Job, extents: Mapping[TopicPartition, Extent]
     ) -> None:
-        self._client, self._job = client, job
+        self._client = client
+        self._job = job
         self._read_status()
         existing = self._select({where.topic for where in extents})
         partitions = client.partitions(existing)
@@ -114,7 +117,8 @@ class Survey:
         held = [OffsetRange(*where, *at) for where, at in bounds.items() if at.low < at.high]
         self.corrupt = client.lost_offsets(held) if held else []
 
-        starts, changed = self._starts(bounds), self._changed(bounds, extents)
+        starts = self._starts(bounds)
+        changed = self._changed(bounds, extents)
         self.partitions = {}
         for where in bounds.keys() | {each for each in extents if each.topic in self.topics}:
             extent = extents.get(where, Extent())
@@ -124,7 +128,8 @@ class Survey:
             if where not in bounds:
                 doubt = DELETED_TOPIC
             elif where in changed:
-                position, doubt = 0, CHANGED
+                position = 0
+                doubt = CHANGED
             if job.is_caught_up:
                 position = marks.high
             self.partitions[where] = Partition(start, *marks, extent.end, position, doubt)
@@ -139,12 +144,14 @@ class Survey:
             except KafkaException as error:
                 raise BrokerUnavailableError(f"no status records: {error.args[0]}") from None
             clock.after_read(time_ns() // NS_PER_MS, is_complete=not follower.unreadable)
-        self.sources, self.unreadable = follower.fold.sources(), follower.unreadable
+        self.sources = follower.fold.sources()
+        self.unreadable = follower.unreadable
         self.read_ms += clock.offset_ms
 
     def _select(self, with_rows: Collection[str]) -> list[str]:
         """Find the job's Kafka topics, and return those that exist."""
-        job, catalog = self._job, names.Catalog(self._client)
+        job = self._job
+        catalog = names.Catalog(self._client)
         exclusion = Exclusion(job.excluded)
         if job.topics is None:
             found = {it for it in catalog.names if it in with_rows or not it.startswith("_")}
@@ -210,7 +217,9 @@ class Survey:
         self, where: TopicPartition, in_log: int, marks: Watermarks, extent: Extent
     ) -> tuple[int, str | None]:
         """Return the first offset to check, and a reason if earlier ones belong to the table."""
-        source, start, doubt = self._job.source, in_log, None
+        source = self._job.source
+        start = in_log
+        doubt = None
         if source.starts_at_earliest:
             start = 0
         elif source.starting_ms is not None and 0 < in_log <= marks.low:
@@ -229,7 +238,8 @@ class Survey:
         self, bounds: Bounds, extents: Mapping[TopicPartition, Extent]
     ) -> set[TopicPartition]:
         """Return the partitions whose last row came from another log than the present one."""
-        changed, wanted = set(), []
+        changed = set()
+        wanted = []
         for where in bounds.keys() & extents.keys():
             end = extents[where].end
             if end > self.ends[where]:

@@ -47,7 +47,8 @@ _ONE_TASK_ROWS = 300_000
 """Up to here, one task is faster than the additional stages of slices."""
 _SLICES = 40
 """With skewed clocks, a task reads the rows of about three slices: still less than an eighth."""
-_SLICE_ROWS_MIN, _SLICE_ROWS_MAX = 40_000, 400_000
+_SLICE_ROWS_MIN = 40_000
+_SLICE_ROWS_MAX = 400_000
 _CAUSES_PER_ROW = 5
 """Rows with more causes than this count as several."""
 _STATES_MAX = 1_000_000
@@ -220,7 +221,8 @@ def _edges(records: DataFrame, sign: int) -> DataFrame:
     before it in that stream, and one from its own moment.
     """
     listed = records.select("stream", "sequence", "stamp", F.explode("causes").alias("cause"))
-    own, series = "stream, sequence", "cause.stream"
+    own = "stream, sequence"
+    series = "cause.stream"
     ordinary = _edge(own, "cause.stream, cause.sequence")
     to_series = _edge(own, f"{series}, stamp - 1")
     from_series = _edge(f"{series}, stamp", own)

@@ -64,7 +64,8 @@ def _type_ddl(data_type: DataType) -> str:
 
 def declared_fields(schema: StructType, decode: DecodeOptions) -> StructType:
     """Return the columns that are not metadata. Raises OptionError for unusable columns."""
-    metadata, fields = metadata_columns(decode), []
+    metadata = metadata_columns(decode)
+    fields = []
     for name, count in Counter(map(str.lower, schema.names)).items():
         if count > 1:
             raise OptionError(

@@ -130,7 +130,8 @@ def _sample(
                     return
 
     firsts = [each._replace(end=min(each.end, each.start + END_ROWS_MIN)) for each in work.ranges]
-    counts, sizes = Counter[str](), Counter[str]()
+    counts = Counter[str]()
+    sizes = Counter[str]()
     for batch in read(firsts):
         lengths = pc.binary_length(batch["value"]).fill_null(0).to_pylist()
         for topic, length in zip(batch["topic"].to_pylist(), lengths, strict=True):
@@ -138,7 +139,9 @@ def _sample(
             sizes[topic] += length
         yield batch
 
-    heads, tails, ends = [], [], 2 * len(work.ranges)
+    heads = []
+    tails = []
+    ends = 2 * len(work.ranges)
     for whole, first in zip(work.ranges, firsts, strict=True):
         count = max(rows // ends, END_ROWS_MIN)
         if whole.topic in work.shared:

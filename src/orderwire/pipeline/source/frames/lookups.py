@@ -33,7 +33,8 @@ class Lookups:
     """Carries the schema files to the executors. They connect only for a schema that is new."""
 
     def __init__(self, sources: SchemaSources) -> None:
-        self._query, self._sources = uuid.uuid4(), pickle.dumps(sources)
+        self._query = uuid.uuid4()
+        self._sources = pickle.dumps(sources)
 
     @property
     def found(self) -> Found:

@@ -32,7 +32,9 @@ class Narrowing:
     """
 
     def __init__(self, fixed: Kind, decoded: Rows, writers: Sequence[Writer]) -> None:
-        self._fixed, self._decoded, self._writers = fixed, decoded, writers
+        self._fixed = fixed
+        self._decoded = decoded
+        self._writers = writers
         self._is_inferred = fixed.frozen
         self.is_lossy = np.zeros(len(decoded.fields), bool)
         self._reasons: list[str | None] = [None]
@@ -40,7 +42,8 @@ class Narrowing:
 
     def columns(self, oversized: Collection[int]) -> list[pa.Array]:
         """Return the DataFrame's fields. The `oversized` rows have fields that got no column."""
-        table, wanted = self._decoded.fields.drop_columns("_raw"), kinds.arrow_fields(self._fixed)
+        table = self._decoded.fields.drop_columns("_raw")
+        wanted = kinds.arrow_fields(self._fixed)
         given = [(field, table[field.name].combine_chunks()) for field in table.schema]
         rows = np.arange(len(self.is_lossy))
         kept = self._chosen(given, wanted, rows, "$")
@@ -76,7 +79,8 @@ class Narrowing:
         unknown = []
         has_unknown = np.zeros(len(rows), bool)
         for field, values in removed:
-            name, is_set = kinds.field_name(field), _is_valid(values)
+            name = kinds.field_name(field)
+            is_set = _is_valid(values)
             self.is_lossy[rows[is_set]] = True
             if name in typed:
                 reason = f"{path}.{name}: the value has another type than its column"

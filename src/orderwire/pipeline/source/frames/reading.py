@@ -64,7 +64,8 @@ class TypedReading(Reading):
             self._lookups = Lookups(sources)
         origins = {name: column for name, (column, _) in decoding.kind.fields.items()}
         if inferred is not None:
-            decoding, origins = replace(decoding, kind=inferred), {n: n for n in fields.names}
+            decoding = replace(decoding, kind=inferred)
+            origins = {n: n for n in fields.names}
             if fixed is None:
                 self.inferred_columns = {field.name: columns.as_ddl([field]) for field in fields}
         names = tuple(origins.get(name, name.lower()) for name in schema.names)
@@ -88,7 +89,8 @@ class TypedReading(Reading):
 
     def work(self, client: TopicClient, wanted: Sequence[OffsetRange]) -> Work:
         """Add each topic's context, if the format needs one."""
-        work, chosen = super().work(client, wanted), self._decoding.format
+        work = super().work(client, wanted)
+        chosen = self._decoding.format
         if not chosen.needs_context:
             return work
         shared = work.shared if self.options.named else Catalog(client).shared
@@ -115,11 +117,13 @@ class TypedReading(Reading):
         """Yield the rows of a task."""
         self._lookups.forget_failures()
         is_shown = not {ERROR.name, "_raw"}.isdisjoint(self._projection.origins)
-        hidden, first = 0, ""
+        hidden = 0
+        first = ""
         rows = FixedRows(self._decoding, self._lookups, work)
         for table in rows.tables(self.records(client, work, RECORD)):
             if not is_shown and (count := len(table) - table[ERROR.name].null_count):
-                hidden, first = hidden + count, first or self._first_misfit(table)
+                hidden = hidden + count
+                first = first or self._first_misfit(table)
             yield from self._projection.batches(table)
         if hidden:
             _LOG.warning(

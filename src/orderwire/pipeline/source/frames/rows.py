@@ -32,7 +32,8 @@ class TaskRows(RowMaker):
     """Decodes the records of one task, and looks up their schemas itself."""
 
     def __init__(self, decoding: Decoding, lookups: Lookups, work: Work) -> None:
-        self._lookups, self._work = lookups, work
+        self._lookups = lookups
+        self._work = work
         super().__init__(
             replace(
                 decoding,
@@ -76,7 +77,8 @@ class FixedRows(TaskRows):
 
     def rows(self, decoded: Rows) -> pa.Table:
         """Like `RowMaker.rows`, followed by `ERROR`."""
-        fixed, problems = self.decoding.kind, self.decoder.problems
+        fixed = self.decoding.kind
+        problems = self.decoder.problems
         if conflict := kinds.conflict(fixed, self.decoder.kind, columns=True):
             raise UndecodableError(f"in the writer's schema, {conflict}")
         rows = super().rows(decoded)
@@ -101,7 +103,8 @@ class FixedRows(TaskRows):
 
     def _misfits(self, refused: Refused) -> pa.Table:
         """Return rows without fields, with their records in `_raw`."""
-        count, fixed = len(refused.reasons), self.decoding.kind
+        count = len(refused.reasons)
+        fixed = self.decoding.kind
         records = with_names(refused.records.select(range(len(RECORD))), self._work.shared)
         for column in self.decoding.extra:
             if column not in kinds.NAME_COLUMNS:

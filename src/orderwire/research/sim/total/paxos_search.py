@@ -53,7 +53,8 @@ class _Numbered:
 class _Model:
     def __init__(self, kind: type[Register]) -> None:
         self._kind = kind
-        self._registers, self._messages = _Numbered(), _Numbered()
+        self._registers = _Numbered()
+        self._messages = _Numbered()
         self._decisions = 0
         """A bit for each `Decided`."""
         self._responses = dict.fromkeys(VOTERS, 0)
@@ -125,7 +126,9 @@ class _Model:
         in_flight = list(members_of(network))
         running = tuple([self._inspect(each).me for each in registers])
         for at, number in enumerate(registers):
-            before, after, name = registers[:at], registers[at + 1 :], VOTERS[at]
+            before = registers[:at]
+            after = registers[at + 1 :]
+            name = VOTERS[at]
             for index in in_flight:
                 label, new, sent = self._delivery(number, index)
                 if new != number or sent & ~network:

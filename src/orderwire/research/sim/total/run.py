@@ -168,7 +168,8 @@ class _Run:
         self._installed: dict[int, set[ProcessId]] = {}
 
     def run(self, rest_ns: int) -> Outcome:
-        plan, channel = self._plan, self._channel
+        plan = self._plan
+        channel = self._channel
         for process in sorted(self._members):
             self._start(process, joining=False)
         for when, source, mask in plan.messages:
@@ -319,7 +320,8 @@ class _Run:
         if isinstance(indication, Delivered):
             self._checker.note_delivered(process, indication, now)
             self._checker.check_buffers(process)
-            self._put_by_last, self._last_ns = self._channel.put, now
+            self._put_by_last = self._channel.put
+            self._last_ns = now
         elif isinstance(indication, Installed):
             self._record_installed(process, indication.number)
             self._checker.note_installed(process, indication.number)
@@ -350,7 +352,8 @@ def _settings(chance: Random, members: int) -> TotalSettings:
 def _messages(
     chance: Random, members: int, count: int, gap_ns: int, size_max: int | None = None
 ) -> tuple[tuple[int, ProcessId, Destinations], ...]:
-    when, found = 0, []
+    when = 0
+    found = []
     for _ in range(count):
         when += chance.randrange(1, 2 * gap_ns)
         size = chance.randint(1, size_max or members)
@@ -459,7 +462,8 @@ def _with_changes(plan: Plan, seed: int, *, leaves: bool = False) -> Plan:
     members = list(range(plan.settings.members))
     span = max(when for when, _, _ in plan.messages) + 1
     fresh = plan.settings.members
-    when, changes = 0, []
+    when = 0
+    changes = []
     for _ in range(chance.randint(1, 3)):
         when += chance.randrange(span) + SLOT_NS
         leavers = chance.sample(members, chance.randrange(len(members))) if leaves else []
@@ -506,7 +510,8 @@ def leaving(seed: int) -> Plan:
 
 def decimated(seed: int) -> Plan:
     """Loss and joins, while up to all members but one crash. ST only."""
-    plan, replace = leaving(seed), msgspec.structs.replace
+    plan = leaving(seed)
+    replace = msgspec.structs.replace
     changes = [replace(each, crash=each.crash + each.leave, leave=()) for each in plan.changes]
     return replace(plan, settings=replace(plan.settings, unanimous=True), changes=tuple(changes))
 

@@ -54,7 +54,9 @@ class Process:
     """One run of a voter or a client."""
 
     def __init__(self, group: "VoterGroup", name: str) -> None:
-        self._group, self._world, self.name = group, group.world, name
+        self._group = group
+        self._world = group.world
+        self.name = name
         settings = VotingSettings(name=name, voters=group.voters, session_ns=SESSION_NS, relay=name)
         self.service = VotingService(settings, group.chance, self._world.now_ns)
         self.core: TachikawaST | None = None
@@ -106,7 +108,8 @@ class Process:
         for effect in effects:
             if not isinstance(effect, Indicate):
                 names = [group.names[effect.to]] if isinstance(effect, Send) else group.voters
-                source, data = group.address(self.name), encode(effect.pdu)
+                source = group.address(self.name)
+                data = encode(effect.pdu)
                 for peer in group.reached(self.name, [n for n in names if n != self.name]):
                     delay_ns = group.chance.randrange(group.delay_max_ns)
                     peer.after(delay_ns, partial(peer._receive_vote, source, data))
@@ -135,7 +138,8 @@ class Process:
 
     def _write(self) -> None:
         self.after(WRITE_NS, self._write)
-        core, chance = self.core, self._group.chance
+        core = self.core
+        chance = self._group.chance
         if core is not None and (members := core.view.members) and not core.pending:
             count = len(members) if chance.random() < 0.6 else chance.randint(1, len(members))
             chosen = chance.sample(members, count)
@@ -144,7 +148,9 @@ class Process:
             self._apply_st(core.submit(message, self._world.now_ns))
 
     def _apply_st(self, effects: Effects) -> None:
-        core, relay, own = self.core, self.relay, self.service.member
+        core = self.core
+        relay = self.relay
+        own = self.service.member
         assert core is not None
         assert relay is not None
         assert own is not None
@@ -188,7 +194,8 @@ class VoterGroup:
         """Each letter is the name of a process."""
         self.world = World()
         self.chance = stream(seed, "voters")
-        self.voters, self.names = tuple(voters), tuple(voters + clients)
+        self.voters = tuple(voters)
+        self.names = tuple(voters + clients)
         self.make_core = make_core
         self.loss = 0.0
         self.delay_max_ns = ms(2)
@@ -257,7 +264,8 @@ class VoterGroup:
         self._cuts.clear()
         self._in_minority.clear()
         for process in self.running.values():
-            backlog, process.backlog = process.backlog or [], None
+            backlog = process.backlog or []
+            process.backlog = None
             for act in backlog:
                 process.after(0, act)
 

@@ -147,7 +147,8 @@ class _Layout:
 
     def row(self, after: dict[str, Any], *, complete: bool) -> dict[str, str]:
         """Convert a row in place, and return why values are missing from it."""
-        marks, converts = {}, self.converts
+        marks = {}
+        converts = self.converts
         if not self.schema and not after.keys() <= converts.keys():
             for name in after:
                 converts[name] = values.as_plain_json(values.declared_field(self.declared, name))
@@ -156,11 +157,13 @@ class _Layout:
                 continue
             try:
                 if not complete and is_placeholder(value):
-                    after[name], marks[name] = None, UNAVAILABLE
+                    after[name] = None
+                    marks[name] = UNAVAILABLE
                 elif convert := converts[name]:
                     after[name] = convert(value)
             except InexactError as error:
-                after[name], marks[name] = error.nearest, error.reason
+                after[name] = error.nearest
+                marks[name] = error.reason
             except INVALID:
                 raise UndecodableError(
                     f"$.{name}: {str(value)[:_SHOWN_MAX]} does not match the field's type"
@@ -231,10 +234,8 @@ class Changes:
                     raise UndecodableError("not a change of a row: the table was truncated")
                 if event.op == "t":
                     raise _truncation(records.slice(at, 1).to_pylist()[0])
-                keys[at], names[at] = (
-                    self._key(*key, batch),
-                    layout and layout.schema and layout.schema.name,
-                )
+                keys[at] = self._key(*key, batch)
+                names[at] = layout and layout.schema and layout.schema.name
                 if at in reasons:
                     continue
                 if layout:
@@ -277,7 +278,8 @@ class Changes:
                 schema, label = schemas.get(name, (None, ""))
                 source = self._avro(schema) if schema else name
                 for at in group.rows.tolist():
-                    sources[at], payloads[at] = source, (payloads[at] or b"")[group.skip :]
+                    sources[at] = source
+                    payloads[at] = (payloads[at] or b"")[group.skip :]
                     labels[at] = label or None
         return zip(sources, payloads, strict=True), labels
 
@@ -370,7 +372,8 @@ class Changes:
 
 
 def _add_row(batch: _Batch, at: int, layout: _Layout, event: _Event, *, moved: bool) -> None:
-    op, after = event.op, event.after or {}
+    op = event.op
+    after = event.after or {}
     for name in _RESERVED:
         if name in after:
             raise UndecodableError(f"the column name {name} is reserved; exclude or rename it")

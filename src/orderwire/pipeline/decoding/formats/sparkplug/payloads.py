@@ -81,13 +81,15 @@ def _payload_class(text_as_bytes: bool = False) -> Any:
     types = descriptor_pb2.FieldDescriptorProto
     file = descriptor_pb2.FileDescriptorProto(name="sparkplug.proto", syntax="proto3")
     for message_name, fields in _MESSAGES.items():
-        message, choices = file.message_type.add(name=message_name), []
+        message = file.message_type.add(name=message_name)
+        choices = []
         for number, described in enumerate(fields.split(), start=1):
             name, kind = described.lstrip("?*|").split(":")
             label = types.LABEL_REPEATED if described[0] == "*" else types.LABEL_OPTIONAL
             field = message.field.add(name=name, number=number, label=label)
             if kind in _MESSAGES:
-                field.type, field.type_name = types.TYPE_MESSAGE, f".{kind}"
+                field.type = types.TYPE_MESSAGE
+                field.type_name = f".{kind}"
             elif kind == "string" and text_as_bytes:
                 field.type = types.TYPE_BYTES
             else:

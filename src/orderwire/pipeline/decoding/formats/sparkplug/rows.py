@@ -101,7 +101,8 @@ class MetricRows:
         """Return at least one row for each record, or else a reason."""
         rows: list[_Row] = []
         of_row: list[int] = []
-        lossy, reasons = [], {}
+        lossy = []
+        reasons = {}
         for at, record in enumerate(records.to_pylist()):
             try:
                 found, complete = self.rows_of(record)
@@ -222,7 +223,8 @@ class _Message:
                     raise UndecodableError(
                         f"metric {name[:_NAME_SHOWN_MAX]!r}: {error}; {why}"
                     ) from None
-                row["error"], self.complete = str(error), False
+                row["error"] = str(error)
+                self.complete = False
             members = () if metric.template.is_definition else metric.template.metrics
             described = metric.template.parameters or row.keys() & {
                 "properties",

@@ -88,7 +88,8 @@ class Batch:
             columns = [pa.concat_arrays(pair) for pair in pairs]
         if self._readings:
             order = records.argsort(kind="stable")
-            records, columns = records[order], [each.take(order) for each in columns]
+            records = records[order]
+            columns = [each.take(order) for each in columns]
         *fields, times = columns
         topics = self.topics.take(records).dictionary_decode()
         values = pa.StructArray.from_arrays([topics, *fields], fields=kinds.arrow_fields(READING))

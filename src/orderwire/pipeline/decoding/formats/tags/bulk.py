@@ -80,7 +80,8 @@ class BulkReader:
         records = chosen.repeat(counts)
         if tag_lists.null_count:
             is_kept = _mask(tag_lists.is_valid()).repeat(counts)
-            tokens, records = tokens.filter(is_kept), records[is_kept]
+            tokens = tokens.filter(is_kept)
+            records = records[is_kept]
         if not len(records):
             return None
         tags = tag_lists.flatten()
@@ -92,7 +93,9 @@ class BulkReader:
                 own = records[rows]
                 times_us[own] = self._times(tag, tokens.take(rows), recorded_us[own], notes)
                 is_kept[rows] = (times_us[own] == MISSING) | (np.bincount(records)[own] == 1)
-            tags, tokens, records = tags.filter(is_kept), tokens.filter(is_kept), records[is_kept]
+            tags = tags.filter(is_kept)
+            tokens = tokens.filter(is_kept)
+            records = records[is_kept]
         return Leaves(records, tags, *self._values(tokens), times_us[records])
 
     def _parse_layout(self, layout: str) -> list[str] | None:
@@ -111,7 +114,8 @@ class BulkReader:
     def _times(
         self, tag: str, tokens: pa.Array, recorded_us: np.ndarray, notes: Counter[str]
     ) -> np.ndarray:
-        name, zone = self._settings.time_tags[tag], self._settings.time_zone
+        name = self._settings.time_tags[tag]
+        zone = self._settings.time_zone
         texts = pc.ascii_trim(tokens, '"')
         unit = self._settings.unit_of(name)
         times_us = read_times(texts, zone, unit, recorded_us)
@@ -164,7 +168,8 @@ def _cut(payloads: pa.Array) -> tuple[pa.Array, pa.Array, np.ndarray]:
     if any(each in content for each in _SPACE.encode()):
         tokens = pc.ascii_trim(tokens, _SPACE)
     if not (is_value := np.diff(_offsets(tokens)) > 0).all():
-        tokens, spans = tokens.filter(is_value), spans[is_value]
+        tokens = tokens.filter(is_value)
+        spans = spans[is_value]
     last_spans = np.flatnonzero(marks == _END[0])
     counts = np.diff(spans.searchsorted(last_spans, "right"), prepend=0)
     # A layout's pieces lie between its payload's start, its values and its end.
@@ -192,7 +197,8 @@ def _punctuation(content: bytes) -> tuple[np.ndarray, np.ndarray]:
 def _slices(content: bytes, starts: np.ndarray, ends: np.ndarray) -> pa.Array:
     """Return parts of UTF-8 text, which are in order and do not overlap."""
     offsets = np.zeros(2 * len(starts) + 1, np.int32)
-    offsets[1::2], offsets[2::2] = starts, ends
+    offsets[1::2] = starts
+    offsets[2::2] = ends
     buffers = [None, pa.py_buffer(offsets), pa.py_buffer(content)]
     with_gaps = pa.Array.from_buffers(pa.string(), len(offsets) - 1, buffers)
     return with_gaps.take(np.arange(1, len(with_gaps), 2))

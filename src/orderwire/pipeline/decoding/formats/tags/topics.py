@@ -42,7 +42,8 @@ def _unshortened(name: str, prefix: str | None, header: bytes) -> str | None:
     """Any publisher can set the header, so it counts only if it leads to the record's name."""
     if len(header) > FULL_NAME_BYTES_MAX:
         return None
-    start, full = f"{prefix}/" if prefix else "", header.decode(errors="replace")
+    start = f"{prefix}/" if prefix else ""
+    full = header.decode(errors="replace")
     short = topic_name(full)
     names = start + short, topic_name(start + decode(short)), topic_name(start + full)
     return start + full if name in names else None

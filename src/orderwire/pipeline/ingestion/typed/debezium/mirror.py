@@ -53,7 +53,8 @@ SAVED_MS = 7 * 86_400_000
 
 def mirror_of(target: Target, chosen: type[PayloadFormat], *, transform: bool) -> "Mirror | None":
     """Return a mirror if the format or the table is one. Raises OptionError."""
-    name, columns = target.name, target.columns
+    name = target.name
+    columns = target.columns
     mirrored = target.upsert and any(
         (each.name, each.type) == (INEXACT.name, INEXACT.type) for each in columns
     )
@@ -131,7 +132,9 @@ class Mirror:
         Raises LakeError if the events' keys do not identify their rows.
         """
         notes = sum((each.notes for each in done), Counter[str]())
-        target, lake, name = self.target, self.target.lake, self.target.name
+        target = self.target
+        lake = self.target.lake
+        name = self.target.name
         dead = [str(task.dead_letter_folder / file) for each in done for file in each.dead_letters]
         with lake.files_lock(name):
             self._check_key_columns(topic, notes)
@@ -143,7 +146,8 @@ class Mirror:
         self._report(topic, notes, task.kind, kind)
         if not notes[INCOMPLETE]:
             return files
-        staged, folder = tuple(map(str, files)), task.folder / "unchanged"
+        staged = tuple(map(str, files))
+        folder = task.folder / "unchanged"
         step = folder, task.schema(kind), topic, staged
         saved = lake.path(name) / FOLDER / topic
         _remove_expired(saved, staged)
@@ -181,7 +185,8 @@ class Mirror:
         self, task: DecodeTask, kind: Kind, topic: str, files: list[Location]
     ) -> list[Location]:
         """Return the staged files, with the marks that the check of a later batch needs."""
-        run, staged = self.target.run, [str(file) for file in files]
+        run = self.target.run
+        staged = [str(file) for file in files]
         if topic not in self._displacing:
             stored = run(duplicate_keys.StoredRows(topic), self._stored_files())
             self._displacing[topic] = {t for r in stored for t in r["transaction"].to_pylist()}
@@ -228,7 +233,9 @@ class Mirror:
 
     def _complete_stored(self, saved: tuple[str, ...]) -> None:
         """This commit changes no position, so the batch can follow after a crash too."""
-        target, lake, name = self.target, self.target.lake, self.target.name
+        target = self.target
+        lake = self.target.lake
+        name = self.target.name
         table = lake.delta(name)
         used = (lake.path(name) / "data" / COMPLETING).glob("[0-9]*")  # the log may forget them
         batch = 1 + max([table.transaction_version(COMPLETING) or 0, *(int(f.name) for f in used)])

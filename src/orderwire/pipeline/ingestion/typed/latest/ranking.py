@@ -68,7 +68,8 @@ class Ranking:
 
     def __call__(self, _: object) -> Ranked:
         """Rank the records."""
-        state, batch = self.state, self._batch()
+        state = self.state
+        batch = self._batch()
         is_new = integers(batch, "offset") >= _looked_up(state.ends, batch["partition"], 0)
         is_new &= not self.retried
         new = _scanned(batch.filter(is_new), state.scan_stamps, state.generation)
@@ -94,7 +95,8 @@ class Ranking:
 
     def _batch(self) -> pa.Table:
         """Return the staged records and dead letters, by partition and offset."""
-        parts, count = [_ROWS.empty_table()], 0
+        parts = [_ROWS.empty_table()]
+        count = 0
         wanted = {*RECORD_METADATA.names, *KEY_COLUMNS} - {"_raw"}
         for file in self.staged:
             rows = dataset([file], self.schema).to_table([*wanted & {*self.schema.names}])
