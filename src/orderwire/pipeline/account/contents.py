@@ -27,7 +27,9 @@ from orderwire.trace.locations import locate
 
 
 class Contents:
-    """Reads its attributes when it is created. Raises PipelineError or FileNotFoundError.
+    """The evidence that an ingest's tables, dead letters and stored account provide.
+
+    The constructor reads all attributes. It raises PipelineError or FileNotFoundError.
 
     Attributes:
         arrived (Numbers): See `Evidence`.

@@ -1,4 +1,4 @@
-"""The dead letters of an ingest as runs: those of one topic, with none of its rows in between.
+"""Groups dead letters into runs: those of one topic, with none of its rows in between.
 
 A topic with its own stream has a run wherever the numbers are consecutive. In a shared Kafka topic,
 other topics take numbers too, so only the rows show where a run ends. If those are too many to read
@@ -29,8 +29,10 @@ from orderwire.pipeline.sequences.scans import DataFile, RunTasks, record_column
 from orderwire.pipeline.sequences.spans import NO_TIME, Series, Span
 from orderwire.pipeline.storage.parts import file_batches, file_columns
 
-ROWS_MAX, FILES_MAX = 5_000_000, 500
-"""What a query reads at most to find the ends of runs."""
+ROWS_MAX = 5_000_000
+"""The most rows that a query reads to find the ends of runs."""
+FILES_MAX = 500
+"""The most files that a query reads to find the ends of runs."""
 PAUSE_MS = 5 * 60_000
 RUNS_MAX = 1_000
 """Per topic and stream. Beyond that, only the longest pauses end a run."""
@@ -69,7 +71,10 @@ class _Found(NamedTuple):
 
 
 class DeadLetters:
-    """Reads the files when it is created. Raises PipelineError or FileNotFoundError."""
+    """The dead letters of an ingest, by series.
+
+    The constructor reads the files. It raises PipelineError or FileNotFoundError.
+    """
 
     def __init__(
         self,
@@ -95,23 +100,26 @@ class DeadLetters:
                     letters.split_at_pauses()
 
     def runs(self, series: Series, arrived: Sequence[Span]) -> list[LetterRun]:
-        """Return the runs among these numbers of a series."""
+        """Return the runs of dead letters among the arrived numbers of a series."""
         letters = self._series.get(_identity(series))
         return list(letters.runs(arrived)) if letters and arrived else []
 
 
 def _identity(series: Series) -> Series:
-    """Some records of a stream may lack the prefix, for example."""
+    """Return a series without its topic and source, which can differ between its records.
+
+    Some records of a stream may lack the prefix, for example.
+    """
     return series._replace(topic="", source="")
 
 
 def _in_rows(series: Series) -> tuple[str | int, ...]:
-    """Return the values that its rows have in the identifying columns of `_OF_ROWS`."""
+    """Return the values that a series' rows have in the identifying columns of `_OF_ROWS`."""
     return (series.stream,) if series.kind == "stream" else (series.kafka_topic, series.partition)
 
 
 def _pattern_of(series: Series) -> str:
-    """Return the topics that its keys may name."""
+    """Return the pattern of the topics that the keys of a series may name."""
     if series.kind == "stream":
         return shown_topic(series.topic)
     owner = owner_of(series.kafka_topic)
@@ -221,7 +229,10 @@ def _limited(ends: np.ndarray, pauses_ms: np.ndarray) -> np.ndarray:
 def _split_at_rows(
     unsplit: dict[tuple[str | int, ...], _Letters], data: Sequence[RowFile], columns: pa.Schema
 ) -> bool:
-    """Return False if the rows are too many, or if a transform has removed their numbers."""
+    """End the runs of dead letters wherever a row of the same topic interrupts them.
+
+    Returns False if the rows are too many, or if a transform has removed their numbers.
+    """
     first_ms = min(each.first_ms for each in unsplit.values())
     last_ms = max(each.last_ms for each in unsplit.values())
     concurrent = [

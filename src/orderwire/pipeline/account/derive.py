@@ -1,4 +1,4 @@
-"""From evidence to gaps and totals. It does no I/O, and needs neither Arrow nor Spark."""
+"""Derives gaps and totals from evidence. It does no I/O, and needs neither Arrow nor Spark."""
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
@@ -52,7 +52,7 @@ def derive(evidence: Evidence) -> GapReport:
 
 
 def _is_relevant(gap: Gap, evidence: Evidence) -> bool:
-    """Return False for the samples that the tables are not meant to hold."""
+    """Return whether a gap concerns samples that the tables are meant to hold."""
     end_ms = NO_TIME if gap.end_ns is None else gap.end_ns // NS_PER_MS
     if gap.state not in ("pending", "dead_letter") and has_expired(end_ms, evidence.expired_ms):
         return False
@@ -84,7 +84,10 @@ def in_order(gaps: Iterable[Gap]) -> list[Gap]:
 
 
 def _with_one_name_per_stream(evidence: Evidence) -> Evidence:
-    """Only the id identifies a stream. Some of its records may lack the prefix, for example."""
+    """Join the series of each stream whose records differ in their topic or source.
+
+    Only the id identifies a stream. Some of its records may lack the prefix, for example.
+    """
     first_seen: dict[tuple[str, int], Series] = {}
 
     def renamed(numbers: Numbers) -> Numbers:

@@ -1,4 +1,4 @@
-"""What gaps are derived from."""
+"""The inputs of `derive`: the numbers that arrived, the status records and the read positions."""
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -44,7 +44,7 @@ class TopicLog:
 
     @property
     def is_caught_up(self) -> bool:
-        """Whether nothing more can arrive of what the status records show as acknowledged."""
+        """Whether no more can arrive of the samples that status records show as acknowledged."""
         return self.is_deleted or (self.ends is not None and not self.lag)
 
     @property
@@ -77,7 +77,7 @@ class LetterRun(NamedTuple):
     """From the first to the last. Other topics may have numbers in between."""
     records: int
     reason: str
-    """That of the first."""
+    """The reason of the first dead letter."""
 
 
 class Fault(NamedTuple):
@@ -101,24 +101,24 @@ class Backfill(NamedTuple):
     end_ns: int
     """The time that the whole bag covers, also if this topic was silent."""
     rows: int
-    """Those that the bag has added."""
+    """The number of rows that the bag has added."""
     compared_ns: int
     """The live rows up to this time were in the table by then, so the bag has not repeated them."""
 
 
 class BridgedBackfill(Backfill):
-    """One from `record --robot`. It lacks whatever the bridge has missed, so it closes no gap."""
+    """A backfill from `record --robot`. It closes no gap, as it lacks what the bridge missed."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Evidence:
-    """What is known about some Kafka topics. Anything about other topics is ignored."""
+    """The facts from which the gaps of some Kafka topics are derived. Other topics are ignored."""
 
     logs: Mapping[str, TopicLog]
     arrived: Numbers
     withheld: Sequence[Withheld] = ()
     dead_letters: Callable[[Series, Sequence[Span]], Sequence[LetterRun]] = lambda *_: ()
-    """Returns those among some numbers of a series."""
+    """Returns the runs of dead letters among some numbers of a series."""
     rows: Numbers | None = None
     """What the tables and their dead letters hold now, if they were read."""
     faults: Mapping[Series, Sequence[Fault]] = field(default_factory=dict)
@@ -216,7 +216,7 @@ class Hole(NamedTuple):
     reason: str | None = None
 
     def gap(self) -> Gap:
-        """Return it as it is reported."""
+        """Return the hole as a `Gap` of the report."""
         start_ns, end_ns = self.span.interval()
         return Gap(
             source=self.source,

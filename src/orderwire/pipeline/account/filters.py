@@ -22,7 +22,10 @@ def select(
     start_ns: int | None = None,
     end_ns: int | None = None,
 ) -> GapReport:
-    """Keep what may concern the selection; see `find_gaps`."""
+    """Keep the parts of a report that may concern these sources, topics and times.
+
+    `find_gaps` describes the arguments.
+    """
     names = [sources] if isinstance(sources, str) else list(sources)
     given = [topics] if isinstance(topics, str) else list(topics)
     patterns = {spelling for each in given for spelling in spellings(each)}
@@ -79,7 +82,7 @@ def select(
 
 
 def spellings(pattern: str) -> set[str]:
-    """Return what a name or pattern in Kafka, Orderwire, MQTT or ROS 2 may mean."""
+    """Return the Orderwire spellings of a name or pattern in Kafka, Orderwire, MQTT or ROS 2."""
     levels = [_WILDCARDS.get(level) or escape(level) or EMPTY for level in pattern.split("/")]
     if pattern.startswith("/"):
         return {"/".join(levels), "/".join(levels[1:])}

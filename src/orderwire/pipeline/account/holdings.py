@@ -160,7 +160,7 @@ class Holdings:
 
     @cached_property
     def backfills(self) -> list[Backfill]:
-        """What bags have added to these tables. A bag always has a table per topic."""
+        """The backfills that bags added to these tables. A bag always has a table per topic."""
         members = {each.table: each for each in self.members}
 
         @cache
@@ -172,7 +172,10 @@ class Holdings:
         return [each for each in backfills_of(self.lake, changed_ms) if each.table == self.table]
 
     def staged_files(self) -> list[Extent] | None:
-        """Return what a fleet's tables have yet to take; None if one lacks a batch for good."""
+        """Return the staged records that a fleet's tables have yet to commit.
+
+        Returns None if a table permanently lacks a batch.
+        """
         if self.record is None or (fleet := self.record.fleet) is None:
             return []
         folder = self.lake.root / fleet_layout.STAGED / str(self.record.batch)
@@ -219,6 +222,6 @@ class Holdings:
 
 
 def changed(account: Account, removed_rows: int = 0) -> Account:
-    """Note that another program may have removed rows."""
+    """Return an account that records that another program may have removed rows."""
     removed_rows += account.removed_rows
     return replace(account, changed_ms=time_ns() // NS_PER_MS, removed_rows=removed_rows)

@@ -17,7 +17,7 @@ REQUESTED = "requested"
 
 
 class Horizon(msgspec.Struct, frozen=True, kw_only=True):
-    """What a table no longer keeps, and what its ingest knows about the host's clock."""
+    """The time before which a table's samples have expired, and the state of the host's clock."""
 
     version: int = VERSION
     before_ms: int = 0

@@ -20,12 +20,12 @@ from orderwire.pipeline.account.report import Gap
 
 
 def kept_patterns(source: Source) -> set[str]:
-    """Return the patterns of `--keep` in any of its runs."""
+    """Return the patterns of `--keep` in any run of a source."""
     return {pattern for run in source.runs if run.ring for pattern in run.ring.patterns}
 
 
 def unrequested(source: Source) -> Iterator[KeptInterval]:
-    """Yield the times that no window has asked for.
+    """Yield the intervals of a source's kept topics that no window has requested.
 
     Only a bridge's latest run knows what its ring has now. Everything else that any run has listed
     is overwritten, except for the windows, whose streams and drops account for them.

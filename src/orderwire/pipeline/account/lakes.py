@@ -1,4 +1,4 @@
-"""The gaps of a lake. Needs no Java."""
+"""Collects the evidence of a lake's tables, and reports their gaps. Needs no Java."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
@@ -15,7 +15,7 @@ from orderwire.pipeline.account.evidence import Evidence, TopicLog
 from orderwire.pipeline.account.filters import select
 from orderwire.pipeline.account.holdings import Holdings
 from orderwire.pipeline.account.readings import Reading, Readings, status_folder
-from orderwire.pipeline.account.report import Coverage, Gap, GapReport, unknown
+from orderwire.pipeline.account.report import ANY_SOURCE, Coverage, Gap, GapReport, unknown
 from orderwire.pipeline.account.subsets import restricted
 from orderwire.pipeline.account.topics import DELETED
 from orderwire.pipeline.account.unchecked import unchecked_reports
@@ -96,7 +96,8 @@ def table_reports(lake: Lake, run: RunTasks = map, *, recompute: bool = False) -
     reports = []
     checked = set()
     for home, table in ingests_of(lake):
-        reports.append(report := table_report(home, table, run, recompute=recompute))
+        report = table_report(home, table, run, recompute=recompute)
+        reports.append(report)
         if home is lake and report != GapReport():
             checked.add(table)
     return [*reports, *unchecked_reports(lake, checked)]
@@ -115,7 +116,7 @@ def table_report(
 
 
 def combined(reports: Sequence[GapReport]) -> GapReport:
-    """Return one report for several."""
+    """Merge several reports into one."""
     coverage = [each for report in reports for each in report.coverage]
     return GapReport(
         gaps=tuple(in_order(gap for report in reports for gap in report.gaps)),
@@ -210,7 +211,10 @@ def _derived(
 
 
 def _without_status(coverage: Sequence[Coverage]) -> set[str]:
-    """Leave out the names that a writer had before an upgrade. Release 0.4.0 chose a random one."""
+    """Return the sources that have no status records.
+
+    The names that a writer had before an upgrade are left out. Release 0.4.0 chose a random one.
+    """
     upgraded_ns = {each.topic: each.start_ns or 0 for each in coverage if each.has_status}
     return {
         each.source
@@ -221,7 +225,7 @@ def _without_status(coverage: Sequence[Coverage]) -> set[str]:
 
 
 def _unlocated(report: GapReport, contents: Contents) -> Iterator[Gap]:
-    """Yield a gap if another program has removed rows, and the others do not show which."""
+    """Yield a gap if another program has removed rows, and the remaining rows do not show which."""
     changes = contents.changes
     if contents.rows is not None:
         is_located = any(gap.reason == DELETED for gap in report.gaps)
@@ -230,4 +234,4 @@ def _unlocated(report: GapReport, contents: Contents) -> Iterator[Gap]:
         return
     end_ns = max(each.changed_ms or 0 for each in changes) * NS_PER_MS
     for topic in sorted({each.topic for each in report.coverage} or {"**"}):
-        yield unknown("", topic, None, end_ns, DELETED)
+        yield unknown(ANY_SOURCE, topic, start_ns=None, end_ns=end_ns, reason=DELETED)

@@ -51,6 +51,8 @@ from orderwire.trace.locations import locate, parquet_dataset
 _LOG = logging.getLogger(__name__)
 _States = Mapping[str, IngestCommit]
 _PLAIN = "plain", "offsets"
+_MARK = Span(first=0, last=0)
+"""The span of a series that has a meaning only by its presence."""
 
 
 class Ledger:
@@ -79,7 +81,7 @@ class Ledger:
         record: Record,
         files: Iterable[str],
     ) -> Account | None:
-        """Return what a commit must record. Without `parcels`, its new files are read."""
+        """Return the account that a commit must record. Without `parcels`, its files are read."""
         journal = self.journal
         if journal.table == EVENTS:  # the audit finds what a trace lacks
             return None
@@ -137,7 +139,7 @@ class Ledger:
             return NOTHING
         found = self._compacted(topics)
         return Arrivals.of(
-            {Series("compacted", topic): [Span(0, 0)] for topic in topics if found.get(topic, True)}
+            {Series("compacted", topic): [_MARK] for topic in topics if found.get(topic, True)}
         )
 
     def _counted(self, holdings: Holdings, record: Record) -> Account:

@@ -1,4 +1,4 @@
-"""The status records that an ingest has read: `<table>/_account/status/<selection>/`.
+"""Stores the status records that an ingest has read: `<table>/_account/status/<selection>/`.
 
 They say nothing about the table, so they need no commit. Each file has what changed since the one
 before. A writer merges files by adding the result before it deletes them, and merging gives the
@@ -48,7 +48,7 @@ class Surveyed(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True)
 
 
 class Reading(msgspec.Struct, kw_only=True):
-    """All that one selection's ingests have read, or a part of it."""
+    """The status records and end offsets that one selection's ingests have read, or a part."""
 
     serial: int = 0
     """Orders the readings. It is the time in milliseconds, but never goes back."""
@@ -80,7 +80,10 @@ class Reading(msgspec.Struct, kw_only=True):
 
 
 def name_digest(source: str) -> str:
-    """The brokers keep a retired source's name, which must not return after an erasure."""
+    """Return the digest under which a retired source is stored.
+
+    The brokers keep a retired source's name, which must not return after an erasure.
+    """
     return hashlib.sha256(source.encode()).hexdigest()[:32]
 
 
@@ -126,7 +129,7 @@ def status_folder(table: Location) -> Location:
 
 
 class Readings:
-    """The files of one selection."""
+    """The files that store the readings of one selection."""
 
     def __init__(self, folder: Location) -> None:
         self.folder = folder
@@ -138,13 +141,13 @@ class Readings:
         """Describes a file that was left out of a result."""
 
     def load(self) -> Reading:
-        """Return everything. Raises PipelineError."""
+        """Return the merged reading of all files, including archives. Raises PipelineError."""
         reading = self._load(with_archives=True)
         topics = {name: _with_early_pages(topic) for name, topic in reading.topics.items()}
         return replace(reading, topics=topics)
 
     def resume(self) -> Reading:
-        """Return what an ingest continues from. Raises PipelineError.
+        """Return the reading that an ingest continues from. Raises PipelineError.
 
         If a file is corrupt, it is removed, and the status topics are to be read from their starts.
         """
@@ -188,7 +191,7 @@ class Readings:
             return Reading()
 
     def add(self, reading: Reading) -> None:
-        """Store what has changed, together with the newest files of up to twice its size."""
+        """Store a reading of changes, merged with the newest files of up to twice its size."""
         content = packing.pack(reading)
         replaced = []
         for file, size in reversed(self._sizes.items()):

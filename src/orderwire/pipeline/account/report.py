@@ -24,6 +24,8 @@ AFTER_ACCOUNT = "after_account"
 """The reason of the time after a source's last status."""
 NO_ACCOUNT = "no_account"
 """The reason for a table or a selection that was not checked."""
+ANY_SOURCE = ""
+"""The source of a gap that may concern any source of its topic."""
 _FAILURES = "lost", "unknown", "duplicate"
 
 
@@ -46,7 +48,7 @@ class Scope(msgspec.Struct, frozen=True):
     excluded: tuple[str, ...] = ()
 
     def may_have(self, pattern: str) -> bool:
-        """Return whether a topic, or one of a pattern's, may belong to it."""
+        """Return whether a topic, or one of a pattern's topics, may belong to this scope."""
         is_selected = any(overlap(each, pattern) for each in self.selected)
         return is_selected and not any(includes(each, pattern) for each in self.excluded)
 
@@ -78,7 +80,7 @@ class Gap(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_failure(self) -> bool:
-        """Whether it is `lost`, `unknown` or `duplicate`, and has no explanation."""
+        """Whether the gap is `lost`, `unknown` or `duplicate`, and has no explanation."""
         return self.state in _FAILURES and self.explanation is None
 
     @property
@@ -90,7 +92,7 @@ class Gap(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def overlaps(self, start_ns: int | None, end_ns: int | None) -> bool:
-        """Return whether it has a time in this interval, whose ends may be open."""
+        """Return whether the gap overlaps this interval, whose ends may be open."""
         start, end = self.bounds
         return (start_ns is None or start_ns <= end) and (end_ns is None or start <= end_ns)
 
@@ -121,7 +123,7 @@ class Assumption(msgspec.Struct, frozen=True, kw_only=True):
     """The condition as a sentence."""
 
     def overlaps(self, start_ns: int | None, end_ns: int | None) -> bool:
-        """Return whether it has a time in this interval, whose ends may be open."""
+        """Return whether the assumption overlaps this interval, whose ends may be open."""
         is_earlier = start_ns is not None and self.end_ns < start_ns
         is_later = end_ns is not None and end_ns < self.start_ns
         return not (is_earlier or is_later)

@@ -23,7 +23,7 @@ _PAGES_NS = 60 * NS_PER_S
 
 
 class SourceAccount:
-    """One source's part in the topics that are read."""
+    """The gaps, assumptions and covered times of one source, within the topics that are read."""
 
     def __init__(
         self, source: Source, evidence: Evidence, since_ms: Mapping[str, int | None]
@@ -48,7 +48,7 @@ class SourceAccount:
         self._overlaps: dict[str, list[tuple[str, str]]] = {}
 
     def gaps(self) -> Iterator[Gap]:
-        """Yield the gaps of all its runs."""
+        """Yield the gaps of all runs of the source."""
         for run in self._source.runs:
             for drop in run.drops():
                 if not drop.stream or drop.count is None:
@@ -57,11 +57,17 @@ class SourceAccount:
             if interval.excuse != TRUSTED_SESSION:
                 yield from self._of_interval(interval)
         for each in unrequested(self._source):
-            for gap in self._gaps([each.topic], each.start_ns, each.end_ns, None, "not_requested"):
+            gaps = self._gaps(
+                [each.topic], each.start_ns, each.end_ns, count=None, reason="not_requested"
+            )
+            for gap in gaps:
                 yield replace(gap, state="overwritten" if each.is_overwritten else "kept")
 
     def assumptions(self) -> Iterator[Assumption]:
-        """Yield what its runs rely on, and the times that only the operator's word excuses."""
+        """Yield the assumptions of the source's runs, and the outages of trusted sessions.
+
+        Only the operator's word excuses those outages.
+        """
         for run in self._source.runs:
             for name in run.assumptions:
                 if name != TRUSTED_SESSION:
@@ -75,7 +81,7 @@ class SourceAccount:
     def _assumed(self, run: Run, start_ns: int, end_ns: int, name: str) -> Iterator[Assumption]:
         if has_expired(end_ns // NS_PER_MS, self._evidence.expired_ms):
             return
-        for gap in self._gaps(_topics_of(run), start_ns, end_ns, None, name):
+        for gap in self._gaps(_topics_of(run), start_ns, end_ns, count=None, reason=name):
             if not self._evidence.excludes(gap.topic):
                 yield Assumption(
                     source=gap.source,
@@ -109,7 +115,7 @@ class SourceAccount:
             reason = AFTER_ACCOUNT
         if self._spans_expired_runs(run):
             return
-        for gap in self._gaps(_topics_of(run), start_ns, end_ns, None, reason):
+        for gap in self._gaps(_topics_of(run), start_ns, end_ns, count=None, reason=reason):
             yield replace(gap, state="stopped", reason=excuse) if excuse else gap
 
     def _spans_expired_runs(self, run: Run) -> bool:
@@ -130,11 +136,18 @@ class SourceAccount:
                         continue
                     start_ms = run.heartbeat.started_ns // NS_PER_MS
                     start_ms = max(start_ms, self._since_ms[kafka_topic] or start_ms)
-                    if start_ms <= (end_ms := run.covered_ns // NS_PER_MS):
-                        yield Ingested(self._source.name, topic, 0, (start_ms, end_ms), True)
+                    end_ms = run.covered_ns // NS_PER_MS
+                    if start_ms <= end_ms:
+                        yield Ingested(
+                            self._source.name,
+                            topic,
+                            rows=0,
+                            times_ms=(start_ms, end_ms),
+                            has_status=True,
+                        )
 
     def _overlapping(self, pattern: str) -> list[tuple[str, str]]:
-        """Return the topics or patterns of its streams that overlap one, with the Kafka topics."""
+        """Return each written topic or pattern that overlaps `pattern`, with its Kafka topic."""
         if pattern not in self._overlaps:
             found = [each for each in self._written if overlap(pattern, each[0])]
             self._overlaps[pattern] = sorted(found)

@@ -45,7 +45,9 @@ class Stream:
         self._shares = [
             span
             for partition in self.log.positions
-            for span in self.arrived.get(Series("share", "", partition, self.series.stream), ())
+            for span in self.arrived.get(
+                Series("share", partition=partition, stream=self.series.stream), ()
+            )
         ]
         self.unjudged_ms = NO_TIME
         """The end of the last hole between two rows that may precede the start position."""
@@ -53,7 +55,7 @@ class Stream:
         """No missing number up to this one can still arrive, whatever the status records say."""
 
     def holes(self) -> Iterator[Hole]:
-        """Yield what is missing, up to the last number that has arrived or was announced."""
+        """Yield the stream's holes, up to the last number that has arrived or was announced."""
         if self._is_complete():  # as most streams of an old account are
             return
         expected = Span(1, self.spans[-1].last if self.spans else 0)
@@ -62,7 +64,9 @@ class Stream:
             status = announced.status
             began_ms = NO_TIME if announced.began_ns is None else announced.began_ns // NS_PER_MS
             last = max(expected.last, status.last, status.held)
-            expected = Span(1, last, began_ms, status.last_ns // NS_PER_MS)
+            expected = Span(
+                first=1, last=last, first_ms=began_ms, last_ms=status.last_ns // NS_PER_MS
+            )
             cuts |= {status.acknowledged, status.held, status.last}
             for drop in announced.drops:
                 cuts |= {drop.first - 1, drop.last}

@@ -27,7 +27,10 @@ NOT_SELECTED = "not_selected"
 def restricted(
     report: GapReport, evidence: Evidence, states: Mapping[str, IngestCommit]
 ) -> GapReport:
-    """Leave out the topics that the table does not take, and add gaps for those that it did not."""
+    """Restrict a report to the topics that the table takes.
+
+    Adds gaps for the periods in which the table did not take them.
+    """
     own = {topic: states[topic] for topic in evidence.logs.keys() & states.keys()}
     if all(period.subset == WHOLE for state in own.values() for period in state.history):
         return report

@@ -7,6 +7,7 @@ from typing import NamedTuple
 from orderwire.kernel import NS_PER_MS
 from orderwire.persistence.names import topic_name
 from orderwire.pipeline.account.evidence import Announced, Evidence, Hole
+from orderwire.pipeline.account.report import ANY_SOURCE
 from orderwire.pipeline.account.streams import NOT_INGESTED, Stream
 from orderwire.pipeline.sequences.spans import (
     NO_OFFSET,
@@ -41,11 +42,11 @@ class Ingested(NamedTuple):
 
 
 class TopicAccount:
-    """Derives its attributes when it is created.
+    """The holes and the ingested samples of one Kafka topic. The constructor derives them.
 
     Attributes:
-        holes (list[Hole]): What has no row.
-        ingested (list[Ingested]): What has.
+        holes (list[Hole]): The samples that have no row.
+        ingested (list[Ingested]): The samples that have rows.
         streams (list[Stream]): The topic's streams.
         since_ms (int | None): Earlier samples precede the start position.
     """
@@ -88,7 +89,7 @@ class TopicAccount:
     def _streams(self, announced: Iterable[Announced]) -> list[Stream]:
         by_id = {each.status.id: each for each in announced}
         series = {
-            stream: Series("stream", self._kafka_topic, 0, stream, each.status.topic)
+            stream: Series("stream", self._kafka_topic, stream=stream, topic=each.status.topic)
             for stream, each in by_id.items()
         }
         series |= {each.stream: each for each in self._series["stream"]}
@@ -111,7 +112,10 @@ class TopicAccount:
 
     @property
     def _plain_name(self) -> str:
-        """Only in a shared Kafka topic can plain records be of other topics."""
+        """The topic or pattern under which plain records are reported.
+
+        Only in a shared Kafka topic can plain records be of other topics.
+        """
         is_shared = any("*" in stream.topic for stream in self.streams)
         return self._own_name if self._name == "**" and not is_shared else self._name
 
@@ -131,7 +135,7 @@ class TopicAccount:
                     if taken < hole.samples:
                         holes.append(hole._replace(samples=hole.samples - taken))
                 if left:
-                    holes.append(Hole("", self._name, skipped, "lost", left, kind))
+                    holes.append(Hole(ANY_SOURCE, self._name, skipped, "lost", left, kind))
                 self.holes = holes
 
     def _add_unread(self) -> None:
@@ -141,14 +145,14 @@ class TopicAccount:
         times = [span.last_ms for span in self._spans("stream", "plain")]
         if self._log.is_deferred and not self._log.is_deleted:
             times = self._accounted_times_ms() or times
-        span = Span(0, 0, min(times, default=NO_TIME))
+        span = _during(min(times, default=NO_TIME))
         if self._log.is_deleted:
             tails = [hole for hole in self.holes if hole.span.last_offset == NO_OFFSET]
             lag -= sum(hole.samples for hole in tails if hole.reason is None)
-            unread = Hole("", self._name, span, "lost", lag, "topic_deleted")
+            unread = Hole(ANY_SOURCE, self._name, span, "lost", lag, "topic_deleted")
         else:
             lag -= sum(hole.samples for hole in self.holes if hole.state == "pending")
-            unread = Hole("", self._name, span, "pending", lag, NOT_INGESTED)
+            unread = Hole(ANY_SOURCE, self._name, span, "pending", lag, NOT_INGESTED)
         if lag > 0:
             self.holes.append(unread)
 
@@ -166,7 +170,10 @@ class TopicAccount:
         return times
 
     def _remove_compacted(self) -> None:
-        """A compacted record leaves an unused offset, and one that never arrived does not."""
+        """Remove the holes that compaction explains.
+
+        A compacted record leaves an unused offset, and one that never arrived does not.
+        """
         unused = sum(self._log.positions.values()) - size_of(self._spans(*_SKIPPED))
         unused += sum(span.records for span in self._spans(*_SKIPPED))
         unused -= sum(span.first for span in self._spans("start"))
@@ -187,7 +194,7 @@ class TopicAccount:
         self.holes = certain
         if (lost := sum(hole.samples for hole in doubtful) - unused) > 0:
             names = {(hole.source, hole.topic) for hole in doubtful}
-            source, topic = names.pop() if len(names) == 1 else ("", self._name)
+            source, topic = names.pop() if len(names) == 1 else (ANY_SOURCE, self._name)
             span = _around([hole.span for hole in doubtful])
             self.holes.append(Hole(source, topic, span, "lost", lost))
 
@@ -222,23 +229,29 @@ class TopicAccount:
         for kind in _SKIPPED:
             spans = without(spans, self._evidence.arrived.get(offsets._replace(kind=kind), ()))
         name = self._plain_name
-        holes, absent = self._without_rows(offsets, spans, "", name)
+        holes, absent = self._without_rows(offsets, spans, ANY_SOURCE, name)
         # Transaction markers and the records of streams take offsets too.
         if not (others := max(0, size_of(spans) - whole.records)):
-            holes += [Hole("", name, span, "lost", span.size, DELETED) for span in absent]
+            holes += [Hole(ANY_SOURCE, name, span, "lost", span.size, DELETED) for span in absent]
         elif (deleted := size_of(absent) - others) > 0:
-            holes.append(Hole("", name, _around(absent), "lost", deleted, DELETED))
+            holes.append(Hole(ANY_SOURCE, name, _around(absent), "lost", deleted, DELETED))
         self.holes += holes
         if self._evidence.rereads_batches and whole.records > whole.size:
             self.holes.append(self._reread(series, whole))
         rows = whole.records - _missing(holes)
-        self.ingested.append(Ingested("", name, rows, (whole.first_ms, whole.last_ms), False))
+        times_ms = whole.first_ms, whole.last_ms
+        self.ingested.append(Ingested(ANY_SOURCE, name, rows, times_ms, has_status=False))
 
     def _reread(self, series: Series, whole: Span) -> Hole:
-        """Plain records have no numbers, so nothing shows which of them were read twice."""
+        """Return an uncounted duplicate for the plain records that were read twice.
+
+        Plain records have no numbers, so nothing shows which of them these are.
+        """
         key = Series("repeated", series.kafka_topic, series.partition, series.stream)
         where = _around(self._evidence.arrived.get(key) or [whole])
-        return Hole("", self._plain_name, where, "duplicate", 0, "changed_topic")
+        return Hole(
+            ANY_SOURCE, self._plain_name, where, "duplicate", samples=0, reason="changed_topic"
+        )
 
     def _without_rows(
         self, series: Series, spans: Sequence[Span], source: str, topic: str
@@ -274,6 +287,11 @@ def _offsets(hole: Span, end: int = _OFFSET_MAX) -> Span:
 
 
 def _around(spans: Sequence[Span]) -> Span:
-    """Return a span with the earliest and the latest time of these."""
+    """Return a span without numbers, from the earliest to the latest time of these spans."""
     times = [time for span in spans for time in (span.first_ms, span.last_ms)]
-    return Span(0, 0, min(times), max(times))
+    return _during(min(times), max(times))
+
+
+def _during(first_ms: int, last_ms: int = NO_TIME) -> Span:
+    """Return a span that has only times, for a hole whose numbers are unknown."""
+    return Span(first=0, last=0, first_ms=first_ms, last_ms=last_ms)

@@ -12,7 +12,7 @@ _OF_STREAMS = ("repeated", "share", "acknowledged", "partitions")
 
 @dataclass
 class Trimming:
-    """What an account may forget."""
+    """Removes the expired spans and the ended streams from an account."""
 
     before_ms: int
     has_topic: Callable[[str], bool]
@@ -21,7 +21,7 @@ class Trimming:
     """The streams that will have no further records."""
 
     def concerned(self, parts: Iterable[Arrivals]) -> Callable[[Series], bool]:
-        """Return which series `applied` must see whole. It would leave all others unchanged."""
+        """Return a test for the series that `applied` must see whole. It changes no others."""
         old: set[Series] = set()
         for part in parts:
             indexes = part.fields[SERIES][part.fields[LAST_MS] < self.before_ms]

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 from msgspec.structs import replace
 
 from orderwire.pipeline.account.holdings import Holdings
-from orderwire.pipeline.account.report import NO_ACCOUNT, Gap, GapReport, unknown
+from orderwire.pipeline.account.report import ANY_SOURCE, NO_ACCOUNT, Gap, GapReport, unknown
 from orderwire.pipeline.decoding.kinds import FILE_COLUMNS
 from orderwire.pipeline.errors import LakeError, OptionError
 from orderwire.pipeline.journal import fleet_layout
@@ -28,7 +28,7 @@ def fleet_tables(lake: Lake) -> list[str]:
 
 
 def unchecked_reports(lake: Lake, checked: Iterable[str]) -> Iterator[GapReport]:
-    """Yield a report for each other table, unless Orderwire has filled it from files."""
+    """Yield a report for each table without an account, unless it was filled from files."""
     names = {each.name for each in lake.root.glob("*")}  # first, because a fleet may add tables
     for name in sorted(names.difference(checked, TABLES, fleet_tables(lake))):
         if name.startswith(("_", ".")):
@@ -45,7 +45,8 @@ def unchecked_reports(lake: Lake, checked: Iterable[str]) -> Iterator[GapReport]
 
 def unchecked_gap(table: str) -> Gap:
     """Return the gap that stands for a whole table."""
-    return replace(unknown("", "**", None, None, NO_ACCOUNT), table=table)
+    gap = unknown(ANY_SOURCE, "**", start_ns=None, end_ns=None, reason=NO_ACCOUNT)
+    return replace(gap, table=table)
 
 
 def _report(lake: Lake, name: str) -> GapReport | None:

@@ -42,13 +42,13 @@ def with_backfills(
 
 
 class _Robot:
-    """One source and its bags."""
+    """One source with the backfills of its bags, which are matched against its gaps."""
 
     def __init__(self, evidence: Evidence) -> None:
         self.unused: dict[Backfill, int] = {}
-        """The rows of each that no count has claimed yet."""
+        """For each backfill, the rows that have not yet been subtracted from a gap's count."""
         self.topics: set[str] = set()
-        """Those that its bridge has recorded, as far as the account names them."""
+        """The topics that the source's bridge has recorded, as far as the account names them."""
         self.supplied: list[Ingested] = []
         self._live: list[Ingested] = []
         self._topic_tables = set(evidence.topic_tables)
@@ -95,7 +95,7 @@ class _Robot:
             rows = min(self.unused[bag], (gap.count or 0) - claimed)
             self.unused[bag] -= rows
             claimed += rows
-        self.supplied.append(Ingested(gap.source, gap.topic, claimed, (), True))
+        self.supplied.append(Ingested(gap.source, gap.topic, claimed, times_ms=(), has_status=True))
         return claimed
 
     def _uncovered(self, gap: Gap, bags: Sequence[Backfill]) -> Iterator[Gap]:

@@ -16,7 +16,7 @@ SPLIT_NS = NS_PER_S
 
 
 class BagEntry(msgspec.Struct, frozen=True):
-    """One file."""
+    """The topics and times that one bag file covers."""
 
     source: str
     topics: tuple[Backfill, ...]
@@ -31,7 +31,7 @@ BAGS = Entries("_backfills", BagEntry)
 
 
 def backfills_of(lake: Lake, changed_ms: Callable[[str], int | None]) -> list[Backfill]:
-    """Return those whose rows are still there. Raises LakeError.
+    """Return the stored backfills whose rows are still in their tables. Raises LakeError.
 
     `changed_ms` returns a table's `Account.changed_ms`. A restore may not show there.
     """
