@@ -83,7 +83,8 @@ class NativeBrokers(Brokers):
     def bounds(self, topics: Collection[str]) -> dict[str, dict[int, Watermarks]]:
         """Return the watermarks of the topics that exist."""
         partitions = self.client.partitions(list(topics))
-        refuse_unanswered(partitions, bounds := self.client.bounds(partitions))
+        bounds = self.client.bounds(partitions)
+        refuse_unanswered(partitions, bounds)
         return bounds_by_topic(bounds)
 
     def last_records(self, wanted: list[OffsetRange]) -> Anchors:

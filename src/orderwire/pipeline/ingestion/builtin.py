@@ -1,4 +1,4 @@
-"""Topics into the built-in tables, exactly once; see `ingestion.loop`."""
+"""Ingests topics into the built-in tables, exactly once; see `ingestion.loop`."""
 
 import json
 from collections.abc import Callable, Iterable
@@ -112,7 +112,10 @@ def _start_query(
     every: str | None,
     held: ExitStack,
 ) -> StreamingQuery:
-    """Let Spark choose where batches end. Its checkpoint serves only this query."""
+    """Start a topic's streaming query, in which Spark chooses where batches end.
+
+    Its checkpoint serves only this query.
+    """
     log = writer.log
     destination = (Traces if log.trace else RawMessages)(spark, source, log.lake)
     destination.open(writer.planner)

@@ -53,7 +53,7 @@ class Destination(ABC):
     @property
     @abstractmethod
     def title(self) -> str:
-        """What gets the rows, for the descriptions of jobs."""
+        """The name of the tables that get the rows, for the descriptions of jobs."""
 
     @abstractmethod
     def lock(self, selection: Selection, held: ExitStack) -> tuple[Lake, str]:
@@ -125,7 +125,8 @@ class Loop:
         self._defers_commits = interval_s == "auto"
         self._poll_s = POLL_S if isinstance(interval_s, str) else interval_s
         self._expiries: dict[str, Expiry] = {}
-        self._lag, self._caught_up_at = 0, time.time()
+        self._lag = 0
+        self._caught_up_at = time.time()
         self._outage = ""
         self._has_connected = False
         self._lag_reporter = LagReporter(self.options.source, follows=self.options.follows)
@@ -215,7 +216,10 @@ class Loop:
         return _Feed(selection, planner, destination, status, expiry, trigger)
 
     def _expiry(self, wanted: Wanted) -> Expiry | None:
-        """It outlasts an attempt, because it only remembers the clock and immutable files."""
+        """Return a selection's `Expiry`; None without `keep_days`.
+
+        It outlasts an attempt, because it only remembers the clock and immutable files.
+        """
         maintenance = self.options.maintenance
         if maintenance is None or (days := maintenance.keep_days) is None:
             return None
@@ -310,7 +314,10 @@ class Loop:
         self._report()
 
     def _maintain(self, feeds: Sequence[_Feed], *, is_behind: bool) -> None:
-        """An ingest that does not follow maintains its tables only with `keep_days`, at its end."""
+        """Advance the expiries, and do the maintenance that is due.
+
+        An ingest that does not follow maintains its tables only with `keep_days`, at its end.
+        """
         tables = []
         for feed in feeds:
             own = feed.destination.tables()

@@ -27,7 +27,7 @@ Transform = Callable[[DataFrame], DataFrame]
 
 @dataclass(frozen=True, kw_only=True)
 class IngestOptions:
-    """Each option is the argument of `ingest_table`, `ingest_fleet` or `ingest` with its name.
+    """The arguments of `ingest_table`, `ingest_fleet` or `ingest`, under the same names.
 
     Raises:
         OptionError: A value is invalid, or the options contradict each other.

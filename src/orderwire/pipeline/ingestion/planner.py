@@ -39,7 +39,7 @@ from orderwire.pipeline.sequences.arrivals import Parcel
 from orderwire.pipeline.storage.lake import Appended, Lake
 
 _LOG = logging.getLogger(__name__)
-_BEGINNING = Position(0, 0, 0)
+_BEGINNING = Position(first=0, start=0, end=0)
 
 
 @dataclass
@@ -66,7 +66,9 @@ class Batch:
 
 
 class Planner:
-    """Every method raises PipelineError if records would be lost or repeated.
+    """Surveys the log, and plans and commits the batches of one journal.
+
+    Every method raises PipelineError if records would be lost or repeated.
 
     Attributes:
         states (dict[str, IngestCommit]): Where each topic that was surveyed continues.

@@ -1,4 +1,4 @@
-"""Records as they are, into the table `raw_messages`."""
+"""Ingests records undecoded into the table `raw_messages`."""
 
 import hashlib
 import traceback
@@ -47,7 +47,10 @@ def raw_rows(messages: DataFrame) -> DataFrame:
 
 
 class RawMessages(Destination):
-    """Ingests of different topics share the table, and take turns to commit."""
+    """The destination of undecoded records.
+
+    Ingests of different topics share the table, and take turns to commit.
+    """
 
     table = RAW
     planner: Planner
@@ -82,7 +85,7 @@ class RawMessages(Destination):
         self.planner = planner
 
     def add_topics(self, plans: Mapping[str, Resume]) -> None:
-        """A topic needs nothing but its position."""
+        """Do nothing, because a topic needs only its position."""
 
     def admit(self, starts: Offsets, ends: Offsets) -> Offsets:
         """See `Destination.admit`."""
@@ -120,7 +123,7 @@ class RawMessages(Destination):
             self.planner.commit(batch, self.planner.journal.claim(), self.appender(rows))
 
     def appender(self, rows: DataFrame | None) -> Append:
-        """Return the function that commits these rows, or none."""
+        """Return the function that commits these rows, or no rows if they are None."""
         if rows is not None:
             return partial(self.lake.append_batch, self.table, rows)
         return partial(self.lake.append_files, self.table, TABLES[self.table].schema, lambda _: ())
@@ -128,7 +131,8 @@ class RawMessages(Destination):
     def _copy(self, batch: Batch) -> None:
         planner = self.planner
         journal = self.planner.journal
-        folder = journal.folder(number := journal.claim())
+        number = journal.claim()
+        folder = journal.folder(number)
         client = tuple(self.source.native_settings().items())
         parts = shares.divide(client, batch.ranges, batch.estimated_bytes, self._cores)
         task = partial(copy_records, folder, planner.record_filter)

@@ -34,6 +34,7 @@ from orderwire.pipeline.storage import features
 from orderwire.pipeline.storage.delta_log import data_file_sizes
 
 _LOG = logging.getLogger(__name__)
+_BEGINNING = Position(first=0, start=0, end=0)
 _GAPS_SHOWN_MAX = 10
 TRANSACTION_WAIT_SECONDS = 90
 """Exceeds the default `transaction.timeout.ms` of producers."""
@@ -53,7 +54,7 @@ class Recovery(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 class Resume(msgspec.Struct, frozen=True, kw_only=True):
-    """Where to continue."""
+    """The state from which the ingest of one topic continues."""
 
     state: IngestCommit
     behind: bool
@@ -90,7 +91,7 @@ def check_table(journal: Journal, recovery: Recovery) -> None:
 
 
 class _Stored(NamedTuple):
-    """What the table says about a topic."""
+    """A topic's state according to the table, before it is checked against the broker."""
 
     state: IngestCommit
     is_new: bool
@@ -338,10 +339,10 @@ def _checked_positions(
     """Return a position for each of the broker's partitions, if this is still the same log."""
     bounds = survey.bounds[log.topic]
     topic_id = survey.ids.get(log.topic)
-    beginning = dict.fromkeys(bounds, Position(0, 0, 0))
+    beginning = dict.fromkeys(bounds, _BEGINNING)
     if survey.is_recreated(log.topic, state.topic_id):
         _accept_change(log, f"its id is {topic_id}, not {state.topic_id}", recovery)
-        return {n: Position(0, 0, 0, reread_end=marks.high) for n, marks in bounds.items()}
+        return {n: replace(_BEGINNING, reread_end=marks.high) for n, marks in bounds.items()}
     positions = beginning | state.partitions
     for number, position in state.partitions.items():
         marks = bounds.get(number)
@@ -378,7 +379,7 @@ def _divergence(
     """Return the offset at which the broker's log and the table stop agreeing."""
     if log.typed:  # only the last record of each batch can be compared
         for commit in log.commits():
-            last = commit.partitions.get(partition, Position(0, 0, 0)).last
+            last = commit.partitions.get(partition, _BEGINNING).last
             if last and last.offset in shared and probe.digest(partition, last.offset) == last:
                 return last.offset + 1
         return shared.start
@@ -411,7 +412,7 @@ def after_gaps(
 ) -> IngestCommit:
     """Move a position past the records that the broker has deleted. Raises DataLossError."""
     topic = state.topic
-    positions = dict.fromkeys(bounds, Position(0, 0, 0)) | state.partitions
+    positions = dict.fromkeys(bounds, _BEGINNING) | state.partitions
     gaps = tuple(
         Skipped(topic=topic, partition=n, start=at, end=low, records=low - at, reason="gap")
         for n, (low, _) in sorted(bounds.items())

@@ -232,7 +232,10 @@ class Selection:
         return parts
 
     def _may_replace(self, stored: Subset, planner: Planner, aliases: set[str]) -> bool:
-        """Return False if two ingests may be taking turns at the table's one position."""
+        """Return whether the selected subset may replace the stored one.
+
+        It may not if two ingests may be taking turns at the table's one position.
+        """
         old = Subset(stored.wanted)
         new = Subset(self._wanted.in_shared)
         if not added_topics(new, old, aliases):
@@ -240,7 +243,10 @@ class Selection:
         return planner.journal.is_typed and not added_topics(old, new, aliases)
 
     def _start_of(self, topic: str) -> str | None:
-        """A topic that joins an existing ingest owes all of its records, from offset 0."""
+        """Return the `startingOffsets` of a new topic, or None if it must start at offset 0.
+
+        A topic that joins an existing ingest owes all of its records.
+        """
         if self._source.starts_at_earliest:
             return None if self._has_started or self._has_other_topics else "earliest"
         if self._has_started and (self._wanted.may_appear or topic not in self.named):

@@ -46,7 +46,10 @@ _LATEST = -1
 
 
 class StatusWatch:
-    """Call `read` before a survey of the planner, and `save` after it. They raise PipelineError."""
+    """Reads the status records for one selection, and stores them in its table's account.
+
+    Call `read` before a survey of the planner, and `save` after it. They raise PipelineError.
+    """
 
     def __init__(
         self,
@@ -118,7 +121,7 @@ class StatusWatch:
         self._problem = problem
 
     def save(self) -> None:
-        """Store what `read` has found, with the planner's last survey, if that is due."""
+        """Store the status from `read` with the planner's last survey, if that is due."""
         is_due = self._is_committing or time.monotonic() >= self._due_at
         if self._read_ms is None or not is_due:
             return
@@ -179,7 +182,7 @@ class StatusWatch:
         self._spent_s += time.thread_time() - began
 
     def _read_records(self) -> str:
-        """Return what went wrong, if anything did."""
+        """Read the new status records. Return a description of any failure, or an empty string."""
         if (client := self._client) is None:
             return "only the Java client takes these settings"
         self._existing = set(client.topics())

@@ -18,7 +18,7 @@ _LOG = logging.getLogger(__name__)
 
 
 def stored_subset(planner: Planner, kafka_topic: str) -> Subset | None:
-    """Return what the table has last taken of a Kafka topic; None if it has never read it."""
+    """Return the subset that the table last took of a Kafka topic; None if it never read it."""
     if state := planner.states.get(kafka_topic) or planner.journal.topics.get(kafka_topic):
         return state.subset
     return WHOLE if planner.journal.knows(kafka_topic) else None
@@ -57,7 +57,10 @@ def _offsets(state: IngestCommit) -> int:
 
 
 def _changed(state: IngestCommit, new: Subset, latest_ms: Collection[int]) -> tuple[Period, ...]:
-    """Begin a period. Each earlier subset keeps one, which spans all its times."""
+    """Return a topic's periods after its subset has changed to `new`.
+
+    Each earlier subset keeps one period, which spans all its times.
+    """
     *past, last = state.history
     by_subset = {period.subset: period for period in past}
     if last.subset != WHOLE and last.offsets != _offsets(state):

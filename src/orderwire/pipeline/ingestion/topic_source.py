@@ -51,7 +51,10 @@ class TopicSource(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         return f"TopicSource({', '.join(f'{name}={value!r}' for name, value in shown.items())})"
 
     def _settings(self) -> dict[str, str]:
-        """A table keeps its rows permanently, so aborted records are left out by default."""
+        """Return the client's settings, with `isolation.level=read_committed` by default.
+
+        A table keeps its rows permanently, so aborted records are left out.
+        """
         given = any(name.lower() == "isolation.level" for name in self.client)
         return {**({} if given else {"isolation.level": "read_committed"}), **self.client}
 
@@ -111,7 +114,8 @@ class TopicSource(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         if self.starting_ms is None:
             return self.starting
         with closing(KafkaClient(self.native_settings().items())) as client:
-            bounds = client.bounds(parts := client.partitions([topic]))
+            parts = client.partitions([topic])
+            bounds = client.bounds(parts)
             found = (
                 client.offsets_for_times(dict.fromkeys(parts, self.starting_ms)) if parts else {}
             )
@@ -126,7 +130,8 @@ class TopicSource(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         if kafka_name(name) == name:
             return name
         with closing(KafkaClient(self.native_settings().items())) as client:
-            topic = names.resolve(name, existing := client.topics())
+            existing = client.topics()
+            topic = names.resolve(name, existing)
             if topic not in existing and not names.has_wildcard(name):
                 names.Catalog(client).warn_of_shared(name)
             return topic
@@ -153,7 +158,8 @@ class TopicSource(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         names.matcher(pattern)  # fails before connecting
         with closing(KafkaClient(self.native_settings().items())) as client:
             catalog = names.Catalog(client)
-        catalog.warn_of_shared(pattern, found := catalog.matching(pattern))
+        found = catalog.matching(pattern)
+        catalog.warn_of_shared(pattern, found)
         return found
 
     def is_shared(self, topic: str) -> bool:

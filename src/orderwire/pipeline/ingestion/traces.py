@@ -1,4 +1,4 @@
-"""Trace topics into the tables `events` and `dests`.
+"""Ingests trace topics into the tables `events` and `dests`.
 
 Tracers publish at least once, so events are also deduplicated by (run, process, position, time).
 """
@@ -135,7 +135,7 @@ def _rebuild_dests(spark: SparkSession, lake: Lake, application: str, batch: int
 
 
 class Traces(RawMessages):
-    """`events` holds the position, and `dests` follows each of its commits."""
+    """The destination of traces. `events` holds the position, and `dests` follows its commits."""
 
     table = EVENTS
 

@@ -35,7 +35,10 @@ class _Followed:
     """The number of the last sample that is awaited."""
 
     def has_new_trigger(self, run: Run) -> bool:
-        """A request counts too. Lengths are compared, because a clock step shifts all times."""
+        """Return whether the run has a new or longer window, or a refused trigger.
+
+        A request counts too. Lengths are compared, because a clock step shifts all times.
+        """
         earlier = self.triggers
         self.triggers = {(each.id, each.end_ns - each.start_ns) for each in run.windows()}
         refused = [each for each in run.drops() if each.reason == TRIGGER_STORM]
@@ -64,7 +67,7 @@ class _Followed:
 
 
 class Incidents:
-    """Remembers only the runs of the last update."""
+    """Detects urgent records from the runs' status. It remembers only the last update's runs."""
 
     def __init__(self) -> None:
         self._runs: dict[int, _Followed] = {}

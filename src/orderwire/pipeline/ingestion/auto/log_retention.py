@@ -67,7 +67,10 @@ def _limit(settings: Mapping[str, str], key: str) -> float:
 
 
 def _lifetime_s(settings: Mapping[str, str], records: Waiting) -> float:
-    """Where timestamps count, a backlog or a slow clock shortens the retention."""
+    """Return the seconds for which the log keeps these waiting records.
+
+    Where timestamps count, a backlog or a slow clock shortens the retention.
+    """
     retention_s = _limit(settings, "retention.ms") / 1_000
     if settings.get("orderwire.retention.from") == "arrival" or records.oldest_ms < 0:
         return retention_s

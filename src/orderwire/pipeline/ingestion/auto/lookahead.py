@@ -42,7 +42,7 @@ class Found:
 
 
 class Lookahead:
-    """Reads each record at most once.
+    """Counts the waiting records, and finds alarms and new topics. It reads none twice.
 
     Attributes:
         waiting (dict[str, Waiting]): By Kafka topic, what it has read since `clear`.
@@ -70,7 +70,7 @@ class Lookahead:
         return ranges
 
     def skip(self, ranges: Sequence[OffsetRange]) -> Found:
-        """Only count these records. Any of them may be an alarm."""
+        """Count these records without reading them. Any of them may be an alarm."""
         for each in ranges:
             self.waiting.setdefault(each.topic, Waiting()).records += each.end - each.start
         return Found(has_alarm=True, is_complete=True)

@@ -39,7 +39,7 @@ SCALE_MAX = 8.0
 
 
 class AutoTrigger:
-    """Serves one attempt of an ingest. Its first commit is due at once."""
+    """Decides when to commit, for one attempt of an ingest. The first commit is due at once."""
 
     def __init__(
         self,
@@ -64,7 +64,10 @@ class AutoTrigger:
         self._scale = 1.0
 
     def is_due(self) -> bool:
-        """Take in a survey, before its status is saved. Raises PipelineError."""
+        """Return whether a commit is due after the latest survey. Raises PipelineError.
+
+        Call this before the survey's status is saved.
+        """
         found = self._look_ahead()
         if found.has_new_topic:
             self._new_topic_at = self._surveyed_at
@@ -85,14 +88,14 @@ class AutoTrigger:
         return bool(reason)
 
     def is_due_at_stop(self) -> bool:
-        """Take in the last survey. Its records are due unless they would delay the stop."""
+        """Return whether to commit after the last survey: yes, unless that would delay the stop."""
         self._look_ahead()
         if not self._is_behind:
             self._status.mark_committing()
         return not self._is_behind
 
     def mark_committed(self) -> None:
-        """Call this once the surveyed records are all in the tables."""
+        """Start a new wait. Call this once the surveyed records are all in the tables."""
         if (elapsed_s := monotonic() - self._surveyed_at) > 0:
             fitting = self._fullness() * BATCH_S / elapsed_s
             self._scale = min(max(1.0, fitting), SCALE_MAX)
@@ -138,7 +141,7 @@ class AutoTrigger:
         return ""
 
     def _fullness(self) -> float:
-        """Return the size of the waiting records, as a multiple of enough."""
+        """Return the waiting records as a multiple of `ENOUGH_RECORDS` or of `ENOUGH_BYTES`."""
         waiting = self._lookahead.waiting.values()
         records = sum(each.records for each in waiting)
         size_bytes = sum(each.size_bytes for each in waiting)

@@ -1,4 +1,4 @@
-"""MCAP files and ROS bags into one typed table per topic, exactly once."""
+"""Ingests MCAP files and ROS bags into one typed table per topic, exactly once."""
 
 import hashlib
 import logging
@@ -262,7 +262,8 @@ class _Run:
         planned = context.broadcast(self.ledger.planned())
         # A file that has to be copied is read by one task.
         runs = groupby(shares, lambda s: s.path if self.layouts[s.path].copied else s.folder)
-        tasks = context.parallelize(groups := [list(each) for _, each in runs], len(groups))
+        groups = [list(each) for _, each in runs]
+        tasks = context.parallelize(groups, len(groups))
         reports = chain(*tasks.map(partial(divide_all, finished, planned)).collect())
         finished.destroy()
         planned.destroy()
@@ -397,7 +398,10 @@ class _Run:
                     )
 
     def record_coverage(self) -> None:
-        """A file with damage closes no gap, because nothing shows the times that it lacks."""
+        """Store the topics and times that each intact file covers, so that it can close gaps.
+
+        A corrupt file closes no gap, because nothing shows the times that it lacks.
+        """
         works = []
         for path, contents in self.contents.items():
             assert self._live is not None
@@ -440,16 +444,21 @@ class _Run:
             for number, blocks in report.channels.items():
                 channel = self.layouts[share.path].definitions.channel(number)
                 staged = share.folder / f"{number}.arrow"
-                piece = Piece(staged, (), str(share.path), share.identity, channel.topic, b"")
+                piece = Piece(
+                    staged,
+                    blocks=(),
+                    path=str(share.path),
+                    identity=share.identity,
+                    topic=channel.topic,
+                    schema_header=b"",
+                )
                 schema = self.schema_for(piece._replace(blocks=tuple(blocks)), channel.schema)
                 piece = piece._replace(
                     schema_header=reference(schema), robot=self.robot, type_hash=channel.type_hash
                 )
                 for offset, (messages, size) in blocks.items():
-                    if (
-                        owners.setdefault(digest := report.digests[offset], share.path)
-                        == share.path
-                    ):
+                    digest = report.digests[offset]
+                    if owners.setdefault(digest, share.path) == share.path:
                         found = _Found(piece._replace(blocks=(offset,)), schema, messages, size)
                         tables[table_of(channel.topic)][digest].append(found)
         return tables
@@ -470,7 +479,10 @@ class _Run:
         return usable
 
     def completed(self, piece: Piece, schema: Schema) -> Schema:
-        """Prefer the bag's own definition. Those before ROS 2 Iron have none in SQLite."""
+        """Return the bag's own schema if it is usable, or else a fitting one of the known types.
+
+        Bags from before ROS 2 Iron have no definitions in SQLite.
+        """
         try:
             schema.decoder()
         except SchemaError as unusable:

@@ -87,7 +87,7 @@ class Ledger:
         self._lake.declare(table)
         blocks = {key: each for key, each in blocks.items() if key not in self._checked[table]}
         if not blocks or self._lake.version(table) is None:
-            return presence.Presence({}, set(), 0, 0)
+            return presence.Presence(undone={}, unrecorded=set(), deleted=0, erased=0)
         plans = self._committed[table]
         found = yield from presence.check(self._lake, table, blocks, plans, staging, retry=retry)
         self._checked[table].update(blocks)
@@ -130,7 +130,8 @@ class Ledger:
             digests = sorted(set[str]().union(*new.values()))
             index = {digest: at for at, digest in enumerate(digests)}
             tables = {table: sorted(map(index.__getitem__, new[table])) for table in sorted(new)}
-            content = msgspec.json.encode(Plan(1, digests, tables, dict(cuts)))
+            plan = Plan(version=1, blocks=digests, tables=tables, cuts=dict(cuts))
+            content = msgspec.json.encode(plan)
             application = _named_after(content)
             while application in self._known:  # a restore has undone an equal plan
                 application = _named_after(application.encode())

@@ -24,14 +24,15 @@ from orderwire.pipeline.journal.bag_positions import INDEX_BITS
 from orderwire.pipeline.storage.parts import PartitionValues, PartWriter, file_batches
 from orderwire.trace.locations import Location
 
-TOLERANCE_MIN_US, TOLERANCE_MAX_US = 5_000, 1_000_000
-"""Between these limits, times may differ by half the usual distance of equal messages."""
+TOLERANCE_MIN_US = 5_000
+TOLERANCE_MAX_US = 1_000_000
+"""Between these two limits, times may differ by half the usual distance of equal messages."""
 _POSITION = "_mcap_file", "_offset"
 """Two files can have the same `_partition`."""
 
 
 class Print(NamedTuple):
-    """What identifies a row's sample, and the row."""
+    """The fingerprint of a row: the time and the digest of its sample, and the row's position."""
 
     time_us: int
     digest: bytes
@@ -143,7 +144,7 @@ def _stage_list(folder: Location, tables: Iterable[pa.Table]) -> list[str]:
 
 
 def recorded_live(messages: Iterable[Print], live: Iterable[Print]) -> Iterator[Print]:
-    """Yield the messages that have a live row. Each row stands for at most one."""
+    """Yield the messages that have a live row. Each row matches at most one message."""
     times: dict[bytes, list[int]] = defaultdict(list)
     for row in sorted(live, reverse=True):
         times[row.digest].append(row.time_us)

@@ -37,7 +37,7 @@ Undone = dict[str, tuple[Present, ...]]
 
 
 class Presence(NamedTuple):
-    """What became of some blocks, which are named by their digests."""
+    """The result of comparing blocks, named by their digests, with a table's rows."""
 
     undone: Undone
     """The blocks to load again, with the messages that remain."""

@@ -63,11 +63,14 @@ class Robot:
     def without_live(
         self, table: str, parts: Sequence[Staged], columns: pa.Schema, files: Sequence[Location]
     ) -> Steps[list[Staged] | None]:
-        """Given the parts' decoded files, leave out what has a live row. None if nothing has."""
+        """Return the parts without the messages that have a live row; None if none has one.
+
+        `files` are the parts' decoded files.
+        """
         if not (files and self.has_live_rows and self._lake.rows(table)):
             return None
         size = sum(part.size_bytes for part in parts) // len(files)
-        decoded = [DataFile(str(file), None, size) for file in files]
+        decoded = [DataFile(str(file), partition=None, size_bytes=size) for file in files]
         staged = yield Tasks(StagePrints(self._staging, columns, self._name), decoded)
         if not (messages := list(filter(None, staged))):
             return None

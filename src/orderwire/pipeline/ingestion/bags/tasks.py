@@ -1,4 +1,4 @@
-"""What executors run. Each chunk is read once and divided by channel, for the tables to read."""
+"""The executors' tasks for bags. Each chunk is read once, and staged by channel for the tables."""
 
 import hashlib
 import struct
@@ -74,7 +74,7 @@ class Share(NamedTuple):
 
 @dataclass
 class Divided:
-    """A task's report."""
+    """A task's report on the messages that it has staged from one share."""
 
     definitions: Definitions = field(default_factory=Definitions)
     digests: dict[int, str] = field(default_factory=dict)
@@ -201,7 +201,7 @@ def _runs(
 
 
 class Present(NamedTuple):
-    """Messages that a table has already: those with one key in some `LISTED` files."""
+    """Messages that a table has already: the entries under `key` in some `LISTED` files."""
 
     files: tuple[str, ...]
     key: str

@@ -1,4 +1,4 @@
-"""One batch into many tables.
+"""Commits one batch of records to the many tables of a fleet.
 
 Delta has no transaction across tables, so a table without rows holds the fleet's position. Its
 commit names the batch's records, staged by table. Each table then commits its part, also after a
@@ -58,7 +58,7 @@ _NO_ROWS = pa.schema([("batch", pa.int64())])
 
 @dataclass
 class Fleet(Destination):
-    """A typed table per topic or type."""
+    """The destination of `ingest_fleet`: a typed table per topic or type."""
 
     spark: SparkSession
     lake: Lake
@@ -71,7 +71,8 @@ class Fleet(Destination):
         self.declared = assembly.declarations(options.payload)
         self.retry = options.retry_dead_letters
         self._home = home_of(self.lake)
-        self._rows_max, self._upkeep = FIRST_ROWS, Upkeep()
+        self._rows_max = FIRST_ROWS
+        self._upkeep = Upkeep()
         self._tables: dict[str, FleetTable] = {}
 
     @property
@@ -178,7 +179,8 @@ class Fleet(Destination):
 
     def _divide(self, batch: Batch, number: int, parts: Sequence[Input]) -> StagedSizes:
         """Store the records durably. Those with new names are divided in a second pass."""
-        make_folder(folder := self._staging(number))
+        folder = self._staging(number)
+        make_folder(folder)
         task = Divide(folder, self.options.table_per == "type", self._routes.known)
         reports = map_tasks(self.spark, task, parts)
         batch.arrivals = [parcel for report in reports for parcel in report.arrivals]
@@ -228,7 +230,10 @@ class Fleet(Destination):
         remove_folder(folder)
 
     def _part_bytes(self, total_bytes: int) -> int:
-        """Each part becomes a file, so a table is split only if it exceeds one core's share."""
+        """Return the largest size of a part that one task decodes.
+
+        Each part becomes a file, so a table is split only if it exceeds one core's share.
+        """
         return max(TASK_BYTES_MAX, 1 + total_bytes // self.spark.sparkContext.defaultParallelism)
 
     def _commit_tables(self, changes: Mapping[FleetTable, Change]) -> None:
@@ -331,7 +336,7 @@ class Fleet(Destination):
 
 
 def _parts(extents: Sequence[Extent], part_bytes: int) -> list[Staged]:
-    """Divide a table's extents into consecutive parts of similar size, up to about this one."""
+    """Divide a table's extents into consecutive parts of similar size, up to about `part_bytes`."""
     total = sum(each.size_bytes for each in extents)
     count = ceil(total / part_bytes)
     parts: dict[int, list[Extent]] = defaultdict(list)

@@ -1,4 +1,4 @@
-"""The topics of many robots into one typed table per topic or type, exactly once."""
+"""Ingests the topics of many robots into one typed table per topic or type, exactly once."""
 
 from collections.abc import Callable, Iterable
 from threading import Event

@@ -32,7 +32,10 @@ _LOG = logging.getLogger(__name__)
 
 @dataclass
 class Routes:
-    """The decisions of one attempt. A table that refuses must do so before a batch is binding."""
+    """The table of each group of records, as decided during one attempt.
+
+    A table that refuses must do so before a batch is binding.
+    """
 
     lake: Lake
     schemas: SchemaSources
@@ -51,7 +54,7 @@ class Routes:
                 self.known[Group("", topic)] = name
 
     def add(self, wanted: Mapping[str, Collection[Group]]) -> frozenset[Group]:
-        """Route the groups of `Divided.unrouted`. Return those whose table is in use."""
+        """Route the groups of `Divided.unrouted`. Return the groups whose table name is in use."""
         names = self._names({group for own in wanted.values() for group in own})
         in_use = {REFUSED}
         for source, groups in sorted(wanted.items()):
@@ -81,7 +84,10 @@ class Routes:
         return table_of((isinstance(schema, Schema) and schema.name) or f"schema-{group.schema}")
 
     def _open_for_source(self, source: str, new: Collection[str]) -> set[str]:
-        """Open none if they exceed the source's limit. Return the names that are in use."""
+        """Open a source's new tables, and return the names that are in use already.
+
+        No table is opened if they would exceed the source's limit.
+        """
         creator = zlib.crc32(source.encode())
         in_use = set[str]()
         if new and Counter(self.creators.values())[creator] + len(new) > TABLES_MAX:

@@ -32,7 +32,7 @@ from orderwire.trace.locations import Location
 
 
 class Change(NamedTuple):
-    """What one commit of a table takes in."""
+    """The input of one commit to a fleet's table."""
 
     parts: Sequence[Stored] = ()
     fleet_batch: int | None = None

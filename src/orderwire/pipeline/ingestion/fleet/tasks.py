@@ -1,4 +1,4 @@
-"""What executors run. Each record is read once and staged for its table."""
+"""The executors' tasks for a fleet. Each record is read once and staged for its table."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
@@ -40,7 +40,7 @@ TABLE_IN_USE = "table_in_use"
 
 
 class Group(NamedTuple):
-    """What decides a record's table: its schema's id, or else its topic without the prefix."""
+    """The key that decides a record's table: its schema's id, or else its unprefixed topic."""
 
     schema: str
     topic: str
@@ -63,7 +63,7 @@ class Staged:
 
 
 class Divided(NamedTuple):
-    """A task's report."""
+    """A task's report on the records that it has staged."""
 
     files: StagedSizes
     unrouted: dict[str, set[Group]]

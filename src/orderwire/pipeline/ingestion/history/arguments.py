@@ -23,7 +23,7 @@ Paths = Iterable[str | PathLike[str]] | str | PathLike[str]
 
 
 def checked_options(given: Mapping[str, Any]) -> ImportOptions:
-    """Take the keyword arguments of `import_history`."""
+    """Validate the keyword arguments of `import_history`, and return them as options."""
     values = {name: given[name] for name in ImportOptions.__struct_fields__ if given.get(name)}
     for name in values.keys() & {"time_field", "tag_list"}:
         values[name] = (values[name],) if isinstance(values[name], str) else tuple(values[name])
@@ -57,7 +57,10 @@ def check_table(lake: Lake, table: str) -> None:
 
 
 def find_files(given: Paths, lake: Lake) -> tuple[list[TextFile], list[Location]]:
-    """Expand folders. Also return their files that have none of the `SUFFIXES`."""
+    """Return the given files and folders' text files, and the folders' other files.
+
+    A text file in a folder is one with one of the `SUFFIXES`.
+    """
     sizes: dict[Location, int] = {}
     others: list[Location] = []
     for each in [given] if isinstance(given, str | PathLike) else given:

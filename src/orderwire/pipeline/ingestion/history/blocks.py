@@ -52,7 +52,7 @@ class Block(NamedTuple):
     """Other options with which the file may have been imported."""
 
     def sections(self) -> Sections:
-        """Read its entries."""
+        """Read the block's entries."""
         content = pa.decompress(self.staged.read_bytes(), self.size_bytes, _CODEC, asbytes=True)
         return msgspec.msgpack.decode(content, type=Sections)
 

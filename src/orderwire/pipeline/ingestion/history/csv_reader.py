@@ -23,7 +23,7 @@ _DECORATED = re.compile(r"[-+($€£]{0,2}\d[\d.,]*+\s?[^\d\s]{0,6}")
 
 
 class CsvReader(RowReader):
-    """Applies the header."""
+    """Reads lines of CSV according to their header."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -94,7 +94,10 @@ class CsvReader(RowReader):
         return columns_of(names, time, self.placeholders, context.grouped)
 
     def _fit(self, cells: list[str | None]) -> None:
-        """Home Assistant leaves out the cells of attributes that an entity does not have."""
+        """Pad a line's cells to the header's columns. Raises LineError if they do not fit.
+
+        Home Assistant leaves out the cells of attributes that an entity does not have.
+        """
         columns = self._columns
         count = len(self._columns.names)
         missing = range(len(cells), count)

@@ -61,7 +61,10 @@ class _EarlierImport:
         return False
 
     def evidence(self) -> list[Row]:
-        """In another zone, a constant tag has mostly the same readings, which prove nothing."""
+        """Return the former readings whose presence in the table shows the earlier import.
+
+        In another time zone, a constant tag has mostly the same readings, which prove nothing.
+        """
         return [each for each in self.former if each not in self.replacements] or self.former
 
 

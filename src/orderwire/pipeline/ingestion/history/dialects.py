@@ -34,7 +34,7 @@ class Dialect(NamedTuple):
 
 
 def dialect_of(head: Sequence[str], options: ImportOptions) -> Dialect:
-    """Raises FileError."""
+    """Return the format of a file, given its first lines. Raises FileError."""
     if any(line.startswith(_EXPORT_MARKS) for line in head):
         return Dialect("line protocol")
     data = [line for line in map(str.strip, head) if line and not line.startswith("#")]
@@ -70,7 +70,7 @@ def header_names(text: str, delimiter: str) -> list[str]:
 
 
 def could_be_header(names: Sequence[str]) -> bool:
-    """Return False for data, and for a title such as `Date:,2026-10-24`."""
+    """Return whether cells can be a header, unlike data or a title like `Date:,2026-10-24`."""
     return len(names) > 1 and not any(map(has_date, names))
 
 
@@ -124,7 +124,10 @@ def _named_header(rows: list[list[str]], time_fields: Sequence[str]) -> tuple[in
 
 
 def _header_above_dates(rows: list[list[str]]) -> tuple[int, int] | None:
-    """A first column of dates is the time, whatever its name. Of two headers, none is chosen."""
+    """Return the indexes of the header above a first column of dates, and of that column.
+
+    Such a column is the time, whatever its name. Of two headers, none is chosen.
+    """
     for at, cells in enumerate(rows[: TITLE_LINES_MAX + 2]):
         if at and has_date(cells[0]) and could_be_header(rows[at - 1]):
             has_units = at > 1 and len(rows[at - 2]) >= max(3, len(rows[at - 1]))

@@ -25,7 +25,7 @@ _POLICY = "# CONTEXT-RETENTION-POLICY:"
 
 
 class Context(NamedTuple):
-    """What earlier lines specify for an entry."""
+    """The header and the annotations that earlier lines specify for an entry."""
 
     header: tuple[str, ...] = ()
     grouped: tuple[str, ...] = ()
@@ -49,7 +49,7 @@ class Splitter:
         self._defaults: tuple[str, ...] = ()
 
     def entries(self, lines: Iterable[str]) -> Iterator[tuple[Context, Entry]]:
-        """Raises FileError."""
+        """Yield the file's entries that have data. Raises FileError."""
         quotes = None
         is_data = self._is_json_data
         if self._dialect.syntax == "csv":
@@ -107,7 +107,10 @@ class Splitter:
         return True
 
     def _is_later_header(self, text: str) -> bool:
-        """Joined files and restarted loggers repeat the header, perhaps with other columns."""
+        """Return whether a line is another header.
+
+        Joined files and restarted loggers repeat the header, perhaps with other columns.
+        """
         name = self._dialect.time_name
         header = self._context.header
         if name.lower() not in text.lower():
@@ -126,7 +129,7 @@ class Splitter:
 
 
 def _checked(text: str) -> str:
-    """Later lines depend on this one, so its fault ends the file."""
+    """Return a line that later lines depend on. Raises FileError, as its fault ends the file."""
     try:
         check_text(text)
     except LineError as error:

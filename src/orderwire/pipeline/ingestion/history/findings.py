@@ -1,4 +1,4 @@
-"""What became of a file's lines. Lines with the same fault share one message."""
+"""Counts the outcomes of a file's lines. Lines with the same fault share one message."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -87,7 +87,7 @@ class Findings:
 
 @dataclass
 class Tally:
-    """Each line counts as imported, skipped or refused."""
+    """The outcomes of some lines. Each line counts as imported, skipped or refused."""
 
     imported: int = 0
     skipped: int = 0

@@ -29,7 +29,7 @@ _DECORATION = re.compile(r"\([^()]*\)|\[[^\[\]]*\]|utc$|[\W_]")
 
 
 def _folded(name: str) -> str:
-    """`Time Stamp (UTC)` becomes `timestamp`."""
+    """Normalise a column's name, so that `Time Stamp (UTC)` becomes `timestamp`."""
     return _DECORATION.sub("", name.lower())
 
 
@@ -108,7 +108,7 @@ class _Unassigned:
 def columns_of(
     names: Sequence[str], time: list[int], in_topic: Sequence[str], grouped: Sequence[str] = ()
 ) -> Columns:
-    """Assign the roles. Raises LineError.
+    """Assign a role to each column of a header. Raises LineError.
 
     Args:
         names: The header.
@@ -123,7 +123,8 @@ def columns_of(
         left.take_exactly(*_FLUX)
         columns.measurement = names.index("_measurement")
         if "_field" in names and "_value" in names:
-            columns.tag, columns.value = names.index("_field"), names.index("_value")
+            columns.tag = names.index("_field")
+            columns.value = names.index("_value")
             grouped = names
         left.take_exactly("_measurement", "_field", "_value")
         columns.series = left.take_exactly(*grouped)

@@ -1,4 +1,4 @@
-"""Text files into a tag table, each reading once.
+"""Imports text files into a tag table, each reading once.
 
 Tasks divide the files into blocks. In each round, further tasks decode some blocks and leave out
 the readings that the table has, and one commit adds the rest. The rows are the only record of
@@ -177,7 +177,10 @@ class _Run:
     def _import_blocks(
         self, blocks: Sequence[Block], folder: Location, preceding: Sequence[Waiting]
     ) -> list[Waiting]:
-        """Return the last block's readings, because the next round may continue their last time."""
+        """Decode and commit one round of blocks.
+
+        Returns the last block's readings, because the next round may continue their last time.
+        """
         make_folder(folder)
         waiting = []
         heads = []
@@ -203,7 +206,10 @@ class _Run:
         return Target(self.lake, self.table, lambda task, items: [], (), upsert=False)
 
     def _decode(self, blocks: Sequence[Block], folder: Location) -> list[Decoded]:
-        """Decode a block again without those earlier options whose readings the table lacks."""
+        """Decode the blocks, and return a report for each.
+
+        A block is decoded again without those earlier options whose readings the table lacks.
+        """
         task = partial(decode, folder, self.options, time.time_ns() // 1_000)
         reports: dict[int, Decoded] = {}
         left = dict(enumerate(blocks))

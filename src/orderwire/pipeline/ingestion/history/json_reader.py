@@ -15,6 +15,8 @@ from orderwire.pipeline.ingestion.history.reader import Row, rows_of
 from orderwire.pipeline.ingestion.history.row_reader import RowReader, Value, text_of
 from orderwire.pipeline.ingestion.history.split_times import check_time_is_whole
 
+_NO_TOPIC = ""
+_NO_RECEIPT_TIME = None
 _KEY_SETS_MAX = 1_024
 _ROW_KEYS = (
     {"topic", "payload"},
@@ -25,7 +27,7 @@ _ROW_KEYS = (
 
 
 class JsonReader(RowReader):
-    """Each line is read by itself."""
+    """Reads JSON Lines, each line independently of the others."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -42,7 +44,7 @@ class JsonReader(RowReader):
             time = self._time_columns(tuple(names), ())
             check_time_is_whole(names, list(members.values()), time, range(len(names)))
         columns = self._columns_of(tuple(members))
-        if columns is None or named_reader(document, "", self.settings):
+        if columns is None or named_reader(document, _NO_TOPIC, self.settings):
             own = text_of(members.get("topic")) if "topic" not in self.placeholders else ""
             topic = self.topic_of(lambda name: _field(members, name), own)
             return self._read_payload(topic, text, document, has_topic="topic" in members)
@@ -67,7 +69,7 @@ class JsonReader(RowReader):
         message = read_payload(topic, text.strip().encode(), settings)
         if has_topic:
             message.readings = [each for each in message.readings if each.tag != "topic"]
-        return rows_of(message, topic, None)
+        return rows_of(message, topic, _NO_RECEIPT_TIME)
 
     def _find_columns(self, keys: tuple[str, ...]) -> Columns | None:
         lowered = {key.lower() for key in keys}

@@ -32,10 +32,10 @@ class Import(msgspec.Struct, frozen=True):
 
 
 class Ledger:
-    """The earlier imports into a table, as one with these options sees them."""
+    """The earlier imports into a table, as seen by an import with these options."""
 
     def __init__(self, table: Location, options: ImportOptions) -> None:
-        """Raises LakeError."""
+        """Read the ledger's files. Raises LakeError."""
         self._folder = table / FOLDER
         self._options = options
         self._known: dict[str, list[ImportOptions]] = defaultdict(list)
@@ -57,7 +57,7 @@ class Ledger:
         sizes = {self._digest(head): len(head) for head in heads}
         new = {key: size for key, size in sizes.items() if self._options not in self._known[key]}
         if new:
-            entry = Import(1, replace(self._options, topic=""), new)
+            entry = Import(version=1, options=replace(self._options, topic=""), heads=new)
             content = msgspec.json.encode(entry) + b"\n"
             put(self._folder / f"{self._digest(content)}.json", content, sync=True)
             self._include(entry)

@@ -52,7 +52,7 @@ class Waiting(NamedTuple):
 
 
 class Period(NamedTuple):
-    """The input of one task."""
+    """A range of times with its waiting and stored files: the input of one task."""
 
     first_us: int
     last_us: int
@@ -62,7 +62,7 @@ class Period(NamedTuple):
 
 
 class Matched(NamedTuple):
-    """A task's report."""
+    """A task's report on the new readings that it has written."""
 
     files: dict[str, int]
     expired: int = 0
@@ -168,7 +168,7 @@ def _ranks(**columns: np.ndarray) -> np.ndarray:
 
 
 def _counts(distinct: pa.Table, stored: pa.Table, keys: Sequence[str]) -> np.ndarray:
-    """Return the number of stored rows that match each of the distinct ones."""
+    """Return for each row of `distinct` the number of stored rows that match it."""
     numbered = _numbered(distinct.select(keys))
     matches = numbered.join(stored.select(keys), keys, join_type="inner", use_threads=False)
     return np.bincount(matches["row"].to_numpy(), minlength=len(distinct))
@@ -228,7 +228,10 @@ def _distinct(identities: pa.Table) -> pa.Table:
 
 
 def _identities(rows: pa.Table) -> pa.Table:
-    """The spelling of a number does not count, and no value is null, which a join would skip."""
+    """Return the columns by which readings are compared.
+
+    The spelling of a number does not count, and no value is null, which a join would skip.
+    """
     number = rows["number"].fill_null(float("inf"))
     text = pc.if_else(pc.less(pc.abs(number), _EXACT_MAX), "", rows["text"].fill_null(""))
     values = [number, text, rows["bytes"].fill_null(b"")]

@@ -10,7 +10,7 @@ DATE_ORDERS = ("dmy", "mdy", "ymd")
 
 
 class ImportOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """`import_history` documents each. They have been checked, and an empty one was not given."""
+    """The validated options of `import_history`, which documents them. Empty means not given."""
 
     topic: str = ""
     time_field: tuple[str, ...] = ()

@@ -12,7 +12,7 @@ _DEFAULT_POLICIES = ("", "autogen", "default")
 
 
 class PointReader(Reader):
-    """An export's database is the default topic."""
+    """Reads InfluxDB's line protocol. An export's database is the default topic."""
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -27,7 +27,7 @@ _SINCE_1970 = re.compile(r"\d{10}")
 
 
 class RowReader(Reader):
-    """A subclass finds the columns and the cells. An empty cell is None."""
+    """Reads rows, whose columns and cells a subclass finds. An empty cell is None."""
 
     @abstractmethod
     def value_of(self, cell: Any) -> Value:
@@ -93,7 +93,10 @@ def text_of(cell: Any) -> str:
 
 
 def _tag_set(text: str) -> list[tuple[str, str]]:
-    """InfluxDB 1's server escapes `a=1,b=2`. Its command line does not, and lists absent tags."""
+    """Parse a set of InfluxDB tags, such as `a=1,b=2`, into names and values.
+
+    InfluxDB 1's server escapes it. Its command line does not, and lists absent tags.
+    """
     pairs = (_EQUALS.split(each, 1) for each in _NEXT_TAG.split(text))
     return [(_ESCAPE.sub("", key), _ESCAPE.sub("", value)) for key, value in pairs if value]
 

@@ -74,7 +74,11 @@ def _encoding(head: bytes, charset: str) -> str:
 
 
 def _lines(text: io.TextIOWrapper, fallback: str) -> Iterator[str]:
-    """As for payloads, a character set with one byte per character yields to valid UTF-8."""
+    """Yield the lines of a text, and cut off those that are too long.
+
+    As for payloads, `fallback`, a character set with one byte per character, applies only to a line
+    that is not valid UTF-8.
+    """
     while line := text.readline(LINE_CHARACTERS_MAX + 1):
         rest = line
         while len(rest) > LINE_CHARACTERS_MAX and not rest.endswith(("\n", "\r")):

@@ -164,7 +164,10 @@ def _batch_of(state: IngestCommit) -> int:
 
 
 def _remove_undone(journal: Journal, states: Mapping[str, IngestCommit]) -> None:
-    """After a restore or a removal of the typed table, later records are decoded again."""
+    """Delete the dead letters of the batches that the typed table no longer holds.
+
+    After a restore or a removal of the typed table, their records are decoded again.
+    """
     lake = journal.lake
     table = journal.table + SUFFIX
     oldest = min(map(_batch_of, states.values()))

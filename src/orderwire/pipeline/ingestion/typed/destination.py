@@ -1,4 +1,4 @@
-"""The batches of any number of topics into one typed table."""
+"""Commits the batches of any number of topics to one typed table."""
 
 import uuid
 from collections import Counter, defaultdict
@@ -57,7 +57,7 @@ UPSERT_ROWS = 2_000_000
 
 @dataclass
 class _Rows:
-    """What a batch, or one topic's part of it, adds to the table."""
+    """The files and counts that a batch, or one topic's part of it, adds to the table."""
 
     kind: Kind
     schema: pa.Schema
@@ -227,7 +227,9 @@ class TypedTable(Landing, Destination):
                 rows.notes = staged.notes
             batch.arrivals = rows.arrivals
             for topic in topics:
-                typed = TypedBatch(number, {}, None, upsert=upsert, keys=rows.keys.get(topic))
+                typed = TypedBatch(
+                    number, dead_letters={}, record=None, upsert=upsert, keys=rows.keys.get(topic)
+                )
                 planner.include(batch, topic, typed=typed)
             planner.commit(
                 batch,
@@ -264,7 +266,10 @@ class TypedTable(Landing, Destination):
         return assembly.configured(task, self.options.payload, self.sources)
 
     def _for_topics(self, task: DecodeTask, topics: Sequence[str]) -> DecodeTask:
-        """Only upserts, which decode each topic apart, frame the keys of topics differently."""
+        """Return a task with the key framing and the other settings of these topics.
+
+        Only upserts, which decode each topic apart, frame the keys of topics differently.
+        """
         if topics:
             keys = self.sources.key_framing(topics[0], upsert=task.upsert)
             task = replace(task, key_framing=keys, shared=self.planner.shared.issuperset(topics))

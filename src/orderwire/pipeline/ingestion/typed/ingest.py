@@ -1,4 +1,4 @@
-"""Topics into a typed Delta table, exactly once; see `ingestion.loop`."""
+"""Ingests topics into a typed Delta table, exactly once; see `ingestion.loop`."""
 
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing

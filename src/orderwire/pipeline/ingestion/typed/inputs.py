@@ -34,7 +34,7 @@ def letters_of(files: Mapping[str, Sequence[str]]) -> list[Letters]:
 
 @dataclass(frozen=True, eq=False)
 class Input:
-    """What one task decodes."""
+    """The records that one task decodes."""
 
     origin: Share | Letters
     shared: frozenset[str] | None = None

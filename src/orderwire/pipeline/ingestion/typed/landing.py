@@ -51,6 +51,8 @@ from orderwire.trace.locations import Location
 
 _LOG = logging.getLogger(__name__)
 COMMIT_ATTEMPTS_MAX = 10
+_ONLY_BATCH = 0
+"""The batch number of `append_stored`, which commits once per application id."""
 
 Inferred = tuple[Kind, list[Decoded]]
 """The type of a batch's records, and the reports of its tasks."""
@@ -104,7 +106,7 @@ def appending(
         landing.open_for_appends(kinds.EMPTY)
         if lake.recorded(table, application) is not None:
             return 0, 0
-        task = landing.plain_task(application, 0, extra)
+        task = landing.plain_task(application, _ONLY_BATCH, extra)
     staged = yield from landing.staging(task, parts)
     if reduce is not None:
         fewer = yield from reduce(task.schema(staged.kind), staged.files)
@@ -119,10 +121,10 @@ def appending(
             verify()
             if staged.letters:  # first, because the second commit marks the work as done
                 lake.append_files(
-                    table + SUFFIX, DEAD_LETTERS, lambda _: staged.letters, application, 0
+                    table + SUFFIX, DEAD_LETTERS, lambda _: staged.letters, application, _ONLY_BATCH
                 )
             try:
-                added = lake.rewrite(table, before, staged.files, application, 0)
+                added = lake.rewrite(table, before, staged.files, application, _ONLY_BATCH)
                 break
             except InterferenceError:
                 if attempt == COMMIT_ATTEMPTS_MAX:
@@ -142,7 +144,7 @@ class StagedRows(NamedTuple):
 
     @property
     def notes(self) -> list[Counter[str]]:
-        """What each task has counted; see `decoding.advice`."""
+        """The counters of each task; see `decoding.advice`."""
         return [report.notes for report in self.reports]
 
 
@@ -237,10 +239,14 @@ class Landing:
         self._remember(keys=self.sources.key_decoding)
 
     def recalled(self, stored: Kind) -> Kind:
-        """An older table does not show which types a schema gave: with a source of schemas, all."""
+        """Return the stored type, marked as given by schemas where an older table cannot show that.
+
+        Such a table does not show which types a schema gave. With a source of schemas, all count.
+        """
         if not (self.target.is_legacy and self.sources.value_framing):
             return stored
-        self._remember(written=(written := kinds.as_written(stored)))
+        written = kinds.as_written(stored)
+        self._remember(written=written)
         return written
 
     def apply_freezing(self, freeze_types: bool | None) -> None:

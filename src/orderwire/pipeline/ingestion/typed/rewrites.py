@@ -29,7 +29,7 @@ StoredFile = tuple[str, PartitionValues]
 
 @dataclass
 class Rewritten:
-    """A task's report."""
+    """A task's report on the files that it has rewritten."""
 
     removed: list[str] = field(default_factory=list)
     added: dict[str, int] = field(default_factory=dict)

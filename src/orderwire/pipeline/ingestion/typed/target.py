@@ -137,7 +137,8 @@ class Target:
         return table is not None and table.metadata() is self._about
 
     def _expect(self, columns: pa.Schema) -> None:
-        self._checked, self._expected = columns, ownership.column_types(columns)
+        self._expected = ownership.column_types(columns)
+        self._checked = columns
 
     def check_columns(self, version: int | None = None) -> None:
         """Raise InterferenceError if another program has changed the columns.
@@ -351,7 +352,8 @@ class Target:
             batch = 1 + max(
                 [table.transaction_version(WIDENING) or 0, *(int(f.name) for f in used)]
             )
-            make_folder(folder := lake.batch_folder(name, WIDENING, batch))
+            folder = lake.batch_folder(name, WIDENING, batch)
+            make_folder(folder)
             task = Widen(folder, schema, self.partition_by, wider, changes, record)
             yield Widening(task, table, batch)
 
@@ -445,7 +447,8 @@ def _changes(
                 own, given = (kinds.from_arrow(pa.struct([each])) for each in (column, other))
             except OptionError:  # a transform's type that no record has
                 continue
-            ((name, (_, old)),), ((_, new),) = own.fields.items(), given.fields.values()
+            ((name, (_, old)),) = own.fields.items()
+            ((_, new),) = given.fields.values()
             if (new := kinds.retyped(old, new, to_text=to_text)) == old:
                 continue
         (field,) = kinds.arrow_fields(Kind("struct", fields={name: (column.name, new)}))

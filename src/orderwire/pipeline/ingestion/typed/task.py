@@ -1,4 +1,4 @@
-"""What an executor runs: it reads records, decodes them, and writes Parquet files.
+"""The executor's task that reads records, decodes them, and writes Parquet files.
 
 The records and rows of an ingest do not pass through the JVM.
 """
@@ -57,7 +57,7 @@ Part = OffsetRange | Retry | Stored
 
 @dataclass(frozen=True)
 class Decoded:
-    """A task's report."""
+    """The report of a `DecodeTask`."""
 
     kinds: list[Kind]
     """The types that its records were decoded as, in order."""

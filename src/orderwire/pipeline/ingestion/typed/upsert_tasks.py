@@ -1,4 +1,4 @@
-"""What executors run for a batch of upserts."""
+"""The executors' tasks for a batch of upserts."""
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -49,7 +49,7 @@ class Upsert(Rewrite):
     """The same for the batch's further topics."""
 
     def __call__(self, files: Iterable[StoredFile]) -> Rewritten:
-        """Rewrite those of these files that belong to the batch or hold one of its keys."""
+        """Rewrite the given files that belong to the batch or hold one of its keys."""
         writer = PartitionWriter(self.folder, self.partition_by, UPSERT_FILE_ROWS)
         report = Rewritten()
         kept = {}
@@ -82,7 +82,10 @@ class Upsert(Rewrite):
     def _stored(
         self, files: Iterable[StoredFile], keys: Mapping[str, pa.Table], *more: str
     ) -> Iterator[tuple[pa.Table, Any]]:
-        """Yield key and further columns of each file's rows, and which have their topic's keys."""
+        """Yield each file's key and `more` columns, with a mask of the rows that `keys` has.
+
+        `keys` has the wanted keys of each topic.
+        """
         decoded = [name for name in KEY_COLUMNS if name in self.schema.names]
         columns = [*decoded, "_key", *more, "_topic"]
         tables = (dataset([file[0]], self.schema, dict([file])).to_table(columns) for file in files)
@@ -163,7 +166,7 @@ class Reread:
     offsets: frozenset[int]
 
     def records(self) -> Iterator[pa.RecordBatch]:
-        """Yield those that the log still has."""
+        """Yield the wanted records that the log still has."""
         for batch in Share(self.client, [self.span]).read(RECORD):
             yield batch.filter(pc.field("offset").isin(self.offsets))
 
@@ -178,7 +181,7 @@ class Tombstones:
     batch: int
 
     def __call__(self, staged: list[str]) -> dict[str, int]:
-        """Return the rows per file written."""
+        """Copy the tombstones from these staged files, and return the rows per file written."""
         names = [f"_{name}" for name in RECORD.names[:-1]]
         rows = dataset(staged, METADATA).to_table(names, filter=pc.field("_tombstone"))
         wanted = (pc.field("topic") == self.topic) & pc.field("key").isin(rows["_key"])

@@ -173,7 +173,10 @@ class Mirror:
         return sorted(self.target.lake.partitions(self.target.name).items())
 
     def _check_key_columns(self, topic: str, notes: Counter[str]) -> None:
-        """The stored keys are read only for a run's first events, and when the columns change."""
+        """Check that a topic's events have the same key columns as its stored rows.
+
+        The stored keys are read only for a run's first events, and when the columns change.
+        """
         listed = (each.removeprefix(KEYED_BY) for each in notes if each.startswith(KEYED_BY))
         found = {tuple(msgspec.json.decode(each)) for each in listed}
         if found and found != self._key_columns.get(topic):
@@ -232,7 +235,10 @@ class Mirror:
         self._warned |= absent | notes.keys()
 
     def _complete_stored(self, saved: tuple[str, ...]) -> None:
-        """This commit changes no position, so the batch can follow after a crash too."""
+        """Complete the stored rows from the `saved` ones, in a commit of their own.
+
+        This commit changes no position, so the batch can follow after a crash too.
+        """
         target = self.target
         lake = self.target.lake
         name = self.target.name

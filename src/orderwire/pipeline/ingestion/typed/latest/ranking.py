@@ -38,7 +38,7 @@ _MILLISECONDS_MAX = 2**63 // NS_PER_MS - 1
 
 
 class Ranked(NamedTuple):
-    """The task's report."""
+    """The report of a `Ranking` task."""
 
     candidates: dict[str, int]
     window: dict[str, int]
@@ -70,7 +70,7 @@ class Ranking:
         """Rank the records."""
         state = self.state
         batch = self._batch()
-        is_new = integers(batch, "offset") >= _looked_up(state.ends, batch["partition"], 0)
+        is_new = integers(batch, "offset") >= _looked_up(state.ends, batch["partition"], default=0)
         is_new &= not self.retried
         new = _scanned(batch.filter(is_new), state.scan_stamps, state.generation)
         window, retried = self._window(batch.filter(~is_new))
@@ -79,7 +79,8 @@ class Ranking:
         rows = pa.concat_tables([window, new])
         if not pc.any(pc.not_equal(rows["stream"], 0)).as_py():
             rows = _with(_sorted(rows, RANK), open=np.zeros(len(rows), bool))
-            return Ranked(self._candidates(retried, rows), {}, stamps, {}, 0)
+            candidates = self._candidates(retried, rows)
+            return Ranked(candidates, window={}, scan_stamps=stamps, awaited={}, late=0)
         rows = _replayed(rows, len(state.ends))
         final = max(0, len(rows) - self.open_rows)
         was_open = rows["open"].to_numpy()
@@ -211,7 +212,8 @@ def _replayed(rows: pa.Table, partitions: int) -> pa.Table:
 
 def _trimmed(rows: pa.Table, count: int, streams_max: int) -> pa.Table:
     """Drop the first records. Keep each stream's last per partition, to reveal duplicates."""
-    old = rows.slice(0, count := max(0, count))
+    count = max(0, count)
+    old = rows.slice(0, count)
     groups = old.select(["stream", "partition"]).append_column("at", [np.arange(count)])
     last = groups.group_by(["stream", "partition"], use_threads=False).aggregate([("at", "max")])
     kept = old.take(last["at_max"].sort()[-streams_max:])
@@ -243,7 +245,10 @@ def _starts(values: I64) -> I64:
 
 
 def _positions(rows: pa.Table) -> "zip[tuple[int, ...]]":
-    """The timestamp distinguishes the records of a topic that was recreated."""
+    """Return the partition, the offset and the timestamp that identify each record.
+
+    The timestamp distinguishes the records of a topic that was recreated.
+    """
     return zip(*(rows[name].to_pylist() for name in (*_POSITION, "stamp")), strict=True)
 
 
