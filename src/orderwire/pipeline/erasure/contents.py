@@ -1,4 +1,4 @@
-"""Whether bytes or Arrow values have a text, in any spelling or type that a lake can give it."""
+"""Searches bytes and Arrow values for a text, in any spelling or type that a lake can give it."""
 
 import base64
 import json
@@ -47,14 +47,22 @@ class Texts:
         forms = [_literal(each) for value in self._values for each in _binary_forms(value)]
         self._forms = b"|".join(forms)
         hints = [rb"\\|%[0-9A-Fa-f]{2}", *(b"^" + _literal(magic) for magic in _CODECS)]
-        self._encoded = b"|".join(hints + [rb"\d[eE][-+]?\d"] * bool(self._numbers))
+        if self._numbers:
+            hints.append(rb"\d[eE][-+]?\d")
+        self._encoded = b"|".join(hints)
 
     def are_in_bytes(self, content: bytes, depth: int = 0) -> bool:
-        """Raises LakeError or ArrowException if compressed content cannot be read."""
+        """Return whether these bytes contain one of the texts.
+
+        Raises LakeError or ArrowException if compressed content cannot be read.
+        """
         return self._in_strings(pa.array([content], pa.large_binary()), depth)
 
     def are_in(self, values: pa.Array) -> bool:
-        """Search the values, and the names of their fields, at any depth. Raises likewise."""
+        """Return whether the values or their field names, at any depth, contain one of the texts.
+
+        Raises the same errors as `are_in_bytes`.
+        """
         kind = values.type
         if isinstance(kind, pa.BaseExtensionType):
             return self.are_in(values.storage)
@@ -120,7 +128,7 @@ def _spellings(value: Value) -> set[bytes]:
 
 
 def _binary_forms(value: Value) -> set[bytes]:
-    """Return it as Avro, Protobuf, CDR and the like store it, where any byte may adjoin it."""
+    """Return a value's encodings in Avro, Protobuf, CDR and the like. Any byte may adjoin them."""
     forms = {value.bytes, value.text.encode("utf-16-le", errors="replace")[:-1], *_numeric(value)}
     with suppress(ValueError):
         forms.add(base64.b64decode(value.bytes, validate=True) if len(value.bytes) >= 8 else b"")

@@ -1,4 +1,4 @@
-"""What an ingest keeps about a device outside a table's rows and its Delta log."""
+"""Erases a device from the files that an ingest keeps outside a table's rows and Delta log."""
 
 import re
 from collections.abc import Collection, Iterable
@@ -49,7 +49,7 @@ def erase_copies(journal: Journal, device: Device, keys: Keys) -> None:
 
 
 def _without_device(entries: pa.Table, topic: str, device: Device, keys: Keys) -> pa.Table | None:
-    """Return what remains of a file of the key index; None if that is all of it."""
+    """Return the entries of a key index file without the device; None if none is the device's."""
     decoded = pc.replace_substring_regex(entries["identity"], "^[^{]+", "").cast(pa.string())
     columns = {"_topic": pa.repeat(topic, len(entries)), "_key": entries["key"]}
     found = device.rows(pa.table(columns | {"_key_json": decoded}), keys)
@@ -115,7 +115,8 @@ def forget_in_lake(lake: Lake, device: Device) -> None:
                 remove_folder(lock)
             else:
                 lock.unlink()
-    if ledger := fleet_migration.read_ledger(home := lake.root / fleet_layout.FOLDER):
+    home = lake.root / fleet_layout.FOLDER
+    if ledger := fleet_migration.read_ledger(home):
         ledger.topic_ids = _others(ledger.topic_ids, device)
         ledger.positions = _others(ledger.positions, device)
         ledger.skipped = [each for each in ledger.skipped if not device.has_topic(each.topic)]

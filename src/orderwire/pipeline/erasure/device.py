@@ -25,7 +25,7 @@ _RAW = "_raw"
 
 
 class Device:
-    """A record belongs to it if any key, topic or field matches."""
+    """The device to erase. A record belongs to it if any key, topic or field matches."""
 
     def __init__(
         self, keys: Sequence[str], topics: Sequence[str], fields: Sequence[tuple[str, str]]

@@ -130,7 +130,7 @@ def _check_finished(lake: Lake, names: Sequence[str]) -> None:
 
 @dataclass
 class _Erasure:
-    """The work on one table."""
+    """The erasure of a device from one table."""
 
     lake: Lake
     name: str
@@ -147,7 +147,7 @@ class _Erasure:
     account: AccountErasure = field(init=False)
 
     def find(self) -> None:
-        """Count the rows, without changing anything."""
+        """Find and count the device's rows, without changing anything."""
         table = self.lake.existing(self.name)
         keys = defaultdict(set)
         columns = self.device.columns(table.columns)
@@ -206,7 +206,7 @@ class _Erasure:
             self.account.prepare(rows, is_whole=tables <= erasures.keys())
 
     def run(self) -> None:
-        """Erase what `find` has found."""
+        """Erase the rows that `find` has found, and the table's old versions."""
         lake = self.lake
         name = self.name
         with operations.exclusively(lake, name):
@@ -218,7 +218,8 @@ class _Erasure:
                 applications = self._forgotten_applications()
                 history.discard(lake, name, applications)
                 copies.drop_earlier_accounts(lake, name)
-            operations.remove_expired(lake, name, operations.Retention(0, 0))
+            keep_nothing = operations.Retention(seconds=0, uncommitted_seconds=0)
+            operations.remove_expired(lake, name, keep_nothing)
             if self.forget_offsets:
                 copies.forget_in_table(lake, name, self.device, applications)
 

@@ -50,7 +50,7 @@ class Match:
                 yield from self._masks(values.combine_chunks(), column, rest)
 
     def in_readings(self, rows: pa.Table) -> np.ndarray:
-        """Return which rows of a tag table have it: as their tag, its label, or in JSON text."""
+        """Return which rows of a tag table match: by their tag, its label, or their JSON text."""
         path = self.path.lower()
         is_tag = where(rows["tag"], lambda tag: path in (tag.lower(), _field_of(tag).lower()))
         self.was_in_payload |= bool(is_tag.any())
@@ -66,13 +66,13 @@ class Match:
         return found
 
     def _has_label(self, tag: str) -> bool:
-        """A tag from line protocol has labels, as in `cpu.idle{host=a}`."""
+        """Return whether a line protocol tag has a matching label, as in `cpu.idle{host=a}`."""
         labels = ([_ESCAPED.sub(r"\1", each) for each in pair] for pair in _LABEL.findall(tag))
         wanted = self.path.lower(), self._value.text
         return any((name.lower(), value) == wanted for name, value in labels)
 
     def in_payloads(self, payloads: pa.ChunkedArray, *, at_any_depth: bool) -> np.ndarray:
-        """Return which undecoded records have it. Those that are not JSON may have it anywhere."""
+        """Return which undecoded records match. One that is not JSON may match at any depth."""
 
         def contains_value(payload: bytes) -> bool:
             text = _decoded(payload)
@@ -89,7 +89,10 @@ class Match:
         return found
 
     def _masks(self, values: pa.Array, column: pa.Field, path: str) -> Iterator[np.ndarray]:
-        """`column` is the nearest field of a struct, whose metadata also describes its elements."""
+        """Yield a mask of the matching values for each field that `path` leads to.
+
+        `column` is the nearest field of a struct, whose metadata also describes its elements.
+        """
         kind = values.type
         metadata = column.metadata or {}
         if isinstance(kind, pa.BaseExtensionType):

@@ -48,7 +48,10 @@ def _encoded(rows: pa.Table) -> bytes:
 
 
 def _trim_checkpoint(root: Location, version: int, applications: Collection[str]) -> None:
-    """The entry of a removed file has its partition values, and may have its statistics."""
+    """Rewrite a checkpoint without its removed files and these applications.
+
+    The entry of a removed file has its partition values, and may have its statistics.
+    """
     file = log_file(root, version, "checkpoint.parquet")
     actions = read_whole(file)
     ids = pc.struct_field(actions["txn"], "appId")
@@ -58,7 +61,10 @@ def _trim_checkpoint(root: Location, version: int, applications: Collection[str]
 
 
 def _delete_unused(table: Snapshot) -> None:
-    """Unlike a vacuum, also delete uncommitted batches and folders named after a partition."""
+    """Delete the data files that the table does not use.
+
+    Unlike a vacuum, also delete uncommitted batches and folders named after a partition.
+    """
     for name in ("_staging", "_change_data"):
         remove_folder(table.root / name)
     unused = []

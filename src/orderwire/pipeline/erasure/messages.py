@@ -1,4 +1,7 @@
-"""In a tag table, a field that matches is one row, but its whole message must be erased."""
+"""Finds all rows of the matching messages in a tag table.
+
+There, a field that matches is one row, but its whole message must be erased.
+"""
 
 from collections.abc import Iterable, Sequence
 
@@ -29,7 +32,7 @@ class MatchingMessages:
         self._names = pa.array(list(self._topics), pa.string())
 
     def rows(self, rows: pa.Table) -> np.ndarray:
-        """Return which rows belong to them."""
+        """Return which rows belong to a matching message."""
         found = as_mask(pc.is_in(rows["topic"], self._names))
         if found.any():
             identities = self._identities(rows.filter(found))

@@ -42,7 +42,7 @@ def expired_records(lake: Lake, name: str, old: Collection[Location]) -> set[Loc
 
 
 def _needed_after(journal: Journal, batch: int) -> set[Location]:
-    """Return the records that the one in effect, and those after a batch, are based on."""
+    """Return the record files on which the current record, and those after `batch`, are based."""
     records = journal.records
     needed = [each.batch for each in records.basis(journal.last)]
     for number in range(batch + 1, (records.newest() or 0) + 1):

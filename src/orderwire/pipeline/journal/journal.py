@@ -66,7 +66,7 @@ class Journal:
     """
 
     def __init__(self, lake: Lake, table: str) -> None:
-        """Read the records. Raises LakeError."""
+        """Read the table's commit records. Raises LakeError."""
         self.lake = lake
         self.table = table
         self.tables = (EVENTS, DESTS) if table == EVENTS else (table,)
@@ -243,7 +243,7 @@ class Journal:
             self._checked[table] = version
 
     def check_unchanged(self) -> None:
-        """Make both checks that precede a commit."""
+        """Run `check_fence` and `check_rows`, the checks that precede a commit."""
         self.check_fence()
         self.check_rows()
 
@@ -308,7 +308,10 @@ class Journal:
         return Record(previous=self._recorded, **fields)
 
     def _commit(self, append: Append, draft: Record, store: Callable[[_Files], Record]) -> Appended:
-        """`store` gets the new files, and returns the final record once that is durable."""
+        """Append a batch with its commit record, and update the journal's state.
+
+        `store` gets the new files, and returns the final record once that is durable.
+        """
         record = draft
         batch = draft.batch
 
@@ -337,7 +340,7 @@ class Journal:
     def _completed(
         self, record: Record, topics: Mapping[str, IngestCommit], files: _Files, replaces_rows: bool
     ) -> Record:
-        """Add what is known only once the files are written."""
+        """Return a record with the fields that are known only once the files are written."""
         added = {Path(path).name: file["num_records"] for path, file in files.items()}
         versions = dict(self._checked)
         rows = {each: self.lake.rows_ever(each) for each in self.tables}

@@ -33,7 +33,9 @@ def effective_record(records: Records, version: int) -> tuple[Record | None, lis
     while batch is not None:
         record = records.require(batch)
         if record.read_version < version:
-            return record, removals + [EXPIRED] * (lake.rows_ever(table) < record.rows)
+            if lake.rows_ever(table) < record.rows:
+                return record, [*removals, EXPIRED]
+            return record, removals
         batch = record.previous
         is_shared = record.version == FLEET_VERSION and record.fleet is None
         if is_shared and batch is not None and records.read(batch) is None:
@@ -65,7 +67,9 @@ def effective_own_commit(log: IngestLog) -> tuple[IngestCommit | None, list[str]
         return commit, removals
     for commit in log.own_commits():
         if commit.read_versions[table] < version:
-            return commit, removals + [EXPIRED] * (lake.rows_ever(table) < commit.table_rows[table])
+            if lake.rows_ever(table) < commit.table_rows[table]:
+                return commit, [*removals, EXPIRED]
+            return commit, removals
     if lake.rows(table) and log.was_used():
         raise LakeError(
             f"table {table} no longer records which offsets of {log.topic} it holds. Restore its "

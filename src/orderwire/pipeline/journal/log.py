@@ -94,11 +94,15 @@ class IngestLog:
             return None
 
     def _confirmed(self, copy: IngestCommit) -> IngestCommit:
-        """Prefer the Delta commit: a writer whose lease expired may have overwritten the copy."""
-        version = copy.read_versions[self.table]
-        while info := self.lake.commit_info(self.table, version := version + 1):
+        """Return the record in the Delta commit, or else its stored copy.
+
+        A writer whose lease expired may have overwritten the copy.
+        """
+        version = copy.read_versions[self.table] + 1
+        while info := self.lake.commit_info(self.table, version):
             if commit := self.commit_in(info):
                 return commit
+            version += 1
         return copy
 
     def was_used(self) -> bool:

@@ -55,7 +55,7 @@ class FleetBatch(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One commit."""
+    """The record of one commit: its batch, its files and the positions of its topics."""
 
     version: int
     batch: int
@@ -183,7 +183,10 @@ class SharedRecords:
                 self.file(batch).unlink(missing_ok=True)
 
     def remove_all_superseded(self) -> None:
-        """Include the newest file, which otherwise stays to keep its number from being reused."""
+        """Like `remove_superseded`, but also delete the newest file.
+
+        That file otherwise stays, to keep its number from being reused.
+        """
         if batch := self.next_batch():
             self.create(batch, {})
             self.remove_superseded()
@@ -303,7 +306,7 @@ class Records:
         return None
 
     def committed(self) -> Iterator[Record]:
-        """Yield the records that count, newest first, as far as they are kept."""
+        """Yield the committed records, newest first, as far as they are kept."""
         batch = self.newest()
         version: int | None = None
         while batch is not None and (record := self.read(batch, version)):

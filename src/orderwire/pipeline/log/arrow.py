@@ -92,7 +92,7 @@ def record_batches(
 
 def mixed_batches(messages: Sequence[Message], schema: pa.Schema) -> list[pa.RecordBatch]:
     """Like `record_batches`, for records of any partitions, with `topic()` and `partition()`."""
-    return _batches(_Chunk(None, None, messages), schema)
+    return _batches(_Chunk(topic=None, partition=None, messages=messages), schema)
 
 
 def _batches(chunk: "_Chunk", schema: pa.Schema) -> list[pa.RecordBatch]:

@@ -205,7 +205,7 @@ class MemoryClient:
         for number in range(partitions):
             partition = TopicPartition(topic, number)
             self.logs.setdefault(partition, [])
-            self.marks.setdefault(partition, Watermarks(0, 0))
+            self.marks.setdefault(partition, Watermarks(low=0, high=0))
 
     def delete(self, topic: str) -> None:
         """Remove a topic with its records."""
@@ -249,7 +249,7 @@ class MemoryClient:
     def read(self, wanted: OffsetRange, limits: ReadLimits) -> Iterator[Sequence[Message]]:
         """Yield the records of the range."""
         where = TopicPartition(wanted.topic, wanted.partition)
-        low, high = self.marks.get(where, Watermarks(0, 0))
+        low, high = self.marks.get(where, Watermarks(low=0, high=0))
         start = wanted.start
         if where in self.stuck:
             raise stuck(wanted, start, limits, "the leader sends nothing")

@@ -32,7 +32,7 @@ class Exclusion:
     """
 
     def __init__(self, patterns: Iterable[str] | str = ()) -> None:
-        """Raises OptionError."""
+        """Compile the patterns. Raises OptionError."""
         self.patterns = (patterns,) if isinstance(patterns, str) else tuple(patterns)
         for pattern in self.patterns:
             if not pattern or not isinstance(pattern, str):
@@ -73,7 +73,7 @@ class Subset(msgspec.Struct, frozen=True, omit_defaults=True):
     """See `Exclusion`."""
 
     def has(self, key: bytes | None) -> bool:
-        """Return whether a record belongs to it. One whose key names no topic always does."""
+        """Return whether a record belongs to the subset. It always does if its key has no topic."""
         name, _ = split_key(key)
         return not name or _has(self, name)
 

@@ -73,7 +73,8 @@ _SINGLE_REQUESTS_MAX = 4
 CLIENTS_MAX = 8
 """Most idle clients cached per process. The least recently used are closed first."""
 
-_EARLIEST, _LATEST = -2, -1  # ListOffsets' own timestamps for the two watermarks
+_EARLIEST = -2  # ListOffsets' own timestamp for the low watermark
+_LATEST = -1  # and for the high watermark
 
 _NO_TOPIC_ID = "A" * 22
 """The zero UUID in base64: brokers without topic ids report it."""
@@ -269,7 +270,8 @@ class KafkaClient:
                     continue
                 if (where := TopicPartition(got.topic(), got.partition())) not in left:
                     continue
-                progress, end = time.monotonic(), left[where].end
+                progress = time.monotonic()
+                end = left[where].end
                 if not error and got.offset() < end:
                     last[where] = got
                 if error or got.offset() >= end - 1:
@@ -436,7 +438,8 @@ class KafkaClient:
                 passed = set()
                 last = {}
                 for each in self._poll(limits.chunk_messages, POLL_SECONDS_MAX):
-                    where, offset = (each.topic(), each.partition()), each.offset()
+                    where = (each.topic(), each.partition())
+                    offset = each.offset()
                     error = each.error()
                     if error and error.code() != KafkaError._PARTITION_EOF:
                         has_failed = True
@@ -491,7 +494,7 @@ class KafkaClient:
         if marks is None:
             if limits.fail_on_data_loss or not limits.outage_s:
                 return position  # the metadata may be incomplete
-            marks = Watermarks(0, 0)
+            marks = Watermarks(low=0, high=0)
         resumed = position
         if position < marks.low:
             if limits.fail_on_data_loss:
@@ -507,10 +510,14 @@ class KafkaClient:
         return resumed
 
     def _watermarks(self, where: TopicPartition) -> Watermarks | None:
-        """Return None if the partition does not exist. Raises BrokerUnavailableError."""
+        """Return a partition's watermarks; None if it does not exist.
+
+        Raises BrokerUnavailableError.
+        """
         if where not in self.partitions([where.topic]):
             return None
-        refuse_unanswered([where], bounds := self.bounds([where]))
+        bounds = self.bounds([where])
+        refuse_unanswered([where], bounds)
         return bounds[where]
 
     def offsets_for_times(self, times_ms: Offsets) -> Offsets:
@@ -536,7 +543,11 @@ class KafkaClient:
         return {TopicPartition(p.topic, p.partition): p.offset for p in told if p.error is None}
 
     def _is_retriable(self, failed: Mapping[TopicPartition, KafkaError]) -> bool:
-        """A leader has changed; or the client does not know a new partition that is listed."""
+        """Return whether a retry may overcome these errors.
+
+        It may if a leader has changed, or if the client does not know a new partition that is
+        listed.
+        """
         if any(error.code() in _MOVED for error in failed.values()):
             return True
         unknown = {p for p, why in failed.items() if why.code() == KafkaError._UNKNOWN_PARTITION}

@@ -33,8 +33,11 @@ def resolve(name: str, existing: Container[str]) -> str:
     """
     is_ros = name.startswith("/") and len(name) > 1
     meanings = [name] if KAFKA_NAME.fullmatch(name) else []
-    meanings += [kafka_name(name)] if not is_ros else []
-    meanings += [kafka_name(bridged.topic_name(each)) for each in [name[1:]] * is_ros + [name]]
+    if is_ros:
+        meanings.append(kafka_name(bridged.topic_name(name[1:])))
+    else:
+        meanings.append(kafka_name(name))
+    meanings.append(kafka_name(bridged.topic_name(name)))
     first, *others = dict.fromkeys([each for each in meanings if each in existing] or meanings[:1])
     if others and is_ros:
         raise OptionError(
@@ -92,7 +95,8 @@ class Catalog:
         aliases = {}
         try:
             partitions = client.partitions([ALIASES_TOPIC])
-            refuse_unanswered(partitions, bounds := client.bounds(partitions))
+            bounds = client.bounds(partitions)
+            refuse_unanswered(partitions, bounds)
             if bounds == self._read:
                 return False
             for where, marks in bounds.items():

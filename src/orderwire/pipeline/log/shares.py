@@ -21,8 +21,9 @@ from orderwire.pipeline.spark.sizes import BATCH_BYTES, TASKS_PER_CORE
 
 CLIENT_IDLE_MS = 60_000
 TASK_ROWS_MIN = 100_000
-ONE_TASK_ROWS_MAX, ONE_TASK_BYTES_MAX = 100_000, 8 << 20
-"""A batch of up to this size is one task, because more tasks and files cost more than they save."""
+ONE_TASK_ROWS_MAX = 100_000
+ONE_TASK_BYTES_MAX = 8 << 20
+"""A batch within both limits is one task, because more tasks and files cost more than they save."""
 SHORT_RANGE_ROWS = 2_000
 """Shorter ranges are read together, because starting a read costs more than their records."""
 

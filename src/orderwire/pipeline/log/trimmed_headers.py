@@ -1,4 +1,4 @@
-"""Leaves out of a typed row's `_headers` what its other columns hold, and puts it back.
+"""Removes from a typed row's `_headers` the values that other columns hold, and restores them.
 
 A row is *trimmed* if it has `_causes` but no header `orderwire`. Trimming builds each header from
 the columns as `restored` does, and removes it only if the bytes are equal. Only the order among
@@ -218,7 +218,10 @@ def _item(lists: pa.Array, index: int) -> pa.Array:
 
 
 def _matching(texts: pa.Array, pattern: str) -> pa.Array:
-    """Make the other texts null. Few texts are distinct, and usually all match."""
+    """Replace the texts that do not match a pattern by null.
+
+    Few texts are distinct, and usually all match.
+    """
     distinct = texts.unique()
     others = distinct.filter(pc.invert(pc.match_substring_regex(distinct, pattern)))
     return pc.if_else(pc.is_in(texts, others), None, texts) if len(others) else texts

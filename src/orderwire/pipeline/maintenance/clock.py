@@ -42,7 +42,7 @@ class Uptime(NamedTuple):
 
 
 def host_uptime() -> Uptime | None:
-    """Return None if the system does not identify its boots, as only Linux does."""
+    """Return the host's uptime; None if the system does not identify its boots. Only Linux does."""
     try:
         boot_id = _BOOT_ID.read_text(encoding="ascii").strip()
     except OSError:
@@ -115,7 +115,7 @@ class Clock:
 
 
 def _scheduled(pauses: Sequence[_Period]) -> list[_Period]:
-    """Return the pauses that are no longer than one whose length has occurred twice."""
+    """Return the pauses that look scheduled: those up to a length that has occurred twice."""
     lengths = sorted(end - start for start, end in pauses)
     repeated = (long for short, long in pairwise(lengths) if long <= short * SCHEDULE_RATIO)
     longest = max(repeated, default=0)

@@ -154,7 +154,8 @@ def _packed(table: Snapshot, files: Iterable[str], limit: int, rows_max: float) 
             groups.append([file])
             continue
         if size > bytes_left or rows > rows_left:
-            groups.append(group := [])
+            group = []
+            groups.append(group)
             bytes_left = limit
             rows_left = rows_max
         group.append(file)

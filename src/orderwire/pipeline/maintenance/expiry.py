@@ -42,8 +42,9 @@ if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
 _LOG = logging.getLogger(__name__)
-INTERVAL_MIN_S, INTERVAL_MAX_S = 1.0, 600.0
-"""The pause between two looks at the tables doubles, from the first to the second."""
+INTERVAL_MIN_S = 1.0
+INTERVAL_MAX_S = 600.0
+"""The pause between two looks at the tables doubles, from the minimum to this maximum."""
 ATTEMPTS_MAX = 5
 ERASE_BUDGET = 16.0
 """The cost of one commit of `erase_before`. An ingest's maintenance waits for it."""
@@ -124,7 +125,8 @@ class Expiry:
 
     def plan(self, lake: Lake, name: str, budget: float) -> jobs.Work[None] | None:
         """Return the next step for a table that is due, unless it has nothing to remove."""
-        if (version := lake.version(name)) is None or not (old_rows := self._old_rows(lake, name)):
+        version = lake.version(name)
+        if version is None or not (old_rows := self._old_rows(lake, name)):
             self.due.discard(name)
             return None
         cutoff = self._cutoff
@@ -174,7 +176,8 @@ class Expiry:
             forgotten_ms = before_ms - self._slack_ms
             if self._stored.before_ms <= now_ms:  # or else the clock was wrong
                 forgotten_ms = max(forgotten_ms, self._stored.before_ms)
-            horizon.store(root, scope, state := replace(clock.state, before_ms=forgotten_ms))
+            state = replace(clock.state, before_ms=forgotten_ms)
+            horizon.store(root, scope, state)
             self._stored = state
             trimming = Trimming(forgotten_ms, has_topic if is_shared else lambda _: True)
             if ledger.trimming:
@@ -248,7 +251,11 @@ def _record_times(
     cost = 0.0
     for lake, name in tables:
         lake.declare(name)
-        if (table := lake.snapshot(name)) is None or not (times := time_columns(table.columns)):
+        table = lake.snapshot(name)
+        if table is None:
+            continue
+        times = time_columns(table.columns)
+        if not times:
             continue
         for path, file in table.files.items():
             bounds = bounds_ms(file, times[-1].name)

@@ -13,7 +13,7 @@ _Path = tuple[str, ...]
 
 
 def outdated_files(table: Snapshot) -> list[str]:
-    """Return such files of a version, from their footers."""
+    """Return the files of a version whose footers show maps with outdated values."""
     if not any((wanted := _map_fields(table.columns)).values()):
         return []
     outdated = []

@@ -39,7 +39,7 @@ _Finding = Survey | Split | UnknownTopics
 
 
 class Step(NamedTuple):
-    """What one step has removed."""
+    """The numbers of rows that one step has removed."""
 
     rows: int = 0
     recent_rows: int = 0
@@ -169,7 +169,7 @@ class OldRows:
         *,
         is_last: bool,
     ) -> Step:
-        """Replace the split files, and then remove those in `old` and the other old ones."""
+        """Replace the split files, and then remove the files in `old` and all other old files."""
         before_ms = separator.cutoff.before_ms
         splits: dict[str, Split] = {}
         for file, found in findings.items():

@@ -67,7 +67,7 @@ class Repaired(msgspec.Struct, frozen=True):
 
 
 class Vacuumed(msgspec.Struct, frozen=True):
-    """What a vacuum deleted."""
+    """The files, bytes and commit records that a vacuum deleted."""
 
     files: int
     bytes: int
@@ -306,7 +306,7 @@ def _unused(
     oldest: int,
     unlisted_seconds: float,
 ) -> set[Location]:
-    """Return those of the stored data files that no version from `oldest` on needs.
+    """Return the stored data files that no version from `oldest` on needs.
 
     A file that the log does not mention must be older than `unlisted_seconds`.
     """
@@ -335,7 +335,10 @@ def _batch_folders(root: Location) -> Iterator[Location]:
 
 
 def _between_upserts(lake: Lake, name: str) -> AbstractContextManager[None]:
-    """An upsert replaces files too, so one of the two commits would fail."""
+    """Return the lock on a table's files if it holds upserts, or else an empty context.
+
+    An upsert replaces files too, so one of the two commits would fail.
+    """
     upserts = UPSERT in lake.existing(name).metadata().configuration
     return lake.files_lock(name) if upserts else nullcontext()
 

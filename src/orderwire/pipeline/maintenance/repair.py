@@ -40,7 +40,10 @@ def step(lake: Lake, name: str, table: Snapshot) -> Snapshot:
     corrected = dict(islice(_corrections(table), STEP_FILES))
 
     def is_unaffected(newer: Snapshot) -> bool:
-        """Adding a file again would undo its removal, or its deletion vector."""
+        """Return whether all corrected files are still in a version, without deletion vectors.
+
+        Adding a file again would undo its removal, or its deletion vector.
+        """
         return all(file in newer.files and DELETED not in newer.files[file] for file in corrected)
 
     if corrected:

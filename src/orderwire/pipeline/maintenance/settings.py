@@ -39,7 +39,7 @@ class Maintenance(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     rows stay. With it, an ingest that does not follow also maintains its tables before it ends."""
 
     def __post_init__(self) -> None:
-        """Raises OptionError."""
+        """Validate the settings. Raises OptionError."""
         retention.check_hours(self.retain_hours, override=self.override_retention)
         if self.target_mib is not None and not self.target_mib >= 1:
             raise OptionError(f"target_mib={self.target_mib} must be at least 1")

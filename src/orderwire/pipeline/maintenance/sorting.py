@@ -139,7 +139,7 @@ class _Column:
         self.size += values.nbytes
 
     def finish(self) -> None:
-        """Call this after the last `add`."""
+        """Prepare the values for `take`. Call this after the last `add`."""
         if self._chunks:
             self._values = pa.concat_arrays(self._chunks)
             self._chunks = []

@@ -1,4 +1,4 @@
-"""What executors run for maintenance: merging files, and separating old rows from newer ones.
+"""The executors' tasks for maintenance: merging files, and separating old rows from newer ones.
 
 A task reads committed files and writes new ones under unique names. The driver commits only those
 that a finished task reports, so Spark may repeat a task. A vacuum deletes what a failed one leaves.
@@ -73,7 +73,7 @@ class Cutoff:
 
     @property
     def earliest_ms(self) -> int:
-        """Earlier times are implausible, unless the cutoff itself is such a time."""
+        """The earliest plausible time. There is no limit if the cutoff itself is implausible."""
         return EARLIEST_MS if self.before_ms > EARLIEST_MS else -NEVER
 
     def ages(self, times: Iterable[np.ndarray], rows: int, ingested_ms: int) -> np.ndarray:
@@ -90,7 +90,7 @@ class Cutoff:
 
 
 class Survey(NamedTuple):
-    """The times that count in a file."""
+    """The range of the times that decide the age of a file's rows, and the number of rows."""
 
     oldest_ms: int
     newest_ms: int
@@ -105,7 +105,7 @@ class Split(NamedTuple):
 
 
 class UnknownTopics(NamedTuple):
-    """A file has these topics, of which the driver must first decide whether they expire."""
+    """A task's result if the driver must first decide whether a file's topics expire."""
 
     names: set[str]
 

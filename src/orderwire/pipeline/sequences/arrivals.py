@@ -22,7 +22,7 @@ class _Stored(NamedTuple):
 
 
 class Arrivals(NamedTuple):
-    """The same content as `Numbers`."""
+    """The spans of many series, like `Numbers`, in one array."""
 
     series: Sequence[Series]
     fields: np.ndarray
@@ -153,7 +153,7 @@ class Parcel(NamedTuple):
 
 
 def gathered(parcels: Iterable[Parcel]) -> Arrivals:
-    """Return the union.
+    """Return the union of the parcels' arrivals.
 
     One partition of a keyed stream has almost a span per record. In the order of time, the other
     partitions fill its holes before they take much memory.

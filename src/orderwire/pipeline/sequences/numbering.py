@@ -61,7 +61,7 @@ class Collector:
             self.parcels()
 
     def parcels(self) -> list[Parcel]:
-        """Return everything that was added."""
+        """Return the numbers of all records that were added."""
         if parts := [part for part in self._parts if part.size]:
             self._parcels.append(Parcel.of(parts[0] if len(parts) == 1 else union(parts)))
         self._parts = []
@@ -125,7 +125,7 @@ class _Sorted:
 
 
 class _Batch:
-    """At least one record."""
+    """Finds the numbers in one record batch, which must not be empty."""
 
     def __init__(self, records: pa.RecordBatch) -> None:
         self._records = records
@@ -153,7 +153,7 @@ class _Batch:
         return found + self._of_plain_records()
 
     def numbered(self) -> Iterator[Numbered]:
-        """See the function of this name."""
+        """Yield every record of the batch once; see the function `numbered`."""
         found = self.arrivals()
         for index, series in enumerate(self._streams):
             rows = np.flatnonzero(self._stream_of_row == index)
@@ -281,7 +281,15 @@ class _Batch:
             topic = (split_key(key)[0] if "*" in stream.topic else "") or stream.topic
             if (owner := owner_of(stream.kafka_topic)) and not is_own(owner, topic):
                 topic = f"{owner}/**"
-            series.append(Series("publisher", stream.kafka_topic, 0, 0, topic, stream.source, guid))
+            series.append(
+                Series(
+                    "publisher",
+                    stream.kafka_topic,
+                    topic=topic,
+                    source=stream.source,
+                    publisher=guid,
+                )
+            )
         return [Arrivals(series, found.fields(self._stamps_ms(found), self._offsets))]
 
     def _of_plain_records(self) -> list[Arrivals]:

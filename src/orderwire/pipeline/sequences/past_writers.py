@@ -17,7 +17,10 @@ WRITERS_KEPT = 200
 
 
 def without_past_writers(arrivals: Arrivals, earlier: Iterable[Arrivals]) -> Arrivals:
-    """Forget the other writers without a jump, given a union and the rest of its account."""
+    """Forget the DDS writers without a jump, except for the `WRITERS_KEPT` most recent.
+
+    `arrivals` is a union, and `earlier` is the rest of its account.
+    """
     past = _past_writers(arrivals)
     if not past:
         return arrivals

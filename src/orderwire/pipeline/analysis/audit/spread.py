@@ -86,7 +86,7 @@ class SparkSpread:
     def exchange(
         self, route: Callable[[int, Tables], Iterable[Parcel]], tasks: int
     ) -> "SparkSpread":
-        """Shuffle, once a job needs the result."""
+        """Shuffle the tables to `tasks` tasks as `route` directs, once a job needs the result."""
         sent = self._rdd.mapPartitionsWithIndex(partial(run_partition, _send, self._load, route))
         return SparkSpread(self._engine, sent.partitionBy(tasks, int).values())
 

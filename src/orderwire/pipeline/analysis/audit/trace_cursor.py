@@ -110,7 +110,7 @@ def read_batch(client: TopicClient, cursor: Cursor, *, skip_bad: bool) -> Batch:
 
 def _anchor(message: Message) -> Anchor:
     digest = anchors.digest(message.timestamp()[1], message.key(), message.value())
-    return Anchor(message.offset(), None, digest)
+    return Anchor(message.offset(), epoch=None, sha256=digest)
 
 
 def _checked(client: TopicClient, cursor: Cursor, bounds: Bounds) -> Cursor:
