@@ -24,7 +24,7 @@ def test_case(case): pass
 @pytest.mark.extended
 def test_marked(): pass
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_marked")
 @pytest.mark.extended
 def test_sweep(): pass
 
@@ -41,6 +41,8 @@ import pytest
 def test_seeds(seed): pass
 """
 UNKNOWN_CASE = ONLY_RELEASE.replace("release", 'ci_cases("2")')
+ONLY_SLOW = ONLY_RELEASE.replace("release", "slow")
+SWEEPS_ITSELF = ONLY_RELEASE.replace("release", 'slow(sweeps="test_seeds")')
 SHIFTED = """
 def test_samples():
     assert [f"sample {n} a" for n in range(5_000)] == [f"sample {n} b" for n in range(5_000)]
@@ -114,8 +116,12 @@ def test_selection(
 
 @pytest.mark.parametrize(
     ("tests", "error"),
-    [(ONLY_RELEASE, "CI would run no case"), (UNKNOWN_CASE, "selects none of the cases")],
-    ids=["only release cases", "unknown case"],
+    [
+        pytest.param(ONLY_RELEASE, "CI would run no case", id="only release cases"),
+        pytest.param(ONLY_SLOW, "CI would run no case", id="only slow cases"),
+        pytest.param(SWEEPS_ITSELF, "CI would run no case", id="a sweep of a sweep"),
+        pytest.param(UNKNOWN_CASE, "selects none of the cases", id="unknown case"),
+    ],
 )
 def test_a_function_that_ci_would_not_run_is_a_collection_error(tmp_path, tests, error):
     output = run_pytest(tmp_path, tests, "-n0")

@@ -138,6 +138,15 @@ def test_a_jump_of_packet_ids_is_an_overflow(ids, retain, has_loss, assumption):
     assert status.assumptions == (assumption,)
 
 
+@pytest.mark.parametrize("has_reconnected", [False, True])
+def test_a_run_that_stops_during_an_outage_cannot_be_resumed(tmp_path, has_reconnected):
+    report = Status(tmp_path).report
+    report.set_connected("source", False)
+    report.set_connected("source", has_reconnected)
+    report.recording.hand_over()
+    assert Status(tmp_path).report.recording.can_resume == has_reconnected
+
+
 def test_a_run_has_its_adapters_assumptions_from_the_start():
     report, run = Report(), Status()
     ServerQueue(report, 100)

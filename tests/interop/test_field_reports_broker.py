@@ -99,13 +99,13 @@ def test_a_sample_of_faults_leaves_a_valid_history(tmp_path: Path, mode: Mode) -
 
 @EVERY_MODE
 @pytest.mark.parametrize("fault", FAULTS)
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_a_sample_of_faults_leaves_a_valid_history")
 def test_every_fault_leaves_a_valid_history(tmp_path: Path, fault: str, mode: Mode) -> None:
     expect_valid(*audited(tmp_path, ChaosSettings(mode=mode, seed=77, rounds=2, faults=(fault,))))
 
 
 @EVERY_MODE
-@pytest.mark.slow
+@pytest.mark.ci_cases
 def test_1_and_2_and_7_leaders_killed_under_load_lose_and_repeat_nothing(
     tmp_path: Path, mode: Mode
 ) -> None:
@@ -120,7 +120,7 @@ def test_1_and_2_and_7_leaders_killed_under_load_lose_and_repeat_nothing(
 
 
 @EVERY_MODE
-@pytest.mark.slow
+@pytest.mark.ci_cases
 def test_15_a_leader_that_was_frozen_past_its_session_changes_nothing(
     tmp_path: Path, mode: Mode
 ) -> None:

@@ -125,7 +125,8 @@ SENSITIVITY = [
 ]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
+@pytest.mark.ci_cases
 @pytest.mark.parametrize(
     ("expected_s", "options"), [row[1:] for row in SENSITIVITY], ids=[row[0] for row in SENSITIVITY]
 )
@@ -139,7 +140,7 @@ def test_discovery_time_depends_on_period_data_size_and_queue_length(
 
 
 @pytest.mark.paper("S002:dec.5")
-@pytest.mark.slow
+@pytest.mark.extended
 def test_nacks_of_256_numbers_take_about_half_as_long() -> None:
     """The reference run has 13.0 s; ours hangs on whether the HEARTBEAT behind the data finds room.
 
@@ -153,14 +154,15 @@ def test_nacks_of_256_numbers_take_about_half_as_long() -> None:
 
 
 @pytest.mark.paper("S002:dec.3")
-@pytest.mark.slow
+@pytest.mark.extended
 def test_lock_step_takes_longer_than_expected() -> None:
     """All at the same nanosecond: 16 participants need 12.4 to 13.3 s, where 10.4 are expected."""
     in_step = changed(announcement_jitter_ns=0)
     assert fmean(run("1-2", seed, sdp=in_step).max_s for seed in (1, 2, 3)) > 1.15 * 10.4
 
 
-@pytest.mark.slow
+@pytest.mark.extended
+@pytest.mark.ci_cases
 @pytest.mark.parametrize("bits_per_s", [10_000_000, 1_000_000_000, 10_000_000_000])
 def test_bandwidth_hardly_matters(bits_per_s: int) -> None:
     """Each round brings one queue, however fast it is sent: 46.3 to 48.3 s in Case 1-4."""
@@ -172,7 +174,8 @@ MODERN_LAN = LanSettings(bits_per_s=1_000_000_000, service_ns=20_000, receive_bu
 
 
 @pytest.mark.paper("S002:dec.6")
-@pytest.mark.slow
+@pytest.mark.extended
+@pytest.mark.ci_cases
 @pytest.mark.parametrize(
     ("repair_s", "service_us", "buffer", "limits_s", "expected_s"),
     [
@@ -198,7 +201,7 @@ def test_a_modern_sdp_needs_a_few_repair_periods(
         assert result.reception_ratio == pytest.approx(0.63, rel=0.1)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_modern_sdp_at_100_mbit_is_done_in_a_second() -> None:
     """Its receivers keep up with the links."""
     lan = msgspec.structs.replace(MODERN_LAN, bits_per_s=100_000_000, switch_queue_bytes=None)
@@ -206,7 +209,8 @@ def test_a_modern_sdp_at_100_mbit_is_done_in_a_second() -> None:
 
 
 @pytest.mark.paper("S002:dec.7")
-@pytest.mark.slow
+@pytest.mark.extended
+@pytest.mark.ci_cases
 @pytest.mark.parametrize(
     ("topics", "exponent", "expected_s"),
     [(2_000, 0.0, 2.8), (2_000, 0.8, 10.8), (200, 0.0, 13.8), (1, 0.0, 50.6)],
@@ -224,7 +228,7 @@ def test_bloom_takes_as_long_as_what_matches(
     assert result.max_s == pytest.approx(expected_s, abs=max(1.0, 0.2 * expected_s))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_jittered_responses_are_few_however_many_start_at_once() -> None:
     """300 that start at once announce themselves four times each, not 300² times."""
     sdp = changed(announcements=1)

@@ -83,7 +83,7 @@ def test_an_acknowledged_message_below_sync_start_is_never_copied() -> None:
     assert steps[-1] == "the original sets syncStart to 3 and unlocks"
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.paper("S004:5.1")
 def test_every_state_was_visited() -> None:
     quiet = search()

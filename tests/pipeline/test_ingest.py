@@ -7,7 +7,6 @@ import sys
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from random import Random
 
 import pyarrow.parquet as pq
 import pytest
@@ -298,32 +297,6 @@ def kill(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return counter
 
 
-def kill_and_restart(
-    spark: SparkSession, lake: Lake, traces: Traces, kill: list[int], rounds: int, chance: Random
-) -> None:
-    """Die at a drawn commit in every round, sometimes forgetting Spark's own record of a batch."""
-    checkpoint = lake.root / CHECKPOINTS / f"trace.{traces.name}"
-    for number in range(rounds):
-        traces.write("r", number % 3, range(5 * number, 5 * number + 5))
-        if chance.random() < 0.3:
-            traces.write("r", number % 3, range(5 * number, 5 * number + 5))
-        kill[:] = [chance.randrange(3)]
-        before = landed(lake) if lake.version("events") is not None else []
-        try:
-            ingest(spark, traces.source, lake, trace_topics=[traces.name])
-        except (StreamingQueryException, Killed):  # an interrupted batch is finished before a query
-            assert set(before) <= set(landed(lake)) <= traces.keys
-        kill.clear()
-        commits = sorted(int(f.name) for f in (checkpoint / "commits").glob("[0-9]*"))
-        if commits and chance.random() < 0.5:
-            (checkpoint / "commits" / str(commits[-1])).unlink()
-            (checkpoint / "commits" / f".{commits[-1]}.crc").unlink(missing_ok=True)
-    ingest(spark, traces.source, lake, trace_topics=[traces.name])
-    check(lake, traces)
-    for table in ("events", "dests"):
-        assert lake.clean(table, APPLICATION) == []
-
-
 @pytest.mark.extended
 def test_killed_between_write_and_commit(
     spark: SparkSession, lake: Lake, traces: Traces, kill: list[int]
@@ -341,11 +314,41 @@ def test_killed_between_write_and_commit(
     check(lake, traces)
 
 
-@pytest.mark.slow
-def test_twenty_rounds_of_kill_and_restart(
-    spark: SparkSession, lake: Lake, traces: Traces, kill: list[int]
-) -> None:
-    kill_and_restart(spark, lake, traces, kill, 20, stream(2, "kill"))
+@pytest.mark.extended
+@pytest.mark.ci_cases
+@pytest.mark.parametrize("rounds", [4, 20])
+def test_rounds_of_kill_and_restart(spark, lake, traces, monkeypatch, rounds):
+    """Each round dies just before or just after a commit. Some events are sent twice."""
+    chance = stream(2, "kill")
+    commit = Lake._commit
+
+    def die_at(commits_left, has_committed):
+        def dying(*args):
+            nonlocal commits_left
+            commits_left -= 1
+            if commits_left >= 0:
+                return commit(*args)
+            if has_committed:
+                commit(*args)
+            raise Killed
+
+        return dying
+
+    for number in range(rounds):
+        for _ in range(1 + (chance.random() < 0.3)):
+            traces.write("r", number % 3, range(5 * number, 5 * number + 5))
+        before = landed(lake) if lake.version("events") is not None else []
+        with monkeypatch.context() as patch:
+            patch.setattr(Lake, "_commit", die_at(number // 2 % 2, has_committed=number % 2))
+            # An interrupted batch is finished before a query starts.
+            with pytest.raises((StreamingQueryException, Killed)) as death:
+                ingest(spark, traces.source, lake, trace_topics=[traces.name])
+        assert "Killed" in death.exconly()
+        assert set(before) <= set(landed(lake)) <= traces.keys
+    ingest(spark, traces.source, lake, trace_topics=[traces.name])
+    check(lake, traces)
+    for table in ("events", "dests"):
+        assert lake.clean(table, APPLICATION) == []
 
 
 _DOOMED = """
@@ -359,7 +362,7 @@ with spark_session() as spark:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_process_killed_before_its_commit(
     spark: SparkSession, servers: str, lake: Lake, traces: Traces
 ) -> None:

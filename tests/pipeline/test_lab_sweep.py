@@ -202,7 +202,6 @@ if __name__ == "__main__":
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
-@pytest.mark.slow  # test_spark_cluster.py also runs the lab on other JVMs
 @pytest.mark.timeout(900)
 def test_executors_in_other_jvms_without_our_package_find_the_same(tmp_path: Path) -> None:
     python = tmp_path / "bare"

@@ -214,7 +214,7 @@ def test_a_stream_continues_when_the_leader_is_killed(
     stream_through_a_kill(spark, cluster, "kafka", tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_a_stream_continues_when_the_leader_is_killed")
 @pytest.mark.parametrize("kind", FORMATS)
 def test_streams_continue_in_every_mode(
     spark: SparkSession, cluster: ClusterProcess, tmp_path: Path, kind: str

@@ -115,7 +115,7 @@ def test_every_guarantee_holds_within_every_bound(mode: str, bound: str) -> None
         run_bounded(seed, mode, bound)
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_every_guarantee_holds_within_every_bound")
 @pytest.mark.parametrize("bound", BOUNDS)
 @pytest.mark.parametrize("mode", MODES)
 def test_nightly_sweep(mode: str, bound: str) -> None:
@@ -155,7 +155,7 @@ def test_with_ample_bounds_it_behaves_like_jang_delta(mode: str) -> None:
             run_ample(seed, mode, tag_bytes_max=4_000, floor_cap=1_000)
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_with_ample_bounds_it_behaves_like_jang_delta")
 @pytest.mark.parametrize("mode", [*MODES, "for ever"])
 def test_nightly_with_ample_bounds(mode: str) -> None:
     for seed in range(2 * CI_RUNS, NIGHTLY_RUNS):
@@ -241,7 +241,7 @@ def test_needless_waiting_is_of_the_published_size(cap: int) -> None:
     assert 0.5 < needless_ticks(range(1_000, 1_400), cap) / PUBLISHED[cap] < 2
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_needless_waiting_is_of_the_published_size")
 @pytest.mark.parametrize("cap", PUBLISHED)
 def test_needless_waiting_is_of_the_published_size_nightly(cap: int) -> None:
     """What is left is how schedules are drawn; the literal form waits as long on the same ones.
@@ -286,7 +286,7 @@ def test_small_scope_sampled(scope: str, bound: str) -> None:
     assert check_scope(scope, bound, 1_511) > 70
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_small_scope_sampled")
 @pytest.mark.timeout(3_600)
 @pytest.mark.parametrize("bound", SCOPE_BOUNDS)
 @pytest.mark.parametrize("scope", SCOPES)
@@ -459,7 +459,7 @@ def test_loss_notices_shorten_the_wait_and_break_nothing(bounds: dict[str, Any])
     assert noticed < 0.9 * without
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_loss_notices_shorten_the_wait_and_break_nothing")
 def test_nightly_loss_notices() -> None:
     for seed in range(60, 4_000):
         schedule = draw_schedule(Random(f"notice/{seed}"), skew_max=5)

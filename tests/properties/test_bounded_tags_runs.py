@@ -90,7 +90,7 @@ def test_full_tags_without_lifetimes_are_plain_causal_order(seeds: range) -> Non
         run(EXACT, seed, {"lifetime": False})
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_every_guarantee_holds")
 @pytest.mark.timeout(1_200)
 @pytest.mark.parametrize("case", CASES)
 def test_nightly_sweep(case: str) -> None:
@@ -171,7 +171,7 @@ def test_small_scope_sampled(case: str) -> None:
     check_scope(case, 1_009)
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_small_scope_sampled")
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("case", CASES)
 def test_small_scope_exhausted(case: str) -> None:
@@ -252,7 +252,7 @@ def test_own_deadlines_are_kept_or_a_later_message_could_not_wait(mode: str) -> 
     assert 0.01 < overtaken / in_time < 0.1
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_own_deadlines_are_kept_or_a_later_message_could_not_wait")
 @pytest.mark.timeout(1_200)
 def test_own_deadlines_nightly() -> None:
     modes = list(MODES.values())

@@ -118,7 +118,7 @@ def test_every_guarantee_holds(name: str, mode: str) -> None:
         run(name, seed, mode)
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_every_guarantee_holds")
 @pytest.mark.timeout(3_600)
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("name", FAMILY)
@@ -201,7 +201,7 @@ def test_small_scope_sampled(name: str) -> None:
     assert check_scope(name, islice(small_scope(), 0, None, 397)) == 77
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_small_scope_sampled")
 @pytest.mark.timeout(3_600)
 @pytest.mark.parametrize("name", FAMILY)
 def test_small_scope_exhausted(name: str) -> None:

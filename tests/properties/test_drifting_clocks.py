@@ -79,7 +79,7 @@ def test_guarantees_hold_when_clocks_drift(case: str) -> None:
         run(case, seed)
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_guarantees_hold_when_clocks_drift")
 @pytest.mark.timeout(3_600)
 @pytest.mark.parametrize("case", ALGORITHM_OPTIONS)
 def test_guarantees_hold_when_clocks_drift_nightly(case: str) -> None:

@@ -82,7 +82,7 @@ def test_fast_and_literal_form_agree_and_keep_every_guarantee(
         run_both(seed, mode, send_empty_entries=send_empty_entries)
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_fast_and_literal_form_agree_and_keep_every_guarantee")
 @pytest.mark.parametrize("mode", MODES)
 def test_nightly_sweep(mode: str) -> None:
     for seed in range(CI_RUNS, NIGHTLY_RUNS):
@@ -243,7 +243,7 @@ def test_small_scope_sampled(scope: str) -> None:
     assert check_scope(islice(schedules(), 0, None, step)) == -(-count // step)
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_small_scope_sampled")
 @pytest.mark.timeout(3_600)
 @pytest.mark.parametrize("scope", SCOPES)
 def test_small_scope_exhausted(scope: str) -> None:

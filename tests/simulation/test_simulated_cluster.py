@@ -39,7 +39,7 @@ def test_features_keep_their_guarantees_under_faults(mode):
 
 
 @MODES
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_features_keep_their_guarantees_under_faults")
 @pytest.mark.parametrize("seed", range(100))
 def test_many_seeds(mode, seed):
     check(mode, seed)

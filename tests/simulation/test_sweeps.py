@@ -127,7 +127,7 @@ def test_guarantees_hold_under_random_faults(name: str, algorithm: str) -> None:
         assert PROBES[algorithm] - set(probes) == set(), "silent probes"
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_guarantees_hold_under_random_faults")
 @pytest.mark.timeout(3_600)
 @pytest.mark.parametrize(("name", "algorithm"), SWEEPS)
 def test_guarantees_hold_over_ten_thousand_seeds(name: str, algorithm: str) -> None:

@@ -10,7 +10,12 @@ more divide the cases of a parametrized function, also if a fixture supplies the
     @pytest.mark.ci_cases("0-*", "1-*")  # the other cases are in the release tier
 
 Their arguments are shell patterns of case ids. Without arguments they select the first case.
-CI does not run the release tier, so a function that has only release cases is a collection error.
+
+CI runs neither the release tier nor the slow one, so a function without a case in the others is a
+collection error. The exception is a pure sweep, which repeats the check of another function with
+more seeds or a larger size. It names that function, which must be in its module and run in CI:
+
+    @pytest.mark.slow(sweeps="test_guarantees_hold")
 """
 
 import re
@@ -142,6 +147,13 @@ def _move_other_cases(cases: list[pytest.Function], marker_name: str, tier: str)
             case.add_marker(tier)
 
 
+def _is_pure_sweep(case: pytest.Function) -> bool:
+    """Return whether the function's `slow` marker names a function that has to run in CI."""
+    marker = case.get_closest_marker("slow")
+    swept = marker and getattr(case.module, marker.kwargs.get("sweeps", ""), None)
+    return bool(swept) and all(each.name != "slow" for each in getattr(swept, "pytestmark", ()))
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_pycollect_makeitem():
     """Assign the cases of one function, before a test id on the command line selects among them."""
@@ -153,10 +165,10 @@ def pytest_pycollect_makeitem():
             case.add_marker("extended")
     _move_other_cases(cases, "ci_cases", "release")
     _move_other_cases(cases, "default_cases", "extended")
-    if not _in_ci(cases) and any(tier_of(case) == "release" for case in cases):
+    if not _in_ci(cases) and not _is_pure_sweep(cases[0]):
         raise pytest.Collector.CollectError(
-            f"{cases[0].originalname}: CI would run no case, because the release tier has them "
-            "all; mark the function `extended`, and select its cases with `ci_cases`"
+            f"{cases[0].originalname}: CI would run no case; mark the function `extended` and "
+            "select its cases with `ci_cases`, or name the test that it repeats in `slow(sweeps=…)`"
         )
     return cases
 

@@ -212,7 +212,8 @@ async def end(judge: Checker) -> None:
 SETTINGS = ZookeeperServerSettings(tick_ms=100, session_ms_min=300)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
+@pytest.mark.ci_cases
 @pytest.mark.parametrize("seed", [1, 2])
 def test_one_leader_whatever_happens_to_sessions(seed: int) -> None:
     faults: list[object] = []
@@ -239,7 +240,7 @@ def test_one_leader_whatever_happens_to_sessions(seed: int) -> None:
     assert not faults, faults[0]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_trusting_an_unconfirmed_session_for_too_long_is_detected() -> None:
     faults: list[dict[str, object]] = []
 

@@ -311,7 +311,7 @@ def test_idle_participants_cost_little() -> None:
     check_idle(8, 5.0)
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_idle_participants_cost_little")
 @pytest.mark.parametrize("count", [8, 16, 32])
 def test_idle_cost_of_a_participant_for_a_minute(count: int) -> None:
     """eProsima/Fast-DDS #3163, #5519: a ceiling for 8, 16 and 32, the data sockets' part included.

@@ -216,7 +216,7 @@ print(count)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.timeout(900)
 def test_real_hosts_accept_writes_throughout_and_then_refuse_the_old_credentials(tmp_path):
     with network(1) as [machine]:

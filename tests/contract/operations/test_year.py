@@ -43,5 +43,13 @@ def test_every_sample_of_a_year_is_read_once_or_accounted_for(tmp_path, work_eve
     assert year["read"] == [number for number in written if number not in rolled_back]
     assert (year["rows"], year["accounted_rows"]) == (written, len(written))
     # A run looks killed if its last status missed the backup, or has yet to leave the spool.
-    assert set(map(tuple, year["gaps"])) <= {("unknown", "killed"), ("unknown", "offline")}
+    allowed = [["unknown", "killed", *year["restore_days"]], ["unknown", "offline", 365, 365]]
+    print(year["gaps"])
+    for state, reason, first_day, last_day in allowed:
+        own = [gap for gap in year["gaps"] if gap[:2] == [state, reason]]
+        assert len(own) <= 1
+        for gap in own:
+            assert first_day <= gap[2] <= (gap[3] or year["days"]) <= last_day
+            year["gaps"].remove(gap)
+    assert year["gaps"] == []
     assert not year["warnings"]

@@ -326,7 +326,7 @@ def test_revoking_a_name_covers_its_earlier_and_moved_certificates(ca, tmp_path)
         Credentials.load(cert=kept[0], key=kept[1], ca=ca.ca)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @in_a_loop
 async def test_total_order_continues_when_replaced_certificates_expire(ca, caplog):
     held = {name: member(ca, name, days=6 * SECOND) for name in ("relay", "ana", "ben")}

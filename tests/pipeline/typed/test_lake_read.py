@@ -19,7 +19,7 @@ def test_queries(spark, tmp_path, check):
     check(spark, Lake(tmp_path / "my [lake] é+#"))
 
 
-@pytest.mark.slow
+@pytest.mark.ci_cases
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("check", queries.CHECKS[1:])  # which files Delta skips is up to it
 def test_queries_with_delta(delta, tmp_path, check):

@@ -83,7 +83,7 @@ def test_every_guarantee_holds_through_faults(start: int) -> None:
     assert seen["acknowledged"] > 20
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_every_guarantee_holds_through_faults")
 @pytest.mark.parametrize("start", range(1_000, 1_400, 100))
 def test_every_guarantee_holds_through_many_faults(start: int) -> None:
     seen = check(range(start, start + 100))
@@ -205,7 +205,8 @@ BEGIN = {Forgetful: 10, Shrinks: 30, Admits: 18}
 """Where one was found out before: the search begins there."""
 
 
-@pytest.mark.slow
+@pytest.mark.extended
+@pytest.mark.ci_cases
 @pytest.mark.parametrize("twin", FAULTS, ids=lambda twin: twin.__name__)
 def test_each_rule_is_needed(twin: type[ActiveStandby]) -> None:
     """Without it S is wrong, somewhere in sixty lives."""

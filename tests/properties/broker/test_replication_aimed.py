@@ -56,7 +56,7 @@ def test_a_republished_orphan_is_not_mistaken_for_a_deleted_one() -> None:
     run_and_check(CORES[Mode.ACTIVE_ACTIVE], aimed_run(110, Mode.ACTIVE_ACTIVE), 110)
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_guarantees_hold_under_targeted_faults")
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
 @pytest.mark.parametrize("first", range(0, 300, 50))
 def test_guarantees_hold_under_targeted_faults_in_many_runs(mode: Mode, first: int) -> None:
@@ -105,7 +105,7 @@ def test_flipped_bits_are_found_not_served_and_repaired(mode: Mode) -> None:
     assert seen["aside"]
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_flipped_bits_are_found_not_served_and_repaired")
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
 @pytest.mark.parametrize("first", range(0, 300, 50))
 def test_many_flipped_bits(mode: Mode, first: int) -> None:

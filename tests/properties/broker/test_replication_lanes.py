@@ -55,14 +55,14 @@ def test_faults_under_load(seed: int, acks: int) -> None:
     assert outcome.elections > 2
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_random_runs")
 @pytest.mark.parametrize("first", range(1000, 1500, 50))
 def test_many_random_runs(first: int) -> None:
     for seed in range(first, first + 50):
         run_and_check(lane_replica, random_run(seed, LANES), seed)
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_faults_under_load")
 @pytest.mark.parametrize("seed", range(100, 130))
 def test_faults_under_load_with_more_seeds(seed: int) -> None:
     run_and_check(lane_replica, under_load(replicas=2 + seed % 3), seed)

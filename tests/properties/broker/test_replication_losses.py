@@ -69,7 +69,7 @@ def test_lanes_whose_files_lost_different_parts_continue(seed: int) -> None:
     run_and_check(CORES[mode], with_total_power_failures(seed, mode), seed)
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_a_total_power_failure_is_reported_and_the_partition_continues")
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
 @pytest.mark.parametrize("first", range(100, 1100, 100))
 def test_many_total_power_failures(mode: Mode, first: int) -> None:

@@ -56,7 +56,7 @@ def test_the_promise_alone_keeps_late_batches_out() -> None:
         assert outcome.breaches == []
 
 
-@pytest.mark.slow
+@pytest.mark.ci_cases
 @pytest.mark.parametrize("name", sorted({*MUTANTS, *STANDBY_MUTANTS, *LANES}))
 def test_with_all_rules_the_same_seeds_break_nothing(name: str) -> None:
     for seed in range(12):

@@ -24,7 +24,7 @@ def test_guarantees_hold(mode: Mode, block: int) -> None:
         run_and_check(CORES[mode], random_run(seed, mode), seed)
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_guarantees_hold")
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
 @pytest.mark.parametrize("block", range(100))
 def test_guarantees_hold_in_ten_thousand_runs(mode: Mode, block: int) -> None:

@@ -53,7 +53,7 @@ def test_with_a_fault_every_state_is_valid(mode: Mode, fault: str) -> None:
     assert found.stuck == 0, found.stuck_steps
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_with_a_fault_every_state_is_valid")
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
 @pytest.mark.parametrize(

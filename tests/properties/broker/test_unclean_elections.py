@@ -47,7 +47,7 @@ def test_an_uncleanly_elected_leader_reports_the_loss_and_continues(mode: Mode, 
     assert told
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_an_uncleanly_elected_leader_reports_the_loss_and_continues")
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
 @pytest.mark.parametrize("first", range(100, 500, 100))
 def test_many_unclean_elections(mode: Mode, first: int) -> None:

@@ -39,7 +39,7 @@ def test_every_boot_is_exact_with_all_repair_off() -> None:
     assert 1.0 <= joins_per_pair(results) < 1.35
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_every_boot_is_exact_with_all_repair_off")
 @pytest.mark.parametrize("part", range(PARTS))
 def test_three_thousand_boots_are_exact_with_all_repair_off(part: int) -> None:
     results = boots(range(part * ALL // PARTS, (part + 1) * ALL // PARTS))

@@ -69,7 +69,7 @@ def test_views_end_exact(kind: str, count: int) -> None:
     assert violations(runs(KINDS[kind], range(count))) == {}
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_views_end_exact")
 @pytest.mark.parametrize("part", range(PARTS))
 def test_five_hundred_runs_end_exact(part: int) -> None:
     """The time it takes is that of the failure detection, 6 s, and what anti-entropy needs."""
@@ -80,7 +80,7 @@ def test_five_hundred_runs_end_exact(part: int) -> None:
     assert found[int(0.95 * len(found))] <= 12.0
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_views_end_exact")
 @pytest.mark.parametrize("kind", sorted(KINDS.keys() - {"server"}))
 def test_sixty_runs_of_each_other_kind_end_exact(kind: str) -> None:
     results = runs(KINDS[kind], range(1_000, 1_060))
@@ -88,7 +88,6 @@ def test_sixty_runs_of_each_other_kind_end_exact(kind: str) -> None:
     assert median(times(results)) <= (13.0 if "gossip" in kind else 8.0)
 
 
-@pytest.mark.slow
 def test_the_published_protocol_never_converges() -> None:
     """It misses participants, keeps dead ones and has stale MAPs, for ever."""
     literal = msgspec.structs.replace(SERVER, mechanisms=LITERAL)
@@ -99,7 +98,7 @@ def test_the_published_protocol_never_converges() -> None:
         assert kind in wrong
 
 
-@pytest.mark.slow
+@pytest.mark.ci_cases
 @pytest.mark.parametrize(
     ("missing", "seeds", "failing"),
     [
@@ -117,7 +116,7 @@ def test_without_a_mechanism_runs_do_not_converge(
     assert len(violations(runs(without(*missing), seeds))) >= failing
 
 
-@pytest.mark.slow
+@pytest.mark.ci_cases
 @pytest.mark.parametrize(
     "missing", ["ae", "pull", "probe", "members", "early", "arq", "reroute", "ages", "server_sync"]
 )

@@ -48,28 +48,28 @@ def never_converges(
     return exact_within(story(lost, mechanisms=mechanisms), wait_ns, 100 * MS) is None
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_loss_of_any_one_message_is_repaired() -> None:
     count = messages()
     assert count > 100
     assert [lost for lost in range(count) if never_converges([lost])] == []
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_loss_of_any_two_messages_is_repaired() -> None:
     chance, count = Random("pairs"), messages()
     pairs = [chance.sample(range(count), 2) for _ in range(PAIRS)]
     assert [pair for pair in pairs if never_converges(pair)] == []
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_loss_of_twenty_messages_is_repaired() -> None:
     chance, count = Random("twenties"), messages()
     many = [chance.sample(range(count), 20) for _ in range(PAIRS // 4)]
     assert [lost for lost in many if never_converges(lost, wait_ns=FAILED_NS)] == []
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_with_all_repair_off_some_losses_stay() -> None:
     count = messages(NO_REPAIR)
     failing = [lost for lost in range(count) if never_converges([lost], NO_REPAIR)]

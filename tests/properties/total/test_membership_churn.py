@@ -77,7 +77,7 @@ def test_order_holds_and_no_incarnation_gets_the_messages_of_another(first: int)
         assert probes[f"sim: process {probe}"] > STEP // 4, probes
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_order_holds_and_no_incarnation_gets_the_messages_of_another")
 @pytest.mark.timeout(3_600)
 def test_nightly_churn() -> None:
     for seed in range(CI_RUNS, NIGHTLY_RUNS):

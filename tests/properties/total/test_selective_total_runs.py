@@ -52,7 +52,7 @@ def test_guarantees_hold(name: str) -> None:
     assert repeated > 10
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_guarantees_hold")
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("name", GENERATORS)
 def test_guarantees_hold_in_many_runs(name: str) -> None:
@@ -82,7 +82,7 @@ def test_a_retransmission_before_its_gap_is_seen_does_not_count_as_received() ->
     assert outcome.violations == ()
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_lasting_heavy_loss_lets_the_group_become_quiescent")
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("name", HEAVY)
 def test_lasting_heavy_loss_lets_the_group_become_quiescent_in_many_runs(name: str) -> None:
@@ -102,7 +102,7 @@ def test_large_groups_keep_their_guarantees_with_headers_left_out(name: str) -> 
     assert WiredST.headers_lost > 10
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_large_groups_keep_their_guarantees_with_headers_left_out")
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("name", LARGE)
 def test_large_groups_keep_their_guarantees_in_many_runs(name: str) -> None:

@@ -19,7 +19,7 @@ def test_declared_guarantees_hold(name: str, generator: str) -> None:
         assert outcome.violations == (), f"{name}, {generator}, seed {seed}"
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_declared_guarantees_hold")
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("generator", GENERATORS)
 @pytest.mark.parametrize("name", ALGORITHMS)

@@ -19,7 +19,7 @@ from orderwire.persistence.status.topics import status_topic
 from orderwire.pipeline import Lake, Recovery, TopicSource, find_gaps, ingest_table
 from orderwire.recorder.status import reporter
 from orderwire.web.fleet.roster import Roster
-from year_harness.clock import Clock
+from year_harness.clock import DAY_S, Clock
 from year_harness.server import WAIT_S, Server, orderwire, until
 
 ROBOT, KAFKA_TOPIC = "fleet/r1", "orderwire_source.fleet.r1"
@@ -38,12 +38,15 @@ class Year:
     def __init__(self, work_every, stop_every):
         self.work_every, self.stop_every = work_every, stop_every
         self.day, self.clock = 0, Clock()
+        self.began_ns = time.time_ns()
         self.server, self.roster = Server(self.clock), Roster()
         self.runs = 0
         self.written_on = []
         """By sample number, its day."""
         self.rolled_back = range(0)
         """The samples that were logged between the backup and its restore."""
+        self.restore_days = None
+        """The day of the backup, and that of the first run after its restore."""
         self.read = []
         self.warnings = []
 
@@ -109,6 +112,7 @@ class Year:
         self.server.start()
         self.roster = Roster()  # `up` restarts the console
         self.pass_days(2)
+        self.restore_days = BACKUP_DAY, self.day
         self.record()
         self.ingest(accept_changed_topic=True)
         self.work()
@@ -214,6 +218,9 @@ class Year:
         assert len(list(Path("spool").rglob("*"))) <= FILES_MAX
         assert len(self.roster.fold.topics[STATUS_TOPIC].runs) <= 3
 
+    def day_of(self, time_ns):
+        return None if time_ns is None else (time_ns - self.began_ns) // (DAY_S * 10**9)
+
     def result(self):
         report = find_gaps(lake := Lake("lake"))
         return {
@@ -223,7 +230,11 @@ class Year:
             "rolled_back": list(self.rolled_back),
             "rows": sorted(lake.read_arrow("readings")["number"].to_pylist()),
             "accounted_rows": sum(each.rows for each in report.coverage),
-            "gaps": [(gap.state, gap.reason) for gap in report.gaps],
+            "gaps": [
+                (gap.state, gap.reason, self.day_of(gap.start_ns), self.day_of(gap.end_ns))
+                for gap in report.gaps
+            ],
+            "restore_days": self.restore_days,
             "warnings": report.warnings,
         }
 

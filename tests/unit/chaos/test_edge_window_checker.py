@@ -24,13 +24,14 @@ RIGHT = [
 ]
 
 
-def broken(uploaded, gaps, delay=0):
+def broken(uploaded, gaps, delay=0, faults=()):
     """Frame N is published at second N, and the alarm at second 50."""
     events = [
         {"kind": "started", "at": -2},
         {"kind": "fetch", "at": 90, "start_ns": 10 * NS, "end_ns": 20 * NS, "is_late": True},
         {"kind": "fetch", "at": 90, "start_ns": 70 * NS, "end_ns": 80 * NS, "is_late": False},
         {"kind": "exited", "at": 101, "began": 100, "log": ""},
+        *faults,
     ]
     rows = []
     for topic, at in [(ALARM, 50), *((CAMERA, at) for at in range(100))]:
@@ -58,6 +59,33 @@ def broken(uploaded, gaps, delay=0):
 )
 def test_each_wrong_result_breaks_its_rule(uploaded, gaps, rules):
     assert broken(uploaded, gaps) == rules
+
+
+@pytest.mark.parametrize("reason", ["nonsense", None, "ring_full", "not_uploaded", "restart"])
+def test_no_reason_excuses_windows_without_frames(reason):
+    lost = [gap(47, 53, "lost", 7, reason), gap(70, 80, "lost", 11, reason)]
+    assert broken(set(), RIGHT + lost) == {"window-lost"}
+
+
+@pytest.mark.parametrize(("frame", "rules"), [(49, set()), (75, {"window-lost"})])
+def test_corruption_excuses_only_earlier_frames(frame, rules):
+    faults = [
+        {"kind": "damage", "began": 55, "at": 56},
+        {"kind": "status", "began": 57, "at": 57, "connected": True},
+    ]
+    lost = gap(frame, frame, "lost", 1, "spool_corrupt")
+    assert broken(UPLOADED - {frame}, [*RIGHT, lost], faults=faults) == rules
+
+
+@pytest.mark.parametrize(("frame", "rules"), [(52, set()), (75, {"window-lost"})])
+def test_a_restart_excuses_only_the_frames_of_its_downtime(frame, rules):
+    faults = [
+        {"kind": "exited", "began": 51.5, "at": 52, "log": ""},
+        {"kind": "started", "at": 52.2},
+        {"kind": "status", "began": 52.5, "at": 52.5, "connected": True},
+    ]
+    lost = gap(frame, frame, "lost", 1, "restart")
+    assert broken(UPLOADED - {frame}, [*RIGHT, lost], faults=faults) == rules
 
 
 def test_a_frame_must_have_its_original_time():

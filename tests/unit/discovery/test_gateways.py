@@ -436,7 +436,7 @@ def test_domains_end_exact_after_churn(seed: int) -> None:
     assert is_right(seed) == []
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_domains_end_exact_after_churn")
 @pytest.mark.parametrize("seed", range(100, 160))
 def test_domains_end_exact_after_churn_in_bulk(seed: int) -> None:
     assert is_right(seed) == []

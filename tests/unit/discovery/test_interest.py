@@ -422,7 +422,7 @@ def test_details_are_exact_after_churn(seed: int) -> None:
     churned(seed).check()
 
 
-@pytest.mark.slow
+@pytest.mark.slow(sweeps="test_details_are_exact_after_churn")
 @pytest.mark.parametrize("seed", range(100, 200))
 def test_details_are_exact_after_churn_in_bulk(seed: int) -> None:
     churned(seed).check()

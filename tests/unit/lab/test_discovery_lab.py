@@ -83,7 +83,7 @@ def test_every_protocol_measures_what_figures_show(algorithm: str) -> None:
         assert {"kb_Maps", "kb_Pull"} <= found.keys()  # Also where nothing was asked for.
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_sdp_parameters_can_be_set() -> None:
     def run(**parameters: object) -> dict[str, float]:
         given = {"algorithm": "sdp-paper", "participants": 8, **parameters}

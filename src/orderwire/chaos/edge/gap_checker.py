@@ -178,6 +178,24 @@ class Comparison:
             and gap.names(topic)
         ]
 
+    def lies_in(self, gap: Gap, intervals: list[tuple[float, float]]) -> bool:
+        """Return whether one of these intervals, in the times of events, contains a gap."""
+        return any(
+            self._is_within(gap.start, *each) and self._is_within(gap.end, *each)
+            for each in intervals
+        )
+
+    def lies_in_downtime(self, gap: Gap) -> bool:
+        """Return whether no bridge can account for a gap's time. An open gap must begin last."""
+        downtimes = _merged(_blind_times(self))
+        if gap.end == math.inf:
+            return self._is_within(gap.start, *downtimes[-1])
+        return self.lies_in(gap, downtimes)
+
+    def _is_within(self, seconds: float, start: float, end: float) -> bool:
+        at = seconds - self.wall_offset
+        return any(start <= at - error_s <= end for error_s in self.clock_errors)
+
     def new_matching(self) -> Matching:
         """Return a matching with a bin for each `lost` gap."""
         return Matching([gap.size or 0 for gap in self.of["lost"]])
@@ -241,7 +259,8 @@ def unreported_duplicate(case: Comparison) -> Iterator[str]:
     found = set()
     for key, rows in site.copies.items():
         if len(rows) > 1:
-            message = _Missing(site.published[key], [r.stamp_ns / 1e9 for r in rows], False, None)
+            times = [row.stamp_ns / 1e9 for row in rows]
+            message = _Missing(site.published[key], times, is_countable=False, restart=None)
             found.update(case.covering("duplicate", message))
             if not any(case.covering(state, message) for state in ("unknown", "duplicate")):
                 outside.append(message)
@@ -308,12 +327,6 @@ def _deliveries(site: Site, sent: Event) -> int:
 
 def needless_unknown(case: Comparison) -> Iterator[str]:
     """An `unknown` gap lies within a time for which no bridge can account."""
-    windows = _merged(_blind_times(case))
-
-    def is_within(seconds: float, start: float, end: float) -> bool:
-        at = seconds - case.wall_offset
-        return any(start <= at - error_s <= end for error_s in case.clock_errors)
-
     overflows = {
         case.of["unknown"][index]
         for message in (case.missing if case.site.has_short_queue else ())
@@ -326,15 +339,10 @@ def needless_unknown(case: Comparison) -> Iterator[str]:
         if any(start < sent["at"] < end for sent in case.site.missing)
     )
 
-    def lies_in(gap: Gap, intervals: list[tuple[float, float]]) -> bool:
-        return any(is_within(gap.start, *each) and is_within(gap.end, *each) for each in intervals)
-
     def is_needed(gap: Gap) -> bool:
         if gap.reason == "server_queue":  # nothing shows the bridge when the queue became full
-            return gap in overflows or lies_in(gap, stops_with_loss)
-        if gap.end == math.inf:
-            return is_within(gap.start, *windows[-1])
-        return lies_in(gap, windows)
+            return gap in overflows or case.lies_in(gap, stops_with_loss)
+        return case.lies_in_downtime(gap)
 
     if needless := [case.show_gap(gap) for gap in case.of["unknown"] if not is_needed(gap)]:
         yield f"the bridge was recording during {_some(needless)}"

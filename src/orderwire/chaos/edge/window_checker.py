@@ -7,8 +7,9 @@ too, except those that expect a row for every frame.
   publication plus at most 3 s.
 - `window-hidden`: No `kept` or `overwritten` interval has a row, and no `kept` one reaches into a
   window.
-- `window-lost`: The ring loses a requested frame only to corruption, or to a fetch that came too
-  late.
+- `window-lost`: Each `lost` or `unknown` gap has one of these reasons, within its bounds:
+  `overwritten` lies in a fetch that came too late, a reason of corruption begins before the ring
+  was corrupted, and a reason of a restart lies in a downtime of the bridge.
 
 For the robot with a ring, `gap-missed` also accepts a `kept` or `overwritten` interval for a frame
 outside all windows, and requires no exact counts. Its frames and alarms are exempt from
@@ -23,6 +24,8 @@ from orderwire.chaos.edge.history import CLOCK_S, Site
 from orderwire.chaos.edge.plan import ALARM, CAMERA, WINDOW_S
 
 _UNREQUESTED = "kept", "overwritten"
+_CORRUPTION = "spool_corrupt", "ring_unreadable"
+_RESTART = "killed", "stopped", "restart", "earlier", "offline", "after_account"
 _ROUNDING_S = 0.01
 
 
@@ -98,17 +101,20 @@ def falsely_unrequested(case: Comparison) -> Iterator[str]:
 
 
 def lost_in_ring(case: Comparison) -> Iterator[str]:
-    """The ring loses a requested frame only to corruption, or to a fetch that came too late."""
+    """Only a late fetch, corruption or a restart costs frames, and each only those of its time."""
     late = _fetches(case.site, is_late=True)
     for gap in case.of["lost"] + case.of["unknown"]:
         if gap.reason == "overwritten":
             is_explained = any(
                 start - CLOCK_S < gap.start and gap.end < end + CLOCK_S for start, end in late
             )
-        elif gap.reason in ("spool_corrupt", "ring_unreadable"):
-            is_explained = bool(case.site.of["damage"])
+        elif gap.reason in _CORRUPTION:
+            is_explained = any(
+                gap.start < case.site.reconnection(each["at"]) + case.wall_offset + MARGIN_S
+                for each in case.site.of["damage"]
+            )
         else:
-            is_explained = gap.reason not in (None, "not_uploaded", "ring_full", "ring_failed")
+            is_explained = gap.reason in _RESTART and case.lies_in_downtime(gap)
         if not is_explained:
             yield case.show_gap(gap)
 

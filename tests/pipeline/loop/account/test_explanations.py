@@ -63,6 +63,12 @@ def test_an_explanation_covers_only_its_source_and_its_interval(plant, robot):
     ]
 
 
+@pytest.mark.parametrize("interval", [(4, 9), (7, 9)], ids=["second half", "after the gap"])
+def test_an_explanation_excuses_nothing_before_its_start(plant, robot, interval):
+    explain(plant, robot.source, *interval, "in the workshop")
+    assert [gap["explanation"] for gap in gaps(plant, status=1)["gaps"]] == [None]
+
+
 def test_a_mistake_stores_nothing(plant, robot):
     assert robot.source in explain(plant, "r9", 2, 6, "x", status=2).stderr
     assert "swap them" in explain(plant, robot.source, 6, 2, "x", status=2).stderr

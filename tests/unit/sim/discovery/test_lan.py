@@ -82,7 +82,8 @@ def test_the_published_bidirectional_protocol_misses_fewer_pairs() -> None:
     assert 0 < both < once / 2
 
 
-@pytest.mark.slow
+@pytest.mark.extended
+@pytest.mark.ci_cases
 @pytest.mark.parametrize(
     ("name", "variant", "expected_s"),
     [
