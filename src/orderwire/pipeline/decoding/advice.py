@@ -1,4 +1,4 @@
-"""What tasks notice while they decode, and the warnings that the driver makes of it.
+"""Counts the problems that tasks notice while they decode, and logs them as driver warnings.
 
 A task counts notes. Each is one of the prefixes below, followed by the name of a field or topic.
 """
@@ -73,7 +73,7 @@ def note_text_columns(rows: pa.Table, record: Kind, notes: Counter[str]) -> None
     """Note for each inferred text column whether it has only numbers."""
     if not len(rows):
         return
-    for name, texts in _text_columns(rows.columns[:-1], record, ""):
+    for name, texts in _text_columns(rows.columns[:-1], record, prefix=""):
         if _WORDS + name in notes or texts.null_count == len(texts):
             continue
         only_numbers = _are_numbers(texts[:16]) and _are_numbers(texts)
@@ -110,7 +110,7 @@ class Advice:
     _warned_at: dict[str, float] = field(default_factory=dict)
 
     def report(self, table: str, of_tasks: Iterable[Counter[str]]) -> None:
-        """Take the notes of a batch."""
+        """Log the warnings that are due, given the notes of a batch's tasks."""
         notes = Counter[str]()
         for each in of_tasks:
             notes.update(each)

@@ -51,12 +51,12 @@ class Share(NamedTuple):
 
     @property
     def large_fields_max(self) -> int:
-        """The same for its large records and objects."""
+        """Like `fields_max`, for the topic's large records and objects."""
         return self.fields_max - LARGE_FIELDS
 
     @property
     def is_nearly_used(self) -> bool:
-        """Whether its large records and objects get no further fields."""
+        """Whether the topic's large records and objects get no further fields."""
         return self.total >= self.large_fields_max
 
 
@@ -126,13 +126,13 @@ def is_oversized(table: Kind, record: Kind, share: Share) -> bool:
 
 
 def with_oversized(table: Kind, record: Kind, share: Share) -> Kind:
-    """Widen the table's fields for such a record, but add only its top-level scalars."""
+    """Widen the table's fields for an oversized record, but add only its top-level scalars."""
     scalars = {
         name: (column, kind)
         for name, (column, kind) in record.fields.items()
         if kind.name not in ("struct", "array")
     }
-    widened = widen(table, record, 0)
+    widened = widen(table, record, fields_max=0)
     return widen(widened, replace(record, fields=scalars), share.large_fields_max)
 
 

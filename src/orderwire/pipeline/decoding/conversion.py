@@ -149,7 +149,10 @@ def with_strays(
 
 
 def _scalars(values: pa.Array, old: Kind, new: Kind) -> pa.Array:
-    """Raises ArrowInvalid or OverflowError unless the conversion is exact."""
+    """Convert a column of scalars to another type.
+
+    Raises ArrowInvalid or OverflowError unless the conversion is exact.
+    """
     if new.unit and old.name in INTEGERS and new.name in TEMPORAL:
         micros = _rescaled(values.cast(pa.int64()), old.unit or new.unit, "us")
         values = micros.cast(kinds.SCALARS["timestamp_ntz"])

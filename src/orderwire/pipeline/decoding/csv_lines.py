@@ -86,6 +86,9 @@ def _folded(names: Iterable[str]) -> list[str]:
 
 
 def _is_header(line: list[str], notation: Notation) -> bool:
-    """A value may equal a field's name, so a header must have most of the names."""
+    """Return whether a line is a CSV header.
+
+    A value may equal a field's name, so a header must have most of the names.
+    """
     names = {name.lower() for name in notation.csv_fields}
     return 2 * len(names.intersection(map(str.lower, line))) > len(names)

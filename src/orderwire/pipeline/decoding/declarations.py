@@ -40,14 +40,16 @@ def declared_kind(
         if not is_schemaless:
             kind = _with_setting(kind, sorted(kinds.TEMPORAL), path, repr(unit), encoding=unit)
     if base64_decimals:
-        kind = _with_setting(kind, ("decimal",), "", repr(BASE64), encoding=BASE64)
+        kind = _with_setting(kind, ("decimal",), only="", what=repr(BASE64), encoding=BASE64)
     time_fields = _time_fields(time_field)
     if decimal_comma and not is_schemaless:
-        kind = _with_setting(kind, kinds.NUMBERS, "", "decimal commas", comma=True)
+        kind = _with_setting(kind, kinds.NUMBERS, only="", what="decimal commas", comma=True)
     if time_zone is not None:
         check_zone(time_zone)
         try:
-            kind = _with_setting(kind, ("timestamp",), "", f"times in {time_zone}", zone=time_zone)
+            kind = _with_setting(
+                kind, ("timestamp",), only="", what=f"times in {time_zone}", zone=time_zone
+            )
         except OptionError as error:
             if not any(time_fields) and not is_schemaless:
                 raise OptionError(f"{error}, or name one with --time-field") from None

@@ -1,4 +1,4 @@
-"""Many records at a time: Arrow's JSON parser where it is exact, and `values` for the rest."""
+"""Decodes JSON in batches: with Arrow's parser where it is exact, and otherwise with `values`."""
 
 import re
 import sys
@@ -161,14 +161,18 @@ class Decoder:
         self._takes_text = declared == [only] and not only.fields and not only.element
 
     def _convert_as(self, kind: Kind) -> None:
-        self.kind, self._shares = kind, column_limit.Shares(kind)
+        self.kind = kind
+        self._shares = column_limit.Shares(kind)
         new_fields: NewFields = "ignore" if self._declared_only else "refuse"
         self._converter = Converter(kind, new_fields, self.inference)
         self._without_room = Converter(kind, "raw", self.inference)
         self._without_room.respelled = self._converter.respelled
 
     def _converter_for(self, record: dict[str, Any]) -> Converter:
-        """Without room for a record's new fields, it would be a waste to infer their types."""
+        """Choose the converter for a record, by whether the table can take its new fields.
+
+        Otherwise it would be a waste to infer their types.
+        """
         share = self.inference.share
         is_large = len(record) > column_limit.LARGE_FIELDS
         has_room = share.total < (share.large_fields_max if is_large else share.fields_max)
@@ -192,7 +196,10 @@ class Decoder:
         self._names = names and rf'"(?:{names})"\s*:'
 
     def _screened(self, batch: _Batch) -> pa.Table:
-        """Take out the records that are known to need `_singly`, so that they slow no others."""
+        """Decode a batch, in bulk where possible.
+
+        The records that are known to need `_singly` are taken out, so that they slow no others.
+        """
         if len(batch.values) < _BULK_ROWS_MIN or (not self._options and self.kind.fields):
             return self._singly(batch)
         if (rows := self._in_bulk(batch)) is not None:
@@ -214,7 +221,7 @@ class Decoder:
         return rows.take(order[~np.isin(order, list(batch.reasons))].argsort())
 
     def _pieces(self, batch: _Batch) -> Iterator[pa.Table]:
-        """Narrow down the records that the bulk parser refuses."""
+        """Yield a batch's rows in pieces, isolating the records that the bulk parser refuses."""
         if len(batch.values) < self._piece_rows_min or (not self._options and self.kind.fields):
             yield self._singly(batch)
         elif (rows := self._in_bulk(batch)) is not None:
@@ -272,7 +279,10 @@ class Decoder:
         return pa.table([*columns, pc.if_else(lossy, whole, None)], self._schema)
 
     def _check_cells(self, values: pa.Array) -> None:
-        """`Converter` applies the limit to a single record."""
+        """Raise TooManyCellsError if the arrays of several records may exceed `ARRAY_CELLS_MAX`.
+
+        `Converter` applies the limit to a single record.
+        """
         if self._array_width > _NARROW_FIELDS and len(values) > 1:
             elements = pc.sum(pc.count_substring_regex(values, _ELEMENT), min_count=0).as_py()
             if elements * self._array_width > ARRAY_CELLS_MAX:
@@ -398,7 +408,10 @@ def by_row(by_index: Mapping[int, str], accepted: np.ndarray) -> dict[int, str]:
 
 
 def _table_of(rows: list[dict[str, Any]], schema: pa.Schema) -> pa.Table:
-    """Visit the rows only for the columns that any of them has, which are few in a wide table."""
+    """Convert rows to an Arrow table.
+
+    It visits the rows only for the columns that any of them has, which are few in a wide table.
+    """
     present = set().union(*rows)
     columns = [
         pa.array([row.get(column.name) for row in rows], column.type)
@@ -460,7 +473,10 @@ def _parsed_type(kind: Kind, path: str, respelled: Mapping[str, str]) -> "pa.Dat
 
 
 def _parsed_fields(struct: Kind) -> dict[str, Kind]:
-    """Leave out stray columns, but read a field that has had only placeholders as text."""
+    """Return the fields of a struct that the bulk parser reads.
+
+    Stray columns are left out, but a field that has had only placeholders is read as text.
+    """
     fields = {key: kind for key, (_, kind) in struct.fields.items() if not kinds.split_key(key)[1]}
     for name, keys in kinds.strays_of(struct).items():
         if fields.get(name) in _UNTYPED and kinds.stray_key(name, "text") in keys:
@@ -491,9 +507,8 @@ def _stored_fields(columns: list[pa.Array], struct: Kind, lossy: np.ndarray) -> 
 def stored_column(parsed: pa.Array, kind: Kind, lossy: np.ndarray) -> pa.Array:
     """Convert a parsed column, and mark its rounded values. Raises ValueError if undecided."""
     if kind.element:
-        items = stored_column(
-            parsed.values, kind.element, inside := np.zeros(len(parsed.values), bool)
-        )
+        inside = np.zeros(len(parsed.values), bool)
+        items = stored_column(parsed.values, kind.element, inside)
         lossy[np.searchsorted(parsed.offsets, np.flatnonzero(inside), "right") - 1] = True
         stored = pa.list_(pa.field("element", items.type))
         return pa.ListArray.from_arrays(parsed.offsets, items, stored, mask=parsed.is_null())

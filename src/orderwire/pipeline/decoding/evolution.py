@@ -29,7 +29,7 @@ class Writer(NamedTuple):
     """Its retyped fields follow the rules of `versions`."""
 
     def keyed_for(self, stored: Kind) -> Kind:
-        """Return its type with the keys that its fields have in a table's type."""
+        """Return the writer's type with the keys that its fields have in a table's type."""
         written = kinds.respelled(self.kind, stored, text=self.text)
         return versions.with_strays(written, stored) if self.is_ros else written
 
@@ -57,7 +57,10 @@ def redeclared(committed: Kind, declared: Kind) -> Kind:
 
 
 def _reserved(committed: Kind) -> set[str]:
-    """A field keeps a name that a later release has reserved."""
+    """Return the reserved column names, except those that the table's fields already have.
+
+    A field keeps a name that a later release has reserved.
+    """
     return kinds.RESERVED - {column.lower() for column, _ in committed.fields.values()}
 
 
@@ -67,7 +70,7 @@ def _evolved(stored: Kind, written: Kind, fields_max: int, reserved: Iterable[st
 
 
 def _adapted(stored: Kind, written: Kind) -> Kind:
-    """Make those changes for a writer that need more than a wider type."""
+    """Adapt a table's type to a writer where a wider type is not enough: unions and units."""
     if "unknown" in (stored.name, written.name) or written.branch == "null":
         return stored
     if stored.frozen and not (stored.fields or stored.element):
@@ -241,7 +244,10 @@ def loosened(kind: Kind, column: tuple[str, ...], only: str = "") -> Kind:
 
 
 def written_part(kind: Kind, earlier: Kind) -> Kind:
-    """Return what `annotated` needs: the fields with a given type, also those of an earlier run."""
+    """Return the fields that a schema has given a type, in this run or an earlier one.
+
+    `annotated` needs them.
+    """
 
     def change(each: Kind, _: object) -> Kind:
         fields = {n: f for n, f in each.fields.items() if f[1].written or f[1].declared}

@@ -117,10 +117,14 @@ RESERVED = {
     *("", "_change_type", "_commit_version", "_commit_timestamp", "__delta_rs_file_id__"),
     *("__batch_index", "__filename", "__fragment_index", "__last_in_fragment"),  # Arrow's scanner
 }
-_PATH, _ENCODING = b"orderwire.path", b"orderwire.encoding"
-"""Column metadata: `$.NAME` of a field whose column has another name; `json` for JSON text."""
-_UNIT, _UNION = b"orderwire.unit", b"orderwire.union"
-"""Column metadata: `Kind.unit` and `Kind.union`, which must change together with the rows."""
+_PATH = b"orderwire.path"
+"""Column metadata: `$.NAME` of a field whose column has another name."""
+_ENCODING = b"orderwire.encoding"
+"""Column metadata: `json` for JSON text."""
+_UNIT = b"orderwire.unit"
+"""Column metadata: `Kind.unit`, which must change together with the rows."""
+_UNION = b"orderwire.union"
+"""Column metadata: `Kind.union`, which must change together with the rows."""
 _STRAY = b"orderwire.stray"
 """Column metadata: the suffix of a stray column, which holds a field's values of another type."""
 _BEFORE_SUFFIX = "\0"
@@ -128,7 +132,7 @@ _BEFORE_SUFFIX = "\0"
 
 
 class Notation(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What the user declares about whole payloads."""
+    """The user's declarations about whole payloads."""
 
     charset: str = ""
     bad_fields: str = ""
@@ -278,7 +282,7 @@ def of_value(record: Kind) -> Kind:
 
 def merge(old: Kind, new: Kind, reserved: Iterable[str] = RESERVED) -> Kind:
     """Add the fields of `new` to `old`, whose types win. Column names differ in more than case."""
-    return _merge(old, new, reserved, None)
+    return _merge(old, new, reserved, room=None)
 
 
 def widen(old: Kind, new: Kind, fields_max: int, reserved: Iterable[str] = RESERVED) -> Kind:
@@ -352,7 +356,10 @@ def _decided(old: Kind, new: Kind) -> Kind:
 
 
 def _number(first: Kind, later: Kind) -> Kind:
-    """Whole numbers stay open to the first number that only one of the two types holds."""
+    """Choose between `long` and `double` for a field with two inferred number types.
+
+    Whole numbers stay open to the first number that only one of the two types holds.
+    """
     is_open = first.name == "long" and not first.frozen
     if later.refined and (is_open or overrules(later.refined, first.refined)):
         return replace(first, name=later.name, frozen=later.frozen, refined=later.refined)
@@ -393,7 +400,10 @@ def _merge(
 def _merged_fields(
     old: Kind, new: Kind, reserved: Iterable[str], room: Iterator[int] | None, evolving: bool
 ) -> dict[str, tuple[str, Kind]]:
-    """Which values are strays depends on the deciding record, so its strays are those that stay."""
+    """Merge the fields of two structs, and name the new columns.
+
+    Which values are strays depends on the deciding record, so its strays are those that stay.
+    """
     fields = dict(old.fields)
     strays = strays_of(old)
     for key in sorted(new.fields, key=lambda each: _BEFORE_SUFFIX in each):
@@ -472,7 +482,10 @@ def _case_of(name: str) -> str:
 
 
 def _known_characters(name: str) -> str:
-    """Replace those that Python's Unicode lacks. For Delta they may be another name's capitals."""
+    """Replace the characters of a name that Python's Unicode lacks.
+
+    For Delta they may be another name's capitals.
+    """
     if name.isascii():
         return name
     return "".join("\ufffd" if unicodedata.category(each) == "Cn" else each for each in name)

@@ -105,6 +105,9 @@ def _robots(records: pa.RecordBatch, names: pa.Array) -> pa.Array:
 
 
 def _robot(header: bytes, name: str | None) -> str | None:
-    """The header can outlast the prefix."""
+    """Return the prefix in a header if the record's name starts with it, or else None.
+
+    The header can outlast the prefix.
+    """
     prefix = header.decode(errors="replace")
     return prefix if (name or "").startswith(f"{prefix}/") else None

@@ -47,7 +47,8 @@ def plain_doubles(array: list[Any]) -> list[float] | None:
         return None
     doubles = []
     for text in map(str, array):
-        doubles.append(nearest := float(text))
+        nearest = float(text)
+        doubles.append(nearest)
         is_short = len(text) < _SAFE_LENGTH and "E" not in text
         if not is_short and repr(nearest) != text and Decimal(repr(nearest)) != Decimal(text):
             return None
@@ -78,7 +79,8 @@ def rounded_records(texts: pa.Array, joined: pa.Array, exact_fields: str) -> np.
     exact = rf'|"(?:{exact_fields})"\s*:\s*[-+.\deE]+' if exact_fields else ""
     if exact or pc.match_substring(joined, '\\"')[0].as_py():
         texts = pc.replace_substring_regex(texts, rf"\\.{exact}", "")
-        found = _rounded(joined := joined_lines(texts))
+        joined = joined_lines(texts)
+        found = _rounded(joined)
     quotes = np.flatnonzero(np.frombuffer(joined[0].as_buffer(), np.uint8) == _QUOTE)
     ends = np.cumsum(pc.binary_length(texts).to_numpy() + 1)
     outside: np.ndarray = found[np.searchsorted(quotes, found) % 2 == 0]
@@ -86,7 +88,7 @@ def rounded_records(texts: pa.Array, joined: pa.Array, exact_fields: str) -> np.
 
 
 def _rounded(text: pa.Array) -> np.ndarray:
-    """Return the positions of such fractions in a single string."""
+    """Return the positions in one string of the fractions that a double prints differently."""
     content = text[0].as_buffer()
     inside = _IN_NUMBER.take(np.frombuffer(content, np.uint8))
     edges = np.flatnonzero(np.diff(inside, prepend=False, append=False))

@@ -75,7 +75,7 @@ class RowMaker:
 
     @property
     def notes(self) -> Counter[str]:
-        """What the decoder and the format have counted so far."""
+        """The notes that the decoder and the format have counted so far."""
         return self._notes + self.decoder.notes
 
     def _isolating(self, records: pa.RecordBatch) -> Iterator[pa.Table | Refused]:

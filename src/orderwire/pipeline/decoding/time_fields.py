@@ -71,7 +71,9 @@ def has_time_fields(record: Kind) -> bool:
 def stated_times(
     payloads: pa.Array, fields: pa.Table, record: Kind, recorded: np.ndarray, notes: Counter[str]
 ) -> np.ndarray:
-    """Return the first plausible time in each row's time fields, or `MISSING`; and count those.
+    """Return the first plausible time in each row's time fields, or `MISSING`.
+
+    Missing, wrong and ambiguous times are counted in `notes`.
 
     Args:
         payloads: The value of each row's record.
@@ -288,6 +290,9 @@ def _in_zone(local: np.ndarray, zone: str, recorded: np.ndarray) -> tuple[np.nda
 
 
 def _is_second(first: Any, second: Any, recorded: Any) -> Any:
-    """Take times or arrays of them."""
+    """Return whether a repeated local time is its second occurrence, given its record's time.
+
+    The arguments are times or arrays of them.
+    """
     delay = recorded - second
     return (second > first) & (delay >= -_SKEW_MAX) & (delay < second - first)

@@ -1,4 +1,4 @@
-"""One record at a time: parse it, and convert it without changing a value."""
+"""Parses one record at a time, and converts it without changing a value."""
 
 import base64
 import io
@@ -158,7 +158,7 @@ class Converter:
         """Why columns of the last record are null although it has values for them."""
         self.respelled: dict[str, str] = {}
         """How records last spelled a declared field, by its path, if in another case."""
-        self._convert = self._of_struct(record, "$", "")
+        self._convert = self._of_struct(record, path="$", prefix="")
 
     def convert(self, record: dict[str, Any]) -> tuple[dict[str, Any], bool]:
         """Return the columns, and whether they hold all of the record. Raises UndecodableError."""
@@ -269,7 +269,10 @@ class Converter:
                 return (bool,) if name == "boolean" else (), bool
 
     def _of_struct(self, kind: Kind, path: str, prefix: str) -> Convert:
-        """Paths consist of the names of fields, and `prefix` of those of the enclosing columns."""
+        """Return the function that converts the objects of a struct type.
+
+        Paths consist of the names of fields, and `prefix` of those of the enclosing columns.
+        """
         fields: dict[str, tuple[str, Kind, Convert]] = {}  # on demand: the type may change often
         layout = Layout(kind, is_nested=bool(prefix))
         inference = self._inference
@@ -381,7 +384,8 @@ class Converter:
         return nearest
 
     def _any_decimal(self, path: str, value: int | Decimal | str) -> Decimal | None:
-        nearest = rounded(exact := Decimal(value))
+        exact = Decimal(value)
+        nearest = rounded(exact)
         self._complete &= nearest is not None and nearest == exact
         if nearest is None:
             self._explain(_misfit(path, value, "does not fit type", ANY_DECIMAL))

@@ -49,7 +49,10 @@ EMPTY_VALUES_MAX = 100_000
 
 
 def reader(definition: bytes, *, framed: bool = False) -> Reader:
-    """Take a JSON array of schemas, each after those that it refers to; the last one is read.
+    """Return the reader for an Avro definition.
+
+    The definition is a JSON array of schemas, each after those that it refers to; the last one is
+    read.
 
     If `framed`, the type `bytes` has no length, as Confluent's serializers write it.
     """
@@ -94,7 +97,7 @@ def reader(definition: bytes, *, framed: bool = False) -> Reader:
         return column.build(_parse(payloads, batch, types.recursive, types.empty), rows)
 
     def defaults() -> dict[str, Any]:
-        return dict(types.defaults(root, column.kind, ""))
+        return dict(types.defaults(root, column.kind, path=""))
 
     union = enumerate(map(types.resolved, bare)) if isinstance(bare, list) else ()
     names = tuple((_long(at), each["name"]) for at, each in union if each["type"] in _NAMED)
@@ -104,7 +107,8 @@ def reader(definition: bytes, *, framed: bool = False) -> Reader:
 
 
 def _long(number: int) -> bytes:
-    fastavro.schemaless_writer(content := io.BytesIO(), "long", number)
+    content = io.BytesIO()
+    fastavro.schemaless_writer(content, "long", number)
     return content.getvalue()
 
 
@@ -117,7 +121,8 @@ def with_dependencies(root: Any, others: Iterable[Any]) -> bytes:
     while waiting:
         try:
             bare = json.loads(json.dumps(waiting[-1]), object_hook=_readable)
-            fastavro.parse_schema(bare, extended := dict(named))
+            extended = dict(named)
+            fastavro.parse_schema(bare, extended)
         except UnknownType as error:
             if str(error.name) not in known:
                 break  # `reader` reports it
@@ -288,7 +293,8 @@ class _Types:
         return wire
 
     def column(self, schema: Any, above: tuple[str, ...], nesting: Nesting) -> Column:
-        column = self._column(schema := self.resolved(schema), above, nesting)
+        schema = self.resolved(schema)
+        column = self._column(schema, above, nesting)
         branches = self._branches(schema if isinstance(schema, list) else [schema])
         if len(branches) > 1:
             return column._replace(kind=replace(column.kind, union=bool(column.kind.fields)))
@@ -304,7 +310,7 @@ class _Types:
             branches = self._branches(schema)
             if len(branches) == 1:
                 return columns.optional(self.column(next(iter(branches.values())), above, nesting))
-            if not nesting.expands("", above, len(branches)):
+            if not nesting.expands(columns.UNNAMED, above, len(branches)):
                 return columns.optional(text)
             fields = {
                 name: columns.mapped(methodcaller("get", name), columns.optional(inner(each)))
@@ -320,7 +326,7 @@ class _Types:
                 return columns.record(
                     {f["name"]: inner(f["type"], schema["name"]) for f in schema["fields"]}
                 )
-            case "array" | "map", _ if not nesting.expands("", above, 1):
+            case "array" | "map", _ if not nesting.expands(columns.UNNAMED, above, fields=1):
                 return text
             case "array", _:
                 return columns.array(inner(schema["items"]))

@@ -30,12 +30,17 @@ from orderwire.schemas.fields import Fit
 BYTES_PER_STEP = 200
 """A step over all cursors costs about as much as rosbags needs for this many bytes."""
 PAYLOADS_MIN = 32
+_SEQUENCE = 0
+"""The `length` of a sequence, whose actual length is in the payload."""
 _LITTLE_ENDIAN = 1
 """The first two of the four bytes of a payload's header."""
 
 
 class BulkReader:
-    """Gives the same arrays as a column that is built from decoded messages."""
+    """Reads many CDR payloads of one schema at once.
+
+    It gives the same arrays as a column that is built from decoded messages.
+    """
 
     def __init__(self, schema: Schema, column: Column, fit: Fit) -> None:
         self._schema = schema
@@ -116,7 +121,7 @@ def _counts(length: int, cursors: Cursors, active: np.ndarray) -> np.ndarray:
 
 
 def _strings(cursors: Cursors, active: np.ndarray) -> pa.Array:
-    texts = cursors.binaries(active, _counts(0, cursors, active) - 1)
+    texts = cursors.binaries(active, _counts(_SEQUENCE, cursors, active) - 1)
     require(cursors.numbers(active, "u1") == 0)
     return texts.cast(pa.string())
 

@@ -20,6 +20,8 @@ from orderwire.pipeline.decoding.kinds import DEPTH_MAX, FIELDS_MAX, SCALARS, Ki
 from orderwire.schemas import Schema, json_text
 from orderwire.schemas.fields import Fit
 
+UNNAMED = ""
+"""For `Nesting.expands`: a type without a name, which cannot refer to itself."""
 _MICROSECONDS = (-62_135_596_800_000_000, 253_402_300_799_999_999)
 """The years 1 to 9999, which every reader of a table can represent."""
 _DAY = 86_400_000_000
@@ -117,14 +119,19 @@ def scalar(name: str) -> Column:
     if name == "uint64":
         unsigned = Kind("decimal", digits=(20, 0))
         return Column(
-            unsigned, lambda v, _: pa.array(v, pa.uint64()).cast(pa.decimal128(20, 0)), True
+            unsigned,
+            lambda v, _: pa.array(v, pa.uint64()).cast(pa.decimal128(20, 0)),
+            takes_none=True,
         )
     name = _NAMES.get(name, name)
-    return Column(Kind(name), lambda values, _: pa.array(values, SCALARS[name]), True)
+    return Column(Kind(name), lambda values, _: pa.array(values, SCALARS[name]), takes_none=True)
 
 
 def each(kind: Kind, convert: Callable[[Any], Any]) -> Column:
-    """Convert value by value. A value that raises ValueError or ArithmeticError becomes null."""
+    """Return a column that converts its values one by one.
+
+    A value that raises ValueError or ArithmeticError becomes null.
+    """
 
     def build(values: list[Any], rows: Rows) -> pa.Array:
         converted = []
@@ -145,7 +152,7 @@ def as_json(plain: Callable[[Any], Any] = lambda value: value) -> Column:
 
 
 def mapped(function: Callable[[Any], Any], column: Column) -> Column:
-    """Apply a function to the values first."""
+    """Return a column that applies a function to each value before `column` receives it."""
     return Column(column.kind, lambda values, rows: column.build(list(map(function, values)), rows))
 
 
@@ -160,11 +167,11 @@ def where(present: Callable[[list[Any]], Iterable[object]], column: Column) -> C
         built = column.build(list(compress(values, flags)), Rows(rows.of_value[mask], rows.lossy))
         return built.take(pa.array(mask.cumsum() - 1, mask=~mask))
 
-    return Column(column.kind, build, True)
+    return Column(column.kind, build, takes_none=True)
 
 
 def optional(column: Column) -> Column:
-    """Accept None."""
+    """Return a column that also accepts None, as null."""
     return column if column.takes_none else where(lambda v: map(is_not, v, repeat(None)), column)
 
 
@@ -218,8 +225,9 @@ def since_epoch(name: str, unit: str) -> Column:
     def build(values: list[Any], rows: Rows) -> pa.Array:
         counts = np.array(values, np.int64)
         if unit != "ns":
-            return moments(name, counts, int(kinds.EPOCH_MICROSECONDS[unit]), 0, rows)
-        return moments(name, counts // 1_000, 1, counts % 1_000, rows)
+            unit_us = int(kinds.EPOCH_MICROSECONDS[unit])
+            return moments(name, counts, unit_us, nanos=0, rows=rows)
+        return moments(name, counts // 1_000, unit_us=1, nanos=counts % 1_000, rows=rows)
 
     return Column(Kind(name, unit=unit), build)
 

@@ -76,7 +76,9 @@ class Grouper:
         in_headers: Mapping[int, bytes],
         type_hashes: "pa.Array | None" = None,
     ) -> list[Group]:
-        """Group records. Some have a `SCHEMA_HEADER`, and some their framing in a header.
+        """Group records by their schemas.
+
+        Some have a `SCHEMA_HEADER`, and some their framing in a header.
 
         `type_hashes` has each record's `TYPE_HASH_HEADER`, or null.
         """
@@ -108,7 +110,10 @@ class Grouper:
 
     def _from_log(self, header: bytes, rows: np.ndarray, type_hash: str) -> Group:
         if (name := reference_of(header)) is None:  # release 0.2.0 put a JSON Schema there
-            return Group(reader_of(Schema("", "json", "jsonschema", header)), rows)
+            inline = Schema(
+                name="", encoding="json", schema_encoding="jsonschema", definition=header
+            )
+            return Group(reader_of(inline), rows)
         reference = Reference("log", name, type_hash=type_hash)
         if type_hash:
             return self._group(reference, rows, fit=Fit.VERIFIED)
@@ -135,7 +140,8 @@ class Grouper:
     ) -> list[Group]:
         if not len(rows):
             return []
-        reference, indexes, length = self._frame(place, first := values[int(rows[0])].as_py())
+        first = values[int(rows[0])].as_py()
+        reference, indexes, length = self._frame(place, first)
         usual = not in_headers and indexes != _TRUNCATED
         if reference and usual and pc.all(pc.starts_with(values, first[:length])).as_py():
             return [self._group(reference, rows, length, indexes)]
@@ -232,7 +238,7 @@ def _labels(values: pa.Array, group: Group) -> Iterator[tuple[np.ndarray, tuple[
         for start, name in reader.branch_names:
             yield where(pc.starts_with(starts, start)), (name, reader.schema_id)
     elif reader == Reader(EMPTY) and pc.starts_with(values, "\0\0").true_count:
-        frames = parts(0, 6)  # JSON needs no registry
+        frames = parts(start=0, stop=6)  # JSON needs no registry
         for frame in frames.unique().drop_null().to_pylist():
             if frame[:2] == b"\0\0" and frame[5:] in (b"{", b"["):
                 yield where(pc.equal(frames, frame)), ("", str(int.from_bytes(frame[:5])))

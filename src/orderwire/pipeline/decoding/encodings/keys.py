@@ -76,7 +76,8 @@ def key_columns(
         used = {path: text.encode() for path, text in own.items() if text != "null"}
         for row, key in zip(rows, table.to_pylist(), strict=True):
             if key["_raw"] is None:
-                texts[row] = shortened[row] = to_sorted_json(value := plain(key, decoder.kind))
+                value = plain(key, decoder.kind)
+                texts[row] = shortened[row] = to_sorted_json(value)
                 if used:
                     shortened[row] = to_sorted_json(
                         _shortened(value, decoder.kind, reader.name, used)
@@ -92,7 +93,10 @@ def defaults_of(reader: Reader) -> dict[str, str]:
 
 
 def _shortened(value: Any, kind: Kind, path: str, defaults: Mapping[str, bytes]) -> Any:
-    """Leave out the fields that are at their default. A null then differs from another default."""
+    """Return a key's value without the fields that are at their default.
+
+    A null then differs from another default.
+    """
     if value is None:
         return None
     if kind.name == "array" and kind.element:

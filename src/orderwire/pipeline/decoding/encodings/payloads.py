@@ -41,13 +41,13 @@ class Group(NamedTuple):
 
 
 class PayloadDecoder(Decoder):
-    """Also decodes binary encodings, and evolves `kind` with the writers' schemas."""
+    """A `Decoder` that also reads binary encodings, and evolves `kind` with writers' schemas."""
 
     def __init__(self, kind: Kind, *, declared_only: bool = False) -> None:
         super().__init__(kind, declared_only=declared_only)
         self.inexact: set[tuple[ColumnPath, str]] = set()
         """The columns that were loosened for a writer's value, with the types that they had."""
-        self._places = Places.counted(0, 0)
+        self._places = Places.counted(first=0, count=0)
         self._problems: dict[int, str] = {}
         """Like `problems`, by the indexes of the values that `decode_groups` is decoding."""
 
@@ -145,7 +145,8 @@ class PayloadDecoder(Decoder):
                 return  # `decode_groups` starts again
             if definitions := reader.definitions:
                 for schema, chosen in _by_definition(payloads, rows, definitions, reasons).items():
-                    self.declare((other := reader_of(schema)).kind, text=False, is_ros=True)
+                    other = reader_of(schema)
+                    self.declare(other.kind, text=False, is_ros=True)
                     yield from self._group(values, Group(other, np.array(chosen), skip), reasons)
                 return
             if len(rows) == 1:
@@ -175,7 +176,9 @@ class PayloadDecoder(Decoder):
             yield pa.table([*fields, pc.if_else(found.lossy, whole, None)], self._schema), rows
 
     def _loosen(self, column: ColumnPath, name: str) -> bool:
-        if changed := (kind := evolution.loosened(self.kind, column, name)) != self.kind:
+        kind = evolution.loosened(self.kind, column, name)
+        changed = kind != self.kind
+        if changed:
             self.inexact.add((column, name))
             self._use(kind)
         return changed
@@ -204,7 +207,10 @@ class PayloadDecoder(Decoder):
 
 
 def _is_only_text(groups: Sequence[Group]) -> bool:
-    """If so, `Decoder.decode` has already given all rows the final type."""
+    """Return whether the groups have a single reader, and its payloads are JSON.
+
+    If so, `Decoder.decode` has already given all rows the final type.
+    """
     readers = [group.reader for group in groups if isinstance(group.reader, Reader)]
     return len(readers) == 1 and readers[0].read is None
 

@@ -20,7 +20,8 @@ _BUILT_IN = re.compile(r"(google/(?:protobuf|type|rpc|api)|confluent(?:/type)?)/
 """Files that schemas import without a reference, because registries know them."""
 _EXPLICIT = re.compile(r"^(.+?):\d+:\d+: map_entry should not be set explicitly", re.MULTILINE)
 _MAP_ENTRY = re.compile(rb"\boption\s+map_entry(?=\s*=\s*true\b)")
-_MARKER, _ENTRY = "no_standard_descriptor_accessor", ["key", "value"]
+_ENTRY = ["key", "value"]
+_MARKER = "no_standard_descriptor_accessor"
 """Confluent's registry has returned maps as messages with the option `map_entry`, which protoc
 refuses. They are compiled with another option in its place."""
 _COMMON = (

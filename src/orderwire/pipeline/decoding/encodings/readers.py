@@ -31,7 +31,7 @@ RAW = Schema("", "raw")
 def reader_of(
     schema: Schema, indexes: Sequence[int] = (0,), *, framed: bool = False, fit: Fit = Fit.ESTIMATED
 ) -> Reader:
-    """Raises SchemaError.
+    """Return the reader for a writer's schema. Raises SchemaError.
 
     Args:
         schema: The writer's schema.
@@ -104,11 +104,11 @@ def _column(described: FieldType, above: tuple[str, ...], nesting: Nesting) -> C
         return _column(part, (*above, " "), nesting)
 
     match described.kind:
-        case "struct" if nesting.expands("", above, len(described.fields)):
+        case "struct" if nesting.expands(columns.UNNAMED, above, len(described.fields)):
             return columns.record({name: inner(each) for name, each in described.fields})
-        case "list" if described.item and nesting.expands("", above, 1):
+        case "list" if described.item and nesting.expands(columns.UNNAMED, above, fields=1):
             return columns.array(inner(described.item))
-        case "map" if described.item and nesting.expands("", above, 1):
+        case "map" if described.item and nesting.expands(columns.UNNAMED, above, fields=1):
             return columns.mapping(columns.scalar("string"), inner(described.item))
         case "struct" | "list" | "map" | "json":
             return columns.as_json()

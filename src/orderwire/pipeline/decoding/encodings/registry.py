@@ -46,7 +46,7 @@ class Registry:
             ) from None
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """A task of the data source makes its own connection."""
+        """Pickle only the settings: a task of the data source makes its own connection."""
         return Registry, (self._settings,)
 
     def close(self) -> None:
@@ -54,7 +54,7 @@ class Registry:
         self._client.__exit__()  # type: ignore[no-untyped-call]
 
     def has_subject(self, subject: str) -> bool:
-        """Raises SchemaLookupError."""
+        """Return whether the registry has a subject. Raises SchemaLookupError."""
         # Only the request for a single version searches the other contexts.
         lookups = self._client.get_versions, self._client.get_latest_version
         return any(self._request(partial(get, subject)) is not None for get in lookups)
@@ -84,11 +84,26 @@ class Registry:
         texts[f"schema-{shown}.proto"] = root.schema_str
         match root.schema_type or "AVRO":
             case "AVRO":
-                return Schema("", "avro", "avro", f"[{','.join(texts.values())}]".encode())
+                return Schema(
+                    name="",
+                    encoding="avro",
+                    schema_encoding="avro",
+                    definition=f"[{','.join(texts.values())}]".encode(),
+                )
             case "PROTOBUF":
-                return Schema("", "protobuf", "protobuf", _descriptor_set(texts))
+                return Schema(
+                    name="",
+                    encoding="protobuf",
+                    schema_encoding="protobuf",
+                    definition=_descriptor_set(texts),
+                )
             case "JSON":
-                return Schema("", "json", "jsonschema", _bundled(texts))
+                return Schema(
+                    name="",
+                    encoding="json",
+                    schema_encoding="jsonschema",
+                    definition=_bundled(texts),
+                )
         raise SchemaError(f"schema {shown} has the unsupported type {root.schema_type}")
 
     def _add_references(self, schema: Any, texts: dict[str, str], seen: set[str]) -> None:
@@ -115,7 +130,10 @@ class Registry:
             ) from None
 
     def _lacks(self, error: SchemaRegistryError) -> bool:
-        """Corrupt bytes can name an id out of range, or a GUID, for which there is no route."""
+        """Return whether an error means that a working registry lacks the subject or schema.
+
+        Corrupt bytes can name an id out of range, or a GUID, for which there is no route.
+        """
         if error.error_code in _ABSENT or error.http_status_code != HTTPStatus.NOT_FOUND:
             return error.error_code in _ABSENT
         try:

@@ -101,7 +101,7 @@ class SchemaSources:
 
     @property
     def key_decoding(self) -> KeyDecoding:
-        """What `resume` needs in a later run."""
+        """The settings for decoding keys, which `resume` needs in a later run."""
         files = {"" if key is None else str(key): each for key, each in self._files["key"].items()}
         unframed = self._keys_unframed and bool(files)
         topics = tuple(sorted(self._keyed))
@@ -146,7 +146,10 @@ class SchemaSources:
         self.known = {key: each for key, each in self.known.items() if isinstance(each, Schema)}
 
     def look_up(self, references: Iterable[Reference]) -> None:
-        """Add to `known`. Raises SchemaLookupError if a source does not answer."""
+        """Look up these references, and add the results to `known`.
+
+        Raises SchemaLookupError if a source does not respond.
+        """
         ordered = sorted(references, key=lambda each: (len(each.text), each.text))
         ids = [each.id for each in ordered if isinstance(each.id, str)]
         if unknown := list(filter(self._log.needs_request, ids)):
@@ -204,7 +207,8 @@ def _by_id(files: SchemaFiles | None) -> dict[int | None, Path]:
 
 def _read(path: Path, message_type: str) -> Schema:
     try:
-        content, suffix = path.read_bytes(), path.suffix.lower()
+        content = path.read_bytes()
+        suffix = path.suffix.lower()
         if suffix in (".avsc", ".json"):
             schema = _json_file(path)
         else:
@@ -231,7 +235,12 @@ def _json_file(path: Path) -> Schema:
         return _avro_file(path, document)
     if not isinstance(document, dict):
         raise SchemaError("a JSON Schema is an object")
-    return Schema("", "json", "jsonschema", json.dumps(document).encode())
+    return Schema(
+        name="",
+        encoding="json",
+        schema_encoding="jsonschema",
+        definition=json.dumps(document).encode(),
+    )
 
 
 def _parsed(path: Path) -> Any:
@@ -249,4 +258,9 @@ def _avro_file(path: Path, document: Any) -> Schema:
             except (OSError, ValueError):
                 continue
 
-    return Schema("", "avro", "avro", avro.with_dependencies(document, siblings()))
+    return Schema(
+        name="",
+        encoding="avro",
+        schema_encoding="avro",
+        definition=avro.with_dependencies(document, siblings()),
+    )

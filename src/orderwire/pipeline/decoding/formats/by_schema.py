@@ -20,7 +20,10 @@ _TYPE_HASH_VALUE = f"^({TYPE_VERIFIED.decode()}|{TYPE_HASH})$"
 
 
 class BySchema(PayloadFormat):
-    """One row per record. The package `encodings` has the readers for each kind of schema."""
+    """Decodes each record to one row, with the schema that it names or else as JSON.
+
+    The package `encodings` has the readers for each kind of schema.
+    """
 
     def decode(self, records: pa.RecordBatch) -> Rows | None:
         """See `PayloadFormat.decode`."""

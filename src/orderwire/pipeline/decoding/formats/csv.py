@@ -19,7 +19,10 @@ from orderwire.pipeline.errors import OptionError
 
 
 class Csv(BySchema):
-    """A row per line. The decoder reads a single line as its `Notation` describes it."""
+    """Decodes CSV payloads to one row per line.
+
+    The decoder reads a single line as its `Notation` describes it.
+    """
 
     batch_bytes = EXPANDED_BYTES
 
@@ -67,7 +70,7 @@ def _csv_fields(kind: Kind) -> tuple[str, ...]:
 
 
 def _with_first_lines(records: pa.RecordBatch, notation: Notation) -> pa.RecordBatch:
-    """Apply `CSV_HEADER`."""
+    """Put the file's first line, from `CSV_HEADER`, before each payload that needs it."""
     if not (first_lines := dict(header_values(records, CSV_HEADER))):
         return records
     values = records["value"].to_pylist()

@@ -28,7 +28,7 @@ class Expanded(NamedTuple):
 
 
 class FixedColumns(PayloadFormat):
-    """A subclass sets `columns`, and implements `expand`."""
+    """A format with fixed columns. A subclass sets `columns`, and implements `expand`."""
 
     columns: ClassVar[Kind]
     batch_bytes = EXPANDED_BYTES

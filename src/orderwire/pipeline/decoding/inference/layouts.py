@@ -1,4 +1,4 @@
-"""What inference needs to know about all fields of a struct, computed once instead of per value."""
+"""Facts about all fields of a struct, which inference computes once instead of per value."""
 
 from collections import Counter, defaultdict
 from functools import cached_property
@@ -32,7 +32,8 @@ class Layout:
     def is_ambiguous(self, name: str, record: dict[str, Any]) -> bool:
         """Return whether an object also has this name in another case."""
         if record is not self._record:
-            self._record, self._folded = record, Counter(map(str.lower, record))
+            self._folded = Counter(map(str.lower, record))
+            self._record = record
         return self._folded[name.lower()] > 1
 
     def admits(self, name: str, share: Share) -> bool:

@@ -44,6 +44,8 @@ NOT_TEXT = re.compile("[\0\ud800-\udfff]")
 """A field with one of these in its name gets no column."""
 _CLASSES = {bool: "boolean", str: "text", dict: "object", list: "array"}
 _EXACT_MAX = 1 << 53
+_AS_DOUBLE = False
+"""The argument `single` of `nearest_float`."""
 _LAYOUTS_MAX = 256
 _TYPES = {"text": "string", "object": "struct", "whole": "long"}
 _SUFFIXES = {"whole": "double", "array": "json"}
@@ -84,7 +86,10 @@ def suits(value: Any, declared: Kind) -> bool:
 
 
 def _class_of(value: Any) -> str:
-    """A number is `whole` if both `long` and `double` hold it, and `json` if neither does."""
+    """Classify a parsed value for inference, such as `text`, `object` or `long`.
+
+    A number is `whole` if both `long` and `double` hold it, and `json` if neither does.
+    """
     if found := _CLASSES.get(type(value)):
         return found
     if type(value) is int and abs(value) <= _EXACT_MAX:
@@ -96,7 +101,7 @@ def _class_of(value: Any) -> str:
         exact_integer(1 << 63, value)
         holders.append("long")
     with suppress(ArithmeticError):
-        nearest_float(False, value)
+        nearest_float(_AS_DOUBLE, value)
         holders.append("double")
     return "whole" if len(holders) == 2 else next(iter(holders), "json")
 
@@ -136,7 +141,7 @@ def _is_uniform(array: list[Any], depth: int = 0) -> bool:
 
 @dataclasses.dataclass
 class Inference:
-    """Applies the rules to the values of one record at a time."""
+    """Applies the inference rules to the values of one record at a time."""
 
     starts_double: bool = False
     """Whole numbers decide for `double`, which no later number has to change."""
@@ -255,7 +260,10 @@ class Inference:
         return known
 
     def _layout(self, struct: Kind, depth: int) -> Layout:
-        """The elements of an array share one. It keeps its struct alive, so no id is reused."""
+        """Return the cached `Layout` of a struct.
+
+        The elements of an array share one. It keeps its struct alive, so no id is reused.
+        """
         if (key := (id(struct), depth)) not in self._layouts:
             if len(self._layouts) >= _LAYOUTS_MAX:
                 self._layouts.clear()

@@ -1,4 +1,4 @@
-"""What an executor runs: change events to the rows that they leave in the source table."""
+"""Converts change events, on an executor, to the rows that they leave in the source table."""
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
@@ -46,9 +46,12 @@ from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.log.arrow import UNREADABLE_HEADERS
 from orderwire.schemas import Schema
 
-INCOMPLETE, SCHEMALESS, ALTERED = "incomplete", "schemaless", "altered"
-"""What a task counts: rows that a mirror must complete, that had no schema, and with a value that
-its column cannot hold."""
+INCOMPLETE = "incomplete"
+"""The note under which a task counts the rows that a mirror must complete."""
+SCHEMALESS = "schemaless"
+"""The note for rows that had no schema."""
+ALTERED = "altered"
+"""The note for rows with a value that its column cannot hold."""
 ABSENT = "absent "
 """Followed by a column that some events lack."""
 KEYED_BY = "keyed by "
@@ -142,7 +145,7 @@ class _Layout:
 
     @cached_property
     def converts(self) -> dict[str, Convert | None]:
-        """Without a schema, it gains the fields as they appear."""
+        """The converter of each field. Without a schema, `row` adds the fields as they appear."""
         return {name: each.convert for name, each in self.columns.items()} if self.schema else {}
 
     def row(self, after: dict[str, Any], *, complete: bool) -> dict[str, str]:
@@ -215,7 +218,10 @@ class Changes:
     def __call__(
         self, records: pa.RecordBatch, grouper: Grouper, decoder: PayloadDecoder
     ) -> Rows | None:
-        """Return None if the grouper lacks a schema. Raises LakeError for a truncation."""
+        """Decode a batch of change events. Raises LakeError for a truncation.
+
+        Returns None if the grouper lacks a schema.
+        """
         read_values, ids = self._sources(records, "value", self.value_framing, grouper)
         read_keys, _ = self._sources(records, "key", self.key_framing, grouper)
         if grouper.missing:
@@ -297,7 +303,8 @@ class Changes:
         return self._layouts[schema.definition]
 
     def _json(self, schema: msgspec.Raw) -> _Layout:
-        if (layout := self._layouts.get(text := bytes(schema))) is None:
+        text = bytes(schema)
+        if (layout := self._layouts.get(text)) is None:
             described = msgspec.json.decode(text or b"null", type=Field | None)
             layout = self._layouts[text] = _Layout(described, self.declared)
         return layout
@@ -388,7 +395,8 @@ def _add_row(batch: _Batch, at: int, layout: _Layout, event: _Event, *, moved: b
         # An insert has placeholders only if it is the second half of a key change.
         mark = (op == "c" and _move(event.source)) or UNAVAILABLE
         batch.marks[at] = {name: why.replace(UNAVAILABLE, mark) for name, why in marks.items()}
-    batch.rows[at], batch.payloads[at] = after, b"%d" % at if layout.schema else to_json(after)
+    batch.payloads[at] = b"%d" % at if layout.schema else to_json(after)
+    batch.rows[at] = after
     batch.layouts[layout].append(at)
 
 

@@ -52,7 +52,10 @@ _OTHERS = (
 
 
 def lacks_placeholder(kind: Kind, item_name: str | None) -> bool:
-    """Return whether a column is such an array. The name is that of its items' Connect schema."""
+    """Return whether a column is an array for which Debezium sends null instead of a placeholder.
+
+    `item_name` is the name of its items' Connect schema.
+    """
     if kind.name != "array" or not kind.element:
         return False
     if item_name:

@@ -13,7 +13,10 @@ from orderwire.trace.locations import Location
 
 
 class Sparkplug(FixedColumns):
-    """A row per metric. Its name and its type may be only in its node's birth."""
+    """Decodes Sparkplug B messages to one row per metric.
+
+    A metric's name and type may be only in its node's birth.
+    """
 
     columns = METRIC
     libraries = ("google.protobuf",)

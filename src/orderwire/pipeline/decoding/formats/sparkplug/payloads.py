@@ -147,7 +147,7 @@ def _transcode(message: Any, descriptor: Any) -> None:
 
 
 def _text(data: bytes) -> str:
-    """Older devices send Latin-1, or Windows' extension of it."""
+    """Decode text as UTF-8, or else as Windows-1252 or Latin-1, which older devices send."""
     for encoding in ("utf-8", "cp1252"):
         with suppress(UnicodeDecodeError):
             return data.decode(encoding)

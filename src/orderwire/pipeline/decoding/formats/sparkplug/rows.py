@@ -1,4 +1,4 @@
-"""What an executor runs: Sparkplug B records to one row per metric."""
+"""Converts Sparkplug B records, on an executor, to one row per metric."""
 
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -69,6 +69,9 @@ _COLUMNS = {
     datetime: "timestamp_value",
     bytes: "bytes_value",
 }
+_NO_TEMPLATE = ""
+_NO_FLAGS = (False, False)
+"""Neither historical nor transient."""
 _NAME_SHOWN_MAX = 80
 
 _Row = dict[str, Any]
@@ -142,12 +145,18 @@ class MetricRows:
         shared["payload_timestamp"] = sent
         with suppress(OverflowError):
             shared["birth_timestamp"] = moment(birth.sent_ms) if birth.sent_ms else None
-        rows = [shared | row for row in message.rows(payload.metrics, "", sent, (False, False))]
+        rows = [
+            shared | row for row in message.rows(payload.metrics, _NO_TEMPLATE, sent, _NO_FLAGS)
+        ]
         return rows or [shared | {"timestamp": sent}], message.complete
 
 
 def _sourced(rows: pa.StructArray) -> Sourced:
-    """A will's timestamp is from the start of its session. A command's number is not the node's."""
+    """Return the source times and sequence numbers of metric rows.
+
+    Wills get no time, and commands no number. A will's timestamp is from the start of its session.
+    A command's number is not the node's.
+    """
     kind = rows.field("message_type")
     is_offline = pc.and_kleene(pc.equal(kind, "STATE"), pc.invert(rows.field("boolean_value")))
     is_will = pc.or_kleene(pc.equal(kind, "NDEATH"), is_offline)
@@ -237,7 +246,10 @@ class _Message:
                 yield from self.rows(members, name, row["timestamp"], own)
 
     def _type_parameters(self, template: Any, defined: Definition | None) -> None:
-        """Only a birth has to give the data types of a template's parameters."""
+        """Fill in the missing data types of a template's parameters from the birth.
+
+        Only a birth has to give them.
+        """
         types = self.birth.parameter_types(defined, template.template_ref)
         for parameter in template.parameters:
             parameter.datatype = parameter.datatype or types.get(parameter.name, 0)

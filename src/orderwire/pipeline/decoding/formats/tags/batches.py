@@ -31,7 +31,10 @@ _ATTRIBUTES = {
 
 
 class Batch:
-    """Records with the columns of `with_names`. Each must be added or refused once."""
+    """Collects the readings of records that have the columns of `with_names`.
+
+    Each record must be added or refused once.
+    """
 
     def __init__(self, records: pa.RecordBatch, settings: TagSettings, notes: Counter[str]) -> None:
         self.records = records

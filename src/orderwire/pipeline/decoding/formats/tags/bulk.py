@@ -58,7 +58,7 @@ class Leaves(NamedTuple):
 
 
 class BulkReader:
-    """Remembers the tags of recent layouts."""
+    """Reads ordinary JSON payloads in bulk, and caches the tags of recent layouts."""
 
     def __init__(self, settings: TagSettings) -> None:
         self._settings = settings
@@ -102,7 +102,7 @@ class BulkReader:
         message = Message(self._settings)
         try:
             document = documents.parse(layout)
-            if named_reader(document, "", self._settings):
+            if named_reader(document, topic="", settings=self._settings):
                 return None
             message.add("", document)
             message.check_expansion(layout)

@@ -25,7 +25,7 @@ class Numeral(str):
 
 
 class _RepeatedKey(str):
-    """Equals no other key, so that a dictionary keeps it."""
+    """A repeated JSON key. It equals no other key, so that a dictionary keeps it."""
 
     __slots__ = ()
     __hash__ = object.__hash__
@@ -96,5 +96,5 @@ def has_members(value: Any) -> bool:
 
 
 def is_objects(value: Any) -> bool:
-    """Return whether a value is an array of such objects, and not empty."""
+    """Return whether a value is a non-empty array of non-empty objects."""
     return type(value) is list and bool(value) and all(map(has_members, value))

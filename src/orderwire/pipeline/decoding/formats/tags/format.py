@@ -61,7 +61,10 @@ class Tags(FixedColumns):
 
     @classmethod
     def expects_context(cls, folder: Location) -> bool:
-        """Only a table that has had Sparkplug messages waits for births, and reads them."""
+        """Return whether the table has had Sparkplug messages.
+
+        Only such a table waits for births, and reads them.
+        """
         return (folder / store.FOLDER).is_dir()
 
     @classmethod
@@ -117,7 +120,7 @@ class Tags(FixedColumns):
         records = batch.records
         if not len(header_arrays(records, SCHEMA_HEADER)[0]):
             return
-        for reader, rows, _ in value_groups(self.grouper, records, ""):
+        for reader, rows, _ in value_groups(self.grouper, records, framing=""):
             left = rows[batch.is_left[rows]]
             if isinstance(reader, str):
                 for row in left.tolist():

@@ -56,7 +56,10 @@ def _read_list(shape: TagList, message: Message, document: Any, sent_us: int | N
 
 
 def _items(listed: Any) -> list[Any]:
-    """Some gateways send a single reading without an array around it."""
+    """Return the items of a list of readings.
+
+    Some gateways send a single reading without an array around it.
+    """
     return listed if type(listed) is list else [listed]
 
 

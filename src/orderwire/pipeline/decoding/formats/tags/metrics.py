@@ -60,6 +60,6 @@ def _add_metric(message: Message, row: dict[str, Any]) -> None:
 
 
 def _is_will(row: dict[str, Any]) -> bool:
-    """A will's timestamp is from the start of its session."""
+    """Return whether a row is from an MQTT will, whose timestamp is the start of its session."""
     kind: str = row["message_type"]
     return kind == "NDEATH" or (kind == "STATE" and not row["boolean_value"])

@@ -26,6 +26,9 @@ _DATA_VALUE = {
 }
 _SEVERITIES = ("Good", "Uncertain", "Bad", "Bad")
 """By the two highest bits of a status code."""
+_NO_WRITER = ""
+_NO_TIME = None
+_NO_STATUS = None
 
 
 def matches(document: Any) -> bool:
@@ -86,18 +89,21 @@ def read(message: Message, document: Any) -> None:
 
 
 def _read_sample(message: Message, sample: dict[str, Any]) -> None:
-    """Servers of one model have the same node ids, so a tag names the server."""
+    """Add the readings of a sample from Azure's OPC Publisher.
+
+    Servers of one model have the same node ids, so a tag names the server.
+    """
     server = str(sample.pop("EndpointUrl")) if is_name(sample.get("EndpointUrl")) else ""
     node = str(sample.pop("NodeId"))
     sent_us = message.time_of("Timestamp", sample.get("Timestamp"))
-    _read_fields(message, server, {node: sample.pop("Value")}, sent_us, None)
+    _read_fields(message, server, {node: sample.pop("Value")}, sent_us, _NO_STATUS)
     message.add_members(_tag_of(server, node), sample, sent_us)
 
 
 def _read_data_set(message: Message, header: dict[str, Any]) -> None:
     has_payload = type(header.get("Payload")) is dict
     if not has_payload and header.keys().isdisjoint(_WRITERS):
-        _read_fields(message, "", header, None, None)
+        _read_fields(message, _NO_WRITER, header, _NO_TIME, _NO_STATUS)
         return
     writer = next((str(header.pop(key)) for key in _WRITERS if is_name(header.get(key))), "")
     sent_us = message.time_of("Timestamp", header.get("Timestamp"))
@@ -113,7 +119,10 @@ def _read_data_set(message: Message, header: dict[str, Any]) -> None:
 def _read_fields(
     message: Message, writer: str, fields: dict[str, Any], sent_us: int | None, status: str | None
 ) -> None:
-    """A bad `status` concerns all fields, unless a bad field explains it."""
+    """Add the readings of a writer's fields.
+
+    A bad `status` concerns all fields, unless a bad field explains it.
+    """
     is_failure = _is_bad(status) and not any(
         _is_bad(_quality_in(each)) for each in fields.values() if _is_data_value(each)
     )
@@ -147,7 +156,10 @@ def _without_type(value: Any) -> Any:
 
 
 def _take_quality(holder: dict[str, Any]) -> str | None:
-    """A good status that has details, such as `GoodClamped`, stays, and so becomes a tag."""
+    """Return an object's quality, and remove its status members.
+
+    A good status that has details, such as `GoodClamped`, stays, and so becomes a tag.
+    """
     quality = _quality_in(holder)
     for key in holder.keys() & _STATUSES:
         if quality or not _word_of(holder[key]):

@@ -1,4 +1,4 @@
-"""One payload to its readings. The result depends on nothing but the arguments."""
+"""Divides one payload into its readings. The result depends on nothing but the arguments."""
 
 import codecs
 import re
@@ -61,7 +61,10 @@ def read_payload(
 
 
 def _text_of(payload: bytes, charset: str) -> str | None:
-    """UTF-8 comes first, because the devices of one plant differ."""
+    """Decode a payload as text, or return None if it is binary.
+
+    UTF-8 comes first, because the devices of one plant differ.
+    """
     other = "utf-16" if payload.startswith(_UTF16_OBJECTS) else charset
     for encoding in ("utf-8", other) if other else ("utf-8",):
         try:
@@ -74,7 +77,10 @@ def _text_of(payload: bytes, charset: str) -> str | None:
 
 
 def _without_terminator(text: str) -> str:
-    """Firmware in C may send a string's terminator, or a whole buffer with JSON at its start."""
+    """Remove trailing NUL characters: all of them after JSON, and otherwise one.
+
+    Firmware in C may send a string's terminator, or a whole buffer with JSON at its start.
+    """
     if not text.endswith("\0"):
         return text
     bare = text.rstrip("\0")
@@ -83,7 +89,10 @@ def _without_terminator(text: str) -> str:
 
 
 def _is_object(text: str) -> bool:
-    """A PLC may leave control characters in a string without escaping them."""
+    """Return whether a text is a non-empty JSON object, even one with control characters.
+
+    A PLC may leave them in a string without escaping them.
+    """
     with suppress(ValueError):
         return text.startswith("{") and bool(documents.parse(text))
     return False

@@ -50,7 +50,10 @@ def _invalid(text: str, problem: str) -> OptionError:
 
 @dataclass(frozen=True, kw_only=True)
 class TagSettings:
-    """`ingest_table` documents the options from which these come."""
+    """The settings for reading payloads as tags.
+
+    `ingest_table` documents the options from which these come.
+    """
 
     time_fields: tuple[str, ...] = ()
     time_zone: str = ""

@@ -39,7 +39,10 @@ def spelt_topics(records: pa.RecordBatch) -> pa.DictionaryArray:
 
 
 def _unshortened(name: str, prefix: str | None, header: bytes) -> str | None:
-    """Any publisher can set the header, so it counts only if it leads to the record's name."""
+    """Return the full topic name that a header gives, or None if the header is not valid.
+
+    Any publisher can set the header, so it counts only if it leads to the record's name.
+    """
     if len(header) > FULL_NAME_BYTES_MAX:
         return None
     start = f"{prefix}/" if prefix else ""

@@ -45,7 +45,10 @@ def number_and_text(value: Any, *, comma: bool = False) -> tuple[float | None, s
 
 
 def _is_exact(number: float, sent: str) -> bool:
-    """A fraction such as 0.1 counts as exact if the double prints as the same number."""
+    """Return whether a double holds the number that was sent.
+
+    A fraction such as 0.1 counts as exact if the double prints as the same number.
+    """
     if len(sent) <= EXACT_CHARACTERS_MAX and "e" not in sent and "E" not in sent:
         return True
     try:
