@@ -106,7 +106,10 @@ def _sliced(rows: DataFrame) -> tuple[DataFrame, int]:
 
 
 def _doubles(values: Sequence[float]) -> Column:
-    """Return a constant array. As text, it takes one call of the JVM instead of one per value."""
+    """Return a constant array of doubles.
+
+    As text, it takes one call of the JVM instead of one per value.
+    """
     return F.split(F.lit(",".join(map(repr, values))), ",").cast("array<double>")
 
 

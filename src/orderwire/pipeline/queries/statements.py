@@ -46,7 +46,7 @@ They describe the lake, whose names ignore case, so comparisons of their text do
 
 
 class _Source(NamedTuple):
-    """What a view shows."""
+    """The table and version that a view shows."""
 
     table: str
     version: int | None = None
@@ -89,7 +89,10 @@ class LakeSession:
     def __init__(
         self, spark: SparkSession, lake: Lake, check: Callable[[Outline], None] = lambda _: None
     ) -> None:
-        """`check` may refuse a query by raising, before any part of it is evaluated."""
+        """Create the session.
+
+        `check` may refuse a query by raising, before any part of it is evaluated.
+        """
         self._lake = lake
         self._check = check
         self._views: dict[str, Snapshot | None] = {}
@@ -127,7 +130,10 @@ class LakeSession:
             raise OptionError(first_line.removesuffix(";")) from None
 
     def _texts(self, **columns: list[str]) -> DataFrame:
-        """A list would need Python workers, which can print tracebacks when Spark closes them."""
+        """Return a DataFrame with these string columns, built through Arrow.
+
+        A list would need Python workers, which can print tracebacks when Spark closes them.
+        """
         arrays = {name: pa.array(values, pa.string()) for name, values in columns.items()}
         return self._session.createDataFrame(pa.table(arrays))
 

@@ -76,8 +76,9 @@ def resolve(
     partitions = own.keys() & client.partitions(sorted({where.topic for where in own}))
     if ends.all_except is not None:
         partitions |= set(Subscription(options).checked_partitions(client)) - ends.all_except
-    refuse_unanswered(partitions, bounds := client.bounds(partitions))
-    _report_losses(options, ranges, {**dict.fromkeys(own, Watermarks(0, 0)), **bounds})
+    bounds = client.bounds(partitions)
+    refuse_unanswered(partitions, bounds)
+    _report_losses(options, ranges, {**dict.fromkeys(own, Watermarks(low=0, high=0)), **bounds})
 
     planned = []
     added = []

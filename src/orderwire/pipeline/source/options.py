@@ -189,24 +189,26 @@ def parse_options(options: Mapping[str, str]) -> SourceOptions:
         raise OptionError(
             f"option startingOffsetsByTimestampStrategy={strategy!r}; expected error or latest"
         )
-    rows_min = _number(given, "minOffsetsPerTrigger", 0, least=0) or 0
+    rows_min = _number(given, "minOffsetsPerTrigger", default=0, least=0) or 0
     starting = given.get("startingoffsets")
     return SourceOptions(
         client=tuple(sorted(client.items())),
         topics=topics,
         starting=None if starting is None else parse_wanted("startingOffsets", starting),
         ending=parse_wanted("endingOffsets", given.get("endingoffsets", "latest")),
-        rows_max=_number(given, "maxOffsetsPerTrigger", None, least=max(1, rows_min)),
-        partitions_min=_number(given, "minPartitions", None, least=1),
-        fail_on_data_loss=_truth(given, "failOnDataLoss", True),
-        checks_corruption=_truth(given, "checkCorruption", True),
-        headers=_truth(given, "includeHeaders", False),
-        order=_truth(given, "includeOrder", False),
-        stuck_ms=_number(given, "kafkaConsumer.pollTimeoutMs", 120_000, least=1) or 0,
-        offset_retries=_number(given, "fetchOffset.numRetries", 3, least=0) or 0,
-        offset_retry_ms=_number(given, "fetchOffset.retryIntervalMs", 10, least=0) or 0,
-        batch_rows=_number(given, "arrowBatchRows", 10_000, 1, ARROW_BATCH_ROWS_MAX) or 0,
-        idle_ms=_number(given, "consumerIdleMs", 60_000, least=0) or 0,
+        rows_max=_number(given, "maxOffsetsPerTrigger", default=None, least=max(1, rows_min)),
+        partitions_min=_number(given, "minPartitions", default=None, least=1),
+        fail_on_data_loss=_truth(given, "failOnDataLoss", default=True),
+        checks_corruption=_truth(given, "checkCorruption", default=True),
+        headers=_truth(given, "includeHeaders", default=False),
+        order=_truth(given, "includeOrder", default=False),
+        stuck_ms=_number(given, "kafkaConsumer.pollTimeoutMs", default=120_000, least=1) or 0,
+        offset_retries=_number(given, "fetchOffset.numRetries", default=3, least=0) or 0,
+        offset_retry_ms=_number(given, "fetchOffset.retryIntervalMs", default=10, least=0) or 0,
+        batch_rows=(
+            _number(given, "arrowBatchRows", 10_000, least=1, most=ARROW_BATCH_ROWS_MAX) or 0
+        ),
+        idle_ms=_number(given, "consumerIdleMs", default=60_000, least=0) or 0,
         pattern=pattern,
         assigned=assigned,
         starting_ms=_times(given, "starting"),
@@ -214,7 +216,7 @@ def parse_options(options: Mapping[str, str]) -> SourceOptions:
         unmatched_starts_at_end=strategy == "latest",
         rows_min=rows_min,
         trigger_delay_s=_seconds(given, "maxTriggerDelay", "15m"),
-        task_rows_max=_number(given, "maxRecordsPerPartition", None, least=1),
+        task_rows_max=_number(given, "maxRecordsPerPartition", default=None, least=1),
         named=_listed(given, "topics"),
         excluded=_listed(given, "exclude"),
         decode=_decode_options(given, registry),
@@ -238,20 +240,20 @@ def _decode_options(given: Mapping[str, str], registry: dict[str, str]) -> Decod
         schema_file=_files(given, "schemaFile"),
         key_schema_file=_files(given, "keySchemaFile"),
         message_type=given.get("messagetype"),
-        unframed=_truth(given, "unframed", False),
-        decode_keys=_truth(given, "decodeKeys", False),
+        unframed=_truth(given, "unframed", default=False),
+        decode_keys=_truth(given, "decodeKeys", default=False),
         types=tuple(Path(each).absolute() for each in _listed(given, "types")),
-        declared_only=_truth(given, "declaredOnly", False),
+        declared_only=_truth(given, "declaredOnly", default=False),
         epoch_unit=units_by_field(_listed(given, "epochUnit")),
-        base64_decimals=_truth(given, "base64Decimals", False),
-        decimal_comma=_truth(given, "decimalComma", False),
+        base64_decimals=_truth(given, "base64Decimals", default=False),
+        decimal_comma=_truth(given, "decimalComma", default=False),
         charset=given.get("charset"),
         time_zone=given.get("timezone"),
         time_field=_listed(given, "timeField"),
         bad_fields=given.get("badfields"),
         csv_delimiter=given.get("csvdelimiter"),
         tag_list=tuple(given["taglist"].split(";")) if "taglist" in given else (),
-        sample_rows=_number(given, "sampleRecords", 100_000, least=1) or 0,
+        sample_rows=_number(given, "sampleRecords", default=100_000, least=1) or 0,
         births_location=given.get("birthslocation"),
         row_numbers=_truth(given, "includeRowNumbers", payload_format == "tags"),
     )
@@ -325,7 +327,7 @@ def _subscription(
 def _times(given: Mapping[str, str], side: str) -> int | Offsets | None:
     name = f"{side}OffsetsByTimestamp"
     if f"{side}timestamp" in given or name.lower() not in given:
-        return _number(given, f"{side}Timestamp", None, least=0, most=(1 << 63) - 1)
+        return _number(given, f"{side}Timestamp", default=None, least=0, most=(1 << 63) - 1)
     example = '{"topic": {"0": MILLISECONDS}}'
     return decode(_json(given, name, dict[str, dict[int, _Natural]], example))
 

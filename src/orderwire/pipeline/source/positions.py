@@ -29,7 +29,10 @@ class _Logs(msgspec.Struct):
 
 
 class StreamPosition(msgspec.Struct, frozen=True):
-    """Checkpoints of 0.2.0 and 0.1.0 have only the offsets."""
+    """A stream's offsets, and the identity of the logs that they refer to.
+
+    Checkpoints of 0.2.0 and 0.1.0 have only the offsets.
+    """
 
     offsets: Offsets
     topic_ids: Mapping[str, str]

@@ -223,7 +223,10 @@ class OrderwireStreamReader(DataSourceStreamReader, compat.SupportsTriggerAvaila
         return despite_outages(call, self._outage_s, has_connected=self._planned is not None)
 
     def _end_after(self, position: StreamPosition, rows_max: int | None) -> StreamPosition | None:
-        """Return `position` itself if there is no batch, and None if planning must start again."""
+        """Plan the micro-batch after a position, and return its end.
+
+        Returns `position` itself if there is no batch, and None if planning must start again.
+        """
         tracker = self._track()
         resumed = tracker.resume(position, needs_all=self._target is not None)
         latest = {where: marks.high for where, marks in tracker.bounds.items()}

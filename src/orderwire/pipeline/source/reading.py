@@ -52,11 +52,11 @@ class Work:
 
     @property
     def topics(self) -> set[str]:
-        """The Kafka topics."""
+        """The Kafka topics of the ranges."""
         return {each.topic for each in self.ranges}
 
     def part(self, ranges: Sequence[OffsetRange]) -> "Work":
-        """Keep only what concerns these ranges."""
+        """Return the part of this work that concerns these ranges."""
         topics = {each.topic for each in ranges}
         return replace(
             self,

@@ -59,7 +59,8 @@ class Subscription:
     def bounds(self, client: TopicClient) -> Bounds:
         """Return the watermarks of all `checked_partitions`. Raises PipelineError."""
         found = self.checked_partitions(client)
-        refuse_unanswered(found, bounds := client.bounds(found))
+        bounds = client.bounds(found)
+        refuse_unanswered(found, bounds)
         return bounds
 
     def check_matches(self, *, may_appear: bool) -> None:

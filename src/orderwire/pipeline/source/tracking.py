@@ -30,7 +30,7 @@ _LOG = logging.getLogger(__name__)
 
 MISSING_ANSWERS_MAX = 5
 """Consecutive micro-batches in which a known partition may be missing before it counts as lost."""
-_NO_RECORDS = Watermarks(0, 0)
+_NO_RECORDS = Watermarks(low=0, high=0)
 
 
 class Tracker:
@@ -52,7 +52,8 @@ class Tracker:
 
     def initial(self, default: plan.Wanted) -> StreamPosition:
         """Return the position of a new query."""
-        self._survey(selected := self._subscription.checked_partitions(self.client))
+        selected = self._subscription.checked_partitions(self.client)
+        self._survey(selected)
         refuse_unanswered(selected, self.bounds)
         self._subscription.check_matches(may_appear=True)
         start = self._subscription.start(self.client, self.bounds, default)
@@ -66,7 +67,8 @@ class Tracker:
             needs_all: The query ends when it makes no progress, so every leader must respond.
         """
         for _ in self._attempts():
-            self._survey(selected := self._subscription.partitions(self.client))
+            selected = self._subscription.partitions(self.client)
+            self._survey(selected)
             position = self._with_paused(position, selected)
             if recreated := self._recreated(position, self._ids):
                 position = position.without(recreated)
@@ -102,7 +104,8 @@ class Tracker:
         """Return a micro-batch's ranges, and the watermarks of the logs that they refer to."""
         recreated: set[str] = set()
         if is_replay:
-            self._survey(selected := self._subscription.partitions(self.client))
+            selected = self._subscription.partitions(self.client)
+            self._survey(selected)
             end = self._with_paused(end, selected)
             recreated = self._recreated(end, self._ids)
         begin = start.without(self._recreated(start, end.topic_ids)).offsets
@@ -135,7 +138,8 @@ class Tracker:
             {where.topic for where in selected},
             lambda _: bounds_by_topic(self.client.bounds(selected)),
         )
-        self._ids, self.bounds = survey.ids, survey.by_partition()
+        self.bounds = survey.by_partition()
+        self._ids = survey.ids
 
     def _watermarks(self, wanted: Offsets, recreated: set[str]) -> Bounds:
         topics = {where.topic for where in wanted} - recreated
@@ -199,7 +203,10 @@ class Tracker:
             _LOG.warning("records are skipped (failOnDataLoss=false): %s %s", where, why)
 
     def _after_truncation(self, position: StreamPosition, shortened: Offsets) -> StreamPosition:
-        """Move back to these ends. A position without an anchor may lie ahead on purpose."""
+        """Move a position back to the ends of truncated partitions.
+
+        A position without an anchor may lie ahead on purpose.
+        """
         if shortened and self._options.fail_on_data_loss:
             where, high = min(shortened.items())
             raise OffsetsWentBackError(

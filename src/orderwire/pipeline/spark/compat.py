@@ -47,7 +47,10 @@ else:
     from pyspark.sql.datasource import DataSourceArrowWriter, DataSourceStreamWriter
 
     class DataSourceStreamArrowWriter(DataSourceStreamWriter, DataSourceArrowWriter):
-        """Spark 4.0 passes Arrow batches to any writer that has the second base class."""
+        """A stream writer that receives Arrow batches.
+
+        Spark 4.0 passes Arrow batches to any writer that has the second base class.
+        """
 
 
 _AVAILABLE_NOW_WRAPPER = "spark.sql.streaming.triggerAvailableNowWrapper.enabled"
@@ -204,7 +207,7 @@ def worker_python(context: "pyspark.SparkContext") -> str:
 
 
 def set_worker_python(context: "pyspark.SparkContext", command: str) -> None:
-    """Change that command for the DataFrames that are created afterwards."""
+    """Set the command that starts Python workers, for the DataFrames created afterwards."""
     context.pythonExec = command
 
 

@@ -83,7 +83,10 @@ def _use_this_python(spark: SparkSession) -> bool:
 
 
 def _is_this_python(path: str) -> bool:
-    """Environments link to the same program, so only their folders differ."""
+    """Return whether an interpreter belongs to this process's environment.
+
+    Environments link to the same program, so only their folders differ.
+    """
     return Path(path).parent.resolve() == Path(sys.executable).parent.resolve()
 
 

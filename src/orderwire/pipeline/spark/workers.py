@@ -46,7 +46,10 @@ def _freeze_libraries() -> None:
 
 
 def _forget_archives() -> None:
-    """Python creates these finders again when an import needs them."""
+    """Remove the zip importers from Python's cache of path finders.
+
+    Python creates these finders again when an import needs them.
+    """
     for path, finder in list(sys.path_importer_cache.items()):
         if isinstance(finder, zipimporter):
             del sys.path_importer_cache[path]

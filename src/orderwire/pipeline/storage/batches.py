@@ -44,7 +44,8 @@ def file_actions(
     columns = statistics.listed_columns(table) or []
     partition_by = table.metadata().partition_columns
     for file in files:
-        actions.append(action := statistics.add_action(root, file, columns, partition_by))
+        action = statistics.add_action(root, file, columns, partition_by)
+        actions.append(action)
         found = json.loads(action.stats)
         added[str(file)] = {"num_records": found["numRecords"]} | {
             f"{bound}.{column}": value

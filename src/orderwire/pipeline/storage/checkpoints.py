@@ -82,7 +82,10 @@ def _refer_to(root: Location, hint: Hint) -> None:
 
 
 def _replace(file: Location, content: bytes) -> None:
-    """Unlike `put`, allow several writers, and use a temporary name that readers ignore."""
+    """Write or replace a file atomically and durably.
+
+    Unlike `put`, it allows several writers, and uses a temporary name that readers ignore.
+    """
     if not isinstance(file, Path):
         put(file, content, sync=True)
         return

@@ -33,7 +33,7 @@ _Series = tuple[str | None, ...]
 
 
 class Extremes(NamedTuple):
-    """The rows that a query needs."""
+    """Which first or last rows a query needs."""
 
     per: Sequence[str]
     """The columns that name a series: `topic`, `tag`, both or neither."""

@@ -61,7 +61,7 @@ class FileEntries(Mapping[str, Entry]):
     """Read-only entries by absolute path."""
 
     def __init__(self, columns: _Columns, entries: dict[str, int | Entry]) -> None:
-        """A number in `entries` is a row of `columns`."""
+        """Keep the entries by path. A number in `entries` is a row of `columns`."""
         self._columns = columns
         self._entries = entries
 

@@ -296,7 +296,8 @@ class Lake(Catalog):
         last = table.transaction_version(application)
         if last is None or last < batch:
             return None
-        return Appended(True, 0, tuple(self.batch_files(name, application, batch)), table.version())
+        files = tuple(self.batch_files(name, application, batch))
+        return Appended(skipped=True, rows=0, files=files, version=table.version())
 
     def _commit(
         self,
@@ -353,7 +354,7 @@ class Lake(Catalog):
                 " Is another writer using the same application id?"
             ) from None
         rows = sum(file["num_records"] for file in added.values())
-        return Appended(False, rows, tuple(added), committed.version())
+        return Appended(skipped=False, rows=rows, files=tuple(added), version=committed.version())
 
     def commit_actions(
         self,

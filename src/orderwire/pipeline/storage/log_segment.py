@@ -72,12 +72,15 @@ class Checkpoint:
     transactions: Mapping[str, int]
 
 
-_NO_CHECKPOINT = Checkpoint(-1, {}, {})
+_NO_CHECKPOINT = Checkpoint(version=-1, contents={}, transactions={})
 
 
 @dataclass(frozen=True)
 class LogSegment:
-    """Its methods raise LakeError if one of its commits is missing or corrupt."""
+    """A checkpoint and the later commits up to one version.
+
+    Its methods raise LakeError if one of its commits is missing or corrupt.
+    """
 
     root: Location
     version: int

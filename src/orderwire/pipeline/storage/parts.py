@@ -133,7 +133,10 @@ class PartWriter:
 
 
 def _with_own_dictionaries(rows: pa.Table) -> pa.Table:
-    """Arrow writes the first dictionary of a row group in full, and no further one."""
+    """Reduce each column's dictionary to the entries that these rows use.
+
+    Arrow writes the first dictionary of a row group in full, and no further one.
+    """
     for at, field in enumerate(rows.schema):
         if pa.types.is_dictionary(field.type):
             rows = rows.set_column(at, field, used_entries(rows[at].combine_chunks()))
@@ -266,7 +269,8 @@ def file_batches(
             group = stored.metadata.row_group(number)
             rows = min(READ_ROWS, group.num_rows * BATCH_BYTES // max(1, group.total_byte_size))
             # By index, because ParquetFile takes the dots in a name for nesting.
-            for batch in stored.reader.iter_batches(max(1, rows), [number], leaves, False):
+            batches = stored.reader.iter_batches(max(1, rows), [number], leaves, use_threads=False)
+            for batch in batches:
                 yield from sliced(
                     pa.record_batch([column(batch, f) for f in schema], schema=schema)
                 )

@@ -251,7 +251,9 @@ def _can_replace_log(root: Location, version: int) -> bool:
 
 
 def _superseded(root: Location, checkpoints: Sequence[int]) -> list[Location]:
-    """Keep the recent checkpoints, and the first in each stretch of versions.
+    """Return the files of the checkpoints that can be deleted.
+
+    The recent checkpoints stay, and so does the first in each stretch of versions.
 
     A stretch is no longer than twice its distance from the newest version. A stream that opens
     yesterday's version therefore replays about a day of commits, however long the log is.

@@ -126,7 +126,7 @@ class TagFile:
         if column not in self._leaves:
             return pa.nulls(group.rows, default)
         leaves = [self._leaves.index(column)]
-        values = self._reader.read_row_group(group.number, leaves, False).column(0)
+        values = self._reader.read_row_group(group.number, leaves, use_threads=False).column(0)
         return values.chunk(0) if values.num_chunks == 1 else values.combine_chunks()
 
     def take(
@@ -139,7 +139,7 @@ class TagFile:
         leaves = [at for at, name in enumerate(self._leaves) if name in columns] or [0]
         start = 0
         end = int(positions[-1]) + 1
-        for batch in self._reader.iter_batches(end, [group.number], leaves, False):
+        for batch in self._reader.iter_batches(end, [group.number], leaves, use_threads=False):
             low, high = np.searchsorted(positions, [start, start + len(batch)])
             yield batch.take(positions[low:high] - start)
             if (start := start + len(batch)) >= end:

@@ -94,8 +94,10 @@ class Snapshot:
         self._in_place = table
 
     def _read(self, table: DeltaTable) -> None:
-        self._version, self._protocol = table.version(), table.protocol()
-        self._metadata, self._schema = table.metadata(), table.schema()
+        self._version = table.version()
+        self._protocol = table.protocol()
+        self._metadata = table.metadata()
+        self._schema = table.schema()
         entries = statistics.logged_files(table)
         paths = (data_file(self.root, path) for path in entries["path"].to_pylist())
         self._logged = FileEntries.of(paths, entries)
@@ -156,7 +158,7 @@ class Snapshot:
         return self._logged.changed(marked)
 
     def may_have_deletion_vectors(self) -> bool:
-        """Return whether the protocol allows them."""
+        """Return whether the table's protocol allows deletion vectors."""
         return "deletionVectors" in (self._protocol.reader_features or ())
 
     @cached_property

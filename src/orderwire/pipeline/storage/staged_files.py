@@ -29,7 +29,7 @@ StagedSizes = dict[str, dict[str, int]]
 
 
 class Extent(NamedTuple):
-    """One stream."""
+    """The position of one Arrow IPC stream in a staged file."""
 
     file: Location
     start: int
@@ -86,7 +86,7 @@ def find_extents(
             if file.suffix == SUFFIX:
                 found[table] += [Extent(file, *each) for each in index_of(file)[table]]
             else:
-                found[table].append(Extent(file, 0, None, size))
+                found[table].append(Extent(file, start=0, length=None, size_bytes=size))
     return found
 
 
@@ -113,7 +113,7 @@ def _corrupt(file: Location) -> LakeError:
 
 
 def read_extents(extents: Iterable[Extent]) -> Iterator[pa.RecordBatch]:
-    """Yield their records."""
+    """Yield the records of these extents."""
     options = pa.ipc.IpcReadOptions(use_threads=False)
     for file, own in groupby(extents, lambda each: each.file):
         with open_input(file) as opened:

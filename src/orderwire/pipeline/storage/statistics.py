@@ -50,7 +50,7 @@ class _Table(Protocol):
 
 
 class _Summary(NamedTuple):
-    """Some rows of one column."""
+    """The null count and the extremes of some rows of one column."""
 
     nulls: int
     extremes: tuple[Any, ...]
@@ -184,7 +184,7 @@ def _read_summaries(
     about: pq.FileMetaData, group: int, column: int, opened: pa.NativeFile
 ) -> Iterator[_Summary]:
     stored = pq.ParquetFile(opened, metadata=about, coerce_int96_timestamp_unit=INT96_UNIT)
-    for batch in stored.reader.iter_batches(_READ_ROWS, [group], [column], False):
+    for batch in stored.reader.iter_batches(_READ_ROWS, [group], [column], use_threads=False):
         values = batch.column(0)
         if pa.types.is_dictionary(values.type) or values.type == pa.string_view():
             values = values.cast(pa.large_string())
@@ -260,7 +260,10 @@ def _bound(value: Any, *, upper: bool) -> Any:
 
 
 def _time_bound(value: datetime, *, upper: bool) -> str:
-    """Spark's legacy parser takes any number of decimals for a count of milliseconds."""
+    """Format a time bound with exactly three decimals, rounding an upper bound up.
+
+    Spark's legacy parser takes any number of decimals for a count of milliseconds.
+    """
     if upper:
         with suppress(OverflowError):  # the end of the year 9999 is truncated, as Delta allows
             value += TRUNCATED_TIME

@@ -1,4 +1,4 @@
-"""What a search has found so far."""
+"""The links and caveats that a search for causes has found so far."""
 
 from collections import defaultdict
 from collections.abc import Iterable

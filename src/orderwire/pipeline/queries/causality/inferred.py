@@ -56,7 +56,7 @@ class _Edge(NamedTuple):
         return min(self.visit.end_ns, self.input.until_ns or self.visit.end_ns)
 
     def latched_requests(self, recent: list[Message]) -> list[Request]:
-        """Return what to look for before the window, given the messages within it."""
+        """Return the requests for latched messages before the window, given those within it."""
         common = self.input.topic, self.visit.reader.message, self.end_ns
         if not self.input.is_recorded:
             return []
@@ -105,7 +105,7 @@ class _Graphs:
         self._changes: dict[tuple[str, str], list[tuple[int, Graph]]] = defaultdict(list)
 
     def load(self, messages: Iterable[Message]) -> None:
-        """Read those of these messages' topics."""
+        """Read the graphs on the topics of these messages, unless they have been read before."""
         topics = {each.topic for each in messages if each.kind == GRAPHED} - self._topics
         if not topics:
             return
@@ -150,7 +150,10 @@ class _Graphs:
 
 
 class InferredSearch:
-    """Takes two Spark jobs per hop. The driver receives one message per edge and writer."""
+    """Follows the node graph upstream from messages to their inferred causes.
+
+    It takes two Spark jobs per hop. The driver receives one message per edge and writer.
+    """
 
     def __init__(self, windows: Windows, findings: Findings, *, is_exhaustive: bool) -> None:
         self._windows = windows
@@ -287,7 +290,10 @@ class InferredSearch:
         return found
 
     def _shows_heartbeats(self, edge: _Edge, messages: list[Message]) -> bool:
-        """Decide what the bridge would have marked in a graph of a later revision."""
+        """Return whether an edge's messages are heartbeats.
+
+        The bridge would have marked them in a graph of a later revision.
+        """
         visit = edge.visit
         nodes = {_node_label(self._graphs.node_name(each), each.writer) for each in messages}
         also_writes = visit.name in nodes or visit.position in edge.input.writers.values()

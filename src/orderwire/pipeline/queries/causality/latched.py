@@ -26,7 +26,7 @@ class Latched(NamedTuple):
     node: str
 
     def is_replaced_by(self, later: "Latched") -> bool:
-        """Return whether the other is from the same ROS 2 node after a restart."""
+        """Return whether `later` is from the same ROS 2 node after a restart."""
         old = self.message
         new = later.message
         is_restart = participant_of(old.writer) != participant_of(new.writer) and old < new

@@ -258,7 +258,10 @@ class Windows:
 
 
 def _statistics(table: Snapshot) -> list[Mapping[str, Any]]:
-    """Read each file's from the log, because `Snapshot.files` lacks the columns after a struct."""
+    """Read the statistics of each data file from the Delta log.
+
+    `Snapshot.files` lacks the columns after a struct.
+    """
     paths = (file["path"] for file in table.files.values())
     files: list[Mapping[str, Any]] = []
     for text in logged_field(table.root, table.version(), paths, "stats").values():

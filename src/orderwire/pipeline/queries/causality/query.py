@@ -1,4 +1,4 @@
-"""What led to the selected rows of a table."""
+"""Finds the causes of the selected rows of a table."""
 
 import logging
 from collections.abc import Iterable
@@ -80,7 +80,7 @@ def causes(
     within_s: float = 10.0,
     exclude: Iterable[str] | str = (),
 ) -> DataFrame:
-    """Return what led to some rows: each node's latest inputs, hop by hop, from all typed tables.
+    """Return the causes of some rows: each node's latest inputs, hop by hop, from all typed tables.
 
     The `basis` of a cause is `recorded` if Orderwire's writers logged it, and `inferred` if it
     follows from a ROS 2 or DDS bridge's node graph and the source timestamps. The other columns are
@@ -134,7 +134,8 @@ def find_causes(
     windows = Windows(spark, lake, effects, round(within_s * NS_PER_S))
     for effect in effects:
         basis: Basis = "recorded" if effect.kind == "orderwire" else "none"
-        findings.links[effect.id, effect.id] = Link(effect, effect, 0, basis, effect.writer)
+        link = Link(effect, effect, hops=0, basis=basis, node=effect.writer)
+        findings.links[effect.id, effect.id] = link
     roots = list(findings.links.values())
 
     recorded = RecordedSearch(windows, findings, is_exhaustive=is_exhaustive)

@@ -14,7 +14,10 @@ from orderwire.pipeline.queries.order.queries import causal_past
 
 
 class RecordedSearch:
-    """Takes two Spark jobs per hop. It stops at a bridge's rows."""
+    """Follows the causes that writers have recorded, hop by hop.
+
+    It takes two Spark jobs per hop, and stops at a bridge's rows.
+    """
 
     def __init__(self, windows: Windows, findings: Findings, *, is_exhaustive: bool) -> None:
         self._windows = windows
@@ -51,7 +54,10 @@ class RecordedSearch:
             )
 
     def _unvisited(self, links: list[Link]) -> list[Link]:
-        """A chain visits each stream once. A later message of it may lead to further streams."""
+        """Select the links whose causes must still be read, and mark them as followed.
+
+        A chain visits each stream once. A later message of a stream may lead to further streams.
+        """
         chosen = []
         for link in sorted(links, key=lambda each: -each.message.sequence):
             message = link.message
@@ -66,7 +72,10 @@ class RecordedSearch:
         return chosen
 
     def _latest_causes(self, links: list[Link]) -> list[tuple[Link, Cause]]:
-        """A record lists only the causes that the earlier records of its stream do not."""
+        """Return for each link the latest cause in each stream, from its stream's records so far.
+
+        A record lists only the causes that the earlier records of its stream do not.
+        """
         windows = self._windows
         bounds = [
             (at, link.message.stream, link.message.sequence, windows.start_ns(link.effect))

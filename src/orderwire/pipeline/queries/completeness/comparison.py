@@ -33,7 +33,9 @@ from orderwire.pipeline.sequences.spans import Series, Span
 from orderwire.pipeline.spark.failures import unwrapped_task_errors
 
 ROWS_NOT_COUNTED = "rows_not_counted"
-TASK_OFFSETS, TASKS_MAX = 250_000, 2_000
+_NO_SOURCE = ""
+TASK_OFFSETS = 250_000
+TASKS_MAX = 2_000
 """These size the shuffles, because Spark does not coalesce the partitions of a stored result."""
 
 
@@ -65,22 +67,27 @@ def frame_report(table: DataFrame, job: Job) -> GapReport:
     report = within_subsets(report, evidence, survey.subsets)
     unchecked = list(_unchecked_offsets(job, survey, since_ms))
     for topic in survey.unreadable:
-        unchecked.append(unknown(source_of(topic) or "", "**", None, None, STATUS_MISSING))
-    unchecked += [unknown("", each, None, None, NO_ACCOUNT) for each in survey.unmatched]
+        unchecked.append(_at_any_time("**", STATUS_MISSING, source=source_of(topic) or ""))
+    unchecked += [_at_any_time(each, NO_ACCOUNT) for each in survey.unmatched]
     if not (survey.topics or survey.unmatched):
-        unchecked.append(unknown("", "**", None, None, NO_ACCOUNT))
+        unchecked.append(_at_any_time("**", NO_ACCOUNT))
     warnings = [f"cannot read {topic}: {why}" for topic, why in survey.unreadable.items()]
     if findings.has_uncounted_rows:
         warnings.append(
             "records may have several rows, and the loss of only some would not show; read the "
             "source with includeRowNumbers=true, and keep _row_index and _row_count"
         )
-        unchecked.append(unknown("", "**", None, None, ROWS_NOT_COUNTED))
+        unchecked.append(_at_any_time("**", ROWS_NOT_COUNTED))
     return replace(
         report,
         gaps=tuple(in_order([*report.gaps, *dict.fromkeys(unchecked)])),
         warnings=tuple(warnings),
     )
+
+
+def _at_any_time(topic: str, reason: str, source: str = _NO_SOURCE) -> Gap:
+    """Return a gap of unknown size without a start or an end."""
+    return unknown(source, topic, start_ns=None, end_ns=None, reason=reason)
 
 
 def _survey(rows: DataFrame, job: Job) -> Survey:
@@ -115,7 +122,10 @@ def _compare(rows: DataFrame, job: Job, survey: Survey, *, has_keys: bool) -> Fi
 
 
 def _logs(survey: Survey) -> dict[str, TopicLog]:
-    """The check itself has read each log, up to its first open transaction."""
+    """Return each Kafka topic's read positions and end offsets, as evidence.
+
+    The check itself has read each log, up to its first open transaction.
+    """
     positions: dict[str, dict[int, int]] = defaultdict(dict)
     ends: dict[str, dict[int, int]] = defaultdict(dict)
     for where, each in survey.partitions.items():
@@ -147,4 +157,4 @@ def _unchecked_offsets(job: Job, survey: Survey, since_ms: dict[str, int]) -> It
         if each.doubt is not None:
             is_head = each.doubt in (EXPIRED, BEFORE_ACCOUNT)
             end_ns = since_ms[topic] * NS_PER_MS if is_head else None
-            yield unknown("", topic_name(topic) or topic, start_ns, end_ns, each.doubt)
+            yield unknown(_NO_SOURCE, topic_name(topic) or topic, start_ns, end_ns, each.doubt)

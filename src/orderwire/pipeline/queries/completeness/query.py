@@ -113,7 +113,7 @@ def _source(log: object) -> TopicSource:
 
 
 def _listed(names: Iterable[str] | str) -> tuple[str, ...]:
-    """Commas separate the names in a text, as in the source's options."""
+    """Return names as a tuple. In a text, commas separate them, as in the source's options."""
     if isinstance(names, str):
         names = filter(None, map(str.strip, names.split(",")))
     return tuple(names)

@@ -115,7 +115,10 @@ def findings_of(samples: DataFrame, partitions: Iterable[TopicPartition]) -> Fin
 def _arrived(
     single: DataFrame, shares: list[Row], partition_counts: Counter[str]
 ) -> dict[Series, list[Span]]:
-    """`shares` has a row for each stream in each partition."""
+    """Return the spans of numbers that have reached the log, by series.
+
+    `shares` has a row for each stream in each partition.
+    """
     arrived = defaultdict(list)
     streams = {}
     spread = {each.stream for each in shares if each.partition != PARTITION}
@@ -124,10 +127,13 @@ def _arrived(
             arrived[Series("plain", each.topic, each.partition)] = [runs.span_of(each)]
             continue
         name = each.stream_topic or topic_name(each.topic) or each.topic
-        series = Series("stream", each.topic, 0, each.stream, name, each.source or "")
+        series = Series(
+            "stream", each.topic, stream=each.stream, topic=name, source=each.source or ""
+        )
         streams[each.topic, each.stream] = series
         if each.stream in spread:
-            arrived[Series("share", "", each.partition, each.stream)] = [runs.span_of(each)]
+            share = Series("share", partition=each.partition, stream=each.stream)
+            arrived[share] = [runs.span_of(each)]
             count = partition_counts[each.topic]
             arrived[Series("partitions", stream=each.stream)] = [Span(0, count)]
     numbered = single.where(f"stream != {PLAIN}")
@@ -140,7 +146,10 @@ def _arrived(
 
 
 def _faults(samples: DataFrame) -> dict[Series, list[Fault]]:
-    """A topic's successive samples with the same fault are one run, and so is its backlog."""
+    """Return the runs of faulty samples, by series.
+
+    A topic's successive samples with the same fault are one run, and so is its backlog.
+    """
     keys = [*_SERIES, "name", "is_unread", "is_of_new_log"]
     single = runs.single_runs(samples, "number", "if(fault = 'repeated', copies - 1, 1)")
     single = single.where(f"copies > 0 or error is distinct from '{NOT_SELECTED}'")

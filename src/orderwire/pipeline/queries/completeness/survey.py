@@ -1,4 +1,4 @@
-"""What the driver reads from the brokers: the status records, and the offsets to check.
+"""Reads the status records and the offsets to check from the brokers, on the driver.
 
 The table's extents come first, then the status records, and then the end offsets. Every row and
 every acknowledged sample is therefore before those ends, also while the table's job is running.
@@ -36,7 +36,7 @@ BEFORE_ACCOUNT = "before_account"
 
 @dataclass(frozen=True)
 class Job:
-    """What the job that writes a table reads; see `gaps`. Raises OptionError."""
+    """The input of the job that writes a table; see `gaps`. Raises OptionError."""
 
     source: TopicSource
     topics: tuple[str, ...] | None
@@ -53,7 +53,7 @@ class Job:
             )
 
     def selects(self, name: str) -> bool:
-        """Return whether it would read a topic, or some of a pattern's, if the log had them."""
+        """Return whether the job would read a topic or part of a pattern, if the log had it."""
         if self.topics is None or kafka_name(name) in self.topics:
             return True
         return any(overlap(each, name) for given in self.topics for each in names.spellings(given))
@@ -87,7 +87,9 @@ class Partition(NamedTuple):
 
 
 class Survey:
-    """Reads its attributes when it is created. Raises PipelineError.
+    """The status records and the offsets that a check needs from the brokers.
+
+    It reads its attributes when it is created. Raises PipelineError.
 
     Attributes:
         sources (list[Source]): Those of the status records.
@@ -111,7 +113,8 @@ class Survey:
         self._read_status()
         existing = self._select({where.topic for where in extents})
         partitions = client.partitions(existing)
-        offsets.refuse_unanswered(partitions, bounds := client.bounds(partitions))
+        bounds = client.bounds(partitions)
+        offsets.refuse_unanswered(partitions, bounds)
         self.ends = self._ends(bounds)
         self.compacted = client.compacted(existing)
         held = [OffsetRange(*where, *at) for where, at in bounds.items() if at.low < at.high]
@@ -183,7 +186,10 @@ class Survey:
         return sorted(existing)
 
     def _subset(self, kafka_topic: str, patterns: Collection[str]) -> Subset | None:
-        """Return None if the job takes all topics of the writers' patterns."""
+        """Return the part of a shared Kafka topic that the job reads.
+
+        Returns None if the job takes all topics of the writers' patterns.
+        """
         subset = subset_of(kafka_topic, self._job.topics, self._job.excluded)
         return None if all(takes_all(subset, each) for each in patterns) else subset
 
@@ -191,7 +197,8 @@ class Survey:
         settings = self._job.source.native_settings() | {"isolation.level": "read_uncommitted"}
         with closing(KafkaClient(settings.items())) as client:
             client.topics()  # or it would look up the leaders one by one
-            offsets.refuse_unanswered(bounds, uncommitted := client.bounds(bounds))
+            uncommitted = client.bounds(bounds)
+            offsets.refuse_unanswered(bounds, uncommitted)
         # Records that have only been appended since `bounds` hide no acknowledged sample.
         stable = self._client.bounds(bounds)
         ends = {}

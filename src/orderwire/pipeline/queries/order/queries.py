@@ -43,6 +43,10 @@ from orderwire.pipeline.spark.shipping import prepare_executors
 
 ROUNDS_MAX = 4
 """Passes of a causal query that follow one edge each. Longer paths are followed within tasks."""
+_PAST = 1
+"""The `sign` of a query that follows edges from records to their causes."""
+_FUTURE = -1
+"""The `sign` of a query that follows them in reverse."""
 _ONE_TASK_ROWS = 300_000
 """Up to here, one task is faster than the additional stages of slices."""
 _SLICES = 40
@@ -168,12 +172,12 @@ def causal_past(rows: Rows, of: Selection) -> DataFrame:
     Raises:
         OptionError: Metadata columns are missing, or a DataFrame is a stream.
     """
-    return _reachable(_combined(rows), of, 1)
+    return _reachable(_combined(rows), of, _PAST)
 
 
 def causal_future(rows: Rows, of: Selection) -> DataFrame:
     """Return the rows that have a selected row in their `causal_past`: its possible effects."""
-    return _reachable(_combined(rows), of, -1)
+    return _reachable(_combined(rows), of, _FUTURE)
 
 
 def _combined(rows: Rows, more: Sequence[DataFrame] = ()) -> DataFrame:

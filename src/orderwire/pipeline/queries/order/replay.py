@@ -23,8 +23,9 @@ from orderwire.pipeline.queries.order.blocks import Layout, causes_of
 from orderwire.verify.kernels.columns import I64, integers
 
 UNLIMITED = 2**63 - 1
-IDLE, ROUND = -2, -1
-"""`State.step` has one of these, or else the topic or lane at which a round has stopped."""
+IDLE = -2
+ROUND = -1
+"""`State.step` has `IDLE` or `ROUND`, or else the topic or lane at which a round has stopped."""
 
 
 class State(NamedTuple):
@@ -624,7 +625,10 @@ class Replay:
         return True
 
     def _keeps_awaiting(self, stream: int, row: int) -> bool:
-        """Stop awaiting a former stream once this one is in every log, or all are scanned."""
+        """Return whether a stream still awaits a former stream.
+
+        It stops once this stream is in every log, or all logs are scanned.
+        """
         topic = self._kafka_topic[self._log[self._lane[row]]]
         if self._finished[topic] or self._is_in_every_log(stream, topic):
             self._awaits[stream] = False

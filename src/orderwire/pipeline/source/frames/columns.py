@@ -51,7 +51,7 @@ def as_ddl(fields: Iterable[StructField]) -> str:
 
 
 def _type_ddl(data_type: DataType) -> str:
-    """Unlike `simpleString`, quote the names of nested fields."""
+    """Return a type as DDL. Unlike `simpleString`, this quotes the names of nested fields."""
     match data_type:
         case StructType():
             return f"struct<{as_ddl(data_type)}>"

@@ -59,7 +59,8 @@ def infer(options: SourceOptions, decode: DecodeOptions) -> Kind:
         if maker.decoding.format.is_change_feed:  # a database's integer columns have no fractions
             return columns.frozen(maker.decoder.kind, decode)
         if not maker.decoder.kind.fields:
-            sources.look_up([any_id := Reference("value", None)])  # a file describes future records
+            any_id = Reference("value", None)
+            sources.look_up([any_id])  # a file describes future records
             if isinstance(schema := sources.known[any_id], Schema):
                 reader = reader_of(schema)
                 maker.decoder.declare(reader.kind, text=reader.read is None)

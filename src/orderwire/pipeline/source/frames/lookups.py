@@ -38,7 +38,7 @@ class Lookups:
 
     @property
     def found(self) -> Found:
-        """What this process has looked up."""
+        """The schemas that this process has looked up."""
         return _found_by(self._query)
 
     def forget_failures(self) -> None:
@@ -48,7 +48,10 @@ class Lookups:
             del schemas[reference]
 
     def look_up(self, missing: Collection[Reference], outage_s: float) -> None:
-        """Add to `found`, and wait up to this long for the log. Raises SchemaLookupError."""
+        """Look up missing schemas, and add them to `found`. Raises SchemaLookupError.
+
+        It waits up to `outage_s` for the log.
+        """
 
         def attempt() -> None:
             with closing(pickle.loads(self._sources)) as sources:

@@ -52,7 +52,7 @@ class TypedReading(Reading):
         connect: Connect = connect,
         inferred: Kind | None = None,
     ) -> None:
-        super().__init__(options, None, connect)
+        super().__init__(options, schema=None, connect=connect)
         assert options.decode is not None
         self._decode = decode = options.decode
         fields = columns.declared_fields(schema, decode)
@@ -132,7 +132,10 @@ class TypedReading(Reading):
             )
 
     def _first_misfit(self, rows: pa.Table) -> str:
-        """Describe it. Raises PipelineError if the options forbid such a row."""
+        """Describe the first row that does not fit the schema.
+
+        Raises PipelineError if the options forbid such a row.
+        """
         misfits = rows.select(["_topic", "_partition", "_offset", ERROR.name])
         (row,) = misfits.filter(pc.field(ERROR.name).is_valid()).slice(0, 1).to_pylist()
         described = "{_topic}/{_partition} at offset {_offset} ({_error!r})".format_map(row)
@@ -145,6 +148,9 @@ class TypedReading(Reading):
 
 
 def _keeping_good_fields(kind: Kind) -> Kind:
-    """An ingest can retry a dead letter. A DataFrame has only the row, so it keeps what fits."""
+    """Return the type with which a value that does not fit becomes null, and its row stays.
+
+    An ingest can retry a dead letter. A DataFrame has only the row, so it keeps what fits.
+    """
     notation = structs.replace(kind.notation or kinds.Notation(), bad_fields=kinds.NULL_ANY_FIELD)
     return structs.replace(kind, notation=notation)

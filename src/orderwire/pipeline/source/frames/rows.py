@@ -1,4 +1,4 @@
-"""What an executor runs: the decoder's tables to batches with a DataFrame's fixed columns.
+"""Converts the decoder's tables, on an executor, to batches with a DataFrame's fixed columns.
 
 A DataFrame can neither gain columns nor have dead letters. A row that lacks a value of its record
 therefore keeps that record in `_raw`, and has the reason in `_error`.
