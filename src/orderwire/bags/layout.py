@@ -99,7 +99,7 @@ class Definitions(msgspec.Struct):
     def channel(self, number: int) -> Channel:
         """Describe a channel. One whose definition is lost gets a made-up topic."""
         if (channel := self.channels.get(number)) is None:
-            return Channel(f"unknown-channel-{number}", None, {})
+            return Channel(f"unknown-channel-{number}", schema=None, metadata={})
         if isinstance(channel, Channel):
             return channel
         schema = None
@@ -112,7 +112,7 @@ class Definitions(msgspec.Struct):
 
 
 class Layout(msgspec.Struct):
-    """What is known about a file before its blocks are read."""
+    """The blocks and definitions of a file, as far as they are known before the blocks are read."""
 
     identity: str = ""
     """A digest up to the first message or chunk, so it stays the same while the file grows."""
@@ -190,13 +190,15 @@ class Window:
         self._data = b""
 
     def read(self, offset: int, length: int) -> bytes:
-        """Return these bytes, or fewer at the end of the file."""
+        """Return the bytes of a range, or fewer at the end of the file."""
         if offset >= self.size:
             return b""
         at = offset - self._start
         if at < 0 or at + length > len(self._data):
             self._file.seek(offset)
-            self._start, self._data, at = offset, self._file.read(max(length, _WINDOW_BYTES)), 0
+            self._data = self._file.read(max(length, _WINDOW_BYTES))
+            self._start = offset
+            at = 0
         return self._data[at : at + length]
 
     def pieces(self, start: int, end: int) -> Iterator[bytes]:
@@ -216,7 +218,10 @@ class Window:
 
 
 def _identity(window: Window, end: int) -> str:
-    """A recording keeps its identity when its profile changes."""
+    """Return a digest of the bytes before `end`, which identifies a recording.
+
+    A recording keeps its identity when its profile changes.
+    """
     begin = max(0, end - IDENTITY_BYTES)
     content = window.read(begin, end - begin)
     if begin < len(MIXED_START) and window.read(0, len(MIXED_START)) == MIXED_START:
@@ -312,7 +317,7 @@ def _records(
             (time,) = struct.unpack_from("<6xQ", header, RECORD.size)
             yield opcode, Block(offset, length, time, time, length)
         elif opcode in (SCHEMA, CHANNEL, MESSAGE_INDEX):
-            yield opcode, Block(offset, length, _NEVER, -1, length)
+            yield opcode, Block(offset, length, first_ns=_NEVER, last_ns=-1, size=length)
         elif opcode == _ATTACHMENT and header.startswith(_DETAILS_PREFIX, RECORD.size + 16):
             first, last = struct.unpack_from("<QQ", header, RECORD.size)
             yield opcode, Block(offset, length, first, last, length)

@@ -65,7 +65,10 @@ class McapBag:
     def __init__(
         self, paths: list[Path], manifest: Manifest | None = None, whole: bool = False
     ) -> None:
-        """`manifest` describes the files' folder, and `whole` says that they are all of it."""
+        """Read the layout of each file.
+
+        `manifest` describes the files' folder, and `whole` says that they are all of it.
+        """
         self._manifest = manifest or Manifest()
         self._whole = whole
         self.counts: dict[Channel, int] = {}
@@ -87,7 +90,8 @@ class McapBag:
                 self.notices.append(cut_notice(path, layout.cut_at))
             if layout.damage:
                 self.damage[layout.damage] = None
-            self._parts.append(part := _Part(file, layout, {}, {}))
+            part = _Part(file, layout, channels={}, skipped={})
+            self._parts.append(part)
             counts = layout.counts or Counter(
                 message.channel_id
                 for block in layout.blocks
@@ -119,7 +123,11 @@ class McapBag:
         return Channel(channel.topic, schema, metadata)
 
     def _verified(self, stored: Schema, channel: Channel) -> Schema:
-        """A recorder stores its own host's definition, which may not be the publisher's."""
+        """Return the schema that suits the publisher's type hash, or else one without a definition.
+
+        A recorder stores its own host's definition, which may not be the publisher's. A stored
+        definition that cannot be hashed is kept unless a standard type has the hash.
+        """
         own_hash = definition_hash(stored)
         if own_hash == channel.type_hash:
             return stored

@@ -15,8 +15,10 @@ from orderwire.schemas import Schema
 
 CHUNK_BYTES = 1 << 20
 CHANNELS_MAX = 65_535
-ORDER, DURABILITY = "orderwire.order", "orderwire.durability"
-"""Keys of a channel's metadata: the order QoS as JSON, and `transient-local` where it applies."""
+ORDER = "orderwire.order"
+"""The key of a channel's metadata that has the order QoS as JSON."""
+DURABILITY = "orderwire.durability"
+"""The key of a channel's metadata that has `transient-local` where it applies."""
 _MESSAGE_BYTES = 31
 _OFFERED = """\
 - history: 1
@@ -34,7 +36,9 @@ _VOLATILE = _OFFERED.format(depth=10, durability=2)
 
 
 class McapWriter:
-    """Log times increase strictly, so that every MCAP reader keeps the order of `add`.
+    """Writes channels and messages to an MCAP file.
+
+    Log times increase strictly, so that every MCAP reader keeps the order of `add`.
 
     Each chunk follows the attachment that describes it, so all complete chunks survive a crash.
     The file has the profile `ros2` until it gets a channel that is not CDR.
@@ -80,7 +84,8 @@ class McapWriter:
         return int(self._writer.register_channel(topic, encoding, number, dict(metadata)))
 
     def _clear_profile(self) -> None:
-        self._ros2, end = False, self._file.tell()
+        end = self._file.tell()
+        self._ros2 = False
         self._file.seek(0)
         if end == len(MIXED_START):  # there is only the header
             self._writer.start("", "orderwire")

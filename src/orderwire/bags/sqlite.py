@@ -26,7 +26,10 @@ _ADVICE = "the .recover command of sqlite3 may save more"
 
 @contextmanager
 def _connect(path: Path) -> Iterator[sqlite3.Connection]:
-    """Take no lock, which would make a recorder fail, unless messages are in a write-ahead log."""
+    """Open a bag's database for reading.
+
+    It takes no lock, which would make a recorder fail, unless messages are in a write-ahead log.
+    """
     log = Path(f"{path.resolve()}-wal")
     mode = "mode=ro" if log.exists() and log.stat().st_size else "immutable=1"
     with closing(sqlite3.connect(f"{path.resolve().as_uri()}?{mode}", uri=True)) as database:
@@ -124,7 +127,10 @@ def read_block(path: Path, name: str, block: Block, definitions: Definitions) ->
 
 
 def _channels(database: sqlite3.Connection) -> dict[int, Channel]:
-    """Bags before ROS 2 Foxy have no QoS, and those before Iron no definitions."""
+    """Return a bag's channels by id.
+
+    Bags before ROS 2 Foxy have no QoS, and those before Iron no definitions.
+    """
 
     def table(name: str) -> list[dict[str, Any]]:
         cursor = database.execute(f"SELECT * FROM {name}")

@@ -31,10 +31,14 @@ END_WAIT_S = 60
 STATUS_WAIT_S = 35
 """How long after the window's end a connected source may take to log a status that covers it."""
 _POLL_S = 0.2
+_NO_SOURCE = ""
 
 
 class Request(NamedTuple):
-    """What to take out of the log. The window reaches from the beginning until now by default."""
+    """The topics and the time window to read from the log.
+
+    The window reaches from the beginning until now by default.
+    """
 
     patterns: Sequence[str]
     start_ns: int | None = None
@@ -78,7 +82,8 @@ def read_window(
             sources = statuses.fold.sources()
             _require_topics(selection, sources, config["bootstrap.servers"])
             partitions = client.partitions(list(selection.kafka_topics()))
-            refuse_unanswered(partitions, bounds := client.bounds(partitions))
+            bounds = client.bounds(partitions)
+            refuse_unanswered(partitions, bounds)
             with closing(Stage(partitions)) as stage:
                 schemas = LogSchemas({"log_level": 0, **config})
                 latched = LatchedSearch(client, selection.matches, span.start_ns, sources)
@@ -89,7 +94,9 @@ def read_window(
                 gaps += latched.pending()
                 warnings = _warnings(scan, latched, statuses.unreadable)
                 if statuses.unreadable:
-                    gaps.append(unknown("", "**", request.start_ns, span.end_ns, "status_missing"))
+                    gaps.append(
+                        unknown(_NO_SOURCE, "**", request.start_ns, span.end_ns, "status_missing")
+                    )
                 earlier = stage.latched(span.start_ns)
                 yield Excerpt(stage.samples(), gaps, warnings, span.end_ns, scan.unread, earlier)
     except KafkaException as error:
@@ -169,12 +176,15 @@ def _gaps(
     beyond = beyond_sources if scan.samples else beyond_account
     gaps = [*report.gaps, *beyond(report, start_ns, end_ns)]
     for log, until_ns in scan.expired().items():
-        gaps.append(unknown("", names[log], start_ns, until_ns, "expired"))
-    gaps += [unknown("", names[log], start_ns, end_ns, "compacted") for log in scan.compacted()]
-    gaps += [unknown("", names[log], start_ns, end_ns, "corrupt") for log in scan.corrupt()]
-    gaps += [unknown("", it, start_ns, end_ns, "no_schema") for it in sorted(scan.without_schema)]
+        gaps.append(unknown(_NO_SOURCE, names[log], start_ns, until_ns, "expired"))
+    for log in scan.compacted():
+        gaps.append(unknown(_NO_SOURCE, names[log], start_ns, end_ns, "compacted"))
+    for log in scan.corrupt():
+        gaps.append(unknown(_NO_SOURCE, names[log], start_ns, end_ns, "corrupt"))
+    for topic in sorted(scan.without_schema):
+        gaps.append(unknown(_NO_SOURCE, topic, start_ns, end_ns, "no_schema"))
     if request.end_ns is not None and request.end_ns > end_ns:
-        gaps.append(unknown("", "**", end_ns, request.end_ns, "future"))
+        gaps.append(unknown(_NO_SOURCE, "**", end_ns, request.end_ns, "future"))
     return gaps
 
 

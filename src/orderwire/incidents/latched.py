@@ -34,10 +34,12 @@ from orderwire.pipeline.account.report import Gap
 from orderwire.pipeline.log.kafka_client import KafkaClient, Polled
 from orderwire.pipeline.log.offsets import Bounds, OffsetRange, TopicPartition
 
-RECENT_RECORDS, RECENT_BYTES = 100_000, 64 << 20
-"""Limits of the search back from the window, for samples that no status record locates."""
-LOCATED_RECORDS, LOCATED_BYTES = 2_000_000, 2 << 30
-"""Limits of the search at and between the ends of streams."""
+RECENT_RECORDS = 100_000
+RECENT_BYTES = 64 << 20
+"""These two limit the search back from the window, for samples that no status record locates."""
+LOCATED_RECORDS = 2_000_000
+LOCATED_BYTES = 2 << 30
+"""These two limit the search at and between the ends of streams."""
 SPARSE_SAMPLES_MAX = 1_000
 SPARSE_WRITERS_MAX = 100
 """A stream is read completely if it has up to that many earlier samples per latched DDS writer."""
@@ -116,7 +118,7 @@ class _Upload(msgspec.Struct):
 
 
 class LatchedSearch:
-    """Observes the scan of the window, and then reads what that has left open."""
+    """Finds latched samples in the window's scan, and then reads the log for the missing ones."""
 
     def __init__(
         self,
@@ -161,7 +163,10 @@ class LatchedSearch:
                     self._streams[status.id] = _Stream(status, has_retained, last)
 
     def _add_uploads(self, source: Source) -> None:
-        """The run that has received a sample decides whether it applies, not its uploader."""
+        """Record a source's uploads of latched samples that apply to the window.
+
+        The run that has received a sample decides whether it applies, not its uploader.
+        """
         statuses = source.streams()
         outdated_ns: dict[int, int] = {}
         for run in source.runs:
@@ -184,7 +189,10 @@ class LatchedSearch:
         self._uploads |= {each.status.id: each for each in newest.values()}
 
     def _is_outdated(self, source: Source, run: Run) -> bool:
-        """A restarted bridge logs the present latched samples again, except retained ones."""
+        """Return whether a run's latched samples no longer apply at the start of the window.
+
+        A restarted bridge logs the present latched samples again, except retained ones.
+        """
         if source.has_ended and source.runs[-1].heartbeat.time_ns < self._start_ns:
             return True
         successor = source.successors.get(run.id)
@@ -219,7 +227,10 @@ class LatchedSearch:
         return is_wanted
 
     def records(self, bounds: Bounds, floors: Mapping[TopicPartition, int]) -> Iterator[Polled]:
-        """Yield further such records, in any order. The scan has read from `floors` on."""
+        """Yield further records with a latched sample for the window, in any order.
+
+        The scan has read from `floors` on.
+        """
         self._bounds = bounds
         self._floors = dict(floors)
         yield from self._read_uploads()
@@ -264,7 +275,10 @@ class LatchedSearch:
         ]
 
     def _read_uploads(self) -> Iterator[Polled]:
-        """Read ever further from their offsets, which are exact unless the bridge has crashed."""
+        """Read the missing uploads, in growing ranges from their reported offsets.
+
+        The offsets are exact unless the bridge has crashed.
+        """
         step = _STEP_MIN
         while step <= _STEP_MAX and not self._budget.is_spent:
             wanted: dict[TopicPartition, list[Interval]] = defaultdict(list)
@@ -281,7 +295,10 @@ class LatchedSearch:
             step *= 4
 
     def _has_several_values(self, stream: _Stream) -> bool:
-        """Otherwise it is a topic that is not latched, or one with a single retained value."""
+        """Return whether a stream may hold several latched values.
+
+        Otherwise it is a topic that is not latched, or one with a single retained value.
+        """
         if stream.home not in self._bounds:
             return False
         return stream.is_shared or (
@@ -307,7 +324,10 @@ class LatchedSearch:
     def _read_from(
         self, where: TopicPartition, time_ns: int, is_done: Callable[[], bool]
     ) -> Iterator[Polled]:
-        """Read forward. A record that was uploaded late lies far after the others of its time."""
+        """Read a partition forward from a time until `is_done` returns True.
+
+        A record that was uploaded late lies far after the others of its time.
+        """
         if self._budget.is_spent:
             return
         low, high = bounds = self._bounds[where]

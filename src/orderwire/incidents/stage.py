@@ -101,7 +101,10 @@ class Stage:
         self._database.execute(_KEEP_LAST, row)
 
     def latched(self, start_ns: int) -> Iterator[Sample]:
-        """Yield those samples, oldest first, as delivered in the nanoseconds before the window."""
+        """Yield the stored samples from before the window, oldest first.
+
+        They count as delivered in the nanoseconds before the window.
+        """
         query = "SELECT rowid FROM latched WHERE data IS NOT NULL ORDER BY time, sequence"
         rows = self._database.execute(query).fetchall()
         for time_ns, row in enumerate(rows, start_ns - len(rows)):
@@ -177,7 +180,8 @@ class Stage:
         ends = dict(self._database.execute(query))
         homes: dict[str, Partition] = {}
         for where, number in self._numbers.items():
-            partition = merge.add_partition(0, ends.get(number, 0), homes.get(where.topic))
+            home = homes.get(where.topic)
+            partition = merge.add_partition(offset=0, end=ends.get(number, 0), home=home)
             if where.partition == PARTITION:
                 homes[where.topic] = partition
         for stream, (first, topic) in self._firsts.items():

@@ -16,9 +16,14 @@ from rosbags.serde import SerdeError
 from orderwire.schemas import wide_strings
 from orderwire.schemas.fields import Fit, SchemaError
 
-ROOT, STRING, WSTRING = "generated/msg/Root", "generated/msg/String", "generated/msg/WString"
-"""Names in a type store: the message, and the strings that rosbags reads as sequences."""
+ROOT = "generated/msg/Root"
+"""The message's name in a type store."""
+STRING = "generated/msg/String"
+WSTRING = "generated/msg/WString"
+"""These two name the strings that rosbags reads as sequences."""
 _HEADER_BYTES = 4
+_BODY_START = 0
+"""Positions count from the end of the header."""
 PADDING_MAX = 3
 _MISFIT = (SerdeError, struct.error, ValueError)
 
@@ -32,7 +37,10 @@ class Strings(NamedTuple):
 
 
 def _any_text(units: Any) -> str:
-    """Fast CDR needs no terminator. Invalid bytes are escaped, so that their number is known."""
+    """Decode a CDR string that may lack its terminator, or be invalid UTF-8.
+
+    Fast CDR needs no terminator. Invalid bytes are escaped, so that their number is known.
+    """
     return bytes(units).removesuffix(b"\0").decode(errors="surrogateescape")
 
 
@@ -90,11 +98,11 @@ def _read(store: Any, payload: bytes, fit: Fit) -> tuple[Any, bool]:
     root = store.get_msgdef(ROOT)
     deserialize = root.deserialize_cdr_le if payload[1] else root.deserialize_cdr_be
     body = memoryview(payload)[_HEADER_BYTES:]
-    message, end = deserialize(body, 0, root.cls, store)
+    message, end = deserialize(body, _BODY_START, root.cls, store)
     if len(body) - end <= PADDING_MAX or fit is Fit.VERIFIED:
         return message, True
     if fit is Fit.ESTIMATED:
-        estimate = _estimated_end(store, (Nodetype.NAME, ROOT), message, 0)
+        estimate = _estimated_end(store, (Nodetype.NAME, ROOT), message, _BODY_START)
         if len(body) in (estimate, _aligned(estimate, 4)):
             return message, not any(body[end:])
     raise SchemaError(f"{len(body) - end} bytes follow its last field")

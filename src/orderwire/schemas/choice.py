@@ -11,14 +11,16 @@ FAILURES_MAX = 8
 
 
 class Choice:
-    """One payload may not decide, as when the definitions differ in the items of an empty list.
+    """Narrows down the candidate definitions of a type, payload by payload.
+
+    One payload may not decide, as when the definitions differ in the items of an empty list.
 
     Attributes:
         is_settled (bool): Whether further payloads need no `check`.
     """
 
     def __init__(self, candidates: Sequence[Schema]) -> None:
-        """The most likely candidate comes first."""
+        """Start with all candidates, the most likely one first."""
         self._candidates = candidates
         self._sizes: set[int] = set()
         self._failures = 0

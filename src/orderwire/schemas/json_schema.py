@@ -26,7 +26,10 @@ _NULL = FieldType("null")
 
 
 def codec(name: str, schema_encoding: str, definition: bytes) -> Codec:
-    """Payloads are decoded without the definition, and are not validated against it."""
+    """Return the codec for JSON payloads.
+
+    Payloads are decoded without the definition, and are not validated against it.
+    """
     return Codec(
         msgspec.json.Decoder().decode,
         lambda value: json_text(value).encode(),
@@ -48,7 +51,10 @@ def definition_of(kind: Any) -> bytes:
                 yield from options(each)
 
     def mark(info: inspect.Type, schema: Any) -> None:
-        """msgspec omits the format unless a time zone is required."""
+        """Add the format to each date and time in a type's schema.
+
+        msgspec omits the format unless a time zone is required.
+        """
         for node in options(schema):
             match info:
                 case inspect.Metadata():
@@ -80,7 +86,7 @@ def definition_of(kind: Any) -> bytes:
 
 
 class _Translator:
-    """Unions and recursive references become `json`."""
+    """Translates a JSON Schema to a `FieldType`. Unions and recursive references become `json`."""
 
     def __init__(self, document: Any) -> None:
         self._document = document

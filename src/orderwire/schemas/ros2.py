@@ -70,7 +70,10 @@ class Ros2Types:
 
     def _search(self, path: Path) -> bool:
         """Add the files at or below a path, and return whether there are any."""
-        found = sorted(path.rglob("*")) if path.is_dir() else [path] * path.exists()
+        if path.is_dir():
+            found = sorted(path.rglob("*"))
+        else:
+            found = [path] if path.exists() else []
         files = [each for each in found if each.suffix.lower() in _SUFFIXES]
         for file in files:
             kind = file.suffix.lower().removeprefix(".")

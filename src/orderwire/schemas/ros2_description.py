@@ -29,7 +29,7 @@ class Description:
     """A type as a node describes it. Its methods raise `SchemaError`."""
 
     def __init__(self, described: Any) -> None:
-        """`described` is a decoded `TypeDescription`."""
+        """Read the types in `described`, which is a decoded `TypeDescription`."""
         messages = [described["type_description"], *described["referenced_type_descriptions"]]
         self._types = {each["type_name"]: described_fields(each) for each in messages}
         self.name: str = messages[0]["type_name"]
@@ -37,7 +37,7 @@ class Description:
 
     @classmethod
     def from_response(cls, payload: bytes) -> Self | None:
-        """Return None if the node does not know the type."""
+        """Decode the service's response. Return None if the node does not know the type."""
         if len(payload) > RESPONSE_BYTES_MAX:
             raise SchemaError(f"it has {len(payload)} bytes; the limit is {RESPONSE_BYTES_MAX}")
         response = _response().decode(payload)

@@ -172,7 +172,10 @@ def _parse(schema: Schema) -> Codec | str:
 
 
 def _checked(function: Callable[..., Any], what: str) -> Callable[..., Any]:
-    """The libraries raise anything from `AssertionError` to `struct.error` on bad input."""
+    """Wrap a function so that its errors become SchemaError.
+
+    The libraries raise anything from `AssertionError` to `struct.error` on bad input.
+    """
 
     def call(*arguments: Any) -> Any:
         try:

@@ -7,5 +7,5 @@ _UNSET = "RIHS01_" + "0" * 64
 
 
 def is_type_hash(text: str) -> bool:
-    """Return False for what a recorder stores in place of an unknown hash."""
+    """Return whether a text is a type hash, and not a recorder's placeholder for an unknown one."""
     return text != _UNSET and re.fullmatch(TYPE_HASH, text) is not None

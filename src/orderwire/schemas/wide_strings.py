@@ -15,7 +15,10 @@ class Layout(NamedTuple):
 
 
 def _from_32_bits(units: Any, errors: str = "strict") -> str:
-    """ROS 2 widens each UTF-16 code unit, while Fast CDR 1 on its own writes code points."""
+    """Decode a wide string of 32-bit units.
+
+    ROS 2 widens each UTF-16 code unit, while Fast CDR 1 on its own writes code points.
+    """
     unpaired: str = units.astype("<u4").tobytes().decode("utf-32-le", "surrogatepass")
     return unpaired.encode("utf-16-le", "surrogatepass").decode("utf-16-le", errors)
 

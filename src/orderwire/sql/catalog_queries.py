@@ -74,7 +74,10 @@ def _without_alias(column: list[Token]) -> list[Token]:
 
 
 def _filter_by_having(select: exp.Select) -> None:
-    """Without a group, HAVING is a filter that may use the aliases."""
+    """Turn HAVING into WHERE if the query has no group and no aggregate.
+
+    Without a group, HAVING is a filter that may use the aliases.
+    """
     having = select.args.get("having")
     if not having or select.args.get("group") or select.find(exp.AggFunc):
         return
@@ -86,7 +89,10 @@ def _filter_by_having(select: exp.Select) -> None:
 
 
 def _order_by_aliases(select: exp.Select) -> None:
-    """After DISTINCT, Spark knows a column only by its alias."""
+    """Replace the keys of ORDER BY with their aliases in a SELECT DISTINCT.
+
+    After DISTINCT, Spark knows a column only by its alias.
+    """
     if select.args.get("distinct") and (order := select.args.get("order")):
         aliases = {each.unalias(): each.args["alias"] for each in select.expressions if each.alias}
         for key in order.expressions:

@@ -80,7 +80,7 @@ class Connection:
             await stream.write(error_packet(error))
 
     async def _next_command(self) -> None:
-        """Raises SqlError if the connection must end."""
+        """Read and handle one command. Raises SqlError if the connection must end."""
         try:
             async with asyncio.timeout(IDLE_S):
                 packet = await self._stream.read()
@@ -102,7 +102,7 @@ class Connection:
             case Commands.COM_STMT_PREPARE:
                 number, count = await asyncio.to_thread(self._prepared.prepare, data)
                 parameters = [*[column_packet("?", "string")] * count, _EOF] if count else []
-                statement = PreparedStatement(number, "", count)
+                statement = PreparedStatement(number, sql="", num_params=count)
                 await write(packets.make_com_stmt_prepare_ok(statement), *parameters)
             case Commands.COM_STMT_EXECUTE:
                 text = await asyncio.to_thread(self._prepared.bind, data)

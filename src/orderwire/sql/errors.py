@@ -6,7 +6,10 @@ from orderwire.kernel import OrderwireError
 
 
 class Code(IntEnum):
-    """Grafana shows the text of only `INVALID` and `UNKNOWN_TABLE`, and logs the others."""
+    """MySQL's error numbers.
+
+    Grafana shows the text of only `INVALID` and `UNKNOWN_TABLE`, and logs the others.
+    """
 
     TOO_MANY_CONNECTIONS = 1040
     ACCESS_DENIED = 1045

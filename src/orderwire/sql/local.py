@@ -57,7 +57,10 @@ def _address(lake: Lake) -> str:
 
 
 def _identity(lake: Lake) -> bytes:
-    """The service's first line. The same name can mean another lake, as in a container."""
+    """Return a line that identifies a lake's storage, which the service sends first.
+
+    The same name can mean another lake, as in a container.
+    """
     if isinstance(lake.root, Path):
         found = lake.root.stat()
         return b"%d %d\n" % (found.st_dev, found.st_ino)

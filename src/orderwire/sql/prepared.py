@@ -46,7 +46,7 @@ class _Statement:
 
 
 class PreparedStatements:
-    """Each method takes the payload of its command."""
+    """The prepared statements of one connection. Each method takes the payload of its command."""
 
     def __init__(self) -> None:
         self._statements: dict[int, _Statement] = {}
@@ -62,7 +62,7 @@ class PreparedStatements:
         return self._statements[number]
 
     def prepare(self, data: bytes) -> tuple[int, int]:
-        """Return the statement's id and its number of parameters."""
+        """Store a statement, and return its id and its number of parameters."""
         if len(self._statements) >= PREPARED_MAX or not self._has_space(len(data)):
             raise SqlError(
                 f"a connection may have {PREPARED_MAX:,} prepared statements of "

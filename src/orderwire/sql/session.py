@@ -37,10 +37,13 @@ _Statement = TypeVar("_Statement", exp.Set, exp.Show)
 
 
 class SqlSession(Session):  # type: ignore[misc]
-    """It uses the base class only to handle SET."""
+    """Executes the statements of one connection. It uses the base class only to handle SET."""
 
     def __init__(self, engine: Engine, number: int, kill: Callable[[int, bool], None]) -> None:
-        """`kill` takes a connection's number, and whether to end only its query."""
+        """Start with the default variables.
+
+        `kill` takes a connection's number, and whether to end only its query.
+        """
         super().__init__(new_variables())
         self._engine = engine
         self._number = number
@@ -51,7 +54,7 @@ class SqlSession(Session):  # type: ignore[misc]
         self.variables = new_variables()
 
     async def use(self, database: str) -> None:
-        """Accept only the lake."""
+        """Handle USE. Raises SqlError for any database but the lake."""
         catalog.check_database(database)
 
     async def execute(self, text: str) -> Rows | None:
@@ -140,12 +143,18 @@ class SqlSession(Session):  # type: ignore[misc]
     async def _set(self, tokens: Sequence[Token]) -> None:
         statement = _parsed(tokens, exp.Set)
         try:
-            await self._set_middleware(Intercepted(statement, "", {}, [], self.query))
+            intercepted = Intercepted(
+                statement, sql="", attrs={}, _middlewares=[], _query=self.query
+            )
+            await self._set_middleware(intercepted)
         except (LookupError, ValueError, ArithmeticError, AttributeError) as error:
             raise SqlError(f"SET cannot use this value: {error}") from None
 
     def _set_variable(self, setitem: exp.SetItem) -> None:
-        """Drivers add modes for writing, with an expression. Those need not be evaluated."""
+        """Set a variable. `sql_mode` is only checked for unsupported quoting.
+
+        Drivers add modes for writing, with an expression. Those need not be evaluated.
+        """
         if setitem.this.left.name.lower() != "sql_mode":
             super()._set_variable(setitem)
         elif mode := _OTHER_QUOTING.search(setitem.this.right.sql()):
@@ -158,7 +167,8 @@ class SqlSession(Session):  # type: ignore[misc]
         table = show.text("target")
         database = show.text("db")
         if table and database and database.lower() != DATABASE:
-            table, database = f"{database}.{table}", ""  # such as imu.data
+            table = f"{database}.{table}"  # such as imu.data
+            database = ""
         catalog.check_database(database)
         if kind == "VARIABLES":
             names = sorted(self.variables)

@@ -32,7 +32,10 @@ class _Protocol(asyncio.StreamReaderProtocol):
 
 
 class Stream:
-    """Its methods raise OSError or EOFError once the client is gone."""
+    """Reads and writes the packets of one client.
+
+    Its methods raise OSError or EOFError once the client is gone.
+    """
 
     def __init__(self, accepted: socket.socket) -> None:
         self.closed = asyncio.Event()

@@ -111,9 +111,14 @@ class MysqlType(NamedTuple):
 
 _TEXT = MysqlType("longtext", ColumnType.VAR_STRING, _LONG, _string)
 _JSON = MysqlType("json", ColumnType.JSON, _LONG, _json)
-_DATETIME = MysqlType("datetime", ColumnType.DATETIME, 26, _calendar, _packed_calendar, 6, "(6)")
+_DATETIME = MysqlType(
+    "datetime", ColumnType.DATETIME, 26, _calendar, _packed_calendar, decimals=6, arguments="(6)"
+)
 _TYPES = {
-    "boolean": MysqlType("tinyint", ColumnType.TINY, 1, _boolean, _packed("<b", int), 0, "(1)"),
+    # The number after the code is the column's display length.
+    "boolean": MysqlType(
+        "tinyint", ColumnType.TINY, 1, _boolean, _packed("<b", int), arguments="(1)"
+    ),
     "tinyint": MysqlType("tinyint", ColumnType.TINY, 4, _number, _packed("<b", int)),
     "smallint": MysqlType("smallint", ColumnType.SHORT, 6, _number, _packed("<h", int)),
     "int": MysqlType("int", ColumnType.LONG, 11, _number, _packed("<i", int)),
@@ -171,7 +176,10 @@ def _texts(rows: Rows) -> Iterator[list[pa.Array]]:
 
 
 def _as_array(column: list[Json]) -> pa.Array:
-    """Joining and splitting is the fastest conversion. The values contain no line break."""
+    """Convert a column of JSON values to an Arrow array of texts and nulls.
+
+    Joining and splitting is the fastest conversion. The values contain no line break.
+    """
     values = pc.split_pattern(pa.array([b"\n".join(column)], pa.string()), "\n").flatten()
     return pc.if_else(pc.equal(values, "null"), None, values)
 

@@ -199,7 +199,9 @@ class Console:
                 Route("/", lambda _: FileResponse(STATIC / "index.html")),
                 Route(
                     "/plotly.js",
-                    lambda _: Response(_without_map_styles(plotly), 200, cached, "text/javascript"),
+                    lambda _: Response(
+                        _without_map_styles(plotly), headers=cached, media_type="text/javascript"
+                    ),
                 ),
                 Mount("/static", StaticFiles(directory=STATIC)),
                 Route("/api/messages", self._messages),

@@ -173,7 +173,8 @@ class _Neighbours:
         """Read these ranges, and return the effects that are the earliest of their streams."""
         new: dict[int, _Event] = {}
         for event in self._events(ranges, self._focus.sample.stream):
-            known = self.effects.get(stream := event.sample.stream)
+            stream = event.sample.stream
+            known = self.effects.get(stream)
             if (known is None or _depends(known, event.sample)) and _follows(event, self._focus):
                 new[stream] = self.effects[stream] = event
         return list(new.values())
@@ -237,7 +238,8 @@ def _ordered(events: Iterable[_Event]) -> list[_Event]:
     done = []
     while waiting:
         ready = (e for e in waiting if not any(_follows(e, other) for other in waiting))
-        done.append(event := next(ready, waiting[0]))
+        event = next(ready, waiting[0])
+        done.append(event)
         waiting = [each for each in waiting if each is not event]
     return done
 
@@ -256,12 +258,14 @@ def _row(event: _Event, focus: _Event, row_of: Callable[[Any], Row]) -> Row:
 def read_causality(settings: Mapping[str, Any], search: Search, schema_of: SchemaOf) -> Row:
     """Return a sample between its causes and effects. Blocks. Raises OrderwireError."""
     with opened(settings, search.topic, search.isolation) as log:
-        if (header := sample_header(record := read_record(log, search))) is None:
+        record = read_record(log, search)
+        if (header := sample_header(record)) is None:
             raise LocalProtocolError(
                 f"offset {search.at} of {search.topic}-{search.partition} is a plain Kafka record; "
                 "only the samples of persistent topics record their causes"
             )
-        around = _Neighbours(log, focus := _event(header, record))
+        focus = _event(header, record)
+        around = _Neighbours(log, focus)
         previous, listed = around.past()
         latest = sorted(listed, key=lambda each: each.stamp)[-SHOWN_MAX:]
         causes = _ordered([*previous, *map(around.find, latest)])

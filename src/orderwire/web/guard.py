@@ -1,4 +1,4 @@
-"""What every request passes: the Host check, the login, and the response's security headers.
+"""The checks of every request: its Host and login. Also adds the response's security headers.
 
 A console on loopback may have no login, so other web sites must not reach it through the user's
 browser. The Host check stops DNS rebinding (421), and the browser's `Sec-Fetch-Site` header stops

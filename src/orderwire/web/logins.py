@@ -20,7 +20,7 @@ FAILURE_WINDOW_S = 60.0
 
 
 class FailedLogins:
-    """Counts per client address, which all restart at the end of a window."""
+    """Counts failed logins per client address. All counts restart at the end of a window."""
 
     def __init__(self) -> None:
         self._counts: Counter[str] = Counter()
@@ -76,7 +76,10 @@ class Logins:
         return Brokers(self._servers, self._address, config)
 
     def may_see_tables(self, user: str | None) -> bool:
-        """Tables bypass the brokers' ACLs, so a user of the brokers must be listed."""
+        """Return whether a user may read the lakes' tables.
+
+        Tables bypass the brokers' ACLs, so a user of the brokers must be listed.
+        """
         if allowed := self._table_users:
             return "*" in allowed or user in allowed
         return self.principal(user) is None
@@ -96,7 +99,7 @@ class BrokerLogin:
         self._is_refused = False
 
     async def is_refused(self) -> bool:
-        """Log in, unless that was tried recently."""
+        """Return whether the brokers refuse the login. Log in unless that was tried recently."""
         async with self._checking:
             if time.monotonic() >= self._check_at:
                 with suppress(OrderwireError, OSError):
@@ -105,7 +108,10 @@ class BrokerLogin:
         return self._is_refused
 
     async def _check(self, settings: Mapping[str, Any]) -> None:
-        """Take the first response, so that a broker that is down delays no page."""
+        """Try the login at all bootstrap servers, and store the result.
+
+        The first response counts, so that a broker that is down delays no page.
+        """
         servers = settings["bootstrap.servers"].split(",")
         attempts = [asyncio.to_thread(_refuses, settings, server) for server in servers]
         for attempt in asyncio.as_completed(attempts):
@@ -115,7 +121,7 @@ class BrokerLogin:
 
 
 def _refuses(settings: Mapping[str, Any], server: str) -> bool | None:
-    """Return None if the broker does not respond."""
+    """Return whether a broker refuses the login, or None if it does not respond."""
     address = server.strip().rpartition("://")[2]
     if ":" not in address.rpartition("]")[2]:
         address += f":{_DEFAULT_PORT}"

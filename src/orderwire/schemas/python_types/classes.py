@@ -32,7 +32,10 @@ def is_model(cls: Any) -> bool:
 
 
 def is_typed_dict(cls: Any) -> bool:
-    """Unlike `typing.is_typeddict`, this also recognises those of typing_extensions."""
+    """Return whether a class is a TypedDict.
+
+    Unlike `typing.is_typeddict`, this also recognises those of typing_extensions.
+    """
     return isinstance(cls, type) and issubclass(cls, dict) and hasattr(cls, "__total__")
 
 

@@ -14,7 +14,7 @@ class ModelFormat:
     """A model, or a union of models. Computed fields are not sent: readers compute them."""
 
     def __init__(self, kind: Any) -> None:
-        """Raises TypeError and NameError."""
+        """Build the type's pydantic adapter. Raises TypeError and NameError."""
         if tuple(map(int, pydantic.VERSION.split(".")[:2])) < _VERSION_MIN:
             raise TypeError(f"pydantic {pydantic.VERSION} is too old; install 2.11 or later")
         try:

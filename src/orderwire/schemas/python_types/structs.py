@@ -33,7 +33,7 @@ class UntaggedUnionFormat:
     """Adds the class's name under the key `type`, as `tag=True` does for a struct."""
 
     def __init__(self, members: list[Any]) -> None:
-        """Raises TypeError if that would not identify each member."""
+        """Prepare the members' tags. Raises TypeError if they would not identify each member."""
         names = [each.__name__ for each in members]
         for member in members:
             if problem := _why_untaggable(member, names):

@@ -29,7 +29,10 @@ _METRICS = {
 
 
 class Lakes:
-    """A poll returns the last reading at once, and starts the next one when that is due."""
+    """Reads the unexplained gaps of the lakes in the background.
+
+    A poll returns the last reading at once, and starts the next one when that is due.
+    """
 
     def __init__(self, locations: Sequence[str]) -> None:
         self._locations = list(dict.fromkeys(locations))

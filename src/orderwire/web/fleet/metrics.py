@@ -29,7 +29,10 @@ _SOURCE_METRICS = (
 
 
 def fleet_families(snapshot: Snapshot | None) -> list[Family]:
-    """Without a snapshot there are no values, rather than outdated ones."""
+    """Return the metrics of the fleet's sources and ingests.
+
+    Without a snapshot there are no values, rather than outdated ones.
+    """
     is_complete = snapshot is not None and not snapshot.summary["warnings"]
     families = [gauge("fleet_readable", "Whether the fleet's state could be read.", is_complete)]
     if snapshot is not None:

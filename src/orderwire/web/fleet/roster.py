@@ -1,4 +1,4 @@
-"""Which sources are shown."""
+"""Selects the sources that the Fleet page shows."""
 
 import heapq
 from collections.abc import Collection, Container, Iterable
@@ -68,7 +68,10 @@ class Roster:
         return [loss for own in self._summaries.values() for each in own for loss in each.losses]
 
     def startups(self) -> list[Row]:
-        """Return what starting publishers have sent too early for each source's current runs."""
+        """Return the startup drops of each source's current runs.
+
+        These are the samples that starting publishers have sent too early.
+        """
         return [row for own in self._summaries.values() for each in own for row in each.startups]
 
     def kept(self) -> list[Row]:

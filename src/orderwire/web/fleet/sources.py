@@ -71,10 +71,10 @@ class Totals:
 
 
 class SourceSummary:
-    """What has to be computed only when a source has sent new records."""
+    """The values of a source's row that change only when the source has sent new records."""
 
     def __init__(self, source: Source, past: Totals) -> None:
-        """`past` has the runs that `source` no longer holds."""
+        """Summarise a source. `past` has the runs that `source` no longer holds."""
         self._current = source.current
         self._latest = source.runs[-1]
         self._disconnected = {
@@ -105,14 +105,14 @@ class SourceSummary:
         }
 
     def is_renamed(self, renamed_ms: Mapping[int, int]) -> bool:
-        """Return whether other sources continue all its runs. See `Totals.renamed_ms`."""
+        """Return whether other sources continue all runs of this one. See `Totals.renamed_ms`."""
         return all(
             run.id in renamed_ms and run.may_be_renamed_at(renamed_ms[run.id])
             for run in self._current
         )
 
     def row(self, now_ms: int, *, is_readable: bool = True) -> Row:
-        """Return its row at this time of the brokers' clock."""
+        """Return the source's row at this time of the brokers' clock."""
         fixed = self._fixed
         unstopped = [run for run in self._current if run.heartbeat.state != "stopped"]
         online = [run for run in unstopped if run.is_online(now_ms)]
@@ -140,7 +140,10 @@ class SourceSummary:
         }
 
     def _certificate_expiry_ms(self) -> int | None:
-        """A run that has ended does not notice a renewal, so it counts only if it is the latest."""
+        """Return the earliest expiry time of the source's certificates, if it reports any.
+
+        A run that has ended does not notice a renewal, so it counts only if it is the latest.
+        """
         running = [run for run in self._current if run.heartbeat.state == "running"]
         times = [run.heartbeat.certificate_expiry_ms for run in (*running, self._latest)]
         return min((each for each in times if each is not None), default=None)
@@ -156,7 +159,7 @@ class SourceSummary:
 
 
 def _shared_pattern(name: str, run: Run) -> str | None:
-    """Return what selects a bridge's records in its shared Kafka topic, if it has one."""
+    """Return the pattern for a bridge's records in its shared Kafka topic, if it has one."""
     identity = run.identity
     if not identity.kafka_topic:
         return None
@@ -165,7 +168,10 @@ def _shared_pattern(name: str, run: Run) -> str | None:
 
 
 def _mean_rate(run: Run) -> float:
-    """Unlike `Run.rate`, it suits slow sensors, and needs only the heartbeat that is retained."""
+    """Return a run's mean number of samples per second since its start.
+
+    Unlike `Run.rate`, it suits slow sensors, and needs only the heartbeat that is retained.
+    """
     heartbeat = run.heartbeat
     return heartbeat.written * NS_PER_S / max(NS_PER_S, heartbeat.time_ns - heartbeat.started_ns)
 
@@ -193,7 +199,10 @@ def _backlog_age_s(run: Run, now_ms: int) -> float:
 
 
 def _kept(name: str, run: Run) -> list[Row]:
-    """These rows and those of `_windows` have record times, which `fleet fetch` expects."""
+    """Return a row for each interval that a run still keeps in its ring.
+
+    These rows and those of `_windows` have record times, which `fleet fetch` expects.
+    """
     return [
         {
             "source": name,
@@ -225,7 +234,7 @@ def _windows(name: str, run: Run) -> list[Row]:
 
 
 def _startups(name: str, run: Run) -> Iterator[Row]:
-    """Yield one sum per topic."""
+    """Yield the sum of a run's startup drops for each topic."""
     by_topic = defaultdict(list)
     for drop in run.drops():
         if drop.is_startup:

@@ -132,7 +132,10 @@ def _by_path(parsed: Any, fields: Iterable[Field]) -> dict[Field, float]:
 
 
 def _may_have_tag(topic: str, payload: bytes, field: Field) -> bool:
-    """SenML may divide a name, and Sparkplug may replace it by an alias."""
+    """Return whether a payload is worth decoding to look for a field's tag.
+
+    SenML may divide a name, and Sparkplug may replace it by an alias.
+    """
     if field.steps == () or len(payload) > DECODED_BYTES_MAX:
         return False
     if field.tag.startswith(WHOLE) or is_sparkplug(topic):

@@ -41,7 +41,7 @@ class Selection:
     """The parsed values of `--gauge` and `--gauge-list`."""
 
     def __init__(self, gauges: Iterable[str], lists: Iterable[str] = ()) -> None:
-        """Raises LocalProtocolError."""
+        """Parse the values. Raises LocalProtocolError."""
         self.gauges = sorted(set(gauges))
         self.lists = list(map(_checked_list, lists))
         self._chosen = [_parsed(text) for text in self.gauges]
@@ -103,7 +103,7 @@ def _field(path: str) -> Field:
     except LocalProtocolError:
         tag = _tag(path)
         words = re.findall(r"[A-Za-z]+", tag.partition("\\")[0])
-        return Field(path, tag, None, words[-1].encode() if words else b"")
+        return Field(path, tag, steps=None, marker=words[-1].encode() if words else b"")
     keys = (step for step in reversed(steps) if isinstance(step, str))
     word = re.match(r"[A-Za-z0-9_]*", next(keys, ""))
     return Field(path, path, steps, word[0].encode() if word else b"")

@@ -67,7 +67,7 @@ class Timeline:
         self._origin_ms = now_ms - time.monotonic_ns() // NS_PER_MS
 
     def now_ms(self) -> int:
-        """Return the present."""
+        """Return the current time on this timeline."""
         return self._origin_ms + time.monotonic_ns() // NS_PER_MS
 
 

@@ -27,7 +27,9 @@ _LOG = logging.getLogger(__name__)
 
 
 class TagNumbers:
-    """Reads Sparkplug's births as an ingest does, but only for messages that need them.
+    """Decodes payloads to their numbers by tag.
+
+    It reads Sparkplug's births as an ingest does, but only for messages that need them.
 
     Args:
         lists: The values of `--gauge-list`.

@@ -51,12 +51,15 @@ _CHUNK_BYTES = 16 << 20
 
 
 class Gauges:
-    """A source for a `Poller`. Its values outlast outages, during which their ages grow."""
+    """Follows the latest values of the selected fields, as a source for a `Poller`.
+
+    The values outlast outages, during which their ages grow.
+    """
 
     def __init__(
         self, brokers: Brokers, selection: Selection, series_max: int, path: Path | None
     ) -> None:
-        """`path` is the file that keeps the values across restarts."""
+        """Load the saved values, if any. `path` is the file that keeps them across restarts."""
         self._brokers = brokers
         self._selection = selection
         self._path = path
@@ -135,7 +138,8 @@ class Gauges:
                 self._settings = settings
                 self._tags = None
             problem = self._pass(*clients)
-            self._clients, self._connection = clients, connection.pop_all()
+            self._connection = connection.pop_all()
+            self._clients = clients
             return problem
 
     def _pass(self, log: Log, schemas: LogSchemas) -> str | None:

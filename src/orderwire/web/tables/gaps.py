@@ -68,7 +68,7 @@ def unknown_times(table: Scanner, views: Sequence[View], now_ns: int) -> list[li
         known_us = min(known_us, max(report.as_of_ns // 1_000, next(newest, 0)))
     found = []
     for view in views:
-        gaps = _concerning(report, table, view, 0).gaps
+        gaps = _concerning(report, table, view, start_ms=0).gaps
         intervals = [_interval_us(gap) for gap in gaps if gap.state not in _HARMLESS]
         found.append(union([*intervals, (known_us, _NEVER_US)]))
     return found

@@ -148,7 +148,10 @@ class HeldSeries:
         return np.asarray(pc.if_else(texts.is_null(), _NO_STATE, indexes), np.int8)
 
     def _state_rows(self) -> list[Row]:
-        """The longest state comes first. The one for all further texts has none itself."""
+        """Return a row for each state, the longest held first.
+
+        The state that represents all further texts has no text itself.
+        """
         states = zip([*self._states, None], self._state_held, self._state_count, strict=False)
         return [
             {

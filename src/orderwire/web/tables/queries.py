@@ -13,7 +13,7 @@ class Table(Scanner):
     """One version of a table."""
 
     def columns(self, view: View) -> Row:
-        """Return what can be chosen."""
+        """Return the table's time column, and the columns and groupings that a view can choose."""
         return {
             "time": self.times[0].name,
             "columns": list(self.numbers),
@@ -27,7 +27,7 @@ class Table(Scanner):
         Its ends are None without a row.
         """
         conditions = [selection_of(self, view).condition] if view.tag else []
-        rows = self.rows(0, TIME_US_MAX, [], conditions)
+        rows = self.rows(start=0, end=TIME_US_MAX, selected=[], conditions=conditions)
         (row,) = self.run(f"SELECT min(micros) AS a, max(micros) AS z FROM {rows}").to_pylist()
         if row["a"] is None:
             return {"start": None, "end": None}

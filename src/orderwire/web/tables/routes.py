@@ -69,7 +69,8 @@ class Tables:
                 pieces = self._csv(view)
                 content = self._content(request, await self._next(pieces), pieces)
                 headers = {"Content-Disposition": _attachment(view)}
-                await StreamingResponse(content, 200, headers, "text/csv")(scope, receive, send)
+                response = StreamingResponse(content, headers=headers, media_type="text/csv")
+                await response(scope, receive, send)
             finally:
                 self._downloads -= 1
 

@@ -57,7 +57,7 @@ class Scanner:
     """One version of a table. Times are microseconds since 1970, and ends are exclusive."""
 
     def __init__(self, lake: Lake, name: str, delta: DeltaTable) -> None:
-        """Raises LocalProtocolError if its rows have no time."""
+        """Read the table's schema. Raises LocalProtocolError if its rows have no time."""
         self.lake = lake
         self.name = name
         self.delta = delta
@@ -160,7 +160,10 @@ class Scanner:
     def _sorted_parts(
         self, start: int, end: int, selected: Sequence[str], conditions: Sequence[str]
     ) -> Iterator[pa.Table]:
-        """A range that proves too large is divided, down to a single time."""
+        """Yield the rows of a time range in sorted parts.
+
+        A range that proves too large is divided, down to a single time.
+        """
         batches = []
         size = 0
         with self._stream(f"SELECT * FROM {self.rows(start, end, selected, conditions)}") as stream:
@@ -212,7 +215,10 @@ def _plain(schema: pa.Schema) -> pa.Schema:
 
 
 def _sorted(batches: Sequence[pa.RecordBatch]) -> pa.Table:
-    """Files are often in order already, but their batches arrive from several threads."""
+    """Join batches into a table that is sorted by `ORDER`.
+
+    Files are often in order already, but their batches arrive from several threads.
+    """
     by_start = sorted(batches, key=lambda batch: batch["micros"][:1].to_pylist())
     rows = pa.Table.from_batches(by_start).combine_chunks()
     times, positions = (rows[name].to_numpy() for name, _ in ORDER)

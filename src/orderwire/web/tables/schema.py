@@ -43,12 +43,12 @@ class Time(NamedTuple):
 
     @property
     def sql(self) -> str:
-        """The column itself."""
+        """The SQL for the column itself."""
         return _sql((self.name,))
 
     @property
     def micros(self) -> str:
-        """Its value in microseconds since 1970."""
+        """The SQL for the column's value in microseconds since 1970."""
         if pa.types.is_timestamp(self.kind):
             return f"arrow_cast({self.sql}, 'Int64')"
         return _RECORD_TIMES[self.name].format(self.sql)

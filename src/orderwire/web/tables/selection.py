@@ -26,7 +26,7 @@ class Source(NamedTuple):
 
 
 class Selection(NamedTuple):
-    """Each number of each source is one series."""
+    """The sources and numbers that a view selects. Each number of each source is one series."""
 
     sources: list[Source]
     numbers: list[str]
@@ -38,7 +38,7 @@ class Selection(NamedTuple):
 
     @property
     def condition(self) -> str:
-        """Selects the rows of all sources."""
+        """The SQL condition that selects the rows of all sources."""
         return any_of(source.condition for source in self.sources)
 
 
@@ -110,4 +110,4 @@ def _columns(table: Scanner, view: View) -> Selection:
     numbers = [f"CAST({sql} AS DOUBLE)" for _, sql in stored]
     if by is not None and by not in view.column:
         stored.insert(0, (by, table.groupings[by]))
-    return Selection(sources, numbers, None, stored)
+    return Selection(sources, numbers, state=None, stored=stored)

@@ -30,7 +30,9 @@ _ENTRY = pa.schema(dict.fromkeys(_NAMES, pa.string()) | dict.fromkeys(_ORDER, pa
 
 
 class TagIndex:
-    """Follows the versions of one table. It is not thread-safe.
+    """Locates the last reading of each tag, across the versions of one table.
+
+    It is not thread-safe.
 
     Attributes:
         paths (dict[int, str]): The table's files, by the numbers that entries have.
