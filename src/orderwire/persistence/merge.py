@@ -23,6 +23,12 @@ from orderwire.persistence.entries import Held, waits_in_series
 from orderwire.persistence.entries import MergeLimits as MergeLimits
 from orderwire.persistence.entries import Partition as Partition
 from orderwire.persistence.marks import LOST_CAUSE, LOST_CAUSES_MAX
+from orderwire.persistence.partition_scan import (
+    has_scanned_history,
+    is_ahead,
+    scan_key,
+    without_corrupt,
+)
 from orderwire.persistence.records import Cause, in_record_time, series_of
 from orderwire.persistence.spread import SpreadStream
 from orderwire.persistence.tokens import Token
@@ -43,6 +49,7 @@ OVERTAKEN_NS = NS_PER_S
 
 The margin allows for causes that compaction has removed.
 """
+_NOT_OVERDUE = False
 
 
 class Merge:
@@ -308,7 +315,7 @@ class Merge:
             or self.replaying
             or self._held
             or stream in self._waived
-            or (causes and not self._ready(self._live_causes(causes, stamp), False))
+            or (causes and not self._ready(self._live_causes(causes, stamp), _NOT_OVERDUE))
         ):
             return False
         self.delivered[stream] = sequence + count - 1
@@ -412,7 +419,7 @@ class Merge:
     def _scan(self) -> None:
         """Examine fetched records. Timestamps only choose among the heads of the partitions."""
         partitions = self.partitions
-        heads = [_head(p.queue[0], at) for at, p in enumerate(partitions) if p.queue]
+        heads = [scan_key(p.queue[0], at) for at, p in enumerate(partitions) if p.queue]
         if not self.hungry:
             heapify(heads)
             while heads and self._has_capacity():
@@ -433,7 +440,7 @@ class Merge:
                     if any(each.rewound for each in partitions):
                         break
                 if partition.queue:
-                    heapreplace(heads, _head(partition.queue[0], at))
+                    heapreplace(heads, scan_key(partition.queue[0], at))
                 elif partition.fetched < partition.end:
                     break
                 else:
@@ -695,7 +702,7 @@ class Merge:
             self._since == -inf and (last or not any(each.start for each in partitions))
         ):
             gap = max(0, entry.sequence - 1 - max(last, self._waived.get(stream, 0)))
-            gap = _without_corrupt(gap, partitions)
+            gap = without_corrupt(gap, partitions)
             for each in partitions:
                 explained = min(gap, each.absent)
                 each.absent -= explained
@@ -742,7 +749,7 @@ class Merge:
                 if not self._precedes_start(cause):
                     home = self.homes.get(covering_alias(topic))
                     missing = sequence - max(last, waived) if last else 1
-                    self.lost += _without_corrupt(missing, home.siblings if home else [])
+                    self.lost += without_corrupt(missing, home.siblings if home else [])
         return True
 
     def _presume(self, cause: Cause) -> None:
@@ -780,7 +787,7 @@ class Merge:
         Age alone is not enough: after an outage, its writer may be about to append it.
         """
         home = self.homes.get(covering_alias(cause.topic))
-        if home is None or cause.stamp >= self._old or not _has_scanned_history(home):
+        if home is None or cause.stamp >= self._old or not has_scanned_history(home):
             return False
         replaced = self._replaced.get(cause.stream, cause.stamp)
         return cause.stamp < replaced or self._precedes_start(cause)
@@ -867,7 +874,7 @@ class Merge:
             last = self.delivered.get(stream, 0)
             if entry.sequence <= last:  # delivered live meanwhile
                 self._pop(held, state)
-            elif _is_ahead(entry, partition, rescanning) or not self._passes_gap(state, last):
+            elif is_ahead(entry, partition, rescanning) or not self._passes_gap(state, last):
                 self._at_gap = True
                 break
             elif self._is_due(partition, entry):
@@ -894,7 +901,7 @@ class Merge:
         entry = state.first.entries[0]
         overdue = entry.offset < partition.overdue
         if state.awaits_former:
-            in_history = entry.offset < partition.history and _has_scanned_history(partition)
+            in_history = entry.offset < partition.history and has_scanned_history(partition)
             if not (state.is_everywhere or in_history or overdue):
                 return False
             state.awaits_former = False
@@ -909,7 +916,7 @@ class Merge:
                 or (
                     entry.stream in self._replaced
                     and entry.stamp < min(self._old, self._replaced[entry.stream])
-                    and _has_scanned_history(partition)
+                    and has_scanned_history(partition)
                 )
             ):
                 return False
@@ -984,31 +991,4 @@ class Merge:
         ):
             return False
         causes = self._live_causes(entry.causes, entry.stamp)
-        return self._ready(causes, False) and (last > 0 or not self._overtakes(entry))
-
-
-def _head(entry: Entry, partition: int) -> tuple[int, int, int]:
-    """The samples of a burst have one timestamp."""
-    return entry.stamp, entry.sequence if entry.spread else 0, partition
-
-
-def _without_corrupt(missing: int, partitions: list[Partition]) -> int:
-    """Return how many missing samples were not already counted as corrupt offsets."""
-    for each in partitions:
-        counted = min(missing, each.corrupt)
-        each.corrupt -= counted
-        missing -= counted
-    return missing
-
-
-def _has_scanned_history(partition: Partition) -> bool:
-    return all(each.scanned >= each.history for each in partition.siblings)
-
-
-def _is_ahead(entry: Entry, partition: Partition, rescanning: list[Partition]) -> bool:
-    """Whether older records may be among those that are being fetched again."""
-    for each in rescanning:
-        passed = each is partition and entry.offset < each.position
-        if not passed and not (each.queue and entry.stamp <= each.queue[0].stamp):
-            return True
-    return False
+        return self._ready(causes, _NOT_OVERDUE) and (last > 0 or not self._overtakes(entry))
