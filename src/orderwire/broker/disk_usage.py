@@ -56,7 +56,7 @@ class _Broker(Protocol):
 
 
 class DiskUsage:
-    """What the topics of one broker take of its disk."""
+    """Tracks the disk space that one broker's topics use, and warns when it is scarce."""
 
     def __init__(self, broker: _Broker) -> None:
         self.level = Level.OK
@@ -165,7 +165,8 @@ class DiskUsage:
             is_due = self.level > self._reported or now >= self._recovered_at
         if not is_due:
             return
-        self._reported, self._repeat_at = self.level, Instant(now + _REPEAT_NS)
+        self._reported = self.level
+        self._repeat_at = Instant(now + _REPEAT_NS)
         message = self.warning or f"the disk of {space.directory} has enough free space again"
         self._broker.warnings.add(f"disk {self.level.name} {self._knows_topics}", message, now)
         if self._listener is not None:

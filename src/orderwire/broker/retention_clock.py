@@ -51,7 +51,7 @@ class RetentionClock:
         return since_ms is not None and since_ms < HOLD_MS
 
     def start(self, stored: Uptime, wall_ms: int, now_ms: int, *, is_restored: bool) -> int:
-        """Continue after a stop. Returns its length if it is a pause, and otherwise 0."""
+        """Continue after a stop. Returns the stop's length if it is a pause, and otherwise 0."""
         self.uptime = replace(stored, since_restore_ms=0) if is_restored else stored
         self._started_ms = now_ms
         return self._advance(wall_ms, now_ms, counts=not self.is_held)

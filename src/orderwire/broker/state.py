@@ -89,7 +89,10 @@ class BrokerState:
         space: DiskSpace | None = None,
         remove_replica: Callable[[Topic, int], None] = lambda topic, index: None,
     ) -> None:
-        """With a `cluster`, partitions are replicated. `aside` opens them in a worker thread."""
+        """Create a broker's components. With a `cluster`, partitions are replicated.
+
+        `aside` opens partitions in a worker thread.
+        """
         self.settings = settings
         self.warnings = OperatorWarnings()
         self.requests: Counter[int] = Counter()

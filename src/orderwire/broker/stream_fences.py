@@ -58,7 +58,7 @@ class StreamFences:
     def claim(
         self, topic: str, streams: Iterable[bytes], claimant: str, now: Instant, *, raises: bool
     ) -> None:
-        """Admit the next producer of these streams. Unless it `raises` one, add no fence."""
+        """Admit the next producer of these streams. A new fence is added only with `raises`."""
         fences = self.topics.setdefault(topic, {})
         for stream in streams:
             old = fences.get(stream)

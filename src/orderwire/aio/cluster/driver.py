@@ -68,7 +68,10 @@ class ZookeeperDriver:
         metadata: LocalMetadata | None = None,
         dynamic: SharedConfig | None = None,
     ) -> None:
-        """`kept` stores the session key, so that a restart can close the previous session."""
+        """Create the driver of broker `me`, which connects to ZooKeeper in `start`.
+
+        `kept` stores the session key, so that a restart can close the previous session.
+        """
         self._ensemble = ensemble
         self._me = me
         self._incarnation = incarnation

@@ -67,7 +67,10 @@ class Link(BufferedProtocol):
         congested: Callable[["Link"], None] = lambda link: None,
         saturated: Callable[["Link"], None] = lambda link: None,
     ) -> None:
-        """The connecting side passes `hello`; the accepting side passes None and calls `greet`."""
+        """Create one side of a link, with the callbacks for its events.
+
+        The connecting side passes `hello`; the accepting side passes None and calls `greet`.
+        """
         self.hello: Hello | None = None
         """The peer's Hello; None until it arrives."""
         self.host = ""
@@ -124,7 +127,7 @@ class Link(BufferedProtocol):
         watch_peer(transport.get_extra_info("ssl_object"), self._transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Report the end, preferring the reason given to `close`."""
+        """Report that the link has ended, preferring the reason given to `close`."""
         if self._timer is not None:
             self._timer.cancel()
         self._transport = None

@@ -205,7 +205,10 @@ class ClusterLinks:
         link.send(plain_frame(kind, content_of(message)))
         return True
 
-    know, tell, ask = set_peers, send_message, send_control  # Released names.
+    # Released names.
+    know = set_peers
+    tell = send_message
+    ask = send_control
 
     def flush(self) -> None:
         """Write the queued frames of every link."""
@@ -350,7 +353,10 @@ class ClusterLinks:
         self._received(BrokerId(source), topic_id, index, message)
 
     def _report_congestion(self, link: Link) -> None:
-        """Notify every peer too: a leader also waits for data that moves between its followers."""
+        """Report a congested link to this broker and to every peer.
+
+        Peers need it because a leader also waits for data that moves between its followers.
+        """
         if link.hello is not None and self._links.get(BrokerId(link.hello.source)) is link:
             for each in list(self._links.values()):
                 each.send(plain_frame(FrameKind.PING, b"\1"))

@@ -47,7 +47,14 @@ async def ask_status(address: str, tls: Credentials | None = None) -> dict[str, 
             answer.set_exception(ConnectionError(f"{address}: {why}"))
 
     host, port = split_address(address)
-    hello = Hello(VERSION, "", ADMINISTRATOR, "", 1, ADMINISTRATOR)
+    hello = Hello(
+        VERSION,
+        cluster_id="",
+        source=ADMINISTRATOR,
+        incarnation="",
+        connection=1,
+        target=ADMINISTRATOR,
+    )
     link = Link(
         hello=hello, greeted=on_handshake, received=received, settled=lambda: None, ended=ended
     )

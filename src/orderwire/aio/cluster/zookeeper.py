@@ -114,7 +114,7 @@ class Member(PartitionListener, Protocol):
         """A registration or a decommissioning mark changed."""
 
     def session_in_doubt(self, in_doubt: bool) -> None:
-        """The lease expired, so other brokers may lead our partitions; False when that ends."""
+        """The lease expired, so other brokers may lead our partitions, or that doubt has ended."""
 
     def session_lost(self) -> None:
         """The session ended, and with it all our leaderships."""
@@ -139,7 +139,7 @@ class ClusterZookeeper:
         keep: Callable[[SessionKey], None] | None = None,
         metadata: LocalMetadata | None = None,
     ) -> None:
-        """Raises LocalProtocolError for an invalid broker id.
+        """Prepare a broker's session. Raises LocalProtocolError for an invalid broker id.
 
         `by_zookeeper` selects the topics whose `lock` and `syncEnd` znodes are watched. With
         `metadata`, every connection is checked against the broker's data directory.

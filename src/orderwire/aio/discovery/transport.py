@@ -270,7 +270,7 @@ class DiscoveryTransport:
             self._divert(link)
 
     def forwarded(self, via: Hub | Rendezvous, source: Address, message: bytes) -> None:
-        """Take a message that came indirectly: its sender has given up on a direct connection."""
+        """Receive a forwarded message, whose sender no longer tries to connect directly."""
         if (link := self._links.get(source)) is not None:
             was_connected = link.chosen is not None
             self._move_queue(link, via)
@@ -290,7 +290,7 @@ class DiscoveryTransport:
         return link.chosen.hello.nonce if link and link.chosen and link.chosen.hello else None
 
     def is_absent(self, address: Address) -> None:
-        """Report that a rendezvous server does not know an address either."""
+        """Report an address as unreachable, because a rendezvous server does not know it either."""
         self._relayed.pop(address, None)
         self.dropped.note(address)
         self._report_unreachable(address)

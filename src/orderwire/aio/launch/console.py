@@ -32,7 +32,10 @@ def _security(settings: SupervisorSettings, users: Path | None) -> list[str]:
     options = [f"--tls-{name}={getattr(tls, name)}" for name in ("cert", "key", "ca") if tls]
     if users is not None:
         options.append(f"--users={users}")
-    return options + client_options(settings, users, "web") + ["--insecure"] * settings.insecure
+    options += client_options(settings, users, "web")
+    if settings.insecure:
+        options.append("--insecure")
+    return options
 
 
 def client_options(settings: SupervisorSettings, users: Path | None, service: str) -> list[str]:

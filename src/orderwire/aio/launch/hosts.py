@@ -80,7 +80,7 @@ class HostSupervisor(Supervisor):
         *,
         may_change: bool = False,
     ) -> None:
-        """Raises LocalProtocolError, OSError."""
+        """Check the settings for these hosts. Raises LocalProtocolError, OSError."""
         super().__init__(settings, stack)
         most = BROKERS_PER_HOST_MAX * len(hosts)
         if not len(hosts) <= (settings.replicas or most) <= most:
@@ -228,7 +228,10 @@ class HostSupervisor(Supervisor):
         return ZookeeperClient(f"{servers}/brokers", access=access)
 
     async def _compare_with_running_hosts(self, nodes: tuple[int, ...]) -> None:
-        """Call before this host's ZooKeeper server starts, and can vote."""
+        """Check that the running hosts were not restored from a backup without this one.
+
+        Call it before this host's ZooKeeper server starts, and can vote.
+        """
         running = [peer.host for peer in self._exchange.peers if await _listens(peer.host)]
         if len(running) >= self._exchange.record.majority:
             with suppress(ZookeeperUnavailable):  # they need this host for a quorum
@@ -290,14 +293,14 @@ class HostSupervisor(Supervisor):
             f"--advertise={_shifted(self._own, position)}",
             f"--internal-listen={internal}",
             f"--rack={self._own}",
-            *["--one-replica-per-rack"] * shares_hosts,
+            *(["--one-replica-per-rack"] if shares_hosts else []),
             f"--replication={REPLICATION}",
             "--topic-config=min.insync.replicas=2",
             position=position,
         )
 
     async def _await_zookeeper(self, client: ZookeeperClient) -> None:
-        """Wait without a limit, because that depends on the other hosts."""
+        """Wait for ZooKeeper, without a limit, because it depends on the other hosts."""
         for attempt in itertools.count():
             with suppress(ZookeeperUnavailable):
                 await client.exists("/")

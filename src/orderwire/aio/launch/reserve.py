@@ -87,7 +87,7 @@ class Reserve:
         """Take the working space back for the next start, once the services have stopped."""
         with self._lock, suppress(OSError):
             if self._folder.is_dir():
-                self._refill(0, 0)
+                self._refill(free_bytes=0, free_files=0)
 
     def _adjust(self) -> None:
         with self._lock, suppress(OSError):
@@ -99,7 +99,10 @@ class Reserve:
                 self._refill(size + _STEP_BYTES, 2 * _WORKING_FILES)
 
     def _release(self, size: int, *, kept: float) -> None:
-        """Shrink the reserve until the working space is free, at most to this part of it."""
+        """Shrink the reserve until the working space is free.
+
+        It does not shrink below the fraction `kept` of a complete reserve.
+        """
         target = self._target()
         for path in self._inodes()[int(kept * target.files) :]:
             if self._reported().files >= _WORKING_FILES:
@@ -146,7 +149,10 @@ class Reserve:
         return _Space(size, min(_RESERVE_FILES, disk.f_files // _DISK_PARTS))
 
     def _working_bytes(self) -> int:
-        """ZooKeeper writes a snapshot at each start, before it removes the oldest."""
+        """Return the free space that the services need to start.
+
+        ZooKeeper writes a snapshot at each start, before it removes the oldest.
+        """
         largest = 0
         for snapshot in self._data.glob("*/version-2/snapshot.*"):
             with suppress(OSError):
@@ -163,7 +169,10 @@ class Reserve:
         return _Space(size, disk.f_favail if disk.f_files else _UNKNOWN)
 
     def _free(self) -> _Space:
-        """Correct that by a small write: it shows quotas, and the blocks that only root may use."""
+        """Return the free space, from `_reported` and a small trial write.
+
+        The write shows quotas, and the blocks that only root may use.
+        """
         free = self._reported()
         try:
             with tempfile.TemporaryFile(dir=self._data, buffering=0) as file:

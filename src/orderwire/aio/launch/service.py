@@ -58,8 +58,13 @@ class Launch:
     """One start of a server, which prints a JSON line once it listens and appends to `log`."""
 
     def __init__(self, arguments: Sequence[str], log: Path, *, tied: bool = True) -> None:
-        """A `tied` server exits when its standard input closes, as it does if this process dies."""
-        self.command = [*ORDERWIRE, *arguments, "--json", *["--end-with-input"] * tied]
+        """Prepare a server's command line and standard streams.
+
+        A `tied` server exits when its standard input closes, as it does if this process dies.
+        """
+        self.command = [*ORDERWIRE, *arguments, "--json"]
+        if tied:
+            self.command.append("--end-with-input")
         self.streams: dict[str, Any] = {"stdin": PIPE if tied else DEVNULL, "stdout": PIPE}
         self._log = log
         self._offset = log.stat().st_size if log.exists() else 0
@@ -85,7 +90,7 @@ class Service:
         lock: int,
         prepare: Callable[[], object] = lambda: None,
     ) -> None:
-        """The child inherits the descriptor `lock`, and logs to `directory`.
+        """Define a service, which inherits the descriptor `lock` and logs to `directory`.
 
         `prepare` runs in a thread before each start.
         """
@@ -103,7 +108,7 @@ class Service:
 
     @property
     def is_supervised(self) -> bool:
-        """Whether it should be running."""
+        """Whether the service should be running."""
         return self._supervising is not None and not self._supervising.done()
 
     @property
@@ -112,16 +117,19 @@ class Service:
         return str(self.listening.get("internal", ""))
 
     async def start(self) -> None:
-        """Wait until it listens, then supervise it. Raises OSError; call `stop` in any case."""
+        """Start the server, wait until it listens, then supervise it.
+
+        Raises OSError. Call `stop` in any case.
+        """
         await self._launch()
         self.supervise()
 
     def supervise(self) -> None:
-        """Keep it running in the background, starting it if necessary."""
+        """Keep the server running in the background, starting it if necessary."""
         self._supervising = asyncio.create_task(self._keep_running())
 
     async def stop(self) -> None:
-        """Shut it down, and kill it if that takes too long."""
+        """Shut the server down, and kill it if that takes too long."""
         if self._supervising is not None:
             self._supervising.cancel()
             await asyncio.wait([self._supervising])

@@ -213,14 +213,18 @@ class Supervisor:
 
     @property
     def _secured(self) -> list[str]:
-        return self._tls_options("tls") + ["--insecure"] * self._settings.insecure
+        insecure = ["--insecure"] if self._settings.insecure else []
+        return self._tls_options("tls") + insecure
 
     def _tls_options(self, prefix: str) -> list[str]:
         tls = self._settings.tls
         return [f"--{prefix}-{name}={getattr(tls, name)}" for name in ("cert", "key", "ca") if tls]
 
     def _register(self, address: str, *, joinable: bool) -> None:
-        """Call before the services start, so that participants on this machine wait for them."""
+        """Register the deployment's address for the participants on this machine.
+
+        Call it before the services start, so that those participants wait for them.
+        """
         try:
             self._stack.enter_context(
                 registered_deployment(DEFAULT_DOMAIN, address, joinable=joinable)
@@ -300,7 +304,8 @@ class Supervisor:
 
     def _service(self, name: str, command: str, *options: str, has_http: bool = False) -> Service:
         needs_http = self._settings.monitored and not has_http
-        arguments = [*command.split(), *[CHILD_OPTION] * needs_http, *options]
+        http = [CHILD_OPTION] if needs_http else []
+        arguments = [*command.split(), *http, *options]
         service = Service(name, arguments, self._data, self._lock, self.reserve.prepare_start)
         self._services[name] = service
         return service
@@ -317,7 +322,10 @@ class Supervisor:
     def _broker(
         self, index: int, ports: Ports, *options: str, position: int | None = None
     ) -> Service:
-        """`position` is that of its port in `ports`, if that is not its node id `index`."""
+        """Create the service of the broker with the node id `index`.
+
+        `position` locates its port in `ports`, if that differs from `index`.
+        """
         port = ports.brokers[index if position is None else position]
         if self._settings.host == "::":
             options = (*options, self._ipv4_listener(port))
@@ -336,12 +344,15 @@ class Supervisor:
         return broker
 
     def _ipv4_listener(self, port: int) -> str:
-        """A broker's listener at `::` takes only IPv6, so add one with the same security."""
+        """Return the option that adds an IPv4 listener with the same security to a broker.
+
+        A broker's listener at `::` takes only IPv6.
+        """
         given = [*self._secured, *self._settings.broker_options]
         same = [
             each[2:] for each in given if each.startswith(("--tls-cert", "--tls-key", "--sasl="))
         ]
-        insecure = ["insecure=true"] * self._settings.insecure
+        insecure = ["insecure=true"] if self._settings.insecure else []
         return "--listener=" + ",".join(["name=ipv4", f"listen=0.0.0.0:{port}", *same, *insecure])
 
     async def _start_all(self, services: list[Service]) -> None:
@@ -379,7 +390,7 @@ class Supervisor:
                 f"relay-{quote(group, safe='')[:100]}",
                 "channel",
                 f"--listen={join_address(self._settings.host, 0)}",
-                *["--on-zookeeper-host"] * is_wildcard(self._settings.host),
+                *(["--on-zookeeper-host"] if is_wildcard(self._settings.host) else []),
                 f"--zookeeper={zookeeper}",
                 f"--group={group}",
                 *self._secured,

@@ -36,7 +36,10 @@ def _timeout_s() -> float:
 
 
 async def _notify(address: str, state: bytes, retry_s: float) -> None:
-    """Retry until systemd takes the datagram: its queue may be full, or it may be restarting."""
+    """Send a state to systemd, and retry until it takes the datagram.
+
+    Its queue may be full, or it may be restarting.
+    """
     target = f"\0{address[1:]}" if address.startswith("@") else address
     has_warned = False
     while True:

@@ -83,7 +83,10 @@ class _Starting(asyncio.Task[Any]):
     """
 
     def cancel(self, msg: Any = None) -> bool:
-        """Return False, so that a cancelled task that awaits this one raises when it resumes."""
+        """Schedule a delayed cancellation.
+
+        Returns False, so that a cancelled task that awaits this one raises when it resumes.
+        """
         self._cancel_after(_START_TURNS, msg)
         return False
 

@@ -98,7 +98,7 @@ class Dialler:
             self._dial_later(peer, 0 if at_once() else _pause_s(refused))
 
     async def close(self) -> None:
-        """End all attempts, and wait for that."""
+        """Cancel all connection attempts, and wait until they have ended."""
         tasks = [*self._dialling.values(), *self._tunnelling.values()]
         for peer in self._addresses:
             self.stop(peer)

@@ -50,6 +50,10 @@ TAIL_PROBE_S = 0.003
 KEEPALIVE_S = 15.0
 """Interval of the datagrams that keep a NAT's mapping or a firewall's state alive."""
 _FIRST_SIGNAL = int(Kind.PROBE)
+_LIVENESS_MARK = 0
+"""A MARK with this number is a liveness probe."""
+_NOT_LOCAL = False
+"""The predictor's `is_local` argument."""
 _KEEPALIVE = struct.Struct(f"<4sH{TOKEN_BYTES}s")
 """Member id and `Hello.token`, which identify the sending port. Shorter than any other header."""
 _KEEPALIVE_MAGIC = b"\xffOWH"
@@ -453,7 +457,7 @@ class Endpoint:
             ping = frames.ping_datagram(Kind.PING, self.me, self.session, self.clock.monotonic_ns())
             self.datagrams(link.peer, [ping])
         else:
-            self.over_stream(link.peer, frames.signal(Kind.MARK, self._way(link), 0))
+            self.over_stream(link.peer, frames.signal(Kind.MARK, self._way(link), _LIVENESS_MARK))
 
     def _on_unresponsive(self, link: Link) -> None:
         self.connections.report_unreachable(link.peer)
@@ -639,7 +643,7 @@ class Endpoint:
                 self.unknown += 1
             return
         link.last_received_at = arrived
-        if self.predicts and self._predictor.receive(link, data, arrived, False):
+        if self.predicts and self._predictor.receive(link, data, arrived, _NOT_LOCAL):
             return
         try:
             self._dispatch(link, data, arrived)

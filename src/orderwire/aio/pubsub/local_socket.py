@@ -61,7 +61,7 @@ def _has_whole_frames(memory: bytearray, size: int) -> bool:
 
 
 class SocketOwner(Protocol):
-    """What a socket reports to."""
+    """The receiver of a `LocalSocket`'s frames and events."""
 
     def take_frame(self, kind: int, content: memoryview) -> bool | None:
         """Take a frame. Only a read-only `content` stays valid. Raises RemoteProtocolError.

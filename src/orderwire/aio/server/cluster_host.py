@@ -71,7 +71,7 @@ class Driver(Protocol):
 
     @property
     def cluster_id(self) -> str:
-        """Known once the driver is open."""
+        """The id that all brokers of the cluster share. It is known once the driver is open."""
         ...
 
     async def start(
@@ -161,7 +161,7 @@ class HostOwner(Protocol):
 
     @property
     def failed(self) -> "asyncio.Future[BrokerFailed]":
-        """Done once the broker has had to stop."""
+        """A future that is done once the broker has had to stop."""
 
     def fail(self, error: BaseException) -> None:
         """Stop the broker."""
@@ -385,11 +385,15 @@ class ClusterHost:
 
         def respond(result: int | bytes | Refused) -> None:
             if isinstance(result, Refused):
-                response = PeerResponse(number, -1, result.error, result.message)
+                response = PeerResponse(
+                    number, result=-1, error=result.error, message=result.message
+                )
             elif isinstance(result, bytes):
-                response = PeerResponse(number, 0, ErrorCode.NONE, "", result)
+                response = PeerResponse(
+                    number, result=0, error=ErrorCode.NONE, message="", data=result
+                )
             else:
-                response = PeerResponse(number, result, ErrorCode.NONE, "")
+                response = PeerResponse(number, result, ErrorCode.NONE, message="")
             self.links.send_control(source, FrameKind.RESPONSE, response)
 
         def serve(replicas: Any, now: Instant) -> None:
@@ -514,7 +518,7 @@ class ClusterHost:
         self._step(lambda replicas, now: replicas.viewed(topic_id, index, view, now))
 
     def session_in_doubt(self, in_doubt: bool) -> None:
-        """Whether the ZooKeeper session may have ended."""
+        """Notify the replicas whether the ZooKeeper session may have ended."""
         self._step(lambda replicas, now: replicas.session_in_doubt(in_doubt))
 
     def session_lost(self) -> None:

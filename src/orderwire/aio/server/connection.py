@@ -167,7 +167,7 @@ class Connection(BufferedProtocol):
         self._transport: Transport | None = None
         self.descriptor = -1
         self._outbox: Outbox | TlsOutbox | None = None
-        self.client = Client("", "", 0)
+        self.client = Client(host="", advertised_host="", advertised_port=0)
         self.opened = Instant(0)
         self.frame_since = Instant(0)
         """When the frame that is being received began."""

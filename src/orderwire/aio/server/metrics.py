@@ -75,7 +75,10 @@ class BrokerMetrics:
         return reasons
 
     def blocked(self) -> tuple[str, list[Family]] | None:
-        """From any thread: the reason and the disk's metrics, if it has blocked the event loop."""
+        """Return the reason and the disk's metrics if a hung disk has blocked the event loop.
+
+        Any thread may call this.
+        """
         disk = self._server.disk
         if disk.state != DiskState.HUNG or disk.loop_blocked_s < SLOW_S:
             return None
@@ -188,7 +191,10 @@ class BrokerMetrics:
         yield gauge("reassigning_partitions", "Partitions of the cluster that are moving.", moves)
 
     def _replication(self, partitions: list[tuple[Labels, Partition]]) -> Iterator[Family]:
-        """Each partition is reported by its leader only, so that sums over brokers are right."""
+        """Yield the replication metrics of the partitions that this broker leads.
+
+        Only the leader reports a partition, so that sums over brokers are right.
+        """
         broker = self._broker
         replicas = self._broker.replicas
         live = set() if replicas is None else live_brokers(replicas)
@@ -258,7 +264,11 @@ class BrokerMetrics:
     def _find_end(
         self, key: tuple[str, int], ends: dict[tuple[str, int], int]
     ) -> "asyncio.Future[None] | None":
-        """Take the end from an in-sync replica here, or else ask the leader and return a future."""
+        """Store a partition's high watermark in `ends`.
+
+        It comes from an in-sync replica here. Otherwise this requests it from the leader, and
+        returns a future.
+        """
         partition = self._broker.partition(*key)
         replicas = self._broker.replicas
         if partition is not None and (partition.replica is None or partition.replica.serves_fetch):
@@ -278,7 +288,7 @@ class BrokerMetrics:
                     ends[key] = end
                 answered.set_result(None)
 
-        replicas.cluster.ask(view.original, Question.END, topic, key[1], 0, done)
+        replicas.cluster.ask(view.original, Question.END, topic, key[1], value=0, done=done)
         return answered
 
 

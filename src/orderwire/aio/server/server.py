@@ -89,7 +89,7 @@ class Joining(Protocol):
         ...
 
     def open_replica(self, of: ReplicaOf, storage: Storage, now: Instant) -> Replica:
-        """A ReplicaOpener."""
+        """Open a replica in this storage; see `ReplicaOpener`."""
         ...
 
 
@@ -189,7 +189,10 @@ class BrokerServer:
         )
 
     def _open_restored_logins(self) -> RestoredLogins | None:
-        """Call before the restore is stored as recognised, and before any user changes."""
+        """Begin or read the record of the logins that may have changed since a restored backup.
+
+        Call it before the restore is stored as recognised, and before any user changes.
+        """
         directory = self._files.space.directory
         backup_ms = self._uptime.backup_ms
         try:
@@ -231,7 +234,10 @@ class BrokerServer:
             self.host.disk_changed(state)
 
     def _disk_checked(self) -> None:
-        """In the watching thread: clients must not wait for a loop that the disk has blocked."""
+        """Publish the disk's state, and disconnect the clients if the disk has blocked the loop.
+
+        This runs in the watching thread, because clients must not wait for a blocked loop.
+        """
         if self.host is None:
             return
         self.host.publish_disk(self.disk.state)
@@ -360,7 +366,7 @@ class BrokerServer:
         lazy = security is None
         security = security or SecuritySettings()
         if not alone:  # the driver loads the secret, users and ACLs later
-            return Guard(security, b"", rng)
+            return Guard(security, secret=b"", chance=rng)
         store = FileSecurityStore(PrivateStorage(data), rng, lazy=lazy)
         guard = Guard(security, store.secret, rng)
         store.tell(guard)
@@ -768,7 +774,8 @@ class BrokerServer:
         commit: Commit,
         waiting: list[tuple[Slot, Reply]],
     ) -> None:
-        self._running, error = None, done.exception()
+        error = done.exception()
+        self._running = None
         if error is not None:
             self.fail(error)
             return

@@ -28,7 +28,7 @@ from orderwire.kernel import GROUP_SIZE_MAX, OrderwireError, RemoteProtocolError
 
 TIMEOUT_S = 5.0
 PROBE_S = 0.2
-PROBE = Call(0, GROUP_SIZE_MAX - 1, 0)
+PROBE = Call(relay=0, member=GROUP_SIZE_MAX - 1, incarnation=0)
 """No real member has this incarnation."""
 
 
@@ -69,8 +69,12 @@ async def join(
 
 
 async def probe(relay: Address, host: str, credentials: Credentials | None) -> None:
-    """Raise what `join` would, without being admitted: no relay has the incarnation 1."""
-    await join(relay, (host, 0), Call(1, PROBE.member, PROBE.incarnation), credentials)
+    """Check that a relay would admit this client, and raise what `join` would.
+
+    The client is not admitted, because no relay has the incarnation 1.
+    """
+    call = Call(relay=1, member=PROBE.member, incarnation=PROBE.incarnation)
+    await join(relay, (host, 0), call, credentials)
 
 
 def why_no_member(identity: Identity) -> str:

@@ -219,9 +219,10 @@ class TotalMemberBase:
             self._measure_unresponsiveness(arrived)
 
     def _measure_unresponsiveness(self, now: Instant) -> None:
-        """Measure silence by this member's own requests as the relay returns them.
+        """Measure for how long other members have ignored this member's requests.
 
-        So a member that is itself stalled or cut off from the relay blames no other.
+        Time advances as the relay returns the requests, so a member that is itself stalled or cut
+        off from the relay blames no other.
         """
         step_ns = min(now - self._requested_at, _REQUEST_GAP_MAX_NS)
         self._requested_at = now
@@ -346,7 +347,7 @@ class TotalMemberBase:
 
 
 class TotalMember(TotalMemberBase):
-    """Keeps the constructor's signature visible, which a compiled class does not."""
+    """A `TotalMemberBase` with a visible constructor signature, which a compiled class lacks."""
 
     def __init__(
         self,

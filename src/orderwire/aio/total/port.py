@@ -318,7 +318,7 @@ class ChannelPort:
     # ------------------------------------------------------------------ connecting
 
     async def _run(self, relay: Address, former: asyncio.Task[None] | None) -> None:
-        """Stay connected."""
+        """Stay connected to a relay, and reconnect with a backoff."""
         if former is not None:
             await asyncio.wait([former])  # it reads the same socket
         backoff = Backoff(self.settings.hello_first_ns, self.settings.hello_ns)
@@ -356,7 +356,7 @@ class ChannelPort:
             assert own is not None
             if own.identity != Identity() or not (self.settings.insecure or is_loopback(relay[0])):
                 raise
-        joined = await join(relay, self.address, call, None)
+        joined = await join(relay, self.address, call, credentials=None)
         if not self._plaintext:
             _LOG.warning(
                 "the relay at %s does not offer TLS; total-order traffic is not encrypted",
@@ -454,7 +454,10 @@ class ChannelPort:
     # ------------------------------------------------------------------ receiving
 
     def _take(self, _: ProcessId, view: memoryview, __: Instant) -> bool:
-        """Return whether the datagram was only a copy, which needs no call of `drained`."""
+        """Process a datagram from the relay.
+
+        Returns whether it was only a duplicate, which needs no call of `drained`.
+        """
         connection = self._connection
         assert connection is not None
         lost = not connection.lossless and (
@@ -478,7 +481,8 @@ class ChannelPort:
         return False
 
     def _deliver(self, connection: _Connection) -> None:
-        self._last_response_s, arrived = self._loop.time(), self._now()
+        self._last_response_s = self._loop.time()
+        arrived = self._now()
         for csn, source, routed in connection.down.ready():
             pdu = routed[read_route(routed, 0, len(routed))[1] :]
             self.last_csn = csn

@@ -51,12 +51,20 @@ class RelayEndpoint(Endpoint):
         credentials: Credentials | None,
         rejected: Counter[str],
     ) -> None:
-        """Until `listen` it only dials. Raises OSError."""
+        """Create an endpoint that accepts no connections until `listen`. Raises OSError."""
         self.on_bare: Callable[[memoryview, Address], None] = lambda *_: None
         """Called with unencrypted datagrams that are not from a peer's transport."""
         own = udp.dup()
         close_on_fork(own)
-        super().__init__(me, GroupClock(), settings, None, own, settings.offload, None)
+        super().__init__(
+            me,
+            GroupClock(),
+            settings,
+            server=None,
+            udp=own,
+            offload=settings.offload,
+            impairment=None,
+        )
         self.rejected = rejected
         self.read_all = self._udp.read_all
         self.send_bare = self._udp.send_unprotected

@@ -172,7 +172,7 @@ class GroupViews(_Registered):
         access: ZookeeperAccess | None = None,
         unanimous: bool = False,
     ) -> None:
-        """`least` is the number of members required for the first view.
+        """Prepare to take part in a group, whose first view requires `least` members.
 
         `unanimous` is the member's `TotalSettings.unanimous`.
         """

@@ -196,33 +196,33 @@ class ManagedZookeeper:
 
     @property
     def address(self) -> str:
-        """HOST:PORT it listens on, once it has started."""
+        """The HOST:PORT on which the server listens, once it has started."""
         return join_address(self.settings.host, self._port)
 
     @property
     def data(self) -> Path:
-        """Its folder: what it stores, its configuration and `zookeeper.log`."""
+        """The server's folder, with its data, its configuration and `zookeeper.log`."""
         assert self._data is not None, "the server has not started"
         return self._data
 
     @property
     def pid(self) -> int:
-        """Its process id, while it runs."""
+        """The server's process id, while it runs."""
         assert self._java is not None, "the server is not running"
         return self._java.pid
 
     @property
     def is_running(self) -> bool:
-        """Whether it has started and not ended."""
+        """Whether the server has started and not ended."""
         return self._java is not None and self._java.poll() is None
 
     def responds(self) -> bool:
-        """Whether it answers a request within a second. Blocks."""
+        """Whether the server answers a request within a second. Blocks."""
         reply = _query_conf(self.settings.host, self._port, self._probe)
         return b"dataDir=" in reply or self._lacks_leader(reply)
 
     def has_leader(self) -> bool:
-        """Whether it serves clients. Blocks."""
+        """Whether the server serves clients. Blocks."""
         return b"dataDir=" in _query_conf(self.settings.host, self._port, self._probe)
 
     def _lacks_leader(self, reply: bytes) -> bool:

@@ -32,6 +32,7 @@ _HOLE_BYTES = 512
 _LEAST = HEADER_BYTES - LENGTH_OVERHEAD
 _CHECKED = Struct(">qiibI2xi")
 """Base offset, length, epoch, magic, checksum, last offset delta."""
+_NO_FAULT = None
 
 
 class Checked(NamedTuple):
@@ -49,6 +50,10 @@ class Checked(NamedTuple):
     batches: int = 0
     is_cut: bool = False
     """Whether the limit on decompressed bytes has ended the check at `position`."""
+
+
+def _faulty(fault: str, position: int, offset: int) -> Checked:
+    return Checked(data=None, fault=fault, position=position, offset=offset)
 
 
 def checked(
@@ -76,7 +81,7 @@ def checked(
         size = len(data)
         if size < min(wanted, end - position):
             fault = f"at byte {position + size}, offset {offset}: the file ends early"
-            return Checked(None, fault, position, offset)
+            return _faulty(fault, position, offset)
         at = 0
         wanted = PIECE_BYTES
         with memoryview(data) as view:
@@ -87,7 +92,7 @@ def checked(
                     if not has_empty:
                         fault = f"no batch of offset {offset} (offset {base}, length {length})"
                         fault = f"at byte {position + at}: {fault}"
-                        return Checked(None, fault, position + at, offset)
+                        return _faulty(fault, position + at, offset)
                 batch_end = at + length + LENGTH_OVERHEAD
                 if batch_end > size:
                     wanted = max(batch_end - at, PIECE_BYTES)
@@ -98,23 +103,31 @@ def checked(
                 if epoch != epoch_now:
                     fault = f"epoch {epoch}, expected {epoch_now}"
                     fault = f"at byte {position + at}, offset {offset}: {fault}"
-                    return Checked(None, fault, position + at, offset)
+                    return _faulty(fault, position + at, offset)
                 if crc32c(view[at + CRC_FROM : batch_end]) != crc:
                     fault = f"at byte {position + at}: the batch at offset {offset} is corrupt"
-                    return Checked(None, fault, position + at, offset)
+                    return _faulty(fault, position + at, offset)
                 offset += delta + 1
                 batches += 1
                 if data[at + CRC_FROM + 1] & COMPRESSION_MASK == _ZSTD:
                     unpacked_bytes -= zstd_size_bound(view[at + HEADER_BYTES : batch_end])
                     if unpacked_bytes <= 0:
                         cut = position + batch_end
-                        return Checked(None, None, cut, offset, has_empty, batches, is_cut=True)
+                        return Checked(
+                            data=None,
+                            fault=None,
+                            position=cut,
+                            offset=offset,
+                            has_empty=has_empty,
+                            batches=batches,
+                            is_cut=True,
+                        )
                 at = batch_end
         if position + size >= end:
             whole = data if position == start else None
-            return Checked(whole, None, position + at, offset, has_empty, batches)
+            return Checked(whole, _NO_FAULT, position + at, offset, has_empty, batches)
         position += at
-    return Checked(b"", None, position, offset)
+    return Checked(data=b"", fault=None, position=position, offset=offset)
 
 
 def check_newest(

@@ -162,7 +162,7 @@ class PartitionLog:
 
     @property
     def size_bytes(self) -> int:
-        """All segments together."""
+        """The total size of all segments."""
         return sum(segment.size for segment in self._segments)
 
     @property
@@ -204,7 +204,7 @@ class PartitionLog:
 
     @property
     def segment_count(self) -> int:
-        """Including the active one."""
+        """The number of segments, including the active one."""
         return len(self._segments)
 
     def append(
@@ -564,7 +564,7 @@ class PartitionLog:
         return self._syncs_in_flight > 0
 
     def begin_sync(self, *, checkpoint: bool = True) -> SyncJob | None:
-        """Collect what is not durable yet; None when all is.  Run it, then call `end_sync`."""
+        """Return a job that syncs all unsynced data, if any. Run it, then call `end_sync`."""
         self._check_usable()
         self.flush_requested = False
         epochs = self._unsynced_epochs
@@ -678,7 +678,7 @@ class PartitionLog:
         """Remove all records and restart the log at this offset; durable on return."""
         self._check_usable()
         self.finish_swap()
-        file = self._execute_cut(offset, offset, 0, is_reset=True)
+        file = self._execute_cut(end=offset, base=offset, size=0, is_reset=True)
         self.epochs = EpochHistory()
         self.start_offset = self._stored_start.offset = offset
         self.obsolete.clear()
@@ -841,7 +841,7 @@ class PartitionLog:
             self._roll()
 
     def accept_copy(self, position: int, compacted: int, purged: int) -> None:
-        """Call before appending another replica's batches. Raises LogOutdated, StorageError."""
+        """Prepare to append another replica's batches. Raises LogOutdated, StorageError."""
         empty = self.end_offset == self._bases[0]
         self.compaction.accept_copy(position, compacted, purged, empty=empty)
 

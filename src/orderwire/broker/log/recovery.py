@@ -242,7 +242,15 @@ def _open_after_clean_stop(storage: Storage, bases: list[int], clean: CleanStop)
         return None
     active.adopt(index)
     history = ProducerHistory(clean.history)
-    return Opened(segments, 0, epochs, producers, Recovery(True, 0, 0, None), history=history)
+    recovery = Recovery(clean=True, scanned_bytes=0, cut_bytes=0, reason=None)
+    return Opened(
+        segments,
+        start_offset=0,
+        epochs=epochs,
+        producers=producers,
+        recovery=recovery,
+        history=history,
+    )
 
 
 def _recover(
@@ -358,8 +366,17 @@ def _recover(
     else:  # Its last rows may have been written by a process that died before it could sync them.
         storage.open(EPOCHS).sync()
     storage.sync_directory()
-    recovery = Recovery(False, scanned, cut, reason, damaged)
-    return Opened(segments, 0, epochs, producers, recovery, history=durable.history)
+    recovery = Recovery(
+        clean=False, scanned_bytes=scanned, cut_bytes=cut, reason=reason, damaged=damaged
+    )
+    return Opened(
+        segments,
+        start_offset=0,
+        epochs=epochs,
+        producers=producers,
+        recovery=recovery,
+        history=durable.history,
+    )
 
 
 def _producer_snapshot(storage: Storage, base: int) -> ProducerTable | None:
@@ -389,13 +406,13 @@ class _Durable:
         self.rows = {row.base_offset: row for row in checkpoint.segments}
         self.last = last
         self.end = last.next_offset
-        self.found = Scan(last.size, last.next_offset, last.newest_ms, None, index)
+        self.found = Scan(last.size, last.next_offset, last.newest_ms, reason=None, index=index)
         self.producers = producers
         self.history = ProducerHistory([*checkpoint.history, (self.end, checkpoint.producers)])
 
 
 def _check_size(file: LogFile, row: SegmentRow, *, may_have_grown: bool) -> None:
-    """What was durable must still be there.  Raises LogDamaged."""
+    """Raise LogDamaged unless a segment file still has the size that was durable."""
     if file.size < row.size or (file.size > row.size and not may_have_grown):
         raise LogDamaged(
             f"{segment_name(row.base_offset, LOG)} has {file.size} bytes; {row.size} were durable"

@@ -68,6 +68,7 @@ from orderwire.broker.wire.parts import Buffer
 from orderwire.kernel import NS_PER_MS, Instant
 from orderwire.kernel.time import earliest
 
+_NO_VALUE = 0
 ELECTIONS_MAX = 100
 """The most requests that wait for one partition's election."""
 _REPAIRING = Refused(
@@ -300,7 +301,7 @@ class Replicas:
     def _send_offline(self, topic: Topic, index: int, brokers: set[BrokerId]) -> None:
         for other in sorted(brokers.intersection(topic.replicas[index])):
             if self.disks.states.get(other) is not None:
-                self.cluster.ask(other, Question.OFFLINE, topic, index, 0, lambda _: None)
+                self.cluster.ask(other, Question.OFFLINE, topic, index, _NO_VALUE, lambda _: None)
 
     def peer_closed(self, topic_id: bytes, index: int, other: BrokerId, now: Instant) -> None:
         """Another broker's replica is offline: continue as if its process had ended."""
@@ -316,8 +317,10 @@ class Replicas:
             self._check_lanes(partition, now)
 
     def _check_lanes(self, partition: Partition, now: Instant) -> None:
-        """Clients write to every in-sync replica of a lanes partition, so even an idle leader must
-        remove one that is offline or hung."""
+        """As the leader of a lanes partition, check its in-sync replicas if one is offline or hung.
+
+        Clients write to every in-sync replica, so even an idle leader must remove such a replica.
+        """
         replica = partition.replica
         if not isinstance(replica, ActiveActiveLanes) or (leader := replica.leader) is None:
             return

@@ -158,14 +158,14 @@ class FetchPlan:
                         self._request_log_end(broker, partition, now)
 
     def join(self) -> None:
-        """Wait at every partition."""
+        """Register this fetch as waiting at each of its partitions."""
         for _, _, asked in self._topics:
             for _, partition in asked:
                 if partition is not None:
                     partition.waiting[self.request.token] = self
 
     def leave(self) -> None:
-        """Stop waiting at every partition."""
+        """Remove this fetch from the waiting requests of its partitions."""
         for _, _, asked in self._topics:
             for _, partition in asked:
                 if partition is not None:
@@ -201,7 +201,7 @@ class FetchPlan:
                 elif partition is not None and _ends_too_early(ask, partition, answer):
                     # The request still waits, because the high watermark usually catches up soon.
                     error = ErrorCode.NOT_LEADER_OR_FOLLOWER
-                    answer = PartitionData(ask.partition, error, -1, records=b"")
+                    answer = failed_partition(ask, error)
                     needs_delay = True
                 elif answer.records:
                     size = len(answer.records)
@@ -262,17 +262,17 @@ class FetchPlan:
             error = ErrorCode.TOPIC_AUTHORIZATION_FAILED
             if self.request.version >= _BY_ID_FROM:
                 error = unseen_topic(broker, self.request, topic)
-            return PartitionData(ask.partition, error, -1, records=b"")
+            return failed_partition(ask, error)
         if partition is None or not broker.has(partition):
             error = broker.missing(topic, ask.partition)
             if partition is None and not topic and self.request.version >= _BY_ID_FROM:
                 error = ErrorCode.UNKNOWN_TOPIC_ID
-            return PartitionData(ask.partition, error, -1, records=b"")
+            return failed_partition(ask, error)
         log = partition.log
         end = self._ends.get(partition)
         error = _position_error(broker, ask, partition, end, at_deadline=at_deadline)
         if error is not ErrorCode.NONE:
-            return PartitionData(ask.partition, error, -1, records=b"")
+            return failed_partition(ask, error)
         high = partition.high_watermark
         stable = committed_end(log, high)
         committed = self.request.body.isolation_level == READ_COMMITTED
@@ -280,7 +280,7 @@ class FetchPlan:
         if committed and has_doubts(log):
             certain = committed_limit(log, ask.fetch_offset, high)
             if isinstance(certain, Refused):
-                return PartitionData(ask.partition, certain.error, -1, records=b"")
+                return failed_partition(ask, certain.error)
             upper = certain
         records: Part = b""
         read_replica = self._read_replicas.get(partition, -1)
@@ -297,7 +297,7 @@ class FetchPlan:
             except StorageError as failure:
                 read = Refused(ErrorCode.KAFKA_STORAGE_ERROR, str(failure))
             if isinstance(read, Refused):
-                return PartitionData(ask.partition, read.error, -1, records=b"")
+                return failed_partition(ask, read.error)
             if first or len(read) <= limit:
                 records = read
         return PartitionData(
@@ -312,6 +312,11 @@ class FetchPlan:
             preferred_read_replica=read_replica,
             records=records,
         )
+
+
+def failed_partition(ask: FetchPartition, error: int) -> PartitionData:
+    """Return a partition's response with this error code, and no records."""
+    return PartitionData(ask.partition, error, high_watermark=-1, records=b"")
 
 
 def _ends_too_early(ask: FetchPartition, partition: Partition, answer: PartitionData) -> bool:

@@ -72,9 +72,9 @@ def _offset_at(
         return ListOffsetsPartitionResponse(index, error)
     log = partition.log
     if ask.timestamp in (EARLIEST, EARLIEST_LOCAL):
-        return _found(partition, -1, log.start_offset)
+        return _found(partition, timestamp_ms=-1, offset=log.start_offset)
     if ask.timestamp == LATEST_TIERED:
-        return _timed(partition, None, 0)
+        return _timed(partition, at=None, end=0)
     replicas = broker.replicas
     if partition.high_watermark_may_be_stale or (
         replicas is not None and not replicas.is_confirmed(partition)
@@ -86,7 +86,7 @@ def _offset_at(
     if isolation_level == READ_COMMITTED:
         end = committed_end(log, end)
     if ask.timestamp == LATEST:
-        return _found(partition, -1, end)
+        return _found(partition, timestamp_ms=-1, offset=end)
     if ask.timestamp < 0 and ask.timestamp != MAX_TIMESTAMP:
         return ListOffsetsPartitionResponse(index, ErrorCode.UNSUPPORTED_VERSION)
     try:
@@ -105,7 +105,9 @@ def _offset_at(
 
 def _timed(partition: Partition, at: TimedOffset | None, end: int) -> ListOffsetsPartitionResponse:
     if at is None or at.offset >= end:
-        return ListOffsetsPartitionResponse(partition.index, ErrorCode.NONE, -1, -1, -1)
+        return ListOffsetsPartitionResponse(
+            partition.index, ErrorCode.NONE, timestamp=-1, offset=-1, leader_epoch=-1
+        )
     return _found(partition, at.timestamp, at.offset)
 
 
@@ -191,7 +193,9 @@ def delete_records(broker: BrokerState, request: Request, now: Instant) -> Reply
             if refusal is None:
                 result = DeleteRecordsPartitionResult(index, starts[name, index])
             else:
-                result = DeleteRecordsPartitionResult(index, -1, refusal.error)
+                result = DeleteRecordsPartitionResult(
+                    index, low_watermark=-1, error_code=refusal.error
+                )
             found.setdefault(name, []).append(result)
         return DeleteRecordsResponse(
             topics=[DeleteRecordsTopicResult(name, some) for name, some in found.items()]

@@ -57,6 +57,8 @@ _TOO_EARLY = Refused(
     "an earlier batch of this producer could not be written to disk; retry that batch first",
 )
 _FENCED = Refused(ErrorCode.POLICY_VIOLATION, "another member of the group appends this stream")
+_NO_OFFSET = -1
+"""The base offset in a response with an error."""
 _CLIENT_ID_AT = 10
 """The position of the client id: after the key, version, correlation id and its own length."""
 
@@ -106,16 +108,18 @@ def produce(
         for data in topic.partition_data:
             partition = broker.partition(name, data.index)
             if request_error is not ErrorCode.NONE or missing in FORBIDDEN:
-                answer = PartitionProduceResponse(data.index, request_error or missing, -1)
+                answer = PartitionProduceResponse(data.index, request_error or missing, _NO_OFFSET)
             elif partition is None:
                 error = missing or broker.missing(name, data.index)
                 if broker.replicas is not None or broker.exists(name, data.index):
                     known = broker.topics.get(name)
                     of = known.topic_id if known else bytes(topic.topic_id) if by_id else name
                     broker.refused.absent(of, data.index, data.records)
-                answer = PartitionProduceResponse(data.index, error, -1)
+                answer = PartitionProduceResponse(data.index, error, _NO_OFFSET)
             elif partition.topic in INTERNAL_TOPICS and partition.of.is_internal:
-                answer = PartitionProduceResponse(data.index, ErrorCode.INVALID_TOPIC_EXCEPTION, -1)
+                answer = PartitionProduceResponse(
+                    data.index, ErrorCode.INVALID_TOPIC_EXCEPTION, _NO_OFFSET
+                )
             elif unconverted and (name, data.index) in unconverted:
                 answer = produced(partition, unconverted[name, data.index], now)
             elif not broker.fences.admits(name, data.records, now):
@@ -176,7 +180,10 @@ def _topic_name(
 
 
 def _is_idempotent(topic: TopicProduceData) -> bool:
-    """Such a producer must learn that its topic was deleted, to recreate it with its settings."""
+    """Whether a topic's records come from an idempotent producer.
+
+    Such a producer must learn that its topic was deleted, to recreate it with its settings.
+    """
     for partition in topic.partition_data:
         records = partition.records
         if isinstance(records, Buffer) and len(records) >= HEADER_BYTES:
@@ -243,7 +250,7 @@ def _append(
 ) -> PartitionProduceResponse:
     if data.records is None or len(data.records) == 0:
         return PartitionProduceResponse(
-            data.index, ErrorCode.INVALID_RECORD, -1, error_message="no record batch"
+            data.index, ErrorCode.INVALID_RECORD, _NO_OFFSET, error_message="no record batch"
         )
     assert isinstance(data.records, memoryview)
     return produced(partition, _store(broker, partition, data.records, now), now)

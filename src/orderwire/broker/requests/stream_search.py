@@ -13,7 +13,7 @@ from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.log.empty import SPAN_MAX, empty_batch
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replies import Outcome, Reply, Request
-from orderwire.broker.requests.fetch import FetchPlan, fetch
+from orderwire.broker.requests.fetch import FetchPlan, failed_partition, fetch
 from orderwire.broker.requests.permission import Operation, may_topic
 from orderwire.broker.state import BrokerState
 from orderwire.broker.stream_fences import matching_records
@@ -64,7 +64,14 @@ class _Scan:
             for stream, record in matching_records(view, at, header, streams):
                 if record.offset >= self.start:
                     batch = build_batch(
-                        [Record(None, None, record.timestamp, record.headers[:1])],
+                        [
+                            Record(
+                                value=None,
+                                key=None,
+                                timestamp=record.timestamp,
+                                headers=record.headers[:1],
+                            )
+                        ],
                         base_offset=record.offset,
                         leader_epoch=header.leader_epoch,
                     )
@@ -84,7 +91,7 @@ class _Scan:
 
 
 class StreamSearch(FetchPlan):
-    """Reads as a fetch does, with the same permissions and errors."""
+    """A search request, which reads as a fetch does, with the same permissions and errors."""
 
     def __init__(
         self,
@@ -102,7 +109,7 @@ class StreamSearch(FetchPlan):
         self._scans: dict[tuple[str, int], _Scan] = {}
 
     def _redirect(self, broker: BrokerState, now: Instant) -> None:
-        """Stay at the leader, which has the claims."""
+        """Do not redirect the client: the leader has the claims."""
 
     def step(self, now: Instant) -> Reply | None:
         """Search further, and return the response once it is due."""
@@ -140,7 +147,7 @@ class StreamSearch(FetchPlan):
             except RemoteProtocolError:
                 error = ErrorCode.CORRUPT_MESSAGE
         if error:
-            scan.failure = PartitionData(ask.partition, error, -1, records=b"")
+            scan.failure = failed_partition(ask, error)
         return False
 
     def _claim(self, partition: Partition, now: Instant) -> bool:
@@ -177,8 +184,8 @@ class StreamSearch(FetchPlan):
     ) -> PartitionData:
         """Return the result for one partition."""
         if (scan := self._scans.get((topic, ask.partition))) is None:  # its turn has not come
-            return PartitionData(ask.partition, ErrorCode.OFFSET_NOT_AVAILABLE, -1, records=b"")
+            return failed_partition(ask, ErrorCode.OFFSET_NOT_AVAILABLE)
         if scan.failure is not None:
             return scan.failure
-        answer = super()._read(broker, topic, ask, partition, 0, first=False, at_deadline=True)
+        answer = super()._read(broker, topic, ask, partition, left=0, first=False, at_deadline=True)
         return answer if answer.error_code else replace(answer, records=scan.result())

@@ -125,7 +125,10 @@ def _bounded(unpack: Callable[[Buffer, bytearray], int], data: Buffer, limit: in
 
 
 def _lz4_frame(data: bytes, level: int | None) -> bytes:
-    """Java needs independent blocks, and lz4js misreads the block checksums of cramjam's frames."""
+    """Compress to an LZ4 frame with independent blocks and no checksums.
+
+    Java needs independent blocks, and lz4js misreads the block checksums of cramjam's frames.
+    """
     compressor = cramjam.lz4.Compressor(level, content_checksum=False, block_linked=False)
     compressor.compress(data)
     frame = bytes(compressor.finish())
@@ -149,7 +152,7 @@ def _snappy_frames(data: bytes) -> bytes:
 
 def _snappy(data: Buffer, limit: int) -> bytes:
     if bytes(data[:8]) != _XERIAL_MAGIC:
-        return _snappy_block(bytes(data), 0, limit)
+        return _snappy_block(bytes(data), used=0, limit=limit)
     parts = []
     total = 0
     at = len(_XERIAL)

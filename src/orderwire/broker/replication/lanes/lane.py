@@ -44,8 +44,10 @@ class Lane:
     """The lane's segment files. All calls come from one thread."""
 
     def __init__(self, storage: Storage, ordered: int, segment_bytes: int = SEGMENT_BYTES) -> None:
-        """Open the lane, which is already ordered below `ordered`. Raises StorageError. A torn tail
-        is truncated, together with any later segments of the same stay."""
+        """Open the lane, which is already ordered below `ordered`. Raises StorageError.
+
+        A torn tail is truncated, together with any later segments of the same stay.
+        """
         self._storage = storage
         self._segment_bytes = segment_bytes
         self._segments: list[_Segment] = []
@@ -91,9 +93,11 @@ class Lane:
         return pending
 
     def back_to(self, ordered: int) -> None:
-        """Verify the bytes above `ordered`, and truncate each stay at its first corrupt batch. The
-        current stay is verified only when read, because peers may be waiting for its bytes. Raises
-        StorageError."""
+        """Verify the bytes above `ordered`, and truncate each stay at its first corrupt batch.
+
+        The current stay is verified only when read, because peers may be waiting for its bytes.
+        Raises StorageError.
+        """
         self._cache.clear()
         self._cache_bytes = 0
         torn_stay = -1
