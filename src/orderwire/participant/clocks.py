@@ -47,7 +47,7 @@ class ClockUser(Protocol):
 
     @property
     def has_timestamps(self) -> bool:
-        """Whether it has used the group time, which must then never go back."""
+        """Whether the domain has used the group time, which must then never go back."""
         ...
 
     def clock_stepped(self, by_ns: int) -> None:
@@ -71,7 +71,10 @@ class Clocks:
         clock_id: int | None = None,
         wall_time: WallTime | None = None,
     ) -> None:
-        """`wall_time` is one that is already in use. Its clock continues without going back."""
+        """Set up the group time on an endpoint.
+
+        Pass a `wall_time` that is already in use, so that its clock continues without going back.
+        """
         self.wall_time = wall_time or WallTime(AdjustedClock(endpoint.clock), tuple, trusted=False)
         self.wall_time.use_peers(self._peer_walls, trusted=trusted)
         self.clock = cast(AdjustedClock, self.wall_time.clock)
@@ -108,7 +111,7 @@ class Clocks:
         if lifetime_ns is not None:
             self._lifetimes_ns.add(lifetime_ns)
         for peer in self._peers:
-            user.peer_changed(peer, True)
+            user.peer_changed(peer, reachable=True)
 
     def connected(self, peer: ProcessId) -> None:
         """Send the first reading. It must precede matching, so that no message is sent sooner."""
@@ -124,7 +127,7 @@ class Clocks:
         self._sync.disconnected(peer)
         if self._peers.pop(peer, None) is not None:
             for user in self._users:
-                user.peer_changed(peer, False)
+                user.peer_changed(peer, reachable=False)
 
     def receive(self, peer: ProcessId, data: memoryview) -> None:
         """Process a control message that starts with the prefix. Raises RemoteProtocolError."""
@@ -141,7 +144,7 @@ class Clocks:
         if peer not in self._peers:
             self._peers[peer] = _Reported(trusted=reading.trusted)
             for user in self._users:
-                user.peer_changed(peer, True)
+                user.peer_changed(peer, reachable=True)
             self._arm()
         self.has_synced = True
         if not reading.replies:

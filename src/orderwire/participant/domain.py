@@ -87,11 +87,13 @@ RECOVERY_NS = NS_PER_S // 2
 CONTROL_BYTES = 512
 """The part of a PDU that a burst leaves for control information; an eighth of a small one."""
 
-SAMPLE_NS, CROWDED_SAMPLE_NS = 250, 10_000
-"""Time that each delivered sample takes from the socket's turn, and the same for a lagging reader.
+SAMPLE_NS = 250
+"""Time that each delivered sample takes from the socket's turn.
 
 Samples arrive much faster than they are consumed. Left in the socket, they slow their writer down.
 """
+CROWDED_SAMPLE_NS = 10_000
+"""Replaces `SAMPLE_NS` for a lagging reader."""
 
 
 def channel_number(key: str) -> int:
@@ -144,7 +146,12 @@ class Domain(TopicDomain):
         self.channel.is_in_use = matching.shares_topics
         self.channel.on_failed = self._peer_failed
         self.coalescer = self._bursts = Coalescer(
-            self, self.channel, None, clocks.clock, self._lifetime_ns, me
+            self,
+            self.channel,
+            upcoming=None,
+            clock=clocks.clock,
+            lifetime_ns=self._lifetime_ns,
+            me=me,
         )
         self._bursts.mixes = True
         self._former_host: Host[OrderingCommand, Any, OrderingIndication] | None = None
@@ -314,7 +321,7 @@ class Domain(TopicDomain):
 
     def _peer_failed(self, peer: ProcessId) -> None:
         self.matching.failed(peer, self.key)
-        self.peer_changed(peer, False)
+        self.peer_changed(peer, reachable=False)
 
     def add_reader(self, reader: Reader) -> None:
         """Match a new reader."""
@@ -353,7 +360,11 @@ class Domain(TopicDomain):
         return counters
 
     def excused(self) -> Counter[str]:
-        """Also include what did not reach members that have read only persistent topics."""
+        """Return the part of each counter that only concerns readers that recover by themselves.
+
+        It also includes the messages that did not reach members that have read only persistent
+        topics.
+        """
         matching = self.matching
         for peer in self.channel.peers if self.key in matching.logged_domains else ():
             link = self.channel.counters(peer)
@@ -640,7 +651,11 @@ class Domain(TopicDomain):
     def _account_unrouted(
         self, source: ProcessId, unrouted: Mapping[bytes, int], *, is_former: bool
     ) -> None:
-        """Samples without a route are a hole, unless no reader wants them."""
+        """Account for samples that have no route, so that they do not count as a hole.
+
+        This applies to a former incarnation's samples, and to those that no reader wants. The
+        others are a hole.
+        """
         for field, samples in unrouted.items():
             if is_former or not self.matching.table.is_wanted(source, self.key, field):
                 self.holes.account(source, samples)
@@ -738,9 +753,9 @@ class Domain(TopicDomain):
             self.holes.account(source, samples)
         if former is None:
             routes = self._routes.get(source, {})
-            return self._mark_gap(source, self._source(source), routes, samples, 0)
+            return self._mark_gap(source, self._source(source), routes, samples, stamp=0)
         sender = Source(former.name, former.incarnation)
-        return self._mark_gap(source, sender, former.routes, samples, 0)
+        return self._mark_gap(source, sender, former.routes, samples, stamp=0)
 
     def _source(self, member: ProcessId) -> Source:
         return Source(self.members[member], self.incarnation_of(member))

@@ -10,6 +10,8 @@ from orderwire.persistence.samples import Envelope, decode_headers, encode_heade
 KEY_BYTES_MAX = 4_096
 HEADERS_BYTES_MAX = 16_384
 """Limit of one sample's encoded headers."""
+_NO_NUMBER = 0
+_NO_STAMP = 0
 
 Key: TypeAlias = bytes | str | None
 HeaderValues: TypeAlias = Mapping[str, bytes | str] | None
@@ -27,9 +29,9 @@ def pack_envelopes(envelopes: Iterable[Envelope], room: int) -> list[tuple[bytes
     for each in envelopes:
         if not builder.samples or not builder.fits(1, each.size + len(each.meta or b"")):
             finish()
-            builder.start(0, 0, room)
+            builder.start(_NO_NUMBER, _NO_STAMP, room)
         headers = encode_headers(each.headers) if each.headers else None
-        builder.add(b"", each.data, each.key, headers, each.meta, 0, builder.samples > 0)
+        builder.add(b"", each.data, each.key, headers, each.meta, _NO_STAMP, builder.samples > 0)
     finish()
     return messages
 

@@ -561,7 +561,10 @@ class Reader(CallbackRunner):
         return self._gate is not None
 
     def _add_gate(self, withdrawn_ns: int) -> Gate:
-        """Check arriving samples, because writers may have skipped this member since that time."""
+        """Add a gate that checks arriving samples.
+
+        Writers may have skipped this member since `withdrawn_ns`.
+        """
         opened_ns = (self._parent or self)._opened_ns
         estimate_ns = min(opened_ns, (withdrawn_ns + opened_ns) // 2)
         self._gate = Gate(self, self._domain.order, self._clock, estimate_ns)
@@ -577,7 +580,7 @@ class Reader(CallbackRunner):
                 del vars(self)["put"]
 
     def _put_checked(self, samples: Sequence[Sample]) -> None:
-        """Takes the place of `put` while the reader has a gate or a deadline."""
+        """Queue samples in place of `put`, while the reader has a gate or a deadline."""
         if self._gate is None:
             self._pass(samples)
         else:
@@ -717,7 +720,10 @@ class Reader(CallbackRunner):
 
     @staticmethod
     def _sweep(reference: "weakref.ref[Reader]", delivered: int) -> None:
-        """Continue while samples arrive, so that none of them has to arm the timer."""
+        """Drop a reader's expired samples, and schedule the next sweep.
+
+        Sweeps continue while samples arrive, so that no sample has to arm the timer.
+        """
         if (reader := reference()) is not None:
             reader.expire()
             reader._needs_sweep = True

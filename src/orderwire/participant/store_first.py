@@ -43,7 +43,10 @@ class Recorder:
     """
 
     def __init__(self, template: Participant, order: Order) -> None:
-        """`template` supplies the name, the permissions and the log. It is never opened."""
+        """Create a recorder with the name, the permissions and the log of `template`.
+
+        That participant is never opened.
+        """
         self.name = template.name
         self.participant: Participant | None = None
         self.on_move: Callable[[], None] = lambda: None
@@ -81,7 +84,10 @@ class Recorder:
             participant._discovery = replace(settings, discovery=brief)
 
     def attach(self, participant: Participant) -> None:
-        """Deliver live through such a participant, which is open and has no endpoints yet."""
+        """Deliver live through a participant that was passed to `lend_to`.
+
+        It must be open, and have no endpoints yet.
+        """
         offline = self._offline
         domain = participant._opened_domains().of(offline.order)
         domain.past = offline.past

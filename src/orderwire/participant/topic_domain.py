@@ -45,7 +45,7 @@ class TopicDomain(ABC):
         clock: GroupClock,
         matching: Matching,
     ) -> None:
-        """`members` are the names by id."""
+        """Create a domain without endpoints. `members` are the names by id."""
         self.order = order
         self.key = order.key
         self.members = members

@@ -30,6 +30,9 @@ T = TypeVar("T")
 
 RETRY_PAUSE_S = 0.001
 """Avoids spinning when the send buffer has space, but too little for a batch."""
+_NOT_A_GUEST = None
+"""The `loop` argument of a write that is made on the event loop itself."""
+_NO_KEYS = None
 
 
 class WriterDomain(Protocol):
@@ -156,11 +159,11 @@ class Writer(WriterBase):
                 caller is in another thread (see `write_threadsafe`) or a forked child.
         """
         try:
-            return self._write(data, key, headers, lifetime_ms, None)
+            return self._write(data, key, headers, lifetime_ms, _NOT_A_GUEST)
         except BufferFullError as error:
             raise error.with_traceback(None) from None  # its frames would keep `data` in a cycle
         except LoopBlockedError:
-            envelopes = self._batch((data,), key, headers, None)
+            envelopes = self._batch((data,), key, headers, _NO_KEYS)
         self._queue(Batch(self, envelopes, self._own_lifetime_ns(lifetime_ms)))
         return None
 
@@ -193,7 +196,7 @@ class Writer(WriterBase):
             LocalProtocolError: As for `write`, or the caller is on the event loop.
         """
         self._owner.require_guest()
-        envelopes = self._batch((data,), key, headers, None)
+        envelopes = self._batch((data,), key, headers, _NO_KEYS)
         written = self._send_from_thread(envelopes, lifetime_ms, timeout_s)
         return written[0] if written else None
 

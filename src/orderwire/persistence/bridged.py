@@ -25,9 +25,13 @@ NUMBER_PATTERN = rf"^[0-9a-f]{{{PUBLISHER_DIGITS}}}:[0-9]{{1,18}}$"
 """The valid values of a `time_header` and a `number_header`. Their integers fit 63 bits."""
 RETAINED = ""
 """Stands in for the publisher of retained messages."""
-REPLAYED, SUPERSEDED = b"1", b"superseded"
-"""The values of a `replay_header`. A superseded value was recorded before its topic's latest one,
-and may come from a server that has crashed, so it replaces no current value."""
+REPLAYED = b"1"
+"""The ordinary value of a `replay_header`."""
+SUPERSEDED = b"superseded"
+"""The value of a `replay_header` for a value that was recorded before its topic's latest one.
+
+Such a value may come from a server that has crashed, so it replaces no current value.
+"""
 _EXPIRING = "rosout"
 """ROS 2's log is transient-local, but its messages have a lifespan of seconds."""
 _WRITER_BYTES_MAX = 64
@@ -65,7 +69,7 @@ class System(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def scheme(self) -> str:
-        """How its entries in the header `VIA` begin."""
+        """The prefix of this system's entries in the header `VIA`."""
         return f"{self.name}://"
 
 

@@ -12,7 +12,9 @@ _NAME = re.compile(r"bonds?|(.*_)?((heart_?)?beats?|(keep)?alive|liveness|liveli
 
 
 def is_heartbeat(topic: str, type_name: str, *, also_writes: bool) -> bool:
-    """Return whether a node's input is one. A watchdog, which only reads it, has a real input.
+    """Return whether a node's input is a shared heartbeat.
+
+    A watchdog, which only reads the heartbeat, has a real input.
 
     `type_name` is spelled as in DDS or ROS 2, and is empty if it is unknown.
     """

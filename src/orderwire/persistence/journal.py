@@ -29,7 +29,10 @@ class _Run(msgspec.Struct, gc=False):
 
 
 class _Log(msgspec.Struct):
-    """What all pages share. A live sample may be released before any of it is known."""
+    """The facts about the log that all pages of a journal share.
+
+    A live sample may be released before any of them is known.
+    """
 
     pattern: str
     since: int | None
@@ -50,7 +53,10 @@ class _Snapshot(msgspec.Struct, frozen=True):
 
 
 class Page(msgspec.Struct, dict=True, eq=False):
-    """It declares no fields, so that printing or serializing a sample omits its contents."""
+    """A snapshot of a reader's position, and the runs of samples that were released after it.
+
+    It declares no fields, so that printing or serializing a sample omits its contents.
+    """
 
     def begin(self, log: _Log, snapshot: _Snapshot) -> "Page":
         """Initialize the page and return it."""
@@ -105,7 +111,7 @@ class Journal:
         self.page = Page().begin(self._log, _Snapshot())
         self.space = 0
         """Samples until `turn_page` is due."""
-        self._run = _Run(0, 0, 0)
+        self._run = _Run(stream=0, first=0, last=0)
         self._inherited: dict[int, Mark] = {}
         self._ends: dict[int, dict[Partition, int]] = {}
         """Stream → offsets that all its consumed records precede."""
@@ -113,7 +119,13 @@ class Journal:
     def add_partition(self, kafka_topic: str, number: int, partition: Partition) -> None:
         """Include a partition before any of its records is released."""
         self._log.starts[partition.plain] = PartitionStart(
-            kafka_topic, number, "", partition.start, 0, partition.first_end, {}
+            kafka_topic,
+            number,
+            topic_id="",
+            offset=partition.start,
+            plain=0,
+            first_end=partition.first_end,
+            epochs={},
         )
         self.end_page()
 
@@ -169,7 +181,7 @@ class Journal:
         snapshot = _Snapshot(partitions, len(offsets), marks, is_partial, merge.lost_causes())
         self.page = Page().begin(self._log, snapshot)
         self.space = max(PAGE_SAMPLES, len(marks), len(partitions))
-        self._run = _Run(0, 0, 0)
+        self._run = _Run(stream=0, first=0, last=0)
 
     def _update_logged(self, marks: dict[int, Mark]) -> None:
         merge = self._merge
@@ -178,7 +190,7 @@ class Journal:
             if is_logged and not ahead:
                 continue
             if merge.has_examined(stream, sequence):
-                marks[stream] = Mark(sequence, 0, True)
+                marks[stream] = Mark(sequence, ahead=0, is_logged=True)
                 self._ends[stream] = scanned
             else:
                 unseen = max(0, sequence - merge.logged.get(stream, 0))
@@ -209,5 +221,5 @@ def _marks_after(before: Mapping[int, Mark], runs: Iterable[_Run]) -> dict[int, 
     marks = dict(before)
     for stream, (sequence, ahead) in newest.items():
         marks.pop(stream, None)
-        marks[stream] = Mark(sequence, ahead, False)
+        marks[stream] = Mark(sequence, ahead, is_logged=False)
     return marks

@@ -77,7 +77,10 @@ class RecordHeader(msgspec.Struct, array_like=True, gc=False):
     """Index within that message."""
 
     def belongs(self, kafka_topic: str, partition: int) -> bool:
-        """Whether its writer can have appended it there. Otherwise it is a plain record."""
+        """Whether the record's writer can have appended it to this partition.
+
+        Otherwise it is a plain record.
+        """
         return self.kafka_topic == kafka_topic and (partition == PARTITION or self.version != 1)
 
 

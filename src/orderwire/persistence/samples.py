@@ -10,6 +10,8 @@ TAG = ord("P")
 FIXED = struct.Struct("<BQQq")
 """The start of a persistent sample's `Envelope.meta`: `TAG`, stream, sequence number and the
 previous sample's timestamp. Any causes follow."""
+NO_RANK = 0
+"""The `Kept.rank` of a sample that is only passed to the log."""
 
 encode_headers = msgspec.msgpack.Encoder().encode
 decode_headers = msgspec.msgpack.Decoder(dict[str, bytes]).decode

@@ -83,7 +83,11 @@ class LogSchemas:
             return None
         if (schema_id := reference_of(value)) is not None:
             return self.get(schema_id)
-        return ARRAY if value == ARRAY_SCHEMA else Schema("", "json", "jsonschema", bytes(value))
+        if value == ARRAY_SCHEMA:
+            return ARRAY
+        return Schema(
+            name="", encoding="json", schema_encoding="jsonschema", definition=bytes(value)
+        )
 
     def needs_request(self, schema_id: str) -> bool:
         """Return whether `get` would contact the brokers."""
@@ -100,7 +104,7 @@ class LogSchemas:
         return self.known.get(schema_id)
 
     def load(self, schema_ids: Iterable[str]) -> None:
-        """Read the schemas topics until these are known. Raises `SchemaError`."""
+        """Read the schemas topics until these schemas are known. Raises `SchemaError`."""
         with optional_imports():
             import confluent_kafka as kafka
 

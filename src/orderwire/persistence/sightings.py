@@ -55,7 +55,10 @@ class Sightings:
                 table.pop(stream, None)
 
     def needed(self, marks: Mapping[int, int], offsets: Mapping[Partition, int]) -> Needed:
-        """Select among the marks of a Kafka topic, given the offsets of all its partitions."""
+        """Return the streams of a Kafka topic whose marks a position must keep.
+
+        `offsets` has all partitions of that topic.
+        """
         unlogged = [
             stream
             for stream, mark in marks.items()

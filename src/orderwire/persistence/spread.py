@@ -111,7 +111,10 @@ class SpreadStream:
         return sequence <= max(self._complete, self.settled)
 
     def lacks_predecessors(self, entry: Entry) -> bool:
-        """Whether it is proven that no partition has, or will get, a record before this first."""
+        """Whether it is proven that no partition has, or will get, a record before `entry`.
+
+        `entry` is the stream's first waiting record.
+        """
         if entry.spread is None or entry.sequence <= self._complete:
             return True
         used = entry.spread.partitions

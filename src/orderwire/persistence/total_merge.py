@@ -148,7 +148,7 @@ class TotalMerge(Merge):
         return super()._examine(partition, entry)
 
     def _repeats_omitted_stream(self, entry: Entry) -> bool:
-        """Whether both its time and its causes place a record before the token or position."""
+        """Whether a record precedes the token or position, by both its time and its causes."""
         if self._resumed_at is None or entry.stamp >= self._resumed_at - OVERTAKEN_NS:
             return False
         if not entry.causes:  # a pattern may also match topics of another order
@@ -175,7 +175,10 @@ class TotalMerge(Merge):
         return at == 0
 
     def _follows_former(self, first: Entry) -> bool:
-        """The log's order matters only for a record that begins an incarnation of the group."""
+        """Whether a stream's first record must wait for its writer's previous incarnation.
+
+        The log's order matters only for a record that begins an incarnation of the group.
+        """
         causes = (cause for held in self._held.values() for cause in held.entries[0].causes)
         begins_group = first.sequence == 1 and not first.causes
         return begins_group and all(each.stream != first.stream for each in causes)
@@ -295,7 +298,17 @@ class TotalMerge(Merge):
             self.missing += count
         offset = self.low_water(home)
         self._out.append(
-            Entry(stream, first, absent.topic, effect.source, absent.stamp, (), 0, offset, hole)
+            Entry(
+                stream,
+                first,
+                absent.topic,
+                effect.source,
+                absent.stamp,
+                causes=(),
+                size=0,
+                offset=offset,
+                sample=hole,
+            )
         )
         self.resume(stream, absent.sequence, absent.topic)
         self._offsets[stream] = offset

@@ -29,7 +29,8 @@ _COMPILED = why_interpreted() is None
 RUN_SAMPLES_MAX = 16
 """Samples between two readings of the clock, while callbacks return quickly."""
 RUN_NS = 50 * NS_PER_US
-BACKLOG_SAMPLES, BACKLOG_BYTES = 1_024, 16 << 20
+BACKLOG_SAMPLES = 1_024
+BACKLOG_BYTES = 16 << 20
 """Input never pauses for a queue below both sizes, whose owner wants only the latest samples."""
 
 
@@ -232,7 +233,10 @@ class ReaderBase:
         return sample
 
     def _is_expired(self, sample: Sample, elapsed: int) -> bool:
-        """`elapsed` is the monotonic clock, or 0 if it has not been read."""
+        """Whether a sample's lifetime has passed.
+
+        `elapsed` is the monotonic clock, or 0 if it has not been read.
+        """
         if self._lifetime_ns is None:
             return False
         own_ns = sample.lifetime_ns

@@ -3,6 +3,7 @@ cimport cython
 from orderwire.participant.bursts.sending cimport Coalescer, OutletState
 
 cdef Py_ssize_t _DATA_BYTES_MAX, _LARGE_BYTES
+cdef object _NO_META, _NO_KEYS
 
 cdef class WriterBase:
     cdef public object _owner, _tap, _send_one

@@ -23,6 +23,8 @@ from orderwire.persistence.samples import Envelope, decode_headers, encode_heade
 DATA_BYTES_MAX = _DATA_BYTES_MAX = 64 << 20
 """Maximum payload size, 64 MiB."""
 _LARGE_BYTES = LARGE_BYTES
+_NO_META = None
+_NO_KEYS = None
 
 Data = bytes | memoryview
 
@@ -137,7 +139,7 @@ class WriterBase:
             return None
         self._inside.add(me)
         try:
-            return coalescer.send_directly(self._state, data, key, headers, None)
+            return coalescer.send_directly(self._state, data, key, headers, _NO_META)
         finally:
             self._inside.discard(me)
 
@@ -152,7 +154,7 @@ class WriterBase:
         self, data: Data, key: bytes | None, headers: bytes | None, lifetime_ns: int | None
     ) -> Written | None:
         if self._coalescer is not None:
-            written = self._coalescer.write(self._state, data, key, headers, None, lifetime_ns)
+            written = self._coalescer.write(self._state, data, key, headers, _NO_META, lifetime_ns)
         elif self._send_one is not None:
             payload = data if type(data) is bytes else bytes(data)
             written = self._send_one(payload, key, headers, lifetime_ns)
@@ -225,7 +227,7 @@ class BlockingWriter:
             return self._writer._write(data, key, headers, lifetime_ms, self._loop)
         except (BufferFullError, LoopBlockedError) as error:
             blocked = blocked_by(error)
-        envelopes = self._writer._batch((data,), key, headers, None)
+        envelopes = self._writer._batch((data,), key, headers, _NO_KEYS)
         written = self._writer._send_from_thread(envelopes, lifetime_ms, timeout_s, blocked)
         return written[0] if written else None
 

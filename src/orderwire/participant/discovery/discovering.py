@@ -77,7 +77,8 @@ if TYPE_CHECKING:
 
 _LOG = logging.getLogger(__name__)
 
-LOOK_PAUSES, CHANGE_PAUSE_S = announcer.PAUSE_FACTOR, announcer.CHANGE_PAUSE_S  # Released names.
+LOOK_PAUSES = announcer.PAUSE_FACTOR  # A released name.
+CHANGE_PAUSE_S = announcer.CHANGE_PAUSE_S  # A released name.
 UNFOLDED_BYTES_MAX = 16 << 10
 """Peers' MAPs below this size keep their deltas, which saves re-encoding them."""
 
@@ -100,7 +101,10 @@ class Discovering:
         failed: Callable[[str], None],
         traced: bool = False,
     ) -> None:
-        """With `traced`, events are buffered until `trace` supplies a sink."""
+        """Prepare to join a discovery domain.
+
+        With `traced`, events are buffered until `trace` supplies a sink.
+        """
         self._name = name
         self._settings = settings
         self._failed = failed

@@ -36,7 +36,9 @@ CREDIT_PER_WORK = 16
 CREDIT_MAX_S = 1.0
 """Longer pauses earn credit, with which a writer may catch up after a delay."""
 BURST_BYTES_MAX = 256 << 20
-SCORE_MIN, SCORE_PACED, SCORE_MAX = -8, 2, 8
+SCORE_MIN = -8
+SCORE_PACED = 2
+SCORE_MAX = 8
 """A burst that its pause and the credit cover adds to the score, and any other subtracts 2."""
 
 

@@ -121,7 +121,7 @@ class AgreedOrder:
             self._others_early = merged(self._others_early, unordered)
 
     def keep(self, members: Collection[ProcessId]) -> None:
-        """Stop waiting for all other members."""
+        """Stop waiting for the handover of every member that is not in `members`."""
         self.awaited.intersection_update(members)
         self._parts = {key: each for key, each in self._parts.items() if key in members}
 
@@ -129,7 +129,9 @@ class AgreedOrder:
         """Complete the handover. The early samples must be delivered next."""
         self._past.update((*self._inherited, *self._others_early))
         self.complete = self.is_founded = True
-        self._inherited, self._others_early, self.early = (), (), Past()
+        self._inherited = ()
+        self._others_early = ()
+        self.early = Past()
 
     def causes_of(self, stream: int) -> tuple[Cause, ...]:
         """Return the causes of a stream's next sample."""

@@ -46,7 +46,7 @@ class ByName:
     def __init__(
         self, domain: TopicDomain, topic: Topic, stream: Stream, permit: Callable[[str], None]
     ) -> None:
-        """`permit` raises if this participant may not write a topic."""
+        """Prepare live delivery. `permit` raises if this participant may not write a topic."""
         self._domain = domain
         self._matching = domain.matching
         self._topic = topic
@@ -128,7 +128,9 @@ class ByName:
         topic = self._topic
         while self._outlets and (len(self._outlets) >= DECLARED_MAX or matching.is_full):
             matching.withdraw(self._outlets.popitem(last=False)[1])
-        outlet = matching.declare(name, self._domain.key, PERSISTENT, 0, topic.schema)
+        outlet = matching.declare(
+            name, self._domain.key, PERSISTENT, history=0, schema=topic.schema
+        )
         outlet.slow_member = topic.slow_member
         self._outlets[name] = outlet
         matching.prepare(outlet)

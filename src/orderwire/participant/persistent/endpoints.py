@@ -143,7 +143,7 @@ class PersistentEndpoints:
         self._require_brokers(subject)
         if self._status is None:
             self._appender = Appender(self.brokers, self._wall)
-            run = RunStatus(self._name, self.role, None, self._wall)
+            run = RunStatus(self._name, self.role, spool=None, wall=self._wall)
             self._status = StatusReporter(run, self.brokers, self._appender)
         self._status.start()
         return self._status.run

@@ -40,7 +40,7 @@ class Fetcher:
         report: Callable[[Any], None],
         batch_records: int = FETCH_RECORDS,
     ) -> None:
-        """`report` gets the `KafkaError` of a failed request."""
+        """Wrap a consumer. `report` gets the `KafkaError` of a failed request."""
         self._brokers = brokers
         self._consumer = consumer
         self._partitions = partitions
@@ -117,7 +117,7 @@ class Fetcher:
             await closing
 
     def _hold(self, batch: Batch) -> None:
-        """Keep this batch and those that are prefetched, and start one search for all of them."""
+        """Hold this batch and the prefetched ones, and start one search for their lost offsets."""
         joined: Batch = {}
         size = 0
         while batch:
@@ -167,7 +167,7 @@ def by_key(found: list[Any]) -> dict[Key, Any]:
 
 
 def are_consecutive(messages: list[Any], start: int) -> bool:
-    """Whether these are the records from an offset on, without errors or gaps."""
+    """Whether the messages are the records from offset `start` on, without errors or gaps."""
     first = messages[0]
     last = messages[-1]
     return (
@@ -192,7 +192,10 @@ def _span_of_gaps(messages: list[Any], start: int) -> range:
 
 
 def _ignore(error: object) -> None:
-    """The first consumer reports connection errors, and does so when they occur."""
+    """Ignore an error of the second consumer.
+
+    The first consumer reports connection errors, and does so when they occur.
+    """
 
 
 def _by_partition(messages: list[Any]) -> Batch:

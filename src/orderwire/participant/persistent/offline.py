@@ -15,11 +15,11 @@ from orderwire.persistence.samples import Envelope
 
 
 class OfflineDomain(TopicDomain):
-    """Has no sockets, no other members and no readers."""
+    """An ordering domain without sockets, other members or readers."""
 
     def __init__(self, order: Order, name: str, clock: GroupClock) -> None:
         me = ProcessId(0)
-        matching = Matching(me, [name], "", _send_nothing)
+        matching = Matching(me, [name], group="", send=_send_nothing)
         super().__init__(order, me, [name], clock, matching)
         self.transfers = Transfers(me, matching, _send_nothing)
 
@@ -49,4 +49,4 @@ class OfflineDomain(TopicDomain):
 
 
 def _send_nothing(member: ProcessId, data: bytes) -> None:
-    """There is no member to send control messages to."""
+    """Discard a control message, because there is no member to send it to."""

@@ -53,7 +53,10 @@ class PositionStore:
     def __init__(
         self, brokers: Brokers, name: str, consumer: Any, call: Callable[..., Awaitable[Any]]
     ) -> None:
-        """`consumer` has the position's name as its group id, and `call` runs its requests."""
+        """Create the store of the position `name`.
+
+        `consumer` has the position's name as its group id, and `call` runs its requests.
+        """
         self._brokers = brokers
         self._name = name
         self._consumer = consumer
@@ -95,7 +98,8 @@ class PositionStore:
                 whole = {key: self._joined(key, commit, pages) for key, commit in own.items()}
                 if None not in whole.values():
                     break
-                before, own = own, await self._committed(keys)  # a predecessor may be committing
+                before = own
+                own = await self._committed(keys)  # a predecessor may be committing
                 if own == before:
                     raise PersistenceError(
                         f"position {self._name!r} is incomplete: its groups "
@@ -108,7 +112,7 @@ class PositionStore:
             return {key: commit for key, commit in whole.items() if commit is not None}
 
     async def store(self, commits: Mapping[Key, Commit]) -> bool:
-        """Commit; return `False` if that must be retried. Raises PersistenceError."""
+        """Commit the position; return `False` if that must be retried. Raises PersistenceError."""
         async with self._writing:
             try:
                 if self._commits < CHECKED_COMMITS or time.monotonic() >= self._check_at:
@@ -207,7 +211,7 @@ class PositionStore:
         return references, pages
 
     async def _write_pages(self, pages: _Groups) -> bool:
-        """Return whether the brokers allow that."""
+        """Write a position's pages to consumer groups; return whether the brokers allow it."""
         try:
             await self._write(pages)
         except kafka().KafkaException as failure:

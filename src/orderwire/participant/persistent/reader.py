@@ -39,6 +39,10 @@ LIVE_SHARE = 0.25
 """Before that, other work gets this fraction of the time spent on the log."""
 _NO_STREAM = 0
 """The stream of an entry that represents lost records, whose streams are unknown."""
+_UNKNOWN_OFFSET = 0
+"""A lower bound of any live sample's offset."""
+_ONE_SAMPLE = 1
+_NOT_SPREAD = None
 
 
 async def yield_while_busy(now: Callable[[], float], limit_s: float) -> None:
@@ -70,7 +74,7 @@ class PersistentReader(Reader):
         ignored: Set[int],
         **options: Any,
     ) -> None:
-        """`ignored`: the streams whose samples the application does not want."""
+        """Start reading. The application does not want the samples of the `ignored` streams."""
         super().__init__(domain, pattern, **options)
         self._merge = merge
         self._tail = tail
@@ -96,7 +100,10 @@ class PersistentReader(Reader):
 
     @property
     def obstacles(self) -> list[str]:
-        """Internal: also brokers that have not responded yet, the replay and corrupt records."""
+        """Internal: known reasons why no sample arrives; see `Reader.obstacles`.
+
+        They include brokers that have not responded yet, the replay and corrupt records.
+        """
         waiting = list(self._tail.unreadable.values())
         if not self._merge.attached:
             waiting.append(f"still connecting to {self._tail.brokers}")
@@ -147,7 +154,9 @@ class PersistentReader(Reader):
             and len(queue) + len(samples) <= self._limit
             and self._bytes_in - self._bytes_out < self._bytes_max
             and (run := decode_run(samples))
-            and merge.advance(run[0], run[1], run[3], 0, len(samples), samples[0].stamp)
+            and merge.advance(
+                run[0], run[1], run[3], _UNKNOWN_OFFSET, len(samples), samples[0].stamp
+            )
         ):
             copies = list(map(replace, samples))  # other local readers share the samples
             add_to_journal(journal, copies, run[0], run[1])
@@ -158,7 +167,7 @@ class PersistentReader(Reader):
                 continue
             stream, sequence, previous, causes = meta
             sample = replace(shared)
-            offset = 0
+            offset = _UNKNOWN_OFFSET
             if issued is not None:
                 self._tail.sightings.live.add(stream)
                 if (home := merge.homes.get(sample.topic)) is not None:
@@ -167,9 +176,10 @@ class PersistentReader(Reader):
                 len(queue) < self._limit and self._bytes_in - self._bytes_out < self._bytes_max
             )
             is_plain = room and merge.lost == self._lost_reported
-            if released := is_plain and merge.advance(
-                stream, sequence, causes, offset, 1, sample.stamp
-            ):
+            released = is_plain and merge.advance(
+                stream, sequence, causes, offset, _ONE_SAMPLE, sample.stamp
+            )
+            if released:
                 index = journal.add(stream, sequence, sequence)
                 force_setattr(sample, "cursor", Cursor(journal.page, index, sequence))
                 self.counters.delivered += 1
@@ -189,7 +199,7 @@ class PersistentReader(Reader):
                 size,
                 offset,
                 sample,
-                None,
+                _NOT_SPREAD,
                 self._bounds,
             )
             if not released:
@@ -321,7 +331,17 @@ class PersistentReader(Reader):
 
     def _loss(self, why: str) -> Entry:
         error = self._missing(self.pattern.text, why)
-        return Entry(_NO_STREAM, 1, "", "", error.sample.stamp, (), 0, 0, error)
+        return Entry(
+            _NO_STREAM,
+            sequence=1,
+            topic="",
+            source="",
+            stamp=error.sample.stamp,
+            causes=(),
+            size=0,
+            offset=0,
+            sample=error,
+        )
 
     def _missing(self, topic: str, why: str) -> MissingSamplesError:
         error = MissingSamplesError(
@@ -351,7 +371,8 @@ class PersistentReader(Reader):
                     page_ends = began + PAGE_S
                     self._journal.end_page()
                 if self._tail.fetch(self._clock.now()) | self._release():
-                    pause_s, share_s = 0, (now() - began) * LIVE_SHARE
+                    pause_s = 0
+                    share_s = (now() - began) * LIVE_SHARE
                     await yield_while_busy(now, share_s if self._tail.lags else LIVE_TURN_S)
                 else:
                     pause_s = min(max(2 * pause_s, POLL_MIN_S), POLL_MAX_S)

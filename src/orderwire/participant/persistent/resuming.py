@@ -89,7 +89,8 @@ class Resumption:
             while unread:
                 messages = consumer.consume(FETCH_RECORDS, 0)
                 for message in messages:
-                    key, error = (message.topic(), message.partition()), message.error()
+                    key = message.topic(), message.partition()
+                    error = message.error()
                     if error is None:
                         self._add_record(found, message)
                     elif error.name() == "GROUP_AUTHORIZATION_FAILED":

@@ -3,7 +3,7 @@ from libc.stdint cimport int64_t
 
 cdef int _DIGIT_0, _DIGIT_9, _MINUS
 cdef int64_t _TENTH_MAX
-cdef object _Sample
+cdef object _Sample, _NONE_DROPPED, _NO_LIFETIME, _REPLAYED
 
 @cython.final
 cdef class _Template:

@@ -32,6 +32,9 @@ _BACKOFF = 4
 _DIGIT_0, _DIGIT_9, _MINUS = b"09-"
 _TENTH_MAX = (1 << 63) // 10
 _Sample: Any = Sample
+_NONE_DROPPED = 0
+_NO_LIFETIME = None
+_REPLAYED = True
 
 
 class _Template:
@@ -176,7 +179,19 @@ def _add_run(
         stamp = template.stamp
         place = template.place
         sample = _Sample(
-            topic, data, source, number, stamp, now, now, 0, place, None, key, headers, True
+            topic,
+            data,
+            source,
+            number,
+            stamp,
+            now,
+            now,
+            _NONE_DROPPED,
+            place,
+            _NO_LIFETIME,
+            key,
+            headers,
+            _REPLAYED,
         )
         if schema:
             schemas.attach(sample, schema)

@@ -40,7 +40,10 @@ class Sender:
         backlog: Callable[[], str],
         by_name: ByName | None = None,
     ) -> None:
-        """`backlog` describes a full buffer. With `by_name`, the writer keeps no last values."""
+        """Connect a writer's outlet with its stream.
+
+        `backlog` describes a full buffer. With `by_name`, the writer keeps no last values.
+        """
         self._outlet = outlet
         self._stream = stream
         self._backlog = backlog
@@ -56,7 +59,8 @@ class Sender:
         self._send_live: Callable[..., list[tuple[Written, int]]] = (
             domain.write_envelopes if coalescer is None else coalescer.write_many
         )
-        self._clock, self._monotonic_ns = domain.clock, domain.clock.monotonic_ns
+        self._clock = domain.clock
+        self._monotonic_ns = domain.clock.monotonic_ns
         self._agreed = domain.tells_changes
         """With total order, a sample gets its causes and is queued when it is delivered."""
         self.coalescer = None if self._agreed or by_name is not None else coalescer
@@ -99,11 +103,13 @@ class Sender:
         else:
             self._count_unread(1)
         if written is None:
-            record.number, record.stamp = -1, self._now()
+            record.number = -1
+            record.stamp = self._now()
         else:
             record.number = written.number
             record.stamp = written.stamp
-        record.place, record.rank = 0, next(self._ranks)
+        record.place = 0
+        record.rank = next(self._ranks)
         stream.stamp = record.stamp  # type: ignore[assignment]
         stream.reserve(size)
         self._history.append(record, record.sequence, key, size)

@@ -52,7 +52,7 @@ class SpoolWriter(PersistentWriter):
         return self._send_admitted(envelopes, lifetime_ns)
 
     async def drain(self) -> None:
-        """Also wait for space in the spool."""
+        """Wait as `PersistentWriter.drain` does, and also for space in the spool."""
         spool = self._spool
         stream = self._stream
         await super().drain()

@@ -653,14 +653,17 @@ class Tail:
             self._merge.restore(found, self._names[log])
             self._inherit(each for each in chain(*found.values()) if each < LOST_CAUSE)
         if reasons := list(incomplete.values()):
-            self.on_incomplete_start(", ".join(reasons[:3]) + ", ..." * (len(reasons) > 3))
+            self.on_incomplete_start(_first_three(reasons))
         self._steer()
 
     def _inherit(self, streams: Iterable[int]) -> None:
         """Make tokens include the marks of the position from which reading began."""
         consumed = self._merge.delivered
         unlogged = self.sightings.live
-        if marks := {each: Mark(consumed[each], 0, each not in unlogged) for each in streams}:
+        marks = {
+            each: Mark(consumed[each], ahead=0, is_logged=each not in unlogged) for each in streams
+        }
+        if marks:
             self.journal.inherit(marks)
 
     async def _warn_if_expired(
@@ -676,7 +679,7 @@ class Tail:
                 "position %r has no commit for %s, and starts at records that are over a day old; "
                 "unless it is new, it was deleted or has expired",
                 self.group,
-                ", ".join(logs[:3]) + ", ..." * (len(logs) > 3),
+                _first_three(logs),
             )
 
     async def _include_losses(self, starts: dict[_Key, int]) -> None:
@@ -749,3 +752,9 @@ class Tail:
 def _epoch_of(message: Any) -> int:
     epoch: int | None = message.leader_epoch()
     return -1 if epoch is None else epoch
+
+
+def _first_three(texts: list[str]) -> str:
+    """Join up to three texts for a message, with an ellipsis if there are more."""
+    listed = ", ".join(texts[:3])
+    return f"{listed}, ..." if len(texts) > 3 else listed

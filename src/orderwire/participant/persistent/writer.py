@@ -83,7 +83,8 @@ class PersistentWriter(Writer):
         self._use(stream, keeper_of)
 
     def _use(self, stream: Stream, keeper_of: Callable[[Outlet], Keeper]) -> None:
-        self._stream, self._keeper = stream, keeper_of(self._outlet)
+        self._keeper = keeper_of(self._outlet)
+        self._stream = stream
         domain = self._topic_domain
         appender = self._appender
         self._sender = sender = Sender(
@@ -104,14 +105,14 @@ class PersistentWriter(Writer):
 
     @property
     def _is_in_doubt(self) -> bool:
-        """Whether its membership has ended before all its samples were delivered."""
+        """Whether the writer's membership has ended before all its samples were delivered."""
         stream = self._stream
         has_ended = stream.ending is not None and isinstance(stream.ending[1], Superseded)
         return has_ended and stream.ordered < stream.written
 
     @property
     def can_continue(self) -> bool:
-        """Internal: whether it has nothing to report after the end of a membership."""
+        """Internal: whether the writer has no failure to report after the end of a membership."""
         stream = self._stream
         reason = stream.failure if stream.ending is None else stream.ending[1]
         has_failed = reason and not isinstance(reason, Superseded)
@@ -185,7 +186,7 @@ class PersistentWriter(Writer):
         return (self._by_name and self._by_name.latest) or self._outlet
 
     async def wait_matched(self, readers: int = 1, timeout_s: float | None = None) -> None:
-        """Also wait briefly for the Kafka topic."""
+        """Wait as `Writer.wait_matched` does, and then briefly for the Kafka topic."""
         await super().wait_matched(readers, timeout_s)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(
@@ -194,7 +195,7 @@ class PersistentWriter(Writer):
                 await self._stream.prepared.wait()
 
     async def drain(self) -> None:
-        """Also wait for space in the log buffer."""
+        """Wait for space in the send buffers and in the log buffer."""
         await self._drain_live()
         while self._stream.buffer.full:
             await self._appender.drain()
@@ -250,11 +251,11 @@ class PersistentWriter(Writer):
 
     @property
     def unstored(self) -> int:
-        """Internal: how many of its topic's last samples would not survive this process."""
+        """Internal: how many of the topic's last samples would not survive this process."""
         return sum(each.written - each.acknowledged for each in self._streams)
 
     def lose(self, why: str) -> None:
-        """Internal: also fail the samples that the group has not ordered."""
+        """Internal: fail further writes, and the samples that the group has not ordered."""
         super().lose(why)
         stream = self._stream
         if stream.ordered < stream.written:

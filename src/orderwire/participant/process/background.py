@@ -24,7 +24,7 @@ class Background:
     """
 
     def __init__(self, name: str, close: Callable[..., Coroutine[Any, Any, None]]) -> None:
-        """`close(linger_s=...)` is awaited on the loop before it stops."""
+        """Prepare the threads. `close(linger_s=...)` is awaited on the loop before it stops."""
         _require_native_threads()
         self._name = name
         self._close = close
@@ -67,7 +67,10 @@ class Background:
         return self._owner
 
     def close(self, linger_s: float) -> None:
-        """Close and wait for the thread. The first caller to finish gets the closing's error."""
+        """Close the participant, and wait for the loop's thread to end.
+
+        If closing fails, the first caller to finish gets the error.
+        """
         if (owner := self._owner) is None:
             self._end()
             return

@@ -111,13 +111,13 @@ class ControlPlane:
             self._first_writes.connected(peer)
         self.quiet.met()
         self.voting.connected(peer)
-        self._notify_member_change(peer, True)
+        self._notify_member_change(peer, reachable=True)
 
     def _disconnected(self, peer: ProcessId) -> None:
         self._clocks.disconnected(peer)
         self._matching.disconnected(peer)
         self.voting.disconnected(peer)
-        self._notify_member_change(peer, False)
+        self._notify_member_change(peer, reachable=False)
 
     def _notify_member_change(self, peer: ProcessId, reachable: bool) -> None:
         name = self._members.names[peer]

@@ -39,8 +39,10 @@ _DEFAULTS = {
 def order_from_key(key: str) -> Order:
     """Return an order with this `Order.key`. Raises LocalProtocolError if there is none."""
     try:
-        if (found := _KEY.fullmatch(key)) and (order := _build(*found.groups())).key == key:
-            return order
+        if found := _KEY.fullmatch(key):
+            order = _build(*found.groups())
+            if order.key == key:
+                return order
     except (KeyError, ValueError, OverflowError, msgspec.ValidationError):
         pass
     raise LocalProtocolError(f"unknown order {key!r}")

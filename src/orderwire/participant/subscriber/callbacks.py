@@ -31,7 +31,8 @@ _Pending = Coroutine[Any, Any, None]
 
 def placeholder(topic: str, now: int) -> Sample:
     """Return the sample that accompanies an error which concerns no received sample."""
-    return Sample(topic, b"", "", -1, Instant(now), Instant(now), Instant(now))
+    at = Instant(now)
+    return Sample(topic, data=b"", source="", number=-1, stamp=at, arrived=at, delivered=at)
 
 
 class CallbackRunner(ReaderBase):

@@ -27,7 +27,10 @@ async def opened(participant: Participant, stop: asyncio.Event) -> AsyncIterator
 
 
 def _is_unexpected(record: logging.LogRecord) -> bool:
-    """A command that holds writers also reads those with a lifetime, and reports their drops."""
+    """Filter out the log warning that a reader cannot hold its writers.
+
+    A command that holds writers also reads those with a lifetime, and reports their drops.
+    """
     return record.msg != subscribing.CANNOT_HOLD_WARNING
 
 

@@ -142,7 +142,7 @@ class ReaderStatus:
             active[topic] = now
             active.move_to_end(topic)
             if (since := self.silent.pop(topic, None)) is not None:
-                self._report(topic, False, now - since)
+                self._report(topic, silent=False, elapsed_s=now - since)
         if self._timer is None:
             self._arm()
 
@@ -161,14 +161,15 @@ class ReaderStatus:
 
     def _check(self) -> None:
         assert self.deadline_s is not None
-        self._timer, now = None, self._loop.time()
+        self._timer = None
+        now = self._loop.time()
         while self._active and next(iter(self._active.values())) + self.deadline_s <= now:
             topic, since = self._active.popitem(last=False)
             self.silent[topic] = since
             if len(self.silent) > IDLE_TOPICS_MAX:
                 self.silent.popitem(last=False)
             self.missed += 1
-            self._report(topic, True, now - since)
+            self._report(topic, silent=True, elapsed_s=now - since)
         self._arm()
 
     def _report(self, topic: str, silent: bool, elapsed_s: float) -> None:

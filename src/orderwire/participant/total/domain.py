@@ -52,7 +52,8 @@ _LOG = logging.getLogger(__name__)
 
 HOLD_PAUSE_S = 0.002
 """Interval between checks whether a full reader has space again."""
-REJOIN_MIN_S, REJOIN_MAX_S = 0.05, 2.0
+REJOIN_MIN_S = 0.05
+REJOIN_MAX_S = 2.0
 """Limits of the pause before an attempt to rejoin."""
 STABLE_S = 10.0
 """A membership that lasts this long resets that pause."""
@@ -79,7 +80,9 @@ class TotalDomain(Sending, Receiving):
         Raises LocalProtocolError if the settings provide no way to join.
         """
         check_place(order, place)
-        log = log or LogAccess(Brokers(None, None), WallTime(clock, tuple, trusted=True))
+        log = log or LogAccess(
+            Brokers(servers=None, config=None), WallTime(clock, tuple, trusted=True)
+        )
         super().__init__(order, me, members, clock, matching, place, log)
         self._out = out
         self._was_member = False
@@ -202,7 +205,7 @@ class TotalDomain(Sending, Receiving):
             self._end_term(why, recovers=False)
 
     def _end_term(self, why: str, *, recovers: bool) -> None:
-        """Prepare for the next membership. Unless it `recovers`, all endpoints are lost."""
+        """End a membership and prepare for the next. Without `recovers`, all endpoints are lost."""
         term = self._term
         group = self._group
         is_unsent = group is not None and bool(group.waiting or not group._member.core.has_sent_all)
@@ -242,7 +245,10 @@ class TotalDomain(Sending, Receiving):
         return bool(writers or readers)
 
     def _close_lost_writers(self) -> None:
-        """This may send the queued writes of the others, which must have their new streams."""
+        """Close the writers that were lost with a membership.
+
+        This may send the queued writes of the other writers, which must have their new streams.
+        """
         for writer in [each for each in self.writers if each._lost]:
             writer.close()
 

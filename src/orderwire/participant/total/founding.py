@@ -115,7 +115,7 @@ class Founding(Membership):
                 reader.lose(why)
 
     def _take_handover(self, source: ProcessId, entry: Entry) -> None:
-        """Raises RemoteProtocolError."""
+        """Process a message of another member's handover. Raises RemoteProtocolError."""
         if source in self._rejected_members:
             return
         agreed = self.agreed

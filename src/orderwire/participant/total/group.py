@@ -267,7 +267,13 @@ class TotalGroup:
                 own = await views.enter()
                 host = bind or loopback_of(views.server_host)
                 group = cls._open(
-                    own.process, own.incarnation, 1, host, (host, 0), settings, joining=True
+                    own.process,
+                    own.incarnation,
+                    members=1,
+                    bind=host,
+                    relay=(host, 0),
+                    settings=settings,
+                    joining=True,
                 )
                 group._views = views
                 group._own = own
@@ -276,7 +282,7 @@ class TotalGroup:
                 views.on_blocked = group._exclude
                 group._member.on_silent = views.silent
                 if trace is not None:
-                    group._record(trace, None, hung_ns=views.id_kept_ns)
+                    group._record(trace, members=None, hung_ns=views.id_kept_ns)
                 group._follow(views.view)
                 while not group.members:
                     if group._excluded is not None:

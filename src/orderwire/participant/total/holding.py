@@ -90,7 +90,7 @@ class FullReaders:
             self._older.add(member)
 
     def keep(self, members: Collection[ProcessId]) -> None:
-        """Forget all other members."""
+        """Forget every member that is not in `members`."""
         self._reported = {each: last for each, last in self._reported.items() if each in members}
         self._older.intersection_update(members)
 
@@ -172,7 +172,7 @@ class HeldTopics:
             )
 
     def keep(self, members: Collection[ProcessId]) -> None:
-        """Forget all other members."""
+        """Forget every member that is not in `members`."""
         self.holders = {key: each for key, each in self.holders.items() if key in members}
         self._warned_s = {key: each for key, each in self._warned_s.items() if key in members}
         self._changed.set()

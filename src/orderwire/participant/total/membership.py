@@ -185,7 +185,7 @@ class Membership(TopicDomain):
         for seat in left:
             del self._features[seat.member]
             self._counters.lost += self._defragmenter.abandon(seat.member.process)
-            self._report_change(MemberChange(seat.name, False))
+            self._report_change(MemberChange(seat.name, entered=False))
         self._bodies = {key: each for key, each in self._bodies.items() if key in stayed}
         self._rejected_members &= {member.process for member in members}
         self._update_view_members()
@@ -269,7 +269,7 @@ class Membership(TopicDomain):
                 group.write_parts(fragments(encode_greeting(greeting)), members)
 
     def _send_to_greeted(self, payload: bytes, processes: set[ProcessId]) -> list[ProcessId]:
-        """Send to those of these members that have had the first greeting, and return them."""
+        """Send a payload to the `processes` that have had the first greeting, and return them."""
         group = self._group
         if group is None:
             return []
@@ -296,7 +296,9 @@ class Membership(TopicDomain):
         return True
 
     def _send_backlog(self, group: TotalGroup, members: list[Member]) -> None:
-        """Send to the whole first view: which member is which reader is not known yet.
+        """Send the greeting and the writes from before joining to the whole first view.
+
+        Which member is which reader is not known yet.
 
         Durable messages, and the greeting before them, also reach members that join meanwhile.
         Volatile ones must not: such a member would miss the next ones, until it is identified.
@@ -348,7 +350,7 @@ class Membership(TopicDomain):
             durability = (
                 VOLATILE if reader in self.matching.table.accepts_volatile else reader.durability
             )
-            subscribe = Subscribe(token, reader.pattern.text, "", durability)
+            subscribe = Subscribe(token, reader.pattern.text, domain="", durability=durability)
             self._announced[reader] = subscribe
             self._unannounced[token] = msgspec.structs.replace(
                 subscribe, asks_start=reader.asks_start
@@ -419,7 +421,7 @@ class Membership(TopicDomain):
             self._starts.seated(seat, greeting, own=source == group.me)
             self._full.add_member(source, obeys=OBEYS_FULL_READERS in features)
             self._update_view_members()
-            self._report_change(MemberChange(seat.name, True))
+            self._report_change(MemberChange(seat.name, entered=True))
 
     def _report_starts(self, group: TotalGroup, source: ProcessId, greeting: Greeting) -> None:
         may_read = partial(allows, self._identities[source].subscribe)

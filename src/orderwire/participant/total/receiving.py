@@ -47,6 +47,10 @@ from orderwire.schemas import Schema
 
 ROUTES_MAX = 4_096
 """Limit on the topics whose local readers are cached."""
+_NO_CONTROL_BYTES = 0
+_NO_LIFETIME = None
+_NEVER_LATE = 0
+"""The `not_before` with which a `Delivery` leaves out no message."""
 
 
 class Receiving(Founding):
@@ -78,7 +82,8 @@ class Receiving(Founding):
         self._counters.lost += samples
         for reader in self.readers:
             if reader.durability == VOLATILE or reader in self.matching.table.accepts_volatile:
-                reader.missed(Source(seat.name, seat.incarnation), samples, 0, self.clock.now())
+                source = Source(seat.name, seat.incarnation)
+                reader.missed(source, samples, stamp=0, delivered=self.clock.now())
 
     def _deliver(self, group: TotalGroup, message: TotalMessage) -> int:
         """Return how many numbers the message takes. Raises RemoteProtocolError."""
@@ -220,9 +225,13 @@ class Receiving(Founding):
             return topic, self._readers_of(topic, own), self._schemas.of(source, topic)
 
         now = Instant(max(self.clock.now(), stamp))
-        whole = Delivered(source, message.number, stamp, now, burst, message.destinations, 0)
+        whole = Delivered(
+            source, message.number, stamp, now, burst, message.destinations, _NO_CONTROL_BYTES
+        )
         name, incarnation = (seat.name, seat.incarnation) if seat else ("", 0)
-        delivery = Delivery(whole, name, incarnation, now, None, 0, lambda _: None, route)
+        delivery = Delivery(
+            whole, name, incarnation, now, _NO_LIFETIME, _NEVER_LATE, lambda _: None, route
+        )
         counters.delivered += delivery.delivered
         counters.unclaimed += delivery.unclaimed
         for reader, samples in delivery.samples.items():

@@ -38,6 +38,8 @@ BACKLOG_MESSAGES_MAX = 4_000
 BACKLOG_BYTES_MAX = 2 << 20
 """Limits of the writes made while joining. They must fit the group's send buffer at once."""
 
+_ONE_MESSAGE = 1
+
 
 class Sending(Membership):
     """The part of `TotalDomain` that writers use."""
@@ -84,7 +86,7 @@ class Sending(Membership):
             if written is not None:
                 self._last_number = written.number
                 outlet.samples += 1
-                count_written(self._counters, 1, written.members, len(first.data))
+                count_written(self._counters, _ONE_MESSAGE, written.members, len(first.data))
                 return [(written, 1)]
         self._burst.seal()
         messages = pack_envelopes(envelopes, BATCH_BYTES)
@@ -139,7 +141,7 @@ class Sending(Membership):
             end = end + count
             header = prefix + encode_stamp(stamp) + header_samples(envelopes[end - 1])
             self._last_number = self._split.add(group, mask, header, body)
-            count_written(self._counters, 1, mask.bit_count(), data_bytes)
+            count_written(self._counters, _ONE_MESSAGE, mask.bit_count(), data_bytes)
             sent.append((Written(self._last_number, stamp, mask.bit_count()), count))
         return sent
 
@@ -259,7 +261,7 @@ class Sending(Membership):
         if group is None:
             self._term.backlog_writes += 1
         copies = len(self._view) if mask == EVERYBODY else mask.bit_count()
-        count_written(self._counters, 1, copies, data_bytes)
+        count_written(self._counters, _ONE_MESSAGE, copies, data_bytes)
         return Written(self._last_number, stamp, copies)
 
     def _queue(self, group: TotalGroup | None, mask: int, payload: bytes) -> int:

@@ -108,7 +108,12 @@ class Keeper:
             history = self.history
             if reader[0] in self._adopters or (reader in self._early and reader[0] in reached):
                 snapshot = Snapshot(
-                    history.id, self._outlet.name, 0, [], history.depth, history.first
+                    history.id,
+                    self._outlet.name,
+                    live_from=0,
+                    samples=[],
+                    depth=history.depth,
+                    first=history.first,
                 )
             else:
                 snapshot = self._described(history.snapshot(self._domain.clock.now()))

@@ -58,7 +58,7 @@ def require_whole(written: Any, received: Any) -> None:
 
 
 def _parts(written: Any, received: Any, path: _Path) -> _Parts | None:
-    """Return what remains to be compared, or None if the two differ already."""
+    """Return the parts of two values that remain to be compared, or None if the values differ."""
     if type(written) is msgspec.Raw or type(received) is msgspec.Raw:
         return _parts(_parsed(written), _parsed(received), path)
     ours = _fields(written)
@@ -187,7 +187,10 @@ def _is_declared(path: _Path) -> bool:
 
 @lru_cache(4_096)
 def _declared_fields(cls: Any) -> set[str]:
-    """A pydantic model has none, because it converts its fields when it is created."""
+    """Return the names of a class's fields that have a full type.
+
+    A pydantic model has none, because it converts its fields when it is created.
+    """
     try:
         fields = getattr(inspect.type_info(cls), "fields", ())
     except (TypeError, NameError):  # a class that only pydantic can convert

@@ -112,7 +112,10 @@ class _Checks:
         return _undecided
 
     def _union(self, info: inspect.UnionType) -> Check:
-        """Only where no member can be decoded as another, as 1 can in `Priority | float`."""
+        """Return the check for a union.
+
+        It decides only if no member can be decoded as another, as 1 can in `Priority | float`.
+        """
         others = [each for each in info.types if not isinstance(each, inspect.NoneType)]
         if len(others) > 1 and not all(
             isinstance(each, inspect.StructType) or _scalar_class(each) in (bool, int, float, str)

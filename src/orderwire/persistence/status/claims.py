@@ -27,7 +27,7 @@ def _own_page(page: Page, source: str) -> Page:
     drops = []
 
     def refuse(start_ns: int, end_ns: int) -> None:
-        drops.append(Drop(f"{source}/**", FORBIDDEN_NAME, start_ns, end_ns, None))
+        drops.append(Drop(f"{source}/**", FORBIDDEN_NAME, start_ns, end_ns, count=None))
 
     for stream in page.streams:
         if is_own(source, stream.topic) and _may_use(source, stream.kafka_topic):

@@ -18,14 +18,20 @@ VERSION = b"\x01"
 PAGES_MAX = 0xFFFF
 ENDED_STREAMS_MAX = 4_096
 """A run lists this many of its failed streams and finished windows, and forgets older ones."""
-OVERWRITTEN, TRIGGER_STORM = "overwritten", "trigger_storm"
-"""Reasons of a `Drop`: a window was requested too late, or its trigger was refused."""
+OVERWRITTEN = "overwritten"
+"""Reason of a `Drop`: a window was requested too late."""
+TRIGGER_STORM = "trigger_storm"
+"""Reason of a `Drop`: a window's trigger was refused."""
 STARTUP = "startup"
 """Reason of a `Drop`: a starting publisher sent the samples before it had matched the bridge."""
-DISCONNECTED, AWAY = "disconnected", "away"
-"""Reasons of a `Drop`. While a bridge is `AWAY`, it trusts its source to keep the messages."""
-SERVER_QUEUE, SESSION_LOST = "server_queue", "session_lost"
-"""Reasons of a `Drop`: an MQTT server has dropped queued messages, or the whole session."""
+DISCONNECTED = "disconnected"
+"""Reason of a `Drop`: a bridge was not connected to its source."""
+AWAY = "away"
+"""Like `DISCONNECTED`, but the bridge trusts its source to keep the messages."""
+SERVER_QUEUE = "server_queue"
+"""Reason of a `Drop`: an MQTT server has dropped queued messages."""
+SESSION_LOST = "session_lost"
+"""Reason of a `Drop`: an MQTT server has dropped the whole session."""
 
 _Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 _Signed = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
@@ -37,7 +43,7 @@ RunState: TypeAlias = Literal["running", "stopped", "killed"]
 
 
 class Identity(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a run is. Page 0 has it."""
+    """The participant of a run, and what it records. Page 0 has it."""
 
     participant: _Name
     """The `source` in the headers of its records."""
@@ -111,7 +117,10 @@ class Drop(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def is_startup(self) -> bool:
-        """Whether it is listed, but is no loss. A hole in a stream is a loss for any reason."""
+        """Whether this is a startup drop, which is listed but is no loss.
+
+        A hole in a stream is a loss for any reason.
+        """
         return self.reason == STARTUP and not self.stream
 
 

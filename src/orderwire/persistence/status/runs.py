@@ -39,8 +39,10 @@ BOOT_MS = 300_000
 """If a bridge starts later after a boot, publishers may have come and gone without a trace."""
 SHUTDOWN_MAX_MS = 4 * 86_400_000
 """A shutdown excuses a long weekend. Nothing shows whether the machine boots without its bridge."""
-SHUTDOWN, LONG_SHUTDOWN = "shutdown", "long_shutdown"
-"""The excuse of that time, and the reason of the time after it."""
+SHUTDOWN = "shutdown"
+"""The excuse of the first `SHUTDOWN_MAX_MS` after a shutdown."""
+LONG_SHUTDOWN = "long_shutdown"
+"""The reason of the time after that excuse has expired."""
 _CLOCK_STEP_MS = 60_000
 _DELAYED_MS = 10_000
 _ANONYMOUS = Identity("")
@@ -68,7 +70,7 @@ class Run(msgspec.Struct):
 
     @property
     def identity(self) -> Identity:
-        """What the run is. Its fields are empty while page 0 is missing."""
+        """The run's identity, whose fields are empty while page 0 is missing."""
         page = self.pages.get(0)
         return _ANONYMOUS if page is None or page.identity is None else page.identity
 
@@ -108,29 +110,29 @@ class Run(msgspec.Struct):
         return run
 
     def is_online(self, now_ms: int) -> bool:
-        """Return whether its heartbeats still arrive, at this time of the brokers' clock."""
+        """Return whether the run's heartbeats still arrive, at this time of the brokers' clock."""
         deadline_ms = self.logged_ms + MISSED_HEARTBEATS * self.heartbeat.interval_ms
         return self.heartbeat.state == "running" and now_ms <= deadline_ms
 
     @property
     def has_shut_down(self) -> bool:
-        """Whether it has stopped in order, together with its machine and its publishers."""
+        """Whether the run has stopped in order, together with its machine and its publishers."""
         if self.heartbeat.state != "stopped" or not records_on_board(self.identity.kind):
             return False
         return self.heartbeat.continuity.at_shutdown is True
 
     def is_switched_off(self, now_ms: int) -> bool:
-        """Return whether a shutdown still excuses it, at this time of the brokers' clock."""
+        """Return whether a shutdown still excuses the run, at this time of the brokers' clock."""
         return self.has_shut_down and now_ms <= self.logged_ms + SHUTDOWN_MAX_MS
 
     @property
     def started_ms(self) -> int:
-        """The latest time of the brokers' clock at which it can have started."""
+        """The latest time of the brokers' clock at which the run can have started."""
         return self.logged_ms - (self.heartbeat.time_ns - self.heartbeat.started_ns) // NS_PER_MS
 
     @property
     def is_enrolled(self) -> bool:
-        """Whether it writes to a Kafka topic that is reserved for an enrolled source."""
+        """Whether the run writes to a Kafka topic that is reserved for an enrolled source."""
         kafka_topics = {self.identity.kafka_topic, *(each.kafka_topic for each in self.streams())}
         return any(map(owner_of, kafka_topics))
 
@@ -146,38 +148,44 @@ class Run(msgspec.Struct):
         return min(stopped_ms, self.logged_ms) <= started_ms
 
     def streams(self) -> list[StreamStatus]:
-        """Return its own and its inherited streams, as it has reported them."""
+        """Return the run's own and inherited streams, as it has reported them."""
         return [stream for page in self.pages.values() for stream in page.streams]
 
     @property
     def ring(self) -> RingStatus | None:
-        """The ring of its kept topics, if it has one."""
+        """The ring of the run's kept topics, if it has one."""
         return self.pages[0].ring if 0 in self.pages else None
 
     def kept(self) -> list[KeptInterval]:
-        """Return what its ring has or has overwritten, including the samples of earlier runs."""
+        """Return the intervals that the run's ring has or has overwritten.
+
+        They include the samples of earlier runs.
+        """
         return [interval for page in self.pages.values() for interval in page.kept]
 
     def windows(self) -> list[WindowStatus]:
-        """Return its unfinished windows and the latest finished ones."""
+        """Return the run's unfinished windows and the latest finished ones."""
         return [window for page in self.pages.values() for window in page.windows]
 
     @property
     def assumptions(self) -> tuple[str, ...]:
-        """The names of what it relies on without evidence."""
+        """The names of the assumptions that the run relies on without evidence."""
         if not records_unnumbered(self.identity.kind):
             return ()
         return self.pages[0].assumptions or (UNREPORTED,)
 
     @property
     def trusts_stop(self) -> bool:
-        """Whether the stop before it is harmless by the operator's word, and nothing disagrees."""
+        """Whether the stop before this run is harmless.
+
+        That requires the operator's word, and that no reported loss contradicts it.
+        """
         if not (self.heartbeat.continuity.missed_nothing and TRUSTED_SESSION in self.assumptions):
             return False
         return all(loss.start_ns > self.heartbeat.started_ns for loss in self._server_losses())
 
     def trusted_outages(self) -> list[Drop]:
-        """Return the ended disconnections that are harmless in the same way."""
+        """Return the ended disconnections that are harmless in the sense of `trusts_stop`."""
         if TRUSTED_SESSION not in self.assumptions:
             return []
         losses = self._server_losses()
@@ -192,7 +200,10 @@ class Run(msgspec.Struct):
         return [drop for drop in self._reported_drops() if drop.reason in _SERVER_LOSSES]
 
     def drops(self) -> list[Drop]:
-        """Return its drops by start time, except `trusted_outages`. No sample is in two of them."""
+        """Return the run's drops by start time, except `trusted_outages`.
+
+        No sample is in two of them.
+        """
         trusted = set(self.trusted_outages())
         return [
             replace(drop, reason=DISCONNECTED) if drop.reason == AWAY else drop
@@ -248,7 +259,10 @@ class Source:
         retired_ms: int | None = None,
         renamed: Mapping[int, Run] | None = None,
     ) -> None:
-        """`retired_ms` is on the brokers' clock. `renamed` is the result of `renamings`."""
+        """Order a source's runs, and find their successors.
+
+        `retired_ms` is on the brokers' clock. `renamed` is the result of `renamings`.
+        """
         self._retired_ms = retired_ms
         self.name = name
         self.is_stable = is_stable
@@ -275,11 +289,11 @@ class Source:
 
     @property
     def has_ended(self) -> bool:
-        """Whether it was retired or renamed, and has not reported since."""
+        """Whether the source was retired or renamed, and has not reported since."""
         return all(self._is_retired(run) or run.id in self._renamed for run in self.current)
 
     def _is_retired(self, run: Run) -> bool:
-        """Return whether it was the last run before the source was retired."""
+        """Return whether a run was the last one before the source was retired."""
         if self._retired_ms is None or run.logged_ms > self._retired_ms:
             return False
         successor = self.successors.get(run.id)
@@ -313,7 +327,9 @@ class Source:
         return streams
 
     def uncovered(self, now_ms: int = 0) -> list[Uncovered]:
-        """Return the intervals after its runs. A stopped application has none: it has no input.
+        """Return the intervals after the source's runs that no status covers.
+
+        A stopped application has none: it has no input.
 
         `now_ms`, on the brokers' clock, decides whether the last shutdown's excuse has expired.
         """
@@ -346,7 +362,7 @@ class Source:
 
 
 def renamings(runs: Iterable[Run]) -> dict[int, Run]:
-    """Map the last run under each former name to the earliest of these that claims it."""
+    """Map the last run under each former name to the earliest of `runs` that claims it."""
     claiming = (run for run in runs if run.heartbeat.continuity.renamed_from)
     continuing = [run for run in claiming if not run.is_enrolled]
     continuing.sort(key=lambda run: run.logged_ms, reverse=True)
@@ -355,7 +371,7 @@ def renamings(runs: Iterable[Run]) -> dict[int, Run]:
 
 def _after(run: Run, reason: str, now_ms: int) -> list[Uncovered]:
     """Describe the time after a run that has no successor."""
-    whole = Uncovered(run, run.covered_ns, None, reason)
+    whole = Uncovered(run, run.covered_ns, end_ns=None, reason=reason)
     if reason != "stopped" or not run.has_shut_down:
         return [whole]
     if run.is_switched_off(now_ms):
@@ -375,7 +391,7 @@ def _shutdown(off: Uncovered) -> list[Uncovered]:
 
 
 def _between(run: Run, successor: Run, reason: str) -> list[Uncovered]:
-    """Judge a downtime. It is unknown unless both runs show otherwise."""
+    """Describe the downtime between two runs. It is unknown unless both runs show otherwise."""
     start_ns, end_ns = _downtime(run, successor)
     whole = Uncovered(run, start_ns, end_ns, reason)
     continuity = successor.heartbeat.continuity
@@ -398,7 +414,10 @@ def _between(run: Run, successor: Run, reason: str) -> list[Uncovered]:
 
 
 def _downtime(run: Run, successor: Run) -> tuple[int, int]:
-    """If the clock was set between the runs, the brokers' clock dates the interval."""
+    """Return the start and the end of the time between two runs.
+
+    If the clock was set between the runs, the brokers' clock dates the interval.
+    """
     start_ns = run.covered_ns
     end_ns = successor.heartbeat.started_ns
     before_ms = _clock_offset_ms(run)
@@ -415,7 +434,10 @@ def _clamped(time_ns: int) -> int:
 
 
 def _clock_offset_ms(run: Run) -> int:
-    """Without a measurement, the append time shows only a clock that is ahead."""
+    """Return how far a run's clock is ahead of the brokers' clock.
+
+    Without a measurement, the append time shows only a clock that is ahead.
+    """
     heartbeat = run.heartbeat
     if heartbeat.clock_offset_ms is not None:
         return heartbeat.clock_offset_ms
@@ -423,7 +445,10 @@ def _clock_offset_ms(run: Run) -> int:
 
 
 def _sent_ms(run: Run) -> int:
-    """After an outage, the kernel may deliver a killed process's last heartbeat minutes late."""
+    """Return when a run sent its last heartbeat, by the brokers' clock.
+
+    After an outage, the kernel may deliver a killed process's last heartbeat minutes late.
+    """
     heartbeat = run.heartbeat
     if heartbeat.state != "running" or heartbeat.clock_offset_ms is None:
         return run.logged_ms
@@ -445,7 +470,10 @@ def _successors(runs: list[Run]) -> dict[int, Run]:
 
 
 def _replaces(later: Run, earlier: Run) -> bool:
-    """A successor has the run's spool or its topics. Other hosts may use the same spool path."""
+    """Whether `later` is a successor of `earlier`.
+
+    A successor has the run's spool or its topics. Other hosts may use the same spool path.
+    """
     new = later.identity
     old = earlier.identity
     has_spool = old.spool != 0 and new.spool == old.spool and new.kind in (old.kind, "")
@@ -459,7 +487,10 @@ def _replaces(later: Run, earlier: Run) -> bool:
 
 
 def _starts_after(later: Run, earlier: Run) -> bool:
-    """Each run's clock may be wrong, so the brokers' clock decides if the two disagree."""
+    """Whether `later` started after the last heartbeat of `earlier`.
+
+    Each run's clock may be wrong, so the brokers' clock decides if the two disagree.
+    """
     if later.heartbeat.started_ns >= earlier.heartbeat.time_ns:
         return True
     return later.started_ms > earlier.logged_ms

@@ -21,7 +21,7 @@ from orderwire.participant.total.durable.log_access import (
 )
 from orderwire.persistence.records import PARTITION, Cause, RecordHeader, SpreadHeader
 from orderwire.persistence.routing import Route, Router
-from orderwire.persistence.samples import Kept
+from orderwire.persistence.samples import NO_RANK, Kept
 from orderwire.recorder.spool.scan import Search, last_logged
 from orderwire.recorder.stream import STEP_RECORDS_MAX, Stream
 from orderwire.recorder.timeline import Timeline
@@ -59,7 +59,7 @@ class Remainder:
 
     @property
     def logged(self) -> int:
-        """The sample up to which the log has all."""
+        """The sequence number up to which the log has every sample of the stream."""
         self._logged = max(self._logged, self.held.logged)
         while self._logged + 1 in self.found:
             self._logged += 1
@@ -77,7 +77,7 @@ class Remainder:
             for place, sequence in enumerate(message.sequences):
                 if sequence > logged and sequence not in self.found:
                     envelope = message.envelopes[place]
-                    kept = Kept(sequence, envelope, message.number, message.stamp, place, 0)
+                    kept = Kept(sequence, envelope, message.number, message.stamp, place, NO_RANK)
                     yield kept, () if place else message.causes
 
     def route(self, router: Router, kept: Kept, causes: tuple[Cause, ...]) -> Route:
@@ -94,7 +94,10 @@ class Takeover:
     """Completes some streams of one Kafka topic."""
 
     def __init__(self, log: LogAccess, streams: Sequence[HeldStream], *, fences: bool) -> None:
-        """`fences`: whether the broker should refuse the writers' requests from now on."""
+        """Prepare to take over these streams.
+
+        With `fences`, the broker should refuse the writers' requests from now on.
+        """
         self._claimant = secrets.token_hex(16 if fences else 8)
         self.remainders = {each.info.id: Remainder(each) for each in streams}
         self._brokers, self._wall = log
@@ -104,7 +107,10 @@ class Takeover:
         self._running_at = time.monotonic()
 
     async def run(self) -> None:
-        """Raises KafkaException, TimeoutError, and LocalProtocolError for unusable settings."""
+        """Search the log, and append the held samples that it lacks.
+
+        Raises KafkaException, TimeoutError, and LocalProtocolError for unusable settings.
+        """
         brokers = self._brokers
         brokers.require_encryption(brokers.servers or "", f"Kafka topic {self._kafka_topic!r}")
         async with header_reader(brokers) as reader:
@@ -159,11 +165,22 @@ class Takeover:
         return upload
 
     async def _claim(self) -> None:
-        """On Orderwire's broker, wait for spools and for holders that are outside the group."""
+        """Claim the streams at the broker.
+
+        On Orderwire's broker, this waits for spools and for holders that are outside the group.
+        """
         if self._can_read:
             start = {PARTITION: self._searched.get((self._kafka_topic, PARTITION), 0)}
             streams = frozenset(self.remainders)
-            search = Search(self._kafka_topic, streams, start, start, None, 0, self._claimant)
+            search = Search(
+                self._kafka_topic,
+                streams,
+                offsets=start,
+                ends=start,
+                until_ms=None,
+                quiet_s=0,
+                claimant=self._claimant,
+            )
             with self._unless_denied():
                 async with asyncio.timeout(STALLED_S):
                     await last_logged(self._brokers, search)
@@ -185,7 +202,10 @@ class Takeover:
 
     @contextlib.contextmanager
     def _unless_denied(self) -> Iterator[None]:
-        """Continue without reading, but only after the other holders have had their turn."""
+        """Continue without reading the log if the block is denied access to it.
+
+        The first denial is raised, so that the other holders can try first.
+        """
         try:
             yield
         except kafka().KafkaException as failure:

@@ -26,7 +26,7 @@ STEP_S = 0.1
 
 
 class GroupLog:
-    """A participant's part in that. It outlasts its memberships.
+    """A participant's part in logging the group's samples. It outlasts its memberships.
 
     Args:
         order: The group's order.

@@ -61,7 +61,7 @@ class HeldStream:
 
     @property
     def kafka_topic(self) -> str:
-        """Where its records belong."""
+        """The Kafka topic of the stream's records."""
         return self.info.durability.kafka_topic or kafka_name(self.info.topic)
 
 
@@ -93,7 +93,8 @@ class HeldStreams:
             self._warn_full(stream)
             return
         if not stream.messages:
-            self.active[stream], stream.progress_at = None, time.monotonic()
+            self.active[stream] = None
+            stream.progress_at = time.monotonic()
         stream.messages.append(HeldMessage(sequences, envelopes, number, entry.stamp, causes, size))
         self.size += size
 
@@ -113,7 +114,8 @@ class HeldStreams:
         if progress.is_refused:
             stream.is_orphan = stream.is_refused = True
         if progress.logged > stream.logged:
-            stream.logged, stream.progress_at = progress.logged, time.monotonic()
+            stream.logged = progress.logged
+            stream.progress_at = time.monotonic()
             stream.offsets.update(progress.offsets)
             self.release(stream, progress.logged)
 

@@ -39,7 +39,7 @@ class LogAccess(NamedTuple):
 
 
 class HeaderReader:
-    """Its methods raise KafkaException and TimeoutError."""
+    """Reads offsets and record headers. Its methods raise KafkaException and TimeoutError."""
 
     def __init__(self, consumer: Any, worker: Worker) -> None:
         self._consumer = consumer

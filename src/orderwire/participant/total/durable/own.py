@@ -15,7 +15,7 @@ from orderwire.participant.total.durable.held import HeldStream, HeldStreams
 from orderwire.participant.total.durable.reports import Progress, Report, ReportChannel, StreamInfo
 from orderwire.participant.total.payload import Entry
 from orderwire.persistence.records import Cause
-from orderwire.persistence.samples import Kept
+from orderwire.persistence.samples import NO_RANK, Kept
 from orderwire.recorder.stream import Stream
 from orderwire.recorder.upload.appender import Appender, Superseded
 
@@ -103,7 +103,7 @@ class OwnStreams:
         self._unreported[stream] = None
         if not stream.failure:
             for place, envelope in enumerate(entry.envelopes):
-                kept = Kept(first + place, envelope, number, entry.stamp, place, 0)
+                kept = Kept(first + place, envelope, number, entry.stamp, place, NO_RANK)
                 stream.add(kept, () if place else causes)
 
     def _may_append(self, stream: Stream) -> bool:

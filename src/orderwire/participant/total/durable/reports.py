@@ -45,7 +45,7 @@ class Progress(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Report(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Any combination of these announcements."""
+    """A member's message about the log, with any combination of these announcements."""
 
     streams: tuple[StreamInfo, ...] = ()
     progress: tuple[Progress, ...] = ()
@@ -85,7 +85,7 @@ class ReportChannel:
     """Sends reports to all members. Their return shows that the group works."""
 
     def __init__(self, write: Callable[[Report], bool]) -> None:
-        """`write` returns False while this participant is not a member."""
+        """Send through `write`, which returns False while this participant is not a member."""
         self._write = write
         self._sent = self._returned = 0
         self._waiting_since: float | None = None
@@ -101,7 +101,7 @@ class ReportChannel:
         return 0.0 if self._waiting_since is None else time.monotonic() - self._waiting_since
 
     def send(self, report: Report) -> bool:
-        """Return whether the report was sent."""
+        """Send a report to all members; return whether that was possible."""
         if not self._write(msgspec.structs.replace(report, serial=self._sent + 1)):
             return False
         if self.is_idle:

@@ -76,7 +76,7 @@ class Takeovers:
         self.claimants = {}
 
     def receive(self, member: ProcessId, claims: Collection[int]) -> None:
-        """Replace a member's claims. Those that it repeats keep their position."""
+        """Replace a member's claims. It keeps its position for each stream that it claims again."""
         for stream in self.claimants.keys() - claims:
             self.claimants[stream] = [each for each in self.claimants[stream] if each != member]
             if not self.claimants[stream]:
