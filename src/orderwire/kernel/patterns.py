@@ -10,7 +10,7 @@ class Pattern:
     """A topic filter, in which `*` matches one level and `**` zero or more."""
 
     def __init__(self, text: str) -> None:
-        """Raises LocalProtocolError for an invalid pattern."""
+        """Parse a pattern. Raises LocalProtocolError if it is invalid."""
         self.text = text
         self._levels = split_levels(text, "pattern")
         for level in self._levels:
@@ -59,7 +59,7 @@ class Patterns:
     """The topics that any of some patterns match. It is false without a pattern."""
 
     def __init__(self, texts: Iterable[str] = ()) -> None:
-        """Raises LocalProtocolError for an invalid pattern."""
+        """Parse the patterns. Raises LocalProtocolError if one is invalid."""
         self.texts = tuple(dict.fromkeys(texts))
         self._parsed = [Pattern(text) for text in self.texts]
 

@@ -243,7 +243,7 @@ class _Cursor:
         self.at = at
 
     def number(self) -> Any:
-        """Do what `read_varint` does."""
+        """Read a varint, as `read_varint` does."""
         data = self._data
         at = self.at
         value = shift = 0
@@ -271,7 +271,7 @@ class _Cursor:
         return tuple([self.number() for _ in range(count)])
 
     def ascending(self) -> Numbers:
-        """Read what `_write_ascending` wrote."""
+        """Read a list of ascending numbers, as `_write_ascending` wrote it."""
         length = self.number()
         left = len(self._data) - self.at
         if length > min(LIST_MAX, left):
@@ -291,7 +291,7 @@ def _read_vector(data: bytes, at: int) -> tuple[Numbers, int]:
 
 
 def _write(out: bytearray, number: int) -> None:
-    """Do what `write_varint` does."""
+    """Append a varint, as `write_varint` does."""
     if number >> 63:
         write_varint(out, number)
         return

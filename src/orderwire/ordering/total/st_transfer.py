@@ -45,6 +45,9 @@ from orderwire.ordering.total.streams import Streams
 NEVER = Instant(1 << 62)
 NAK_MAX = 256
 """Most PSEQs per source in one NAK."""
+_NO_PAYLOAD = None
+_NO_DESTINATIONS = 0
+_NO_CONTROL_BYTES = 0
 
 
 class DataTransferBase:
@@ -150,7 +153,7 @@ class DataTransferBase:
         if self._turn_wanted:
             self._turn_wanted = False
             if not self._is_recovering():
-                self._build(effects, None, 0, now)
+                self._build(effects, _NO_PAYLOAD, _NO_DESTINATIONS, now)
                 self._rearm(now)
         return effects
 
@@ -261,7 +264,7 @@ class DataTransferBase:
             )
         number = self._number
         self._number += 1
-        effects.append(Indicate(Sent(number, now, command.destinations, 0)))
+        effects.append(Indicate(Sent(number, now, command.destinations, _NO_CONTROL_BYTES)))
         self._pending.append((command, number, now))
         self._send_pending(effects, now)
 
@@ -347,7 +350,7 @@ class DataTransferBase:
         effects: Effects = []
         if not self._is_recovering():
             self._poll_due = self._poll_due or poll
-            self._build(effects, None, 0, now)
+            self._build(effects, _NO_PAYLOAD, _NO_DESTINATIONS, now)
             self._rearm(now)
         return effects
 
@@ -597,7 +600,7 @@ class DataTransferBase:
         return awaited
 
     def _is_known_by_all(self, place: Place) -> bool:
-        """Whether every destination knows that every other has accepted it."""
+        """Whether every destination of a message knows that every other has accepted it."""
         al = self._streams.al
         members = self._streams.members
         awaited = place.awaited
@@ -661,7 +664,7 @@ class DataTransferBase:
 
 
 class DataTransfer(DataTransferBase):
-    """Keeps the constructor's signature visible, which a compiled class does not."""
+    """A `DataTransferBase` with a visible constructor signature, which a compiled class lacks."""
 
     def __init__(self, me: ProcessId, settings: TotalSettings, *, joining: bool = False) -> None:
         super().__init__(me, settings, joining=joining)

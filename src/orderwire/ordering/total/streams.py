@@ -9,7 +9,7 @@ _TRIM = 64
 
 
 class StreamsBase:
-    """AL, HDR, ST and WIT.
+    """A member's acknowledgement state: the tables AL, HDR, ST and WIT.
 
     `al[j][k]` is the TSEQ of j that k expects next, as last reported; `header[j]` the destinations
     of the PDUs of j that were received, also of those for others; `stable[j]` the level below which
@@ -81,9 +81,10 @@ class StreamsBase:
         return ids
 
     def required(self, mask: int) -> tuple[int, ...]:
-        """Return who must acknowledge a PDU: its destinations, and the voters that a quorum lacks.
+        """Return the members that must acknowledge a PDU.
 
-        Those voters receive only its header.
+        These are its destinations, and the voters that a quorum lacks. Those voters receive only
+        its header.
         """
         ids = self._required.get(mask)
         if ids is None:
@@ -171,7 +172,7 @@ class StreamsBase:
 
 
 class Streams(StreamsBase):
-    """Keeps the constructor's signature visible, which a compiled class does not."""
+    """A `StreamsBase` with a visible constructor signature, which a compiled class lacks."""
 
     def __init__(self, size: int, stability: Stability, *, witnesses: bool) -> None:
         super().__init__(size, stability, witnesses=witnesses)

@@ -64,7 +64,7 @@ from orderwire.ordering.total.st_transfer import NEVER, DataTransfer
 
 
 class TachikawaST(DataTransfer):
-    """One member.  [S003:sec.3.2]"""
+    """One member's core of the ST protocol, including recovery.  [S003:sec.3.2]"""
 
     NAME = "tachikawa-st"
 
@@ -293,7 +293,10 @@ class TachikawaST(DataTransfer):
             self._streams.raise_levels(process, known.ack, known.tseq - 1)
 
     def _install(self, effects: Effects, record: Record, now: Instant) -> None:
-        """Deliver what is before the line, sort the rest, enter the epoch and its view."""
+        """Apply a recovery's record, and enter its epoch and view.
+
+        The messages before the record's line are delivered, and the rest are sorted.
+        """
         ready = self._receipt.cut(record)
         if self._settings.unanimous:  # if no survivor has this record, the line may move
             self._receipt.accepted.extendleft(reversed(ready))

@@ -115,7 +115,7 @@ def discounted(leavers: Mapping[Member, Epoch], epoch: Epoch) -> set[Member]:
 
 
 def is_majority(members: Collection[Member], view: ChangeView, left: Collection[Member]) -> bool:
-    """Return whether these are a majority of the view's members that have not left."""
+    """Return whether `members` include a majority of the view's members that have not left."""
     voters = set(view.members).difference(left)
     return not voters or 2 * len(voters.intersection(members)) > len(voters)
 

@@ -44,7 +44,7 @@ class _Record(NamedTuple):
         return f"{self.header.kafka_topic}/{self.partition}@{self.offset}"
 
     def violates(self, check: str, problem: str) -> Finding:
-        return Finding(check, 1, f"record {self} {problem}")
+        return Finding(check, amount=1, example=f"record {self} {problem}")
 
 
 @dataclass(frozen=True)
@@ -179,7 +179,10 @@ class LogChecks:
 
 
 def _required_in_total(record: _Record, seen: Mapping[int, _Record]) -> Mapping[int, _Record]:
-    """Of many streams, a record must list at least the latest one of each topic."""
+    """Return the records that a record in a total order must list as its causes.
+
+    Of many streams, a record must list at least the latest one of each topic.
+    """
     if len(record.past) < TOTAL_CAUSES_MAX or len(seen) >= STREAMS_MAX:
         return seen
     latest = {each.header.topic: each for each in seen.values()}
@@ -253,16 +256,22 @@ class _StreamCheck:
             stamps = header.stamp, header.stamp - self._last.correction_ns  # replayed, or live
             if cause.topic != header.topic or cause.stamp not in stamps:
                 problem = f"gives its cause {self._last} another topic or timestamp"
-                yield Finding("L5", 1, f"record {effect} {problem}")
+                yield Finding("L5", amount=1, example=f"record {effect} {problem}")
         elif self._never_written(cause.sequence):
-            yield Finding("L5", 1, f"record {effect} has a cause that was never written")
+            yield Finding(
+                "L5", amount=1, example=f"record {effect} has a cause that was never written"
+            )
 
     def progress(self, progress: LogProgress) -> Output:
         if progress.produced != self._sequence:
             return
         if self._checksum not in (None, progress.checksum):
             samples = self._range(self._verified, self._sequence)
-            yield Finding("L6", 1, f"wrong checksum for {samples}, ending at record {self._last}")
+            yield Finding(
+                "L6",
+                amount=1,
+                example=f"wrong checksum for {samples}, ending at record {self._last}",
+            )
         self._checksum = progress.checksum
         self._verified = self._sequence
 

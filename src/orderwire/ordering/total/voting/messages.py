@@ -83,7 +83,10 @@ class Prepare(_Message, frozen=True, tag=1):
 
 
 class Promise(_Message, frozen=True, tag=2):
-    """Phase 1b. With a higher ballot than was requested, it is a refusal in either phase."""
+    """Phase 1b: an acceptor's response to `Prepare`.
+
+    With a higher ballot than was requested, it is a refusal in either phase.
+    """
 
     slot: Slot
     ballot: Ballot
@@ -100,7 +103,7 @@ class Accept(_Message, frozen=True, tag=3):
 
 
 class Accepted(_Message, frozen=True, tag=4):
-    """Phase 2b."""
+    """Phase 2b: an acceptor has accepted the proposal of this ballot."""
 
     slot: Slot
     ballot: Ballot

@@ -75,7 +75,8 @@ class Register:
         """Begin a lineage."""
         assert not self.is_bound
         assert self.me in acceptors
-        return self._decide(Decision(self.me.incarnation, 0, acceptors, view))
+        first = Decision(lineage=self.me.incarnation, version=0, acceptors=acceptors, view=view)
+        return self._decide(first)
 
     def compare_and_set(self, proposal: Decision) -> PaxosMessage | None:
         """Propose the successor of `decision`. Call it again to retransmit or retry.
@@ -134,7 +135,7 @@ class Register:
         return Promise(self.me, self.slot, self._promised, self._accepted_in, self._accepted)
 
     def _ask(self, request: Prepare | Accept) -> PaxosMessage:
-        """Begin a phase with this node's own vote, which a sole voter needs no other for."""
+        """Begin a phase with this node's own vote, which completes it if there is one voter."""
         vote = self._vote(request)
         self._request = request
         self._responders = frozenset()

@@ -117,7 +117,10 @@ class Coordinator:
 
     @property
     def _next_incarnation(self) -> int:
-        """That of new members and relays. It grows in a lineage, and differs between lineages."""
+        """The incarnation number of new members and relays.
+
+        It grows within a lineage, and differs between lineages.
+        """
         return self.decision.lineage + self.decision.view.number + 1
 
     def _stays(self, admission: Admission) -> bool:

@@ -112,7 +112,9 @@ class _Peer:
 
 
 class VotingService:
-    """A core. Its `Broadcast` goes to the voters, and it indicates `VotedView` and `Removed`.
+    """The protocol core of one node of the view service.
+
+    Its `Broadcast` goes to the voters, and it indicates `VotedView` and `Removed`.
 
     The ids of peers are addresses of the transport, and unrelated to the member ids of a view.
     """
@@ -350,7 +352,7 @@ class VotingService:
     # ------------------------------------------------------------------ founding and coordinating
 
     def _found(self) -> Decided | None:
-        """Found the group, if all voters have confirmed to this incarnation that they have none."""
+        """Found the group, once all voters have confirmed to this incarnation that none exists."""
         me = self.register.me
         voters = self._settings.voters
         heard = self.voters_heard()

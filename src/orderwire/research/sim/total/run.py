@@ -504,12 +504,15 @@ def lossy_start_crash(seed: int) -> Plan:
 
 
 def leaving(seed: int) -> Plan:
-    """Loss, crashes and joins, while up to all members but one leave cleanly. ST only."""
+    """Return a plan with loss, crashes, joins and clean leaves, for ST only.
+
+    Up to all members but one leave.
+    """
     return _with_changes((mixed, deaf, lossy_start)[seed % 3](seed), seed, leaves=True)
 
 
 def decimated(seed: int) -> Plan:
-    """Loss and joins, while up to all members but one crash. ST only."""
+    """Return a plan with loss and joins, in which up to all members but one crash. ST only."""
     plan = leaving(seed)
     replace = msgspec.structs.replace
     changes = [replace(each, crash=each.crash + each.leave, leave=()) for each in plan.changes]
@@ -517,7 +520,7 @@ def decimated(seed: int) -> Plan:
 
 
 def large(seed: int) -> Plan:
-    """From 15 to 20 members: above 16 the codec leaves vectors out of headers."""
+    """Return a plan with 15 to 20 members: above 16 the codec leaves vectors out of headers."""
     chance = stream(seed, "large")
     return _lossy(chance, (15, 20), lambda: chance.choice((0.0, 0.01, 0.03)))
 

@@ -191,7 +191,7 @@ class VoterGroup:
         clients: str = "xy",
         make_core: type[TachikawaST] = TachikawaST,
     ) -> None:
-        """Each letter is the name of a process."""
+        """Create a group. Each letter of `voters` and `clients` is the name of a process."""
         self.world = World()
         self.chance = stream(seed, "voters")
         self.voters = tuple(voters)
@@ -272,7 +272,7 @@ class VoterGroup:
     # ------------------------------------------------------------------ checks
 
     def check_decision(self, decision: Decision | None) -> None:
-        """Check V1."""
+        """Check that no version has two decisions (V1)."""
         if decision is not None and self.decisions.setdefault(decision.slot, decision) != decision:
             self.violations.append(f"V1: version {decision.version} was decided twice")
 
@@ -289,7 +289,7 @@ class VoterGroup:
         return payload
 
     def note_delivered(self, member: Member, payload: bytes) -> None:
-        """Check V3."""
+        """Record a delivery, and check that it did not happen in a minority (V3)."""
         self.logs[member].append(payload)
         if payload in self._in_minority:
             self.violations.append(f"V3: {payload!r} was delivered in a minority")
