@@ -31,7 +31,7 @@ class Record:
     encoded_causes: bytes
 
     def meta(self) -> bytes:
-        """Return the metadata of a record that has no envelope."""
+        """Return the metadata of this record, which must have no envelope."""
         return _pack(TAG, self.stream, self.sequence, self.previous) + self.encoded_causes
 
     def kept(self) -> Kept:

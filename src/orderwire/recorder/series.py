@@ -24,6 +24,8 @@ from orderwire.recorder.stream import Stream
 from orderwire.recorder.upload.brokers import kafka
 
 _UNSET = -(2**63)
+_NO_ROUTE = None
+"""A tracked stream is not spread over partitions."""
 
 
 class _Series:
@@ -33,7 +35,7 @@ class _Series:
         """The record times of its first and its last record."""
 
     def restart(self, time_ns: int) -> None:
-        """Begin another series, whose records list those of this one."""
+        """Begin a new series, whose records list the previous series' records as causes."""
         self.began = time_ns
         for member in self.members:
             member.last_outside = member.attempted
@@ -96,7 +98,7 @@ class Interleaver:
             upload.outbox = self._outbox
 
     def acknowledge(self, stream: int, logged: int) -> None:
-        """Note that no sample of a stream up to this one will be appended again."""
+        """Record that a stream's samples up to number `logged` will not be appended again."""
         progress = self._streams.get(stream)
         if progress is not None:
             progress.logged = logged
@@ -112,7 +114,7 @@ class Interleaver:
             progress = self._streams[stream.id]
             causes = self._causes(progress, stream, record, now)
             try:
-                is_accepted = stream.emit(record, count, causes, None, now)
+                is_accepted = stream.emit(record, count, causes, _NO_ROUTE, now)
             except kafka().KafkaException as failure:
                 failures.append((stream, failure.args[0]))
                 is_accepted = False
@@ -127,7 +129,7 @@ class Interleaver:
     def _causes(
         self, own: _Progress, stream: Stream, record: Record, now: float
     ) -> tuple[Cause, ...]:
-        """Return what a record has to list."""
+        """Return the causes that a record has to list, and add it to its series if possible."""
         series = own.series
         causes = record.causes
         time_ns = record.stamp + record.correction_ns

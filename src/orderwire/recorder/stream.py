@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 from itertools import islice, repeat, starmap
-from typing import Any
+from typing import Any, Final
 
 from msgspec.structs import asdict
 
@@ -56,6 +56,12 @@ _OVERTAKES = (
     "decide with Fifo() or Persistent(record_causes=False)"
 )
 _NS_PER_MS = NS_PER_MS
+_HEADER_VERSION: Final = 1
+_PROGRESS_VERSION: Final = 1
+_SET_PER_RECORD = 0
+"""A placeholder for the sequence number and the timestamp in the header that records share."""
+_NO_ON_DELIVERY = None
+"""For the client's `on_delivery`, which is an alias of the preceding parameter."""
 
 
 def _record_of(kept: Kept, causes: tuple[Cause, ...]) -> Record:
@@ -87,7 +93,7 @@ class Buffer:
 
     @property
     def size(self) -> int:
-        """The bytes of these samples."""
+        """The total bytes of the unacknowledged samples."""
         return self._bytes
 
     def change(self, samples: int, size: int) -> None:
@@ -98,7 +104,10 @@ class Buffer:
 
 
 class Stream:
-    """Writers of the same topic share a stream. Each partition holds a prefix of its share."""
+    """The numbered samples that a participant has written to one topic, until they are logged.
+
+    Writers of the same topic share a stream. Each partition holds a prefix of its share.
+    """
 
     def __init__(
         self,
@@ -109,14 +118,25 @@ class Stream:
         buffer: Buffer,
         inline_schema: bytes | None = None,
     ) -> None:
-        """`inline_schema` is a JSON Schema that some records carry, for release 0.2.0's ingest."""
+        """Create a stream with a new random id.
+
+        `inline_schema` is a JSON Schema that some records carry, for release 0.2.0's ingest.
+        """
         check_writer(topic, durability.kafka_topic)
         self.buffer = buffer
         self.id = secrets.randbelow(2**63 - 1) + 1
         self.topic = topic
         self.durability = durability
         self.kafka_topic = durability.kafka_topic or kafka_name(topic)
-        self.header = RecordHeader(1, self.id, 0, topic, self.kafka_topic, source, 0)
+        self.header = RecordHeader(
+            _HEADER_VERSION,
+            self.id,
+            _SET_PER_RECORD,
+            topic,
+            self.kafka_topic,
+            source,
+            _SET_PER_RECORD,
+        )
         """The fields that all records share."""
         self.record_bytes_max = durability.record_bytes_max
         self.compacted = False
@@ -206,7 +226,7 @@ class Stream:
         self.append(_record_of(kept, causes))
 
     def append(self, record: Record) -> None:
-        """Like `add`."""
+        """Like `add`, for a sample that is already a `Record`."""
         self.ordered += 1
         self._records.append(record)
 
@@ -243,7 +263,7 @@ class Stream:
             self.buffer.change(len(sizes), sum(sizes))
 
     def largest_payload(self) -> bytes:
-        """Return the largest one among the oldest queued samples."""
+        """Return the largest payload among the oldest queued samples."""
         largest = b""
         for record in self._records[:STEP_RECORDS_MAX]:
             if len(record.data) > len(largest):
@@ -251,7 +271,7 @@ class Stream:
         return largest
 
     def end_after(self, sequence: int, reason: str) -> None:
-        """Append the samples up to this one, and then fail."""
+        """Make the stream fail with `reason` once the samples up to `sequence` are appended."""
         if self.ending is None or sequence < self.ending[0]:
             self.ending = sequence, reason
 
@@ -368,7 +388,7 @@ class Stream:
         timestamp = record.timestamp_ms
         try:  # keyword arguments would double the cost
             self.producer.client.produce(
-                log, record.data, record.key, partition, report, None, timestamp, headers
+                log, record.data, record.key, partition, report, _NO_ON_DELIVERY, timestamp, headers
             )
         except BufferError:
             return False
@@ -393,7 +413,8 @@ class Stream:
             header = encode_header(wide)
         else:
             if causes is not self._causes:
-                self._causes, self._causes_json = causes, encode_header(causes).decode()
+                self._causes_json = encode_header(causes).decode()
+                self._causes = causes
             header = (
                 f"{self._start}{record.sequence}{self._names}{stamp},{self._causes_json}"
                 f"{self._trace}{record.number},{record.place}]"
@@ -423,7 +444,11 @@ class Stream:
             self.errors.append(error)
 
     def _has_schema(self, sequence: int, now: float) -> bool:
-        """Decide only once per record, so that the trace's checksum holds if it is sent again."""
+        """Return whether a record carries the inline schema.
+
+        This is decided only once per record, so that the trace's checksum holds if it is sent
+        again.
+        """
         if sequence > self._encoded and (now >= self._schema_due or sequence % SCHEMA_RECORDS == 1):
             self._schema_due = now + SCHEMA_S
             self._with_schema.add(sequence)
@@ -461,7 +486,9 @@ class Stream:
         if counts == self._traced:
             return None
         self._traced = counts
-        return LogProgress(1, self.id, self.kafka_topic, *counts, self._checksum, unclaimed)
+        return LogProgress(
+            _PROGRESS_VERSION, self.id, self.kafka_topic, *counts, self._checksum, unclaimed
+        )
 
     def check(self) -> None:
         """Raise `PersistenceError` if an append has failed."""

@@ -25,13 +25,16 @@ class PeerWall(NamedTuple):
 
 
 def correction_ns(group_origin_ns: int, wall_origin_ns: int) -> int:
-    """Return what turns a group time into UTC. A small difference is not corrected."""
+    """Return the offset that turns a group time into UTC, or 0 if the difference is small."""
     difference_ns = wall_origin_ns - group_origin_ns
     return difference_ns if abs(difference_ns) > STEP_MIN_NS else 0
 
 
 class WallTime:
-    """Both origins change only in steps, so that intervals between samples stay exact."""
+    """Tracks the origins of the group time and of UTC.
+
+    Both origins change only in steps, so that intervals between samples stay exact.
+    """
 
     def __init__(
         self, clock: GroupClock, peers: Callable[[], Sequence[PeerWall]], *, trusted: bool
@@ -51,12 +54,12 @@ class WallTime:
         self._reported_ns = 0
 
     def use_peers(self, peers: Callable[[], Sequence[PeerWall]], *, trusted: bool) -> None:
-        """Replace these arguments of the constructor, for another membership."""
+        """Replace the constructor's `peers` and `trusted`, for another membership."""
         self._trusted = trusted
         self._peers = peers
 
     def follow_group(self) -> None:
-        """Call this after the group time has moved."""
+        """Adopt a step of the group time. Call this after the group time has moved."""
         if abs(self.clock.origin_ns - self.group_origin_ns) > STEP_MIN_NS:
             self.group_origin_ns = self.clock.origin_ns
             self.on_group_step()
@@ -69,7 +72,7 @@ class WallTime:
         return self._origin_ns
 
     def correction_ns(self) -> int:
-        """Return what turns the present group time into UTC."""
+        """Return the offset that turns the present group time into UTC."""
         return correction_ns(self.group_origin_ns, self.origin_ns())
 
     def is_set(self, origin_ns: int) -> bool:

@@ -92,7 +92,7 @@ class KeptStream:
             self._run_starts.append(len(self.parts) - 1)
 
     def remove(self, segment: FrameSegment, remainder: Part | None) -> None:
-        """Remove the part in a segment, or replace it."""
+        """Remove the stream's part in a segment, or replace that part with `remainder`."""
         index = self._index_of(segment)
         self.parts[index : index + 1] = [] if remainder is None else [remainder]
         candidates = {index, *self._run_starts, *(each - 1 for each in self._run_starts)}
@@ -109,14 +109,14 @@ class KeptStream:
             yield self.parts[start], self.parts[stop - 1]
 
     def present(self) -> list[Extent]:
-        """Return them in as few extents as possible."""
+        """Return the stream's samples in the ring, in as few extents as possible."""
         return [
             Extent(first.span.first, last.span.last, first.opening_stamp, last.span.stamp)
             for first, last in self.runs()
         ]
 
     def part_in(self, segment: FrameSegment) -> Part:
-        """Return the part in a segment that has one."""
+        """Return the stream's part in a segment, which must have samples of the stream."""
         return self.parts[self._index_of(segment)]
 
     def _index_of(self, segment: FrameSegment) -> int:
@@ -124,7 +124,10 @@ class KeptStream:
         return bisect_left(self.parts, last, key=lambda each: each.span.last)
 
     def stamp_before(self, stamp: int) -> int:
-        """Return the stamp of the last sample before this one. A present one must be earlier."""
+        """Return the stamp of the last sample before `stamp`.
+
+        The ring must have a sample of the stream that is earlier than `stamp`.
+        """
         part = self.parts[bisect_left(self.parts, stamp, key=lambda each: each.opening_stamp) - 1]
         if part.span.stamp < stamp:
             return part.span.stamp
@@ -132,7 +135,10 @@ class KeptStream:
         return max(earlier, default=part.opening_stamp)
 
     def first_from(self, stamp: int) -> int:
-        """Return the first sample that may be this late. A present one must be."""
+        """Return the sequence number of the first sample that may be at or after `stamp`.
+
+        The ring must have a sample of the stream that is that late.
+        """
         part = self.parts[bisect_left(self.parts, stamp, key=lambda each: each.span.stamp)]
         first = part.span.first
         if stamp <= part.opening_stamp:
@@ -144,7 +150,7 @@ class KeptStream:
         return first
 
     def last_until(self, stamp: int) -> int:
-        """Return the last sample that may be this early, or 0."""
+        """Return the sequence number of the last sample that may be at or before `stamp`, or 0."""
         count = bisect_right(self.parts, stamp, key=lambda each: each.opening_stamp)
         if not count:
             return 0
@@ -155,20 +161,20 @@ class KeptStream:
         return span.last
 
     def parts_with(self, sequences: range) -> list[Part]:
-        """Return the parts that have any of these samples."""
+        """Return the parts that have a sample with any of the given sequence numbers."""
         start = bisect_left(self.parts, sequences.start, key=lambda each: each.span.last)
         stop = bisect_left(self.parts, sequences.stop, key=lambda each: each.span.first)
         return self.parts[start:stop] if sequences else []
 
     def size_of(self, sequences: range) -> int:
-        """Estimate the bytes of these samples."""
+        """Estimate the bytes of the samples with the given sequence numbers."""
         return sum(
             part.span.size_after(sequences.start - 1) - part.span.size_after(sequences.stop - 1)
             for part in self.parts_with(sequences)
         )
 
     def samples(self, sequences: range) -> Iterator[Stored]:
-        """Yield those of these samples that are intact."""
+        """Yield the intact samples with the given sequence numbers."""
         for part in self.parts_with(sequences):
             for stored in part.segment.samples(self.state.id, sequences.start - 1):
                 if stored[0].sequence not in sequences:
@@ -180,8 +186,16 @@ def _part(segment: FrameSegment, state: KeptState) -> Part:
     return Part(segment, segment.spans[state.id], state.opening_stamp, state.preceding_stamp)
 
 
+def _updates(additions: Sequence[tuple[KeptState, Chunk]]) -> list[Update]:
+    """Wrap states and chunks for a segment's commit. Only a spool numbers its streams."""
+    return [Update(number=0, state=state, chunks=[chunk]) for state, chunk in additions]
+
+
 class RingFiles:
-    """Its methods block, raise OSError, and must all be called from one thread."""
+    """Manages a ring's segment files, and indexes the kept streams in them.
+
+    Its methods block, raise OSError, and must all be called from one thread.
+    """
 
     def __init__(self, directory: Path, bytes_max: int) -> None:
         self.streams: dict[int, KeptStream] = {}
@@ -206,7 +220,10 @@ class RingFiles:
         return min(max(self.capacity // SEGMENTS, _SEGMENT_BYTES_MIN), SEGMENT_BYTES_MAX)
 
     def open(self) -> bool:
-        """Become the owner. Return False if some segment's samples cannot be identified."""
+        """Lock the ring's directory, and index the existing segments.
+
+        Return False if some segment's samples cannot be identified.
+        """
         self._directory.acquire(LOCK_WAIT_S)
         is_whole = True
         for segment in self._latest_revisions():
@@ -217,7 +234,10 @@ class RingFiles:
         return is_whole
 
     def _latest_revisions(self) -> list[FrameSegment]:
-        """After a crash, a copy is known to be whole only if its original's samples are gone."""
+        """Return the valid revision of each segment, and delete the other revisions.
+
+        After a crash, a copy is known to be whole only if its original's samples are gone.
+        """
         by_number: dict[int, FrameSegment] = {}
         for segment in self._directory.segments():
             if not isinstance(segment, FrameSegment):
@@ -245,7 +265,7 @@ class RingFiles:
         self._directory.release()
 
     def check_presence(self) -> bool:
-        """Start again if the files were deleted, and return whether they were there."""
+        """Return whether the ring's files still exist, and start a new ring if they do not."""
         if not self._directory.is_owned:
             self._directory.recreate()
         elif self._active is None or not self._active.is_deleted:
@@ -271,7 +291,10 @@ class RingFiles:
         return self._excess(size) > 0 or bool(self._surplus_number)
 
     def _excess(self, size: int) -> int:
-        """A segment's worth is left for the indexes and the ledger."""
+        """Return how many bytes must be freed before a commit of `size` bytes.
+
+        A segment's worth of the capacity is left for the indexes and the ledger.
+        """
         return self.used_bytes + size + self.segment_bytes - self.capacity
 
     def _find_surplus(self) -> None:
@@ -295,7 +318,10 @@ class RingFiles:
         return victims if excess <= 0 else None
 
     def has_newest(self, segment: FrameSegment) -> bool:
-        """Return whether no other segment shows where one of its streams ends."""
+        """Return whether a segment has the newest samples of any of its streams.
+
+        No other segment then shows where that stream ends.
+        """
         return any(self.streams[each].parts[-1].segment is segment for each in segment.spans)
 
     def remove(self, segment: FrameSegment) -> None:
@@ -317,8 +343,8 @@ class RingFiles:
         name = Name(segment.name.number, segment.name.revision + 1)
         copy = FrameSegment(name, name.path(self._directory.path, ".db"))
         try:
-            copy.create(0)
-            copy.commit([Update(0, state, [chunk]) for state, chunk in additions])
+            copy.create(reserve_bytes=0)
+            copy.commit(_updates(additions))
             copy.close()
             segment.remove()
         except OSError:
@@ -333,7 +359,7 @@ class RingFiles:
     def _last_sample(
         self, segment: FrameSegment, stream_id: int
     ) -> Iterator[tuple[KeptState, Chunk]]:
-        """Yield it as `commit` takes it, unless it is corrupt."""
+        """Yield a stream's last sample in a segment as `commit` takes it, unless it is corrupt."""
         stream = self.streams[stream_id]
         _, span, _, preceding_stamp = stream.part_in(segment)
         if span.first < span.last:
@@ -343,11 +369,14 @@ class RingFiles:
             yield state, Chunk(kept.sequence, [kept], [causes], [record_bytes])
 
     def commit(self, additions: Sequence[tuple[KeptState, Chunk]]) -> None:
-        """Append a chunk to each of some streams, whose states are as for a new segment."""
+        """Append one chunk per given stream to the active segment.
+
+        Each stream's state must be given as for a new segment.
+        """
         try:
             segment = self._active or self._start_segment()
             additions = [(self._within(segment, state), chunk) for state, chunk in additions]
-            segment.commit([Update(0, state, [chunk]) for state, chunk in additions])
+            segment.commit(_updates(additions))
         except OSError:
             self._seal()  # the next attempt uses other blocks
             raise
@@ -381,7 +410,7 @@ class RingFiles:
         stream.add(_part(segment, state))
 
     def _start_segment(self) -> FrameSegment:
-        self._number = self._number + 1
+        self._number += 1
         self._commits = 0
         name = Name(self._number)
         self._active = FrameSegment(name, name.path(self._directory.path, ".db"))

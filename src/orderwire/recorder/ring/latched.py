@@ -31,7 +31,7 @@ class Spared(NamedTuple):
 
 
 class LatchedStreams:
-    """Changes a ledger's `latches` in memory."""
+    """Tracks the validity of latched samples, by changing a ledger's `latches` in memory."""
 
     def __init__(self, ledger: Ledger, files: RingFiles) -> None:
         self._ledger = ledger
@@ -61,7 +61,10 @@ class LatchedStreams:
             newest[history.name, latch.writer] = history
 
     def end_other_sessions(self, session: int, now_ns: int) -> None:
-        """A new process gets the samples of the DDS writers that still exist again."""
+        """End the streams of the latched DDS writers that an earlier process has received.
+
+        A new process gets the samples of the writers that still exist again.
+        """
         last_ns: dict[str, int] = {}
         for history in self._ledger.streams.values():  # the clock may not be set yet
             boot = history.timeline.boot
@@ -86,7 +89,7 @@ class LatchedStreams:
         self._ledger.latches[history.id].end = max(stamp, history.last_stamp)
 
     def spared(self, victims: Sequence[FrameSegment]) -> list[Spared]:
-        """Return what must stay of these segments, which are in the order of their age."""
+        """Return the latched samples that must outlast `victims`, which are sorted oldest first."""
         if not (victims and self._ledger.latches):
             return []
         needed = list(self._needed(victims))
@@ -137,14 +140,20 @@ def _last_ns(history: History) -> int:
 
 
 def _size_of_last(stream: KeptStream, part: Part) -> int:
-    """Estimate it. Both files of a segment have the stream's state."""
+    """Estimate the bytes needed to spare a part's last sample.
+
+    Both files of a segment have the stream's state.
+    """
     schema = stream.state.schema
     state_bytes = _STATE_BYTES + (len(schema.definition) if schema else 0)
     return part.span.size_after(part.span.last - 1) + 2 * state_bytes
 
 
 def _by_priority(oldest_first: list[Spared]) -> list[Spared]:
-    """Prefer each topic's newest writers, so that a restarting node displaces no other topic."""
+    """Sort spared samples so that each topic's newest writers come first.
+
+    A restarting node then displaces no other topic.
+    """
     sizes: Counter[str] = Counter()
     ranked = []
     for each in reversed(oldest_first):

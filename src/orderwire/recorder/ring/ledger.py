@@ -1,4 +1,4 @@
-"""What a ring stores besides its samples, format 1.
+"""The ledger, format 1: a ring's windows, transfers, losses and stream histories.
 
 A file has `MAGIC` and then a `Ledger` as MessagePack in a zlib stream, which includes a checksum.
 There are two equal files, so that one bad block loses no window.
@@ -102,14 +102,17 @@ class Transfer(msgspec.Struct, array_like=True):
 
 
 class RequestPosition(msgspec.Struct, frozen=True, array_like=True):
-    """The next request to read."""
+    """The position of the next request to read in the Kafka topic of requests."""
 
     topic_id: str = ""
     offset: int = 0
 
 
 class Ledger(msgspec.Struct):
-    """Each dictionary is keyed by id, oldest first."""
+    """All that a ring stores besides its samples.
+
+    Each dictionary is keyed by id, oldest first.
+    """
 
     streams: dict[int, History] = {}
     windows: dict[int, Window] = {}
@@ -126,18 +129,18 @@ class Ledger(msgspec.Struct):
 @lru_cache(1_024)
 def offset_ns(timeline: TimelineState) -> int:
     """Return record time minus stamp."""
-    return Timeline(timeline).record_ns(1, 0)
+    return Timeline(timeline).record_ns(sequence=1, stamp=0)
 
 
 def write_ledger(directory: Path, ledger: Ledger) -> None:
-    """Replace both files, and wait for the disk. Raises OSError."""
+    """Replace both ledger files, and wait for the disk. Raises OSError."""
     content = MAGIC + zlib.compress(msgspec.msgpack.encode(ledger), 1)
     for name in FILES:
         write_atomically(directory / name, content, sync=True)
 
 
 def read_ledger(directory: Path) -> Ledger | None:
-    """Return the first intact copy, if there is one. Raises OSError for a later format."""
+    """Return the first intact copy of the ledger, if any. Raises OSError for a later format."""
     first_lines = []
     for path in (directory / name for name in FILES):
         try:

@@ -75,7 +75,7 @@ class KeptTopic:
 
     def __init__(self, name: str, stream: Stream) -> None:
         """`stream` has the names and settings for its uploads."""
-        self.template = KeptState(name=name, **asdict(Backlog(0, stream).state()))
+        self.template = KeptState(name=name, **asdict(Backlog(number=0, source=stream).state()))
         self.group_origin_ns: int | None = None
         """That of the template's timeline. A step of the group time starts a new stream."""
         self.stamp = 0
@@ -107,7 +107,10 @@ class KeptTopic:
 
 
 class Ring(Storage):
-    """Each round stores the queued samples. Some rounds end with a checkpoint."""
+    """Queues kept samples and windows, and passes them to a `RingStore` in rounds.
+
+    Each round stores the queued samples. Some rounds end with a checkpoint.
+    """
 
     def __init__(
         self,
@@ -117,9 +120,13 @@ class Ring(Storage):
         wall: WallTime,
         status: RunStatus,
     ) -> None:
-        """Without kept topics in `role`, it only uploads from what earlier runs have kept."""
+        """Create the ring of a spool.
+
+        Without kept topics in `role`, it only uploads from what earlier runs have kept.
+        """
         super().__init__(appender.window_bytes)
-        bytes_max, self.patterns = (role.ring_bytes, role.kept) if role else (0, ())
+        bytes_max = role.ring_bytes if role else 0
+        self.patterns = role.kept if role else ()
         self._store = RingStore(spool.directory / FOLDER, bytes_max, self.patterns)
         self._appender = appender
         self._wall = wall
@@ -153,7 +160,10 @@ class Ring(Storage):
         self._is_closing = False
 
     async def open(self) -> None:
-        """Raises OSError. Call `close` in either case."""
+        """Open the ring's files, and start the rounds.
+
+        Raises OSError. Call `close` in either case.
+        """
         now = self.now()
         try:
             position = await self.call(
@@ -166,7 +176,7 @@ class Ring(Storage):
         self._task = self._loop.create_task(self._run())
 
     async def finish(self) -> None:
-        """Store what is queued, and stop."""
+        """Store the queued samples and windows, and stop the rounds."""
         self._is_closing = True
         self.wake()
         if self._task is not None:
@@ -188,7 +198,7 @@ class Ring(Storage):
         return list(dict.fromkeys(filter(None, self._problems.values())))
 
     def now(self) -> Moment:
-        """Read the clocks."""
+        """Return the present timeline, the group time, and how long the ring has been open."""
         wall = self._wall
         timeline = replace(self._clock.state(), group_origins=((1, wall.group_origin_ns),))
         return Moment(timeline, wall.clock.now(), wall.clock.monotonic_ns() - wall.opened_ns)
@@ -201,7 +211,7 @@ class Ring(Storage):
         durability: Persistent,
         schema: Schema | None,
     ) -> KeptTopic:
-        """Describe a topic. Raises `LocalProtocolError`."""
+        """Return the `KeptTopic` that `write` takes for a topic. Raises `LocalProtocolError`."""
         durability = replace(durability, record_causes=False)
         return KeptTopic(
             name, Stream(stream_name, durability, source, schema, self._appender.incoming)
@@ -248,7 +258,7 @@ class Ring(Storage):
         await super().sync()
 
     async def sync(self) -> None:
-        """Also wait for the progress of the uploads."""
+        """Like `flush`, but also wait until the progress of the uploads is stored."""
         self._checkpoint_at = 0.0
         await super().sync()
 

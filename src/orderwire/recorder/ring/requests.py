@@ -37,7 +37,10 @@ _CONSUMER = {
 
 
 class Requests:
-    """A request that is read again, as after a crash or a restored log, uploads nothing twice."""
+    """Polls the log for a source's requests, and adds a window to the ring for each.
+
+    A request that is read again, as after a crash or a restored log, uploads nothing twice.
+    """
 
     def __init__(
         self,
@@ -78,7 +81,10 @@ class Requests:
             await self._pause()
 
     async def _pause(self) -> None:
-        """An outage or a new sample ends the long pause of an idle bridge."""
+        """Sleep until the next check for requests.
+
+        An outage or a new sample ends the long pause of an idle bridge.
+        """
         until = self._loop.time() + IDLE_CHECK_S
         disconnections = self._brokers.disconnections
         while self._loop.time() < until:

@@ -39,6 +39,11 @@ UNREADABLE_REASON = "ring_unreadable"
 LOSSES_MAX = 1_024
 """Losses that wait for the log. The status in the spool has the older ones too."""
 
+_NO_NUMBER = -1
+_NO_PLACE = 0
+_NO_RANK = 0
+"""The fields of `Kept` that do not apply, because a kept sample is not delivered live."""
+
 
 class Entry(NamedTuple):
     """A sample that is to be stored."""
@@ -89,7 +94,10 @@ class View(NamedTuple):
 
 
 class RingStore:
-    """Its methods block, raise OSError, and must all be called from one thread."""
+    """Keeps a ring's segments and its ledger consistent on disk.
+
+    Its methods block, raise OSError, and must all be called from one thread.
+    """
 
     def __init__(self, directory: Path, bytes_max: int, patterns: tuple[str, ...]) -> None:
         self.directory = directory
@@ -105,7 +113,7 @@ class RingStore:
         self._is_changed = True
 
     def open(self, now_ns: int, session: int = 0) -> RequestPosition:
-        """Become the owner, and read what earlier processes have left."""
+        """Lock the ring, and read the ledger and the segments that earlier processes have left."""
         stored = read_ledger(self.directory)
         is_whole = self._files.open()
         ledger = self._ledger = stored or Ledger()
@@ -121,7 +129,7 @@ class RingStore:
         self._latched.end_other_sessions(session, now_ns)
         if not is_whole:
             ledger.losses += [
-                Drop(each, UNREADABLE_REASON, now_ns, now_ns, None) for each in self._patterns
+                Drop(each, UNREADABLE_REASON, now_ns, now_ns, count=None) for each in self._patterns
             ]
         for transfer in list(ledger.transfers.values()):
             if transfer.stream not in self._files.streams:
@@ -133,7 +141,7 @@ class RingStore:
 
     def _add_unreadable(self, history: History, start: int, end: int) -> None:
         by_ns = offset_ns(history.timeline)
-        loss = Drop(history.name, UNREADABLE_REASON, start + by_ns, end + by_ns, None)
+        loss = Drop(history.name, UNREADABLE_REASON, start + by_ns, end + by_ns, count=None)
         self._ledger.losses.append(loss)
 
     def close(self) -> None:
@@ -153,7 +161,7 @@ class RingStore:
         self._is_changed = True
 
     def append(self, entries: Sequence[Entry], now: Moment) -> list[Refused]:
-        """Store samples, and return those for which that was impossible. It does not raise."""
+        """Store samples, and return the refused ones with the reasons. It does not raise."""
         self._follow_clock(now.timeline)
         refused = []
         for batch in _batches(entries, self._files.segment_bytes // 2):
@@ -199,7 +207,10 @@ class RingStore:
         return True
 
     def _choose_victims(self, size: int) -> dict[FrameSegment, list[Spared]] | None:
-        """Take further segments until there is space also for the samples that must stay."""
+        """Return the segments to overwrite, each with the samples that must be spared.
+
+        It takes further segments until there is space also for the spared samples.
+        """
         pinned = self._windows.pinned()
         reserve = 0
         while (segments := self._files.victims(size + reserve, pinned)) is not None:
@@ -244,7 +255,13 @@ class RingStore:
         history = self._ledger.streams.get(stream_id)
         if history is None:
             timeline = replace(template.timeline, wall_origin_ns=present.wall_origin_ns)
-            history = History(new_id(), template.name, timeline, opening_stamp, 0, opening_stamp)
+            history = History(
+                new_id(),
+                template.name,
+                timeline,
+                first_stamp=opening_stamp,
+                last_stamp=opening_stamp,
+            )
         stamps = [history.last_stamp, *(each.stamp for each in entries)]
         pause_ns = max(later - earlier for earlier, later in pairwise(stamps))
         state = replace(
@@ -257,7 +274,7 @@ class RingStore:
             preceding_stamp=history.last_stamp,
         )
         samples = [
-            Kept(sequence, each.envelope, -1, each.stamp, 0, 0)
+            Kept(sequence, each.envelope, _NO_NUMBER, each.stamp, _NO_PLACE, _NO_RANK)
             for sequence, each in enumerate(entries, history.last + 1)
         ]
         sizes = [each.record_bytes for each in entries]
@@ -309,7 +326,7 @@ class RingStore:
             self._is_changed = True
         if done := max(0, self._shown_losses - (0 if has_logged_losses else LOSSES_MAX)):
             del ledger.losses[:done]
-            self._shown_losses = self._shown_losses - done
+            self._shown_losses -= done
             self._is_changed = True
         for window in self._windows.open_windows():
             has_ended = _has_ended(window, now)
@@ -343,7 +360,7 @@ class RingStore:
             if history.timeline.boot != boot:
                 # A stream that ended after the reboot would be taken for one with a wrong clock.
                 end = min(end, history.last_stamp)
-            found = Found(0, state, transfer.last - transfer.first + 1, end)
+            found = Found(number=0, state=state, last=transfer.last - transfer.first + 1, stamp=end)
             yield transfer.id, Upload(found, transfer.start, self._windows.can_grow(transfer))
 
     def _view(self) -> View:

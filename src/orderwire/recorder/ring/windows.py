@@ -52,7 +52,10 @@ class _Waiting(NamedTuple):
 
 
 class Windows:
-    """Changes a ledger in memory. Its methods may read segments, and raise OSError."""
+    """Schedules the uploads of windows, by changing a ledger in memory.
+
+    Its methods may read segments, and raise OSError.
+    """
 
     def __init__(self, ledger: Ledger, files: RingFiles, patterns: tuple[str, ...]) -> None:
         self._ledger = ledger
@@ -73,14 +76,19 @@ class Windows:
             end_ns = min(window.end, forgotten_ns)
             for pattern in self._patterns:
                 if _selects(window, pattern):
-                    ledger.losses.append(Drop(pattern, OVERWRITTEN, window.start, end_ns, None))
+                    ledger.losses.append(
+                        Drop(pattern, OVERWRITTEN, window.start, end_ns, count=None)
+                    )
 
     def open_windows(self) -> list[Window]:
-        """Return those that may get more samples."""
+        """Return the windows that may get more samples."""
         return [each for each in self._ledger.windows.values() if each.is_open]
 
     def schedule(self, window: Window, stored_ns: int | None = None) -> None:
-        """Request a window's stored samples. No further ones are older than `stored_ns`."""
+        """Add the transfers and losses for a window's samples so far.
+
+        `stored_ns` is a record time. No sample that is stored later is older than that.
+        """
         transfers = self._ledger.transfers.values()
         growing = {(each.stream, each.end + 1): each for each in transfers if self.can_grow(each)}
         for history in self._ledger.streams.values():
@@ -112,10 +120,15 @@ class Windows:
             window.has_match |= bool(window.topics) and _selects(window, history.name)
             if not self._schedule_last(window, history, start) and is_final:
                 end_ns = window.end + offset_ns(window.timeline)
-                self._ledger.losses.append(Drop(history.name, OVERWRITTEN, start_ns, end_ns, None))
+                self._ledger.losses.append(
+                    Drop(history.name, OVERWRITTEN, start_ns, end_ns, count=None)
+                )
 
     def _schedule_last(self, window: Window, history: History, before: int) -> bool:
-        """Return False if the last sample before a stamp was overwritten without an upload."""
+        """Schedule the upload of a stream's last sample before the stamp `before`.
+
+        Return False if that sample was overwritten without an upload.
+        """
         end = min(before - 1, history.last_stamp)
         stream = self._files.streams.get(history.id)
         present = [it.start for it in stream.present() if it.start <= end] if stream else []
@@ -191,7 +204,10 @@ class Windows:
         }
 
     def trim(self) -> None:
-        """Forget finished transfers, and the oldest of what is finished or overwritten."""
+        """Forget finished transfers, and the oldest finished windows and overwritten streams.
+
+        The oldest overwritten intervals of each stream's `requested` are forgotten too.
+        """
         ledger = self._ledger
         for transfer in list(ledger.transfers.values()):
             if not (transfer.waiting or self.can_grow(transfer)):
@@ -256,7 +272,7 @@ class Windows:
             yield _Waiting(transfer.start + by_ns, end_ns, history, len(transfer.waiting), size)
 
     def unrequested(self) -> list[KeptInterval]:
-        """Return the times that no window has asked for."""
+        """Return the kept time intervals, present or overwritten, that no window has requested."""
         present: list[KeptInterval] = []
         overwritten: list[KeptInterval] = []
         for history in self._ledger.streams.values():
@@ -274,7 +290,10 @@ def _selects(window: Window, topic: str) -> bool:
 
 
 def _is_comparable(window: Window, history: History) -> bool:
-    """Without a clock, every boot has the same times."""
+    """Return whether a window's times can be compared with a stream's.
+
+    Without a clock, every boot has the same times.
+    """
     is_other_boot = window.is_trigger and window.timeline.boot != history.timeline.boot
     return not is_other_boot or window.start + offset_ns(window.timeline) >= UNSET_BEFORE_NS
 
@@ -291,7 +310,10 @@ def _stamps_of(window: Window, history: History) -> Interval | None:
 
 
 def _samples_within(extent: Extent, start: int, end: int, pause_ns: int) -> tuple[int, bool]:
-    """Return a lower bound for a part of an overwritten extent, and whether it is exact."""
+    """Return a lower bound for an overwritten extent's samples from `start` to `end`.
+
+    The second result is whether that count is exact.
+    """
     count = extent.last - extent.first + 1
     if (start, end) == (extent.start, extent.end):
         return count, True

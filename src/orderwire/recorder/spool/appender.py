@@ -65,8 +65,9 @@ STALLED_S = 30.0
 """A log that responds, but acknowledges nothing for this long, is reported."""
 ARRIVAL_MS = 5_000
 """Records are assumed to reach the log within once or twice this time of its last response."""
-REFUSED_MIN_S, REFUSED_MAX_S = 1.0, 30.0
-"""Pause before a refused stream is tried again."""
+REFUSED_MIN_S = 1.0
+REFUSED_MAX_S = 30.0
+"""Limits of the pause before a refused stream is tried again."""
 _DELETED = "it was deleted; creating it again"
 _CLOCK_SET = "the clock was set during an outage; sending its records again with the new time"
 _TIMED_OUT = "a request was still being transmitted at its time limit; retrying"
@@ -76,7 +77,10 @@ _RESTARTS = {_DELETED, _CLOCK_SET, _TIMED_OUT, _RENEWED}
 
 
 class SpoolAppender(Appender):
-    """`streams` and `buffer` are those of the uploads. Writers use streams in `incoming`."""
+    """An appender that keeps samples on disk until the log has acknowledged them.
+
+    `streams` and `buffer` are those of the uploads. Writers use streams in `incoming`.
+    """
 
     def __init__(
         self,
@@ -87,7 +91,10 @@ class SpoolAppender(Appender):
         status: RunStatus,
         role: BridgeRole | None,
     ) -> None:
-        """`live_count` returns a number that changes while samples are sent or delivered live."""
+        """Create the appender. `start` opens the spool.
+
+        `live_count` returns a number that changes while samples are sent or delivered live.
+        """
         self._role = role
         batch_s = 0 if role is None or brokers.sets(*LINGER_PROPERTIES) else INTERVAL_S
         compresses = role is not None and not brokers.sets(*CODEC_PROPERTIES)
@@ -356,7 +363,7 @@ class SpoolAppender(Appender):
             raise PersistenceError(f"{'. Also, '.join(refusals)}. Keeping {self._describe()}")
 
     async def flush_all(self, timeout_s: float | None) -> None:
-        """Also wait for the samples of earlier processes."""
+        """Like `flush` for every stream, including the streams of earlier processes."""
         await self.flush([s for s in self._backlogs if not s.failure_raised], timeout_s)
 
     async def settle(self, timeout_s: float | None) -> None:
@@ -420,7 +427,8 @@ class SpoolAppender(Appender):
         if samples := self._samples():
             _LOG.warning(
                 "%d samples remain in the spool %s; the next process with it uploads them",
-                *(samples, self._disk.store.directory),
+                samples,
+                self._disk.store.directory,
             )
 
     # Reporting.
@@ -635,7 +643,8 @@ class SpoolAppender(Appender):
             await self._is_verified.wait()
             if await move_out_of_future(source, self._backlogs, self._log_clock):
                 self._store_timelines()
-            self.streams.append(upload := backlog.new_upload(self.buffer))
+            upload = backlog.new_upload(self.buffer)
+            self.streams.append(upload)
             try:
                 await self._prepare(upload, None)
                 if not upload.failure:
@@ -697,7 +706,8 @@ class SpoolAppender(Appender):
                 _LOG.warning(
                     "Kafka topic %r was deleted and recreated; it gets only the samples that are "
                     "still in the spool %s",
-                    *(name, self._disk.store.directory),
+                    name,
+                    self._disk.store.directory,
                 )
             backlog.begin_at(upload, topic_id, ends)
         backlog.arrival_limit_ms = self._arrival_limit_ms()
@@ -766,7 +776,8 @@ class SpoolAppender(Appender):
 
     async def _watch_sockets(self) -> None:
         while True:
-            self._uplink.watch(now := self._loop.time())
+            now = self._loop.time()
+            self._uplink.watch(now)
             for size_class in self._uplink.large:
                 for stream, problem in size_class.too_slow(now):
                     if stream.id not in self._too_slow:
@@ -777,7 +788,10 @@ class SpoolAppender(Appender):
             await asyncio.sleep(WATCH_S)
 
     def _restart_uploads(self, reason: str, size_classes: Iterable[SizeClass]) -> None:
-        """Discard some producers with their records in flight, which a search then looks for."""
+        """Discard the producers of the given size classes, with their records in flight.
+
+        A search of the log then looks for those records.
+        """
         for size_class in size_classes:
             for upload in size_class.flights:
                 self.fail(upload, reason)

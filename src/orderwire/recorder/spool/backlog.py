@@ -151,7 +151,7 @@ class Backlog:
         return self
 
     def state(self) -> StreamState:
-        """Return what belongs on disk."""
+        """Return the stream's state, as it is to be stored on disk."""
         source = self.source
         return StreamState(
             id=source.id,
@@ -205,7 +205,7 @@ class Backlog:
         return "*" not in topic and Pattern(outer[0]).matches(topic)
 
     def is_next(self) -> bool:
-        """Return whether the log has what earlier streams wrote to the topic before this one."""
+        """Return whether the log has the samples of earlier streams that must be uploaded first."""
         for previous, last in list(self.previous.items()):
             if not previous.previous and previous.acknowledged >= last:
                 del self.previous[previous]
@@ -220,13 +220,13 @@ class Backlog:
             if sum(sizes) > wanted:
                 count = bisect_left(list(accumulate(sizes)), wanted) + 1
                 del samples[count:], causes[count:], sizes[count:]
-            after = after + len(sizes)
-            size = size - sum(sizes)
+            after += len(sizes)
+            size -= sum(sizes)
             chunks.append(Chunk(after, samples, causes, sizes))
         return chunks
 
     def release(self, last: int) -> None:
-        """Free the memory of the samples up to this one, which the disk or the log has."""
+        """Free the memory of the samples up to number `last`, which the disk or the log has."""
         if last > self.source.acknowledged:
             if self.source.acknowledged <= self.acknowledged < last:  # the disk had none
                 for oldest in self.source.unreleased(self.acknowledged, 1)[0]:
@@ -235,7 +235,7 @@ class Backlog:
             self.source.release()
 
     def skip_logged(self, last: int) -> None:
-        """End the upload, because another member has appended the samples up to this one."""
+        """End the upload, because another member has appended the samples up to number `last`."""
         self.stop()
         self.acknowledged = self.sent = last
         self.release(last)
@@ -297,7 +297,10 @@ class Backlog:
 
     @property
     def _has_new_partitions(self) -> bool:
-        """Routes must be reproducible after a crash, so only a new upload may use these."""
+        """Whether the Kafka topic has partitions that the stored routing does not use yet.
+
+        Routes must be reproducible after a crash, so only a new upload may use them.
+        """
         if self._routing is None or self._logged or not (self.upload and self.upload.router):
             return False
         return self.upload.router.partitions > self._routing.partitions
@@ -321,7 +324,9 @@ class Backlog:
         if samples:
             stamp = samples[-1].stamp
         routes: list[Route] = []
-        if (routing := self._latest_routing) is not None and (router := upload.router) is not None:
+        routing = self._latest_routing
+        router = upload.router
+        if routing is not None and router is not None:
             available = router.partitions
             router.restore(routing)
             routes = [
@@ -348,12 +353,16 @@ class Backlog:
             routes = list(compress(routes, wanted))
         self._is_whole &= not losses
         upload.extend(samples, causes, sizes, routes)
-        self.sent, size = chunk.last, sum(sizes)
+        self.sent = chunk.last
+        size = sum(sizes)
         self.sent_bytes += size
         self._window.append(_Sent(chunk.last, upload.written, size, routing, losses, stamp))
 
     def _corrupt_before(self, sequence: int, stamp: int, intact: list[Kept]) -> list[Loss]:
-        """Return the gap between the last sample sent, which has `stamp`, and this one."""
+        """Return the loss of the corrupt samples between the last one sent and `sequence`.
+
+        `stamp` is that of the last sample sent.
+        """
         count = sequence - self.sent - 1
         if count and self._logged:
             count = self._skip_gap(count)
@@ -395,10 +404,20 @@ class Backlog:
         self._update_checksum()
         source = self.source
         before = self._traced
-        counts = self._traced = source.written, self._produced, self.acknowledged
+        counts = source.written, self._produced, self.acknowledged
+        self._traced = counts
         if counts == before:
             return None
-        return LogProgress(1, source.id, source.kafka_topic, *counts, self._checksum, unclaimed)
+        return LogProgress(
+            version=1,
+            stream=source.id,
+            kafka_topic=source.kafka_topic,
+            written=source.written,
+            produced=self._produced,
+            acknowledged=self.acknowledged,
+            checksum=self._checksum,
+            unclaimed=unclaimed,
+        )
 
     def _update_checksum(self) -> None:
         if self._is_whole and self.upload and (sent := self.upload.progress(0)):

@@ -25,10 +25,10 @@ BYTES_MAX = 4 << 20
 
 
 class Batches:
-    """Selects the backlogs that the appender attends to."""
+    """Selects the backlogs that may produce now, while the others wait for the next batch."""
 
     def __init__(self, interval_s: float) -> None:
-        """With an interval of 0, no sample waits."""
+        """Close a batch every `interval_s` on average. With an interval of 0, no sample waits."""
         self.due: dict[Backlog, None] = {}
         """The backlogs that may produce. Each remains until it has produced all its samples."""
         self.in_transit: dict[Backlog, None] = {}

@@ -22,12 +22,14 @@ _WAITING_S = 0.2
 _SMOOTHING_S = 0.5
 _SETTLING_S = 2.0
 """Pacing aims to use up a credit or a debt in this time."""
-_PACE_MIN, _PACE_MAX = 0.8, 1.1
-"""Limits of the pace: relative to the rate available to the class, and relative to the cap."""
+_PACE_MIN = 0.8
+"""The lower limit of the pace, relative to the rate available to the class."""
+_PACE_MAX = 1.1
+"""The upper limit of the pace, relative to the cap."""
 
 
 class Bucket:
-    """The credit of one class, which its streams share equally."""
+    """The token bucket of one size class, whose streams share its credit equally."""
 
     def __init__(self, bytes_per_s: float) -> None:
         self._credit = bytes_per_s * BURST_S
@@ -50,7 +52,7 @@ class Bucket:
 
     @property
     def space(self) -> float:
-        """The bytes that would fill it."""
+        """The bytes that would fill the bucket."""
         burst_s = CATCH_UP_S if self.may_catch_up else BURST_S
         capacity = self._cap_per_s * (burst_s + self.batch_s)
         return max(capacity - self._credit, 0)
@@ -79,7 +81,7 @@ class Bucket:
         return max(credit / len(self._waiting), TURN_BYTES)
 
     def reserve(self, stream: Hashable, size: float) -> None:
-        """Account for what a stream has started of its allowance."""
+        """Reserve credit for the `size` bytes that a stream has started to send."""
         self.reserved += size
         self._served[stream] += size
 
@@ -108,7 +110,7 @@ class Bucket:
 
 
 class Cap:
-    """The buckets of some ordinary classes, and that of the background."""
+    """Divides a rate limit among the buckets of the ordinary classes and of the background."""
 
     def __init__(self, bytes_per_s: float, ordinary_classes: int) -> None:
         self.ordinary = [Bucket(bytes_per_s) for _ in range(ordinary_classes)]
@@ -133,7 +135,10 @@ class Cap:
 
 
 def _fair_share(total: float, other_demands: Sequence[float]) -> float:
-    """Return what is left once each other party has its demand, or an equal share if less."""
+    """Return one party's max-min fair share of `total`, given the other parties' demands.
+
+    That is the rest once each other party has its demand, or an equal share if that is less.
+    """
     parties = len(other_demands) + 1
     for demand in sorted(other_demands):
         total -= min(demand, total / parties)

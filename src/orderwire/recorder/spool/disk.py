@@ -39,7 +39,7 @@ UNSTORED_BYTES_MAX = 4 << 20
 
 
 class Disk(Storage):
-    """Works in rounds: one commit for all backlogs, and then their reads."""
+    """Writes and reads a spool in rounds: one commit for all backlogs, and then their reads."""
 
     def __init__(
         self,
@@ -74,7 +74,10 @@ class Disk(Storage):
         self._closing = False
 
     async def open(self) -> list[Found]:
-        """Raises OSError. Call `close` in either case."""
+        """Lock the spool, start the rounds, and return the streams of earlier processes.
+
+        Raises OSError. Call `close` in either case.
+        """
         found: list[Found] = await self.call(self.store.open)
         self._free_bytes = self.store.free_bytes
         self._task = self._loop.create_task(self._run())
@@ -90,7 +93,7 @@ class Disk(Storage):
                     backlog.oldest_stamp = chunks[0].samples[0].stamp
 
     async def finish(self) -> None:
-        """Write what is due, even beyond the limit."""
+        """Write the samples and states that are due, even beyond the size limit, and stop."""
         self._closing = True
         self._retry_at = 0.0
         self.wake()
@@ -107,7 +110,7 @@ class Disk(Storage):
         await asyncio.shield(closing)
 
     def account(self, backlog: Backlog) -> None:
-        """Update the sizes after the store has changed."""
+        """Update the stored sizes of a backlog and its topic after the store has changed."""
         size = self.store.sizes.get(backlog.source.id, 0)
         change = size - backlog.stored_bytes
         backlog.stored_bytes = size
@@ -143,13 +146,13 @@ class Disk(Storage):
 
     @property
     def deletion(self) -> str:
-        """Says that the spool was deleted, if that has happened recently."""
+        """The problem to report if the spool was deleted recently, or else an empty string."""
         if time.monotonic() > self.store.deleted_at + DELETED_S:
             return ""
         return f"the spool {self.store.directory} was deleted while in use, with any samples in it"
 
     def describe_full(self) -> str:
-        """Name the limit that applies."""
+        """Return the message for a full spool, which names the limit that applies."""
         store = self.store
         by_disk = store.used_bytes + store.free_bytes + 2 * store.batch_bytes < store.bytes_max
         limit = f"its limit is {store.bytes_max} bytes (spool_bytes_max=, --spool-mib)"
@@ -190,7 +193,10 @@ class Disk(Storage):
         return max(due, self._retry_at)
 
     def _pause_s(self) -> float:
-        """An overdue commit has found no space, so it waits too."""
+        """Return how long to sleep before the next round.
+
+        An overdue commit has found no space, so it waits too.
+        """
         pause_s = self._save_at() - self._loop.time()
         return min(pause_s, CHECK_S) if pause_s > 0 else DELETE_S
 

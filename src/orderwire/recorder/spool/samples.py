@@ -1,4 +1,4 @@
-"""Samples in frames.
+"""Encodes samples into the frames of a segment, and decodes them.
 
 A frame holds a short interval of all streams, whose causes and headers compress well together.
 Each payload has its own checksum, so corruption in it costs only that sample.
@@ -23,6 +23,8 @@ FRAME_BYTES_MAX = BLOCK_BYTES
 """Payloads that share their metadata, and are lost with it. A larger one has its own frame."""
 CHUNK_SAMPLES_MAX = 1_024
 CHUNK_BYTES_MAX = 1 << 20
+_NO_RANK = 0
+"""A frame does not store `Kept.rank`."""
 
 Stored: TypeAlias = tuple[Kept, tuple[Cause, ...], int]
 """A sample, its causes, and the size of its Kafka record."""
@@ -109,7 +111,10 @@ def split_into_frames(updates: Sequence[Update]) -> Iterator[FrameContent]:
 
 
 def _samples_of(update: Update) -> Iterator[tuple[int, int, Kept, tuple[Cause, ...], int]]:
-    """Each item begins with the stream's latest time so far, because a clock can step back."""
+    """Return an update's samples as tuples that can be sorted by time.
+
+    Each begins with the stream's latest time so far, because a clock can step back.
+    """
     samples: list[Kept] = []
     causes: list[tuple[Cause, ...]] = []
     sizes: list[int] = []
@@ -144,12 +149,15 @@ def read_samples(reader: FrameReader, frame: Frame, stream: int, after: int) -> 
         data = reader.read(frame.payloads_at + entry.offset, entry.length)
         if len(data) == entry.length and crc32c(data) == entry.checksum:
             envelope = Envelope(data, entry.key, entry.headers)
-            kept = Kept(entry.sequence, envelope, entry.number, entry.stamp, entry.place, 0)
+            kept = Kept(entry.sequence, envelope, entry.number, entry.stamp, entry.place, _NO_RANK)
             yield kept, entry.causes, entry.record_bytes
 
 
 def into_chunks(stored: Iterable[Stored], bytes_max: float) -> list[Chunk]:
-    """Take samples until they have that size. A new chunk starts after each gap."""
+    """Group stored samples into chunks, until they total `bytes_max`.
+
+    A new chunk starts after each gap.
+    """
     runs: list[list[Stored]] = []
     total = run_start = expected = 0
     for each in stored:

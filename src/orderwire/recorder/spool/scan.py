@@ -121,7 +121,10 @@ class _Scan:
         del self._later_bytes[partition]
 
     async def _end_by_time(self, partition: int) -> None:
-        """Leave a partition, unless such late times also occur before the search's start."""
+        """End the search in a partition whose records are now later than the last upload.
+
+        The search continues if such late times also occur before its start.
+        """
         del self._later_bytes[partition]
         if self._until_ms is None:
             return

@@ -44,13 +44,16 @@ States: TypeAlias = dict[int, dict[str, Any]]
 
 
 class Name(NamedTuple):
-    """Orders segments. One that replaces several gets the next revision of the first."""
+    """A segment's number and revision, which order the segments.
+
+    A segment that replaces several gets the next revision of the first.
+    """
 
     number: int
     revision: int = 0
 
     def path(self, directory: Path, suffix: str) -> Path:
-        """Return one of the segment's files."""
+        """Return the path of the segment's file with this suffix."""
         return directory / f"{self.number:010d}-{self.revision}{suffix}"
 
 
@@ -109,7 +112,7 @@ class Segment(ABC):
 
     @abstractmethod
     def recover(self) -> States:
-        """Read what an earlier process has written."""
+        """Read a segment that an earlier process has written, and return its streams' states."""
 
     @abstractmethod
     def samples(self, stream: int, after: int) -> Iterator[Stored]:
@@ -142,7 +145,7 @@ class FrameSegment(Segment):
     # Writing.
 
     def create(self, reserve_bytes: int) -> None:
-        """Make the files."""
+        """Create the samples' file and the index."""
         self._index = FrameWriter(self._index_path)
         self._data = FrameWriter(self.path, reserve_bytes)
         sync_directory(self.path.parent)
@@ -234,8 +237,8 @@ class FrameSegment(Segment):
 
     def _seal(self) -> None:
         assert self._positions is not None
-        summary = _Summary(0, self.spans, self._states, is_sealed=True)
-        index = bytearray(encode_frame(Kind.SUMMARY, 0, _encode(summary)))
+        summary = _Summary(position=0, spans=self.spans, states=self._states, is_sealed=True)
+        index = bytearray(encode_frame(Kind.SUMMARY, position=0, metadata=_encode(summary)))
         directory = {}
         for stream, positions in self._positions.items():
             directory[stream] = len(index)
@@ -251,7 +254,10 @@ class FrameSegment(Segment):
             self.size = self.path.stat().st_size + len(index)
 
     def remove(self) -> None:
-        """Delete the index first, because an index without samples reports a loss."""
+        """Delete the segment's files.
+
+        The index goes first, because an index without samples reports a loss.
+        """
         self._release()
         self._index_path.unlink(missing_ok=True)
         self.path.unlink(missing_ok=True)
@@ -268,7 +274,8 @@ class FrameSegment(Segment):
             self.size = index.size + data.size
             for frame in index.frames():
                 if frame.kind == Kind.SUMMARY:
-                    summaries.append(summary := _decode_summary(frame.metadata))
+                    summary = _decode_summary(frame.metadata)
+                    summaries.append(summary)
                     if summary.is_sealed:
                         self.spans = summary.spans
                         self._positions = None
@@ -306,7 +313,7 @@ class FrameSegment(Segment):
     def stamps(self, stream: int) -> Iterator[tuple[int, int]]:
         """Yield the intact sequence numbers and times of a stream, without reading payloads."""
         with closing(FrameReader(self.path)) as reader:
-            for frame in self._frames(reader, stream, 0):
+            for frame in self._frames(reader, stream, after=0):
                 yield from read_stamps(frame, stream)
 
     def _frames(self, reader: FrameReader, stream: int, after: int) -> Iterator[Frame]:

@@ -28,8 +28,10 @@ _INFO = struct.Struct("=16xI4xI92xQ16xII48xQQ")
 `bytes_sent` and `bytes_retrans`. The last two stay 0 before Linux 4.19."""
 _ADDRESS_BYTES = 28
 """The size of `struct sockaddr_in6`."""
-_OFFLOAD_BYTES, _OFFLOAD_HALVING_US = 64 << 10, 512
-"""Linux joins segments up to this size, halved for each such time of the round trip."""
+_OFFLOAD_BYTES = 64 << 10
+"""Linux joins segments up to this size."""
+_OFFLOAD_HALVING_US = 512
+"""It halves that size for each such time of the round trip."""
 _COUNTERS_MAX = 4_096
 _INT = struct.Struct("i")
 
@@ -61,7 +63,7 @@ def marked_sockets(markers: Collection[int]) -> Iterator[tuple[int, "Socket"]]:
 
 
 def sockets_where(is_wanted: Callable[["Socket"], bool]) -> Iterator["Socket"]:
-    """Yield some of the process's sockets. Each is valid until the next is yielded."""
+    """Yield the process's sockets that `is_wanted` accepts, each valid until the next."""
     with contextlib.suppress(OSError):
         for descriptor in map(int, os.listdir("/dev/fd")):
             if not is_wanted(Socket(descriptor)):
@@ -78,7 +80,7 @@ def sockets_where(is_wanted: Callable[["Socket"], bool]) -> Iterator["Socket"]:
 
 
 class Socket(NamedTuple):
-    """A descriptor. Operations that it does not support have no effect."""
+    """A file descriptor that may be a socket. Operations that it does not support do nothing."""
 
     descriptor: int
 
@@ -135,7 +137,10 @@ class Socket(NamedTuple):
             self._set(_SO_BUF_LOCK, _INT.pack(_RECEIVE_BUFFER_LOCK))
 
     def limit_unsent(self, size: int) -> None:
-        """Make Linux accept data only while less is unsent. Bytes in the network do not count."""
+        """Make Linux accept data only while fewer than `size` bytes are unsent.
+
+        Bytes in the network do not count.
+        """
         if IS_LINUX:
             self._set(_TCP_NOTSENT_LOWAT, _INT.pack(size), socket.IPPROTO_TCP)
 
@@ -159,7 +164,7 @@ class Socket(NamedTuple):
 
 
 class Usage(NamedTuple):
-    """The connections of one marker."""
+    """The bytes sent on the connections of one marker, and the state of those connections."""
 
     sent_bytes: int
     """Since the previous reading."""
@@ -177,7 +182,10 @@ class Meter:
 
     def read(self) -> dict[int | None, Usage]:
         """Return the usage by marker. `None` has that of other clients, such as the status's."""
-        usages = {marker: Usage(0, [], False) for marker in (*self._markers, None)}
+        usages = {
+            marker: Usage(sent_bytes=0, connections=[], has_new=False)
+            for marker in (*self._markers, None)
+        }
         counters = {}
         for connection in sockets_where(self._is_counted):
             traffic = connection.traffic()

@@ -62,7 +62,8 @@ _PROGRESS_BYTES = 1_000
 """More than a metadata request."""
 _BACKGROUND_QUEUE_S = 0.05
 """Replaces `_SOCKET_QUEUE_S` for the background, because ordinary records wait in that queue."""
-_SEGMENT_MAX_S, _YIELDING_SEGMENT_MAX_S = 10.0, 2.0
+_SEGMENT_MAX_S = 10.0
+_YIELDING_SEGMENT_MAX_S = 2.0
 """The longest pauses between paced segments. The kernel does not shorten one that has begun."""
 _BROKER_STALL_S = 3 * QUEUE_S
 """The background does not yield to records that have made no progress for this long."""
@@ -82,7 +83,7 @@ class _Flight(NamedTuple):
 
 
 class _RecentBytes:
-    """A sum over the last `span_s`."""
+    """The sum of the byte counts that were added in the last `span_s` seconds."""
 
     def __init__(self, span_s: float) -> None:
         self._span_s = span_s
@@ -107,7 +108,10 @@ class SizeClass:
     """The class of small records, in which every stream gets a share at any time."""
 
     def __init__(self, batch_s: float = 0.0) -> None:
-        """`batch_s`: the interval at which its records come, by which it remembers longer."""
+        """Create the class of records that are produced every `batch_s`, or at once if that is 0.
+
+        Its recent byte counts cover a time that is longer by `batch_s`.
+        """
         self.batch_s = batch_s
         self.marker = new_marker()
         """Identifies the sockets of its producers, which librdkafka does not expose."""
@@ -122,7 +126,7 @@ class SizeClass:
         self._acknowledged = _RecentBytes(QUEUE_S + batch_s)
         self.bucket: Bucket | None = None
         """Its part of the cap, if there is one."""
-        self.usage = Usage(0, [], False)
+        self.usage = Usage(sent_bytes=0, connections=[], has_new=False)
         self.transmitted = _RecentBytes(QUEUE_S + batch_s)
         self.wire_ratio = 1.0
         """The recent bytes sent per byte of the records' sizes, which are upper bounds. It is
@@ -137,11 +141,11 @@ class SizeClass:
             self._deferred_at = now
 
     def is_busy(self, now: float) -> bool:
-        """Return whether it has records in flight, or has recently deferred some."""
+        """Return whether the class has records in flight, or has recently deferred some."""
         return bool(self.flights) or now < self._deferred_at + WATCH_S
 
     def measure(self, usage: Usage, now: float) -> None:
-        """Account for what its connections have sent."""
+        """Account for the bytes that the class's connections have sent."""
         self.usage = usage
         self.transmitted.add(usage.sent_bytes, now)
         sent = self.transmitted.total(now)
@@ -152,7 +156,7 @@ class SizeClass:
             self.bucket.pay(usage.sent_bytes if IS_LINUX else self.bucket.reserved, now)
 
     def pace(self) -> float:
-        """Return the bytes per second for each of its connections.
+        """Return the bytes per second for each of the class's connections.
 
         The credit normally limits small records. Pacing also limits those that have piled up in a
         producer whose thread was not running.
@@ -160,7 +164,7 @@ class SizeClass:
         return math.inf if self.bucket is None else self.bucket.pace_max
 
     def waits_for_link(self, since: float, now: float) -> bool:
-        """Return whether a faster link would help it, which it would not if its broker stalls."""
+        """Return whether a faster link would help the class. It would not if its broker stalls."""
         if now > self.progress_at + _BROKER_STALL_S and not self.transmitted.total(now):
             return False
         return self._deferred_at >= since or self._is_queued(now)
@@ -204,7 +208,9 @@ class SizeClass:
 
 
 class LargeClass(SizeClass):
-    """Streams take turns, because a request's time limit includes its wait for earlier ones.
+    """A class of large records.
+
+    Streams take turns, because a request's time limit includes its wait for earlier ones.
 
     These requests have the longest timeout, so a dead connection is detected by its socket.
     """
@@ -243,7 +249,10 @@ class LargeClass(SizeClass):
                 self._unpaced_since[producer] = None
 
     def _is_queued(self, now: float) -> bool:
-        """With a limited socket, the rest of a record waits in the producer instead."""
+        """Return whether records wait for the link, in a socket or in a producer.
+
+        With a limited socket, the rest of a record waits in the producer.
+        """
         oldest = min((flights[0].began for flights in self.flights.values()), default=now)
         return super()._is_queued(now) or any(
             each.is_sending and now > oldest + 2 * each.round_trip_s + _SOCKET_QUEUE_S
@@ -251,7 +260,10 @@ class LargeClass(SizeClass):
         )
 
     def _awaits_pacing(self, producer: Any, now: float) -> bool:
-        """On a connection that is opened for it, a record would leave at the link's speed."""
+        """Return whether a producer's records must wait until its connections are paced.
+
+        On a connection that is opened for it, a record would leave at the link's speed.
+        """
         if self.bucket is None or not IS_LINUX:
             return False
         return self._unpaced_since.setdefault(producer, now) is not None
@@ -299,7 +311,7 @@ class LargeClass(SizeClass):
         self._measured_bytes = 0
 
     def observe(self, connection: Socket, now: float) -> None:
-        """Read the counters of one of its sockets. `adjust` follows the last."""
+        """Read the counters of one of the class's sockets. Call `adjust` after the last socket."""
         if (traffic := connection.traffic()) is None:
             return
         self._counters[connection.identity] = traffic.delivered_bytes
@@ -399,7 +411,10 @@ class BackgroundClass(LargeClass):
         return self._sending_at == now
 
     def too_slow(self, now: float) -> Iterator[tuple[Stream, str]]:
-        """A record that has yielded may catch up, so it is reported only near its time limit."""
+        """Like `LargeClass.too_slow`, but tolerate a record that has yielded.
+
+        It may catch up, so it is reported only near its time limit.
+        """
         has_yielded = self._yielded_at >= self._measured_from
         if not has_yielded or now >= self._measured_from + REQUEST_MAX_S - ESTIMATE_S:
             yield from super().too_slow(now)
@@ -450,7 +465,10 @@ class Uplink:
             self._regulate(now)
 
     def class_for(self, stream: Stream) -> SizeClass:
-        """Return the class that a stream needs next. It keeps one while records are in flight."""
+        """Return the size class for a stream's next records.
+
+        A stream stays in its class while it has records in flight.
+        """
         if stream.is_background:
             return self._background
         for size_class in self.classes:
@@ -460,7 +478,10 @@ class Uplink:
         return self.classes[bisect_left(CLASS_BYTES_MAX, largest)]
 
     def config_for(self, stream: Stream, size_class: SizeClass) -> Mapping[str, Any]:
-        """Return the properties of a stream's next producer. It keeps one like its class."""
+        """Return the properties of the producer for a stream's next records.
+
+        As with its class, a stream keeps its producer while it has records in flight.
+        """
         if not (self._compresses and isinstance(size_class, LargeClass)):
             return size_class.config
         if stream not in size_class.flights and stream.estimated_at != stream.produced:
@@ -531,7 +552,7 @@ class Uplink:
             connection.pace(paces[marker])
 
     def watch(self, now: float) -> None:
-        """Attend to the producers' sockets. Call it every `WATCH_S`."""
+        """Read and adjust the producers' sockets. Call it every `WATCH_S`."""
         classes = {each.marker: each for each in self.classes}
         for marker, connection in marked_sockets(classes):
             connection.reset_on_close()

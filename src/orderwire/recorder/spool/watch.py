@@ -31,7 +31,10 @@ _OUTAGE_POLL_S = 0.05
 
 
 class LogWatch:
-    """Uploads may proceed only while `is_verified` is set."""
+    """Probes the brokers, and verifies that they are the spool's cluster.
+
+    Uploads may proceed only while `is_verified` is set.
+    """
 
     def __init__(
         self,
@@ -41,7 +44,7 @@ class LogWatch:
         holds_samples: Callable[[bool], bool],
         replaced: Callable[[], None],
     ) -> None:
-        """Take two callbacks.
+        """Start with an unverified log.
 
         `holds_samples(only_inherited)` returns whether any wait for an upload. `replaced` is called
         if the address leads to another cluster than before.
@@ -100,7 +103,8 @@ class LogWatch:
         if not self.is_verified.is_set():
             if had_outage:
                 _LOG.warning("the log responds again; uploading the spool %s", self._directory)
-            self.rejection, self.verified_at = "", self._loop.time()
+            self.rejection = ""
+            self.verified_at = self._loop.time()
             self._brokers.recovered()
             self.is_verified.set()
 
@@ -127,7 +131,7 @@ class LogWatch:
         return str(response.result().cluster_id or "")
 
     async def _bind(self, cluster: str) -> bool:
-        """Make this the spool's cluster, unless it holds samples for another."""
+        """Bind the spool to a cluster, or return False if it holds samples for another."""
         store = self._disk.store
         try:
             expected = await self._disk.call(store.cluster)
@@ -144,7 +148,9 @@ class LogWatch:
                 return False
             _LOG.warning(
                 "the spool %s now uploads to cluster %s instead of %s",
-                *(self._directory, cluster, expected),
+                self._directory,
+                cluster,
+                expected,
             )
         if expected != cluster:
             try:

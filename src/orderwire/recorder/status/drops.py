@@ -24,7 +24,7 @@ _STARTUP_MERGES = STARTUP_REPEATS_MAX // 8
 
 
 class _Series(NamedTuple):
-    """Only the entries of one series can be merged."""
+    """The key of a series of drops. Only the entries of one series can be merged."""
 
     topic: str
     reason: str
@@ -33,7 +33,10 @@ class _Series(NamedTuple):
 
 
 class DropLog:
-    """Start-ups have limits of their own, so that they never cost a loss its topic or time."""
+    """A run's drops, which are merged to stay within size limits.
+
+    Start-ups have limits of their own, so that they never cost a loss its topic or time.
+    """
 
     def __init__(self) -> None:
         self.slots: Slots[Drop] = Slots()
@@ -53,7 +56,7 @@ class DropLog:
 
 
 class _Entries:
-    """Keeps each series' entries in the order in which they were added."""
+    """The drops of each series, in the order in which they were added."""
 
     def __init__(self, slots: Slots[Drop], series_max: int) -> None:
         self.slots = slots
@@ -88,7 +91,7 @@ class _Entries:
         self.size += 1
 
     def merge(self, pairs: int, now_ns: int) -> None:
-        """Merge the neighbours that are closest together for their age."""
+        """Merge up to `pairs` pairs of adjacent entries: those closest together for their age."""
         candidates = []
         for series, slots in self._series.items():
             for earlier, later in pairwise(slots):

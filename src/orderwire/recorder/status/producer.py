@@ -30,7 +30,7 @@ _CONFIG = {
 
 
 class StatusProducer:
-    """Its methods raise KafkaException."""
+    """The Kafka client that appends status records. Its methods raise KafkaException."""
 
     def __init__(self, brokers: Brokers, monotonic_ns: Callable[[], int]) -> None:
         self.log_origin_ns: int | None = None
@@ -51,7 +51,8 @@ class StatusProducer:
         while len(reports) < len(records):
             with contextlib.suppress(BufferError):  # `broker_config` may allow only a short queue
                 while unsent:
-                    value, key = encode_status(unsent[-1]), status_key(unsent[-1])
+                    value = encode_status(unsent[-1])
+                    key = status_key(unsent[-1])
                     self._client.produce(
                         kafka_topic, value, key, PARTITION, lambda _, each: reports.append(each)
                     )

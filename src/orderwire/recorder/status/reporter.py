@@ -40,7 +40,7 @@ _POLL_MAX_S = 0.05
 
 
 class StatusReporter:
-    """Sends nothing before `start`."""
+    """Sends a run's status to the log periodically. It sends nothing before `start`."""
 
     def __init__(self, run: RunStatus, brokers: Brokers, appender: Appender) -> None:
         self.run = run
@@ -108,7 +108,10 @@ class StatusReporter:
             await asyncio.sleep(began + INTERVAL_S - self._loop.time())
 
     async def _deliver(self) -> None:
-        """Earlier runs go first, because readers order runs as the log does."""
+        """Send the last status of each earlier run, and then keep delivering this run's.
+
+        Earlier runs go first, because readers order runs as the log does.
+        """
         while self._earlier and self._spool is not None:
             await self._delivery.wait_for_log()
             snapshot = self._earlier.pop(0)

@@ -65,7 +65,9 @@ class RunStatus:
         self.logged_serial = 0
         """The log has the heartbeat with this serial number, and its pages."""
         self._origin_ns = self._present_origin_ns()
-        self._totals = Totals(0, 0, None, None)
+        self._totals = Totals(
+            written=0, waiting=0, oldest_waiting_ns=None, oldest_unannounced_ns=None
+        )
         identity = Identity(participant, spool=0 if spool is None else _path_hash(spool))
         if role is None:
             self.source = participant
@@ -77,7 +79,7 @@ class RunStatus:
                 identity, kind=role.kind, patterns=role.patterns, kafka_topic=role.kafka_topic
             )
         self._kafka_topic = status_topic(self.source) if is_stable else COMMON_TOPIC
-        self._pages = {0: Page(self.id, 1, 0, identity=identity)}
+        self._pages = {0: Page(self.id, serial=1, number=0, identity=identity)}
 
     def use_login(self, login: str | None) -> None:
         """Make `fleet/r1@CERTIFICATE` report as the enrolled robot `fleet/r1`, if that is its user.
@@ -86,10 +88,11 @@ class RunStatus:
         """
         name, _, _ = self.source.rpartition("@")
         if name == login and "/" in name and self._kafka_topic != COMMON_TOPIC:
-            self.source, self._kafka_topic = name, status_topic(name)
+            self._kafka_topic = status_topic(name)
+            self.source = name
 
     def monotonic_ns(self, record_ns: int) -> int:
-        """Convert a record time."""
+        """Convert a record time to a monotonic time."""
         return record_ns - self._present_origin_ns()
 
     @property
@@ -106,7 +109,7 @@ class RunStatus:
 
     @property
     def next_serial(self) -> int:
-        """That of the first heartbeat that will include the present changes."""
+        """The serial number of the first heartbeat that will include the present changes."""
         return self._serial + 1
 
     def set_ring(
@@ -124,9 +127,9 @@ class RunStatus:
     def _set_entries(self, field: str, entries: Sequence[object], number: int) -> None:
         while entries or number in self._pages:
             content = {field: tuple(entries[:PAGE_ENTRIES])}
-            self._set_page(replace(Page(self.id, 0, number), **content))
+            self._set_page(replace(Page(self.id, serial=0, number=number), **content))
             entries = entries[PAGE_ENTRIES:]
-            number = number - 2
+            number -= 2
 
     def _set_page(self, page: Page) -> None:
         known = self._pages.get(page.number)

@@ -46,7 +46,9 @@ class _Watched:
 
 
 class StreamTable:
-    """A spool's streams and a bridge's announce only the samples that the disk or the log has.
+    """Maintains the status entry of each of a run's streams.
+
+    A spool's streams and a bridge's announce only the samples that the disk or the log has.
 
     A bridge gets the others again from an MQTT server, or writes them to another stream.
     """
@@ -65,8 +67,19 @@ class StreamTable:
         """List a new or an inherited stream."""
         is_window = stream.is_background
         inherited = backlog is not None and backlog.is_inherited and not is_window
-        names = stream.id, stream.topic, stream.kafka_topic
-        slot = self.slots.add(StreamStatus(*names, 0, 0, 0, now_ns, now_ns, inherited, is_window))
+        status = StreamStatus(
+            id=stream.id,
+            topic=stream.topic,
+            kafka_topic=stream.kafka_topic,
+            last=0,
+            acknowledged=0,
+            held=0,
+            first_ns=now_ns,
+            last_ns=now_ns,
+            inherited=inherited,
+            is_window=is_window,
+        )
+        slot = self.slots.add(status)
         self._watched[_Watched(stream, backlog, slot, now_ns)] = None
 
     def update(self, origin_ns: int) -> Totals:
@@ -167,7 +180,10 @@ def _latched_upload(backlog: "Backlog | None") -> LatchedUpload | None:
 
 
 def _oldest_in_memory_ns(stream: Stream) -> int:
-    """Without a sample in memory, return the record time of the last one."""
+    """Return the record time of a stream's oldest sample in memory.
+
+    Without a sample in memory, return the record time of the last one.
+    """
     samples, _, _ = stream.unreleased(stream.acknowledged, 1)
     if not samples:
         return end_ns(stream)

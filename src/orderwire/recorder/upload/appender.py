@@ -261,7 +261,7 @@ class Appender:
             stream.prepared.set()
 
     def guard(self, stream: Stream, may_append: Callable[[], bool]) -> None:
-        """Check a condition before each append of a stream that others may append too."""
+        """Call `may_append` before each append of a stream that other members may append too."""
         self._guards[stream.id] = may_append
         stream.offsets = {}
 
@@ -300,7 +300,7 @@ class Appender:
         self._release_clients()
 
     async def drain(self) -> None:
-        """Wait for buffer space."""
+        """Wait until the buffer has space."""
         await self._until(lambda: not self.buffer.full)
 
     async def flush(self, streams: Iterable[Stream], timeout_s: float | None) -> None:
@@ -536,7 +536,10 @@ class Appender:
             stream.prepared.set()
 
     def _may_overtake(self, stream: Stream, cause: Cause) -> bool:
-        """A cause from before this participant existed has come from the log."""
+        """Return whether a stream's record could reach its Kafka topic before `cause` does.
+
+        A cause from before this participant existed has come from the log.
+        """
         shared = parse_shared(cause.topic)
         return (
             (shared[1] == stream.kafka_topic if shared else cause.topic == stream.topic)
@@ -576,7 +579,10 @@ class Appender:
         if count < wanted:
             _LOG.warning(
                 "Kafka topic %r keeps %d of the %d partitions that were asked for: %s",
-                *(name, count, wanted, obstacle),
+                name,
+                count,
+                wanted,
+                obstacle,
             )
         return count
 

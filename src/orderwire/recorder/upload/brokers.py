@@ -55,7 +55,10 @@ class Brokers:
         secured: bool = False,
         credentials: Credentials | None = None,
     ) -> None:
-        """`secured`: brokers on other hosts require TLS. `credentials` are the participant's."""
+        """Validate the brokers' addresses and `broker_config`.
+
+        `secured`: brokers on other hosts require TLS. `credentials` are the participant's.
+        """
         self._secured = secured
         if servers is not None:
             if not isinstance(servers, str):
@@ -112,7 +115,7 @@ class Brokers:
         return {} if asked else {"logger": logging.Logger("librdkafka", logging.CRITICAL + 1)}
 
     def sets(self, *properties: str) -> bool:
-        """Return whether `broker_config` has any of these."""
+        """Return whether `broker_config` sets any of the given properties."""
         return not self._config.keys().isdisjoint(properties)
 
     def certificate_expiry(self) -> float | None:
