@@ -18,7 +18,7 @@ class Selection:
     """The topics that the patterns of `--in` or `--out` select, without those of `--exclude`."""
 
     def __init__(self, patterns: Sequence[str], excluded: Sequence[str] = ()) -> None:
-        """Raises LocalProtocolError for an invalid pattern."""
+        """Parse the patterns. Raises LocalProtocolError for an invalid one."""
         self._wanted = Patterns(patterns)
         self._unwanted = Patterns(excluded)
         self.patterns = self._wanted.texts
@@ -36,18 +36,21 @@ class Selection:
 
 
 def is_last_value(sample: Sample) -> bool:
-    """Return whether a `TransientLocal` or `Persistent` writer keeps it for late readers."""
+    """Return whether a `TransientLocal` or `Persistent` writer keeps a sample for late readers."""
     return sample.meta is not None and origin_of(sample.meta) is not None
 
 
 def is_transient_local(sample: Sample) -> bool:
-    """Return whether a `TransientLocal` writer keeps it for late readers."""
+    """Return whether a `TransientLocal` writer keeps a sample for late readers."""
     meta = sample.meta or b""
     return meta.startswith(TAG) and meta != FROM_LOG and is_last_value(sample)
 
 
 class Adapter(ABC):
-    """All methods run on the event loop. `send` may be called before `run` has connected."""
+    """The interface through which a bridge receives from and sends to the other system.
+
+    All methods run on the event loop. `send` may be called before `run` has connected.
+    """
 
     def __init__(self, topics_in: Selection, topics_out: Selection) -> None:
         self.topics_in = topics_in
@@ -72,7 +75,7 @@ class Adapter(ABC):
         """
 
     def close(self) -> None:  # noqa: B027
-        """Release what was kept for the next `run`, and count its messages as dropped."""
+        """Release the state that was kept for the next `run`, and count its messages as dropped."""
 
     async def stop_input(self) -> None:  # noqa: B027
         """Accept no more messages, and write those that have been accepted."""
@@ -87,5 +90,5 @@ class Adapter(ABC):
 
     @property
     def unacknowledged(self) -> int:
-        """The samples that `flush` waits for."""
+        """The number of samples that `flush` waits for."""
         return 0

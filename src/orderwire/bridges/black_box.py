@@ -61,7 +61,7 @@ class Accepted(NamedTuple):
 
 
 class TriggerState:
-    """What the triggers remember, also when the bridge joins again."""
+    """The triggers' rules and limits, which persist when the bridge joins again."""
 
     def __init__(self, triggers: Triggers, report: Report) -> None:
         self.rules: list[TopicRule | ConditionRule] = [
@@ -74,7 +74,10 @@ class TriggerState:
 
 
 class BlackBox:
-    """Serves one participant of a bridge, which must have a ring."""
+    """Writes kept messages to the ring, and opens a window for each accepted trigger.
+
+    It serves one participant of a bridge, which must have a ring.
+    """
 
     def __init__(
         self,
@@ -105,7 +108,11 @@ class BlackBox:
         ring.on_checkpoint = self._follow_ring
 
     def kept_topic(self, name: str, topic: Topic) -> KeptTopic | None:
-        """Return what `keep` needs, if `--keep` selects this name. `topic` would upload it."""
+        """Return the `KeptTopic` for `keep`, or `None` if the topic with this name is not kept.
+
+        `--keep` selects the kept names. `topic` is the one that would otherwise upload the
+        messages.
+        """
         is_exempt = name.rpartition("/")[2] in _DESCRIBE_THE_ROBOT
         if name not in (self.ring.patterns if is_exempt else self._kept):
             return None
@@ -151,12 +158,15 @@ class BlackBox:
 
     @property
     def is_pinning(self) -> bool:
-        """Whether messages wait, so that no stored trigger lacks its window after a power cut."""
+        """Whether messages must wait until a new trigger's window is on disk.
+
+        That way, no stored trigger lacks its window after a power cut.
+        """
         is_unstored = self.ring.checkpointed_at <= self._opened_at
         return is_unstored and self._loop.time() < self._opened_at + HOLD_S
 
     def checks(self, name: str, schema: Schema | None) -> tuple[Check, ...]:
-        """Return what `watch` needs for a topic, which is empty unless it can trigger."""
+        """Return a topic's trigger checks for `watch`. There are none unless it can trigger."""
         rules = self._state.rules
         return tuple(each.check_for(name, schema) for each in rules if each.pattern.matches(name))
 
@@ -186,7 +196,10 @@ class BlackBox:
         return self._last_accepted
 
     def extend_window(self, accepted: Accepted, *, is_trigger: bool) -> None:
-        """Include a message that leaves the backlog now, and after a trigger also `--after`."""
+        """Extend a trigger's window to include a message that leaves the backlog now.
+
+        If that message is the trigger itself, the window also includes `--after`.
+        """
         self._request(accepted, self._now(), is_trigger=is_trigger)
 
     def _request(self, accepted: Accepted, now: Moment, *, is_trigger: bool) -> None:
@@ -225,7 +238,7 @@ class BlackBox:
         """Read the ring's clocks. After a clock step, earlier stamps are no longer comparable."""
         now = self.ring.now()
         if now.timeline != self._refused_timeline:
-            self._report_refused(None)
+            self._report_refused(until=None)
             self._refused_timeline = now.timeline
             self._window = None
         return now
@@ -247,14 +260,16 @@ class BlackBox:
         self._report_refused(None if is_closing else self.ring.now().stamp - self._before_ns)
 
     def _report_refused(self, until: int | None) -> None:
-        """Report the refused times up to this stamp, or all of them."""
+        """Report as lost the times that refused triggers asked for, up to `until` if it is set."""
         if not self._refused:
             return
         later = [] if until is None else difference(self._refused, [(self._refused[0][0], until)])
         by_ns = offset_ns(self._refused_timeline)
         for start, end in difference(self._refused, later):
             for pattern in self.ring.patterns:
-                self.ring.report(Drop(pattern, TRIGGER_STORM, start + by_ns, end + by_ns, None))
+                self.ring.report(
+                    Drop(pattern, TRIGGER_STORM, start + by_ns, end + by_ns, count=None)
+                )
         self._refused = later
 
     def _count_loss(self, loss: Drop) -> None:
@@ -270,7 +285,10 @@ class BlackBox:
 
 
 def _stream_name(name: str, topic: Topic, kafka_topic: str | None) -> str:
-    """In a shared Kafka topic, use a pattern that shows the topic, unless that is too long."""
+    """Return the name of the stream that uploads a kept topic.
+
+    In a shared Kafka topic, it has a pattern that shows the topic, unless that is too long.
+    """
     if kafka_topic is None:
         return name
     schema_name = None if topic.schema is None else topic.schema.name

@@ -61,7 +61,7 @@ class BridgeSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def stores_first(self) -> bool:
-        """Whether it records independently of live delivery."""
+        """Whether the bridge records independently of live delivery."""
         is_total = isinstance(self.order, SelectiveTotal)
         return isinstance(self.durability, Persistent) and not is_total
 
@@ -168,7 +168,10 @@ class Bridge:
         return participant
 
     def _hand_over(self, inbound: Inbound) -> None:
-        """Call this once the log or the spool has all that was written."""
+        """Mark the run as complete, unless messages are still pending.
+
+        Call this once the log or the spool has all that was written.
+        """
         inbound.complete = not inbound.pending
         if inbound.complete:
             self.report.recording.hand_over()

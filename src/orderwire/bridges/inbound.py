@@ -105,7 +105,7 @@ class Channel:
 
 
 class Shortcut(NamedTuple):
-    """What `Inbound.write` derives for each keyless message of a persistent topic."""
+    """The values that `Inbound.write` derives for each keyless message of a persistent topic."""
 
     name: str
     channel: Channel
@@ -135,14 +135,16 @@ class _Appends:
         self.failed = False
 
     def has_stored(self, count: int) -> bool:
-        """Return whether the disk or the log has this many of `unflushed`."""
+        """Return whether the disk or the log has the first `count` messages of `unflushed`."""
         if self.failed or not isinstance(self.writer, PersistentWriter):
             return False
         return self.writer.unstored <= len(self.unflushed) - count
 
 
 class Inbound:
-    """Keeps the order of all writes. An adapter must pause its input while `backlog` is not empty.
+    """Writes an adapter's messages to Orderwire, and keeps the order of all writes.
+
+    An adapter must pause its input while `backlog` is not empty.
 
     Attributes:
         durability (Durability | None): As the user chose it, or `None` to follow the other system.
@@ -206,12 +208,16 @@ class Inbound:
 
     def full_name(self, name: str) -> str:
         """Return a topic's name with the prefix."""
-        if self._prefix and not is_name(name := self._prefix + name):
-            return topic_name(self._prefix + decode(name.removeprefix(self._prefix)))
-        return name
+        full = self._prefix + name
+        if self._prefix and not is_name(full):
+            return topic_name(self._prefix + decode(name))
+        return full
 
     def channel(self, name: str, durability: Durability, schema: Schema | None = None) -> Channel:
-        """Describe a topic. `durability` is the other system's; the user's choice overrides it."""
+        """Return a new channel for a topic.
+
+        `durability` is the other system's; the user's choice overrides it.
+        """
         channel = self._new_channel(self.full_name(name), durability, schema)
         if self._black_box is not None:
             channel.kept = self._black_box.kept_topic(channel.name, channel.topic)
@@ -253,7 +259,10 @@ class Inbound:
         return self._own_channel(name, shared)
 
     def _latched_channel(self, name: str, shared: Channel, *, is_large: bool) -> Channel:
-        """Return a channel with few messages, so that status records show where those are."""
+        """Return the channel for a latched topic in a shared Kafka topic.
+
+        It has few messages, so that status records show where the latched ones are.
+        """
         if name in self._latched:
             return self._own_channel(name, shared)
         if len(self._latched) < LATCHED_TOPICS_MAX and self._can_separate(name, shared):
@@ -380,7 +389,10 @@ class Inbound:
     def _write(
         self, channel: Channel, data: bytes, key: Any, headers: Any, keep: bool, again: bool = False
     ) -> bool:
-        """Return False if the message has to wait. `again`: it was held, and has been counted."""
+        """Write a message now, or count it as dropped. Return False if it has to wait.
+
+        `again`: it was held, and has been counted.
+        """
         if (black_box := self._black_box) is not None:
             if channel.kept is not None:
                 return black_box.keep(channel.kept, Envelope(data, key, headers))
@@ -448,7 +460,7 @@ class Inbound:
         if channel in self._holding and refusal.hold(write):
             self._events["in", "forwarded"] += 1
             return True
-        return self._write_unlogged(channel, write, "not_logged", _not_logged(channel), False)
+        return self._write_unlogged(channel, write, "not_logged", _not_logged(channel), again=False)
 
     def _write_unlogged(
         self, channel: Channel, write: Write, reason: str, text: str, again: bool
@@ -460,7 +472,7 @@ class Inbound:
         if channel.oversize is None:
             channel.oversize = Channel(replace(channel.topic, durability=Volatile()))
         before = self._report.dropped.total()
-        if not self._write(channel.oversize, *write, True, again):
+        if not self._write(channel.oversize, *write, keep=True, again=again):
             return False
         if self._report.dropped.total() == before:
             self._lose(channel, write[1], reason, text)
@@ -501,7 +513,7 @@ class Inbound:
                 channel.appends.writer = writer
 
     def close(self, channel: Channel) -> None:
-        """Release all that a topic has, and discard its last values. A write opens it again.
+        """Release a channel's resources, and discard its last values. A write opens it again.
 
         Its messages so far are still written and flushed.
         """
@@ -651,7 +663,7 @@ class Inbound:
             held = refusal.held
             channel.unchecked_bytes = 0
             while held and not appends.failed:
-                if self._write(channel, *held[0], True, again=True):
+                if self._write(channel, *held[0], keep=True, again=True):
                     held.popleft()
                 else:
                     await asyncio.sleep(_HOLD_PAUSE_S)

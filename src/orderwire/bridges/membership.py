@@ -22,7 +22,7 @@ START_S = 1.0
 
 
 async def attempts(stop: asyncio.Event) -> AsyncIterator[None]:
-    """Yield until the stop, with pauses that grow as long as the attempts fail quickly."""
+    """Yield once per attempt until the stop, with pauses that grow while attempts fail quickly."""
     loop = asyncio.get_running_loop()
     backoff = Backoff(REJOIN_MIN_S, REJOIN_MAX_S)
     while not stop.is_set():

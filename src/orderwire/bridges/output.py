@@ -21,7 +21,10 @@ _IDLE_DROP_CHECK_S = 1.0
 
 
 class Output:
-    """Lives as long as the process, and reads through one participant after another."""
+    """Reads the `--out` topics, and passes their samples to the adapter.
+
+    It lasts as long as the process, and reads through one participant after another.
+    """
 
     def __init__(
         self, adapter: Adapter, prefix: str, position: str | None, stop: asyncio.Event
@@ -91,7 +94,13 @@ class Output:
         history = TransientLocal()
         hold = self._adapter.holds_writers
         self.readers = subscribe(
-            participant, patterns, None, self._put, own=False, durability=history, hold=hold
+            participant,
+            patterns,
+            order=None,
+            callback=self._put,
+            own=False,
+            durability=history,
+            hold=hold,
         )
 
     def _put(self, sample: Sample) -> Awaitable[None] | None:

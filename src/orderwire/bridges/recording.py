@@ -23,7 +23,10 @@ _DELAY_S = 0.1
 
 
 class Recording:
-    """Lives as long as the process. With a total order, each participant is a run."""
+    """Reports a bridge's drops and interruptions to the status of its present run.
+
+    It lasts as long as the process. With a total order, each participant is a run.
+    """
 
     def __init__(self) -> None:
         self.prefix = ""
@@ -79,12 +82,15 @@ class Recording:
         return self._handover is not None and self._handover.can_resume and self.is_resumable
 
     def set_missed_nothing(self, is_shown: bool) -> None:
-        """Record whether the source has shown that or is trusted with it, or withdraw it."""
+        """Record whether the last stop has cost no messages.
+
+        The source must have shown that, or be trusted with it. False withdraws an earlier claim.
+        """
         if (run := self._run) is not None:
             run.continuity = replace(run.continuity, missed_nothing=is_shown and self.can_resume)
 
     def assume(self, names: tuple[str, ...], *, source_keeps_messages: bool) -> None:
-        """Record what the run relies on, and whether that covers its further disconnections."""
+        """Record the run's assumptions, and whether they cover its further disconnections."""
         self._disconnection_reason = AWAY if source_keeps_messages else DISCONNECTED
         self._assumptions = names
         if self._run is not None:
@@ -96,7 +102,10 @@ class Recording:
             run.continuity = replace(run.continuity, at_shutdown=at_shutdown)
 
     def set_missed_nothing_since_boot(self, is_shown: bool) -> None:
-        """Record whether the publishers have shown that, in the first run after a boot."""
+        """Record whether the publishers have shown that nothing was missed since the boot.
+
+        This applies only to the first run after a boot.
+        """
         if (run := self._run) is not None and run.continuity.since_boot_ms is not None:
             run.continuity = replace(run.continuity, missed_nothing_since_boot=is_shown)
 
@@ -127,7 +136,10 @@ class Recording:
         *,
         is_lower_bound: bool = False,
     ) -> None:
-        """Report messages that were lost since then, or just now. See `Drop` for the arguments."""
+        """Report messages that were lost since `since_s`, or just now if that is `None`.
+
+        See `Drop` for the other arguments.
+        """
         if self._run is not None and count != 0:
             now_ns = self._run.now_ns()
             since_s = time.monotonic() if since_s is None else since_s
@@ -154,7 +166,7 @@ class Recording:
         self.resume(AWAY)
 
     def disconnected(self, since_s: float) -> None:
-        """Record that the source's messages may not have arrived since then."""
+        """Record that the source's messages may not have arrived since `since_s`."""
         if self._has_connected:
             self.interrupt(self._disconnection_reason, since_s)
 
@@ -164,10 +176,18 @@ class Recording:
             self._run.started_ns = self._run.now_ns()
 
     def interrupt(self, reason: str, since_s: float) -> None:
-        """Record that the bridge has been unable to receive since then, until `resume`."""
+        """Record that the bridge has been unable to receive since `since_s`, until `resume`."""
         if self._run is not None and self.ended_s is None and reason not in self._outages:
-            self.interrupted_s, start_ns = since_s, self._run_time_ns(since_s)
-            self._outages[reason] = Drop("", reason, start_ns, start_ns, None, ongoing=True)
+            start_ns = self._run_time_ns(since_s)
+            self.interrupted_s = since_s
+            self._outages[reason] = Drop(
+                topic="",
+                reason=reason,
+                start_ns=start_ns,
+                end_ns=start_ns,
+                count=None,
+                ongoing=True,
+            )
             self._run.drops.add(self._outages[reason])
 
     def resume(self, reason: str) -> None:

@@ -60,7 +60,10 @@ class Refusal:
         return True
 
     def delays_others(self, log_accepts: bool) -> bool:
-        """Return whether to drop the held messages. `log_accepts`: it has accepted any topic."""
+        """Return whether the held messages delay other topics, and must therefore be dropped.
+
+        `log_accepts`: the log has accepted any topic.
+        """
         # Wrong credentials affect every topic, so dropping would only empty the source's queue.
         if self._failures < 2 or self._kind is LoginRejectedError:
             return False

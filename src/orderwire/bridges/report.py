@@ -41,7 +41,7 @@ class _Problem(NamedTuple):
 
 
 class Report:
-    """Lives as long as the process, across reconnections."""
+    """A bridge's counters and problems, which last for the process, across reconnections."""
 
     def __init__(self) -> None:
         self.events: Counter[tuple[Direction, str]] = Counter(
@@ -221,7 +221,10 @@ class Report:
         return [*down, *problems, *self._total_refusal()]
 
     def _total_refusal(self) -> list[str]:
-        """A message that the log refuses also counts as forwarded, to live readers."""
+        """Return a reason for /readyz if every incoming message so far was refused.
+
+        A message that the log refuses also counts as forwarded, to live readers.
+        """
         reasons = [why for why in _REFUSALS if self.dropped["in", why]]
         accepted = self.events["in", "forwarded"] + self.events["in", "kept"]
         if reasons and accepted == self.dropped["in", "not_logged"]:

@@ -38,7 +38,8 @@ RECORDING_BATCH_S = 0.02
 """A recording bridge's pause. A round costs as much CPU time as several samples."""
 URGENT_S = 3.0
 """How long the pause stays short after `Incoming.urgent_at`."""
-QUIET_S, CATCH_UP_S = 0.25, 1.0
+QUIET_S = 0.25
+CATCH_UP_S = 1.0
 """A stopping bridge reads until no sample has come for `QUIET_S`, or for at most `CATCH_UP_S`."""
 HELD_SAMPLES_MAX = 4_096
 """Samples of other bridges that wait for discovery without delaying other writers."""
@@ -47,7 +48,10 @@ _POLL_S = 0.01
 
 
 class DdsAdapter(Adapter):
-    """Finds topics by DDS discovery, which also restores them after a restart or an outage."""
+    """The adapter for a DDS domain.
+
+    It finds topics by DDS discovery, which also restores them after a restart or an outage.
+    """
 
     def __init__(
         self,
@@ -63,7 +67,9 @@ class DdsAdapter(Adapter):
         origin: str | None = None,
         max_age_s: float | None = None,
     ) -> None:
-        """`position`, the name for reading the log, and `origin` serve to prevent loops.
+        """Create the adapter. `run` joins the DDS domain.
+
+        `position`, the name for reading the log, and `origin` serve to prevent loops.
 
         Outgoing samples that are older than `max_age_s` are dropped.
         """
@@ -103,7 +109,8 @@ class DdsAdapter(Adapter):
         readers stay, and keep the samples that arrive meanwhile.
         """
         self._member = member = inbound.participant
-        self._clock, self._joined_ns = member._group_clock, member.now_ns()
+        self._clock = member._group_clock
+        self._joined_ns = member.now_ns()
         if self._incoming is None or self._outgoing is None:
             self._connect(inbound)
         else:
@@ -312,7 +319,8 @@ class DdsAdapter(Adapter):
         """Write the samples that are in flight, and those that the readers and the merge hold."""
         if self._draining is not None and self._incoming is not None and self._incoming.can_pause:
             await asyncio.wait([self._draining])
-        self._quiet_at, end = time.monotonic() + QUIET_S, time.monotonic() + CATCH_UP_S
+        self._quiet_at = time.monotonic() + QUIET_S
+        end = time.monotonic() + CATCH_UP_S
         while self.topics_in and (left_s := min(self._quiet_at, end) - time.monotonic()) > 0:
             await asyncio.sleep(left_s)
         if self._incoming is not None:  # the next check counts what has arrived now, and expires
@@ -347,7 +355,10 @@ class DdsAdapter(Adapter):
             self._held.popleft()
 
     def _withheld(self, sample: Sample) -> str:
-        """Return why a record from some DDS domain is not sent, or "" if it is from another one."""
+        """Return why a record that a DDS bridge has logged must not be sent to this domain.
+
+        The result is "" if the record is from another domain.
+        """
         via = [each for each in sample.headers.get(VIA, b"").split() if each.startswith(SCHEME)]
         if via:
             return "looped" if any(each in self._origins for each in via) else ""
@@ -371,6 +382,6 @@ class DdsAdapter(Adapter):
 
     @property
     def unacknowledged(self) -> int:
-        """An estimate: DDS reveals only which writers have such samples."""
+        """An estimate of the unacknowledged samples. DDS reveals only which writers have any."""
         sent = self._unacknowledged if self._outgoing is None else self._outgoing.unacknowledged
         return len(self._held) + sent

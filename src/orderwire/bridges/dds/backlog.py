@@ -13,7 +13,9 @@ _SAMPLE_BYTES = 512
 
 
 class Shares:
-    """A topic may hold as many bytes as are still free, so a busy one leaves space for the others.
+    """Tracks each topic's share of the backlog's memory.
+
+    A topic may hold as many bytes as are still free, so a busy one leaves space for the others.
 
     One busy topic gets half of the limit, and two get a third each.
     """

@@ -12,7 +12,7 @@ from orderwire.bridges.recording import Recording
 
 
 class BootEvidence:
-    """Lives as long as the process."""
+    """Decides whether the bridge has missed nothing since the boot. It lasts for the process."""
 
     def __init__(self, recording: Recording) -> None:
         self._recording = recording
@@ -26,14 +26,17 @@ class BootEvidence:
         self._joined_s = min(self._joined_s, time.monotonic())
 
     def add_writer(self, source: Source) -> None:
-        """Consider a new writer. If a durable one has published, it sends a sample at once."""
+        """Record a new writer, which may have published before the bridge joined.
+
+        If a durable writer has published, it sends a sample at once.
+        """
         may_hide_samples = not (source.endpoint.profile.durable or source.was_found_late)
         if may_hide_samples and self._is_older(source):
             self._unconfirmed.add(source.endpoint.guid)
         self._report()
 
     def add_first_sample(self, source: Source, unlisted: int, *, is_startup: bool) -> None:
-        """Consider the number of a writer's earlier samples that the run does not list.
+        """Record a writer's first sample, and the number of earlier ones that the run omits.
 
         `is_startup`: no subscriber that was older than the writer could have received them.
         """

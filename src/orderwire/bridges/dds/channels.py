@@ -14,7 +14,10 @@ IDLE_MAX = 1_024
 
 
 class Channels:
-    """The writers of one topic and definition share a channel, unless each has its own history."""
+    """Assigns a channel to each DDS writer.
+
+    The writers of one topic and definition share a channel, unless each has its own history.
+    """
 
     def __init__(self, inbound: Inbound) -> None:
         self._inbound = inbound
@@ -49,7 +52,10 @@ class Channels:
             self._close(next(iter(self._idle)))
 
     def has_rows(self, name: str) -> bool:
-        """Kept samples may stay on the robot, and those of an unknown type are dead letters."""
+        """Return whether a topic's samples become rows of a table.
+
+        Kept samples may stay on the robot, and those of an unknown type are dead letters.
+        """
         channels = self._by_topic.get(name, {})
         return any(schema.schema_encoding and not each.kept for schema, each in channels.items())
 

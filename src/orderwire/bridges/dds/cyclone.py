@@ -130,7 +130,10 @@ class Node:
         return [(data[: -TRAILER.size] if info.valid_data else data, info) for data, info in taken]
 
     def matched_writers(self, reader: int) -> list[int]:
-        """Return their handles. The package's method fails if another writer matches meanwhile."""
+        """Return the handles of the writers that match a reader.
+
+        The package's own method fails if another writer matches meanwhile.
+        """
         count = 0
         while True:
             handles = _array(ctypes.c_uint64, count)
@@ -181,7 +184,9 @@ class Node:
         own = (
             Policy.History.KeepAll,
             Policy.ResourceLimits(max_samples=samples_max),
-            Policy.DataRepresentation(True, True),
+            Policy.DataRepresentation(
+                use_cdrv0_representation=True, use_xcdrv2_representation=True
+            ),
         )
         reader = self._create(Subscriber, DataReader, profile, own)
         self._watch(reader._ref)

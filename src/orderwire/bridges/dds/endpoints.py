@@ -28,7 +28,7 @@ _VOLATILE = _XCDR1 = 0
 
 
 class Profile(msgspec.Struct, frozen=True, kw_only=True):
-    """What decides whether a reader and a writer match."""
+    """The topic, type and QoS that decide whether a reader and a writer match."""
 
     topic: str
     type_name: str
@@ -100,8 +100,12 @@ class BuiltinReader:
     """Reads the built-in topic of `participants`, `writers` or `readers`."""
 
     def __init__(self, library: Any, participant: Any, topic: str) -> None:
-        """`library` is a `ctypes.PyDLL`, because releasing the GIL for each policy is slow."""
-        self.id: int = library.dds_create_reader(participant._ref, _TOPICS[topic], None, None)
+        """Create the reader of a built-in topic.
+
+        `library` is a `ctypes.PyDLL`, because releasing the GIL for each policy is slow.
+        """
+        qos = listener = None
+        self.id: int = library.dds_create_reader(participant._ref, _TOPICS[topic], qos, listener)
         self.was_empty = False
         """Whether the last `take` found nothing."""
         self._library = library
@@ -112,7 +116,10 @@ class BuiltinReader:
         """Remove and return the next change, if there is one."""
         loan = c_void_p()
         info = _SampleInfo()
-        count = self._library.dds_take(self.id, byref(loan), byref(info), c_size_t(1), 1)
+        count_max = 1
+        count = self._library.dds_take(
+            self.id, byref(loan), byref(info), c_size_t(count_max), count_max
+        )
         self.was_empty = count < 1
         if self.was_empty:
             return None
@@ -167,7 +174,8 @@ class _Qos:
 
     def is_reliable(self) -> bool:
         kind = c_int()
-        self._library.dds_qget_reliability(self._qos, byref(kind), None)
+        max_blocking_time = None  # an output that is not needed
+        self._library.dds_qget_reliability(self._qos, byref(kind), max_blocking_time)
         return kind.value == _RELIABLE
 
     def is_durable(self) -> bool:

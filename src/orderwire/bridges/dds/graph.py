@@ -48,7 +48,10 @@ class _Header:
 
 
 class NodeGraph:
-    """Follows discovery. A writer that ROS 2 assigns to no node has its participant as node."""
+    """Builds each writer's graph header from the endpoints that discovery reports.
+
+    A writer that ROS 2 assigns to no node has its participant as node.
+    """
 
     def __init__(
         self,
@@ -56,7 +59,11 @@ class NodeGraph:
         has_rows: Callable[[Profile], bool],
         report: Report,
     ) -> None:
-        """`role_of` is `None` for a hidden topic. `has_rows`: a writer's samples reach a table."""
+        """Start with an empty graph.
+
+        `role_of` returns `None` for a hidden topic. `has_rows` returns whether a writer's samples
+        reach a table.
+        """
         self._role_of = role_of
         self._report = report
         self._members: dict[str, Member] = {}
@@ -101,7 +108,7 @@ class NodeGraph:
         self._by_writer.pop(member.endpoint.guid, None)
 
     def assign(self, names: Mapping[str, str]) -> None:
-        """Apply a result of `node_names`."""
+        """Assign endpoints to nodes, given a result of `node_names`."""
         for guid, name in names.items():
             member = self._members.get(guid)
             if member is None:
@@ -154,9 +161,10 @@ class NodeGraph:
             header.held_until_s = time.monotonic() + min(items * HOLD_PER_ITEM_S, HOLD_MAX_S)
 
     def _upstream(self, first: Origin) -> tuple[dict[Origin, GraphNode], int]:
-        """Return a node and those that reach it through topics without rows, and count the items.
+        """Return a node and the nodes that reach it through topics without rows, and a count.
 
-        The result is incomplete if they exceed `ITEMS_MAX`.
+        The count is that of the header's items, which are inputs and writers. The result is
+        incomplete if they exceed `ITEMS_MAX`.
         """
         order = [first]
         indexes = {first: 0}
@@ -200,7 +208,10 @@ class HeaderSchedule:
         self._timestamp = self._bytes_left = 0
 
     def is_due(self, header: bytes, timestamp: int, size: int) -> bool:
-        """Return whether the next sample does, given its source timestamp and size."""
+        """Return whether the next sample carries the header, given its timestamp and size.
+
+        `timestamp` is the source timestamp.
+        """
         self._bytes_left -= size
         is_recent = self._bytes_left > 0 and 0 <= timestamp - self._timestamp < REPEAT_NS
         if is_recent and header == self._header:

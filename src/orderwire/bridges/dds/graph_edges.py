@@ -34,7 +34,7 @@ class TopicRole(NamedTuple):
 
 
 class Origin(NamedTuple):
-    """The writers that have the same inputs."""
+    """Identifies a group of writers that have the same inputs."""
 
     participant: str
     node_name: str
@@ -56,12 +56,12 @@ class Member:
 
     @property
     def participant(self) -> str:
-        """Identifies its process."""
+        """The id of the member's participant, which identifies its process."""
         return participant_of(self.endpoint.guid)
 
     @property
     def origin(self) -> Origin:
-        """Of a writer."""
+        """The origin of a member that is a writer."""
         return Origin(self.participant, self.node_name, self.endpoint.profile.durable)
 
 
@@ -162,7 +162,7 @@ class Edges:
         return process.revision if process else 0
 
     def of(self, origin: Origin) -> list[Edge]:
-        """Return the inputs of some writers, sorted by topic."""
+        """Return the inputs of the writers with this origin, sorted by topic."""
         process = self._processes.get(origin.participant)
         if process is None:
             return []
@@ -199,7 +199,10 @@ class Edges:
         return [process.edges[node_name, topic] for topic in by_topic]
 
     def _listener_edges(self, process: _Process, origin: Origin, own: list[Edge]) -> list[Edge]:
-        """Return what the process's tf listeners add. Discovery does not show their owners."""
+        """Return the inputs that the process's tf listeners add to a node's own.
+
+        Discovery does not show which nodes own the listeners.
+        """
         names = process.readers.by_name.keys()
         listeners = sorted(name for name in names if _TF_LISTENER in name)
         is_shared = bool(names - {"", origin.node_name, *listeners})
@@ -260,7 +263,11 @@ def _latched_writers(readers: list[Member], matched: list[Member]) -> tuple[Latc
 
 
 def _matches(writer: Profile, reader: Profile) -> bool:
-    """False only if DDS cannot match them. With XTypes, types of different names may match."""
+    """Return whether DDS may match a writer and a reader.
+
+    The result is False only if DDS cannot match them. With XTypes, types of different names may
+    match.
+    """
     partitions = product(writer.partitions or [""], reader.partitions or [""])
     return (
         writer.reliable >= reader.reliable

@@ -1,4 +1,4 @@
-"""From DDS writers to Orderwire.
+"""Carries the samples of DDS writers to Orderwire.
 
 Each discovered writer of a selected topic becomes a `Source`. Its samples pass from a DDS reader
 through the `Merge` to `Inbound`. Several readers can match one writer, so its sequence numbers
@@ -69,7 +69,10 @@ class Incoming:
         progress: Progress | None = None,
         known: KnownTopics | None = None,
     ) -> None:
-        """`origins` name the DDS domain in each sample's headers."""
+        """Subscribe ahead to the selected topics that `known` remembers.
+
+        `origins` name the DDS domain in each sample's headers.
+        """
         self.merge: Merge[Merged] = Merge(delay_s)
         progress = progress or Progress(report)
         self._losses = Losses(node.receiver, progress, report, is_recording=inbound.persistent)
@@ -121,7 +124,10 @@ class Incoming:
         return self._channels.has_rows(self._naming.topic(writer.topic) or "")
 
     def _notice(self, handle: int, endpoint: Endpoint | None, writes: bool) -> None:
-        """Consider any reader or writer, whether or not its topic is selected."""
+        """Pass a discovery event to the type service, the graph and the record of node starts.
+
+        This applies to any reader or writer, whether or not its topic is selected.
+        """
         self.lookups.service.update(handle, endpoint, writes)
         if self._inbound.persistent:
             self._graph.update(handle, endpoint, writes)
@@ -256,7 +262,7 @@ class Incoming:
             add(source.timestamp, len(data), (source, data, key, timestamp, sequence), now_s)
 
     def _in_write_order(self, samples: list[Taken], topic: str) -> list[Taken]:
-        """Cyclone returns them instance by instance."""
+        """Sort samples by sequence number, because Cyclone returns them instance by instance."""
         if not all(key_hash for *_, (_, key_hash, *_) in samples):
             self._report.mismatch(
                 f"a writer of {topic!r} sends no key hashes, so exclusive ownership is not "
@@ -371,7 +377,10 @@ class Incoming:
         }
 
     def writers_with_losses(self) -> set[str]:
-        """Return the writers of which samples after the last released one may count as dropped."""
+        """Return the GUIDs of the writers whose unreleased samples may count as dropped.
+
+        Those are the samples after the last released one.
+        """
         return {
             each.endpoint.guid
             for each in self._sources.values()

@@ -33,7 +33,10 @@ class Interface(NamedTuple):
 
 
 class Interfaces:
-    """Cyclone's choices so far. Only a better one is added, so a flapping link changes nothing."""
+    """Remembers the interfaces that Cyclone has chosen so far.
+
+    Only a better one is added, so a flapping link changes nothing.
+    """
 
     def __init__(self) -> None:
         self._chosen: list[Interface] = []

@@ -29,7 +29,7 @@ SAVED_TOPICS_PER_S = 20
 
 
 class Saved(Checked, frozen=True):
-    """The content of the file."""
+    """The content of the file of known topics."""
 
     version: Literal[1]
     topics: list[Profile]
@@ -47,7 +47,10 @@ def default_directory(identity: object) -> Path | None:
 
 
 class KnownTopics:
-    """Lives as long as the process. When it is full, it forgets the least recently seen topic."""
+    """The topics that have had DDS writers, with those writers' QoS.
+
+    It lasts as long as the process. When it is full, it forgets the least recently seen topic.
+    """
 
     def __init__(self, report: Report) -> None:
         self._report = report
@@ -102,7 +105,7 @@ class KnownTopics:
         """Write the file in a worker thread, if the topics have changed."""
         if self._path is not None and self._changed:
             self._changed = False
-            self._disk.submit(self._write, self._path, Saved(1, self.profiles))
+            self._disk.submit(self._write, self._path, Saved(version=1, topics=self.profiles))
 
     def _write(self, path: Path, saved: Saved) -> None:
         try:

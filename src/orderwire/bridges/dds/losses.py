@@ -25,7 +25,7 @@ _STARTUP_NOTE = (
 
 
 class Losses:
-    """Reports to the bridge's `Report`."""
+    """Counts the samples that DDS writers' sequence numbers show as missing, for the `Report`."""
 
     def __init__(
         self, receiver: Receiver, progress: Progress, report: Report, *, is_recording: bool
@@ -38,13 +38,15 @@ class Losses:
         """The last checks. It takes two to find that a sample has expired."""
 
     def add_writer(self, source: Source) -> None:
-        """Consider a writer that the bridge has begun to read."""
+        """Add a writer that the bridge has begun to read to the boot evidence, if it is new."""
         if not self._progress.has_seen(source.endpoint.guid):
             self._progress.boot.add_writer(source)
 
     def count_skipped(self, source: Source, sample: Taken) -> None:
         """Account for the writer's samples between the last one that was forwarded and this one."""
-        _, _, timestamp, (source.writer, _, sequence, arrived, source.missing) = sample
+        _, _, timestamp, (writer_id, _, sequence, arrived, missing) = sample
+        source.writer = writer_id
+        source.missing = missing
         endpoint = source.endpoint
         writer = self._receiver.writer(source.writer)
         if writer is None:
@@ -101,7 +103,10 @@ class Losses:
         )
 
     def count_lost(self, source: Source, count: int, why: str, timestamp: int = 0) -> None:
-        """`timestamp` is that of the sample after the lost ones, if there is one."""
+        """Report that `count` samples of a writer did not reach the bridge.
+
+        `timestamp` is that of the sample after the lost ones, if there is one.
+        """
         self._report.events["in", "lost"] += count
         text = f"samples of {source.reader.profile.topic!r} did not reach the bridge: {why}"
         since_s = self._report.recording.unread_since_s
@@ -139,4 +144,4 @@ class Losses:
 
     def _list_start(self, source: Source) -> None:
         since_s = max(source.created_s(0), source.found_at - DISCOVERY_S)
-        self._report.miss(source.channel.name, STARTUP, _STARTUP_NOTE, None, since_s)
+        self._report.miss(source.channel.name, STARTUP, _STARTUP_NOTE, count=None, since_s=since_s)

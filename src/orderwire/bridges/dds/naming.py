@@ -1,4 +1,4 @@
-"""DDS topics and types as Orderwire topics and schemas."""
+"""Maps DDS topics and types to Orderwire topics and schemas."""
 
 import contextlib
 import os
@@ -86,10 +86,16 @@ class WriterType:
 
 
 class Naming:
-    """With `ros`, only ROS 2's topics are visible, and `/imu/data` is `imu/data`."""
+    """Translates topic and type names, and looks up the definitions of types.
+
+    With `ros`, only ROS 2's topics are visible, and `/imu/data` is `imu/data`.
+    """
 
     def __init__(self, paths: Iterable[os.PathLike[str]], report: Report, *, ros: bool) -> None:
-        """`paths` are files or folders of type definitions. Raises SchemaError."""
+        """Load the type definitions.
+
+        `paths` are files or folders of type definitions. Raises SchemaError.
+        """
         from orderwire.schemas.ros2 import Ros2Types  # imports rosbags
 
         self._ros = ros
@@ -130,7 +136,10 @@ class Naming:
         return WriterType(dds_topic, wanted, self.definitions(wanted), self._report)
 
     def definitions(self, wanted: TypeId) -> list[Schema]:
-        """Return the definitions that a new writer may have. None has another type hash."""
+        """Return the candidate definitions of a new writer's type.
+
+        A definition whose type hash differs from the writer's is no candidate.
+        """
         if wanted in self._verified:
             return [self._verified[wanted]]
         found = []

@@ -25,7 +25,7 @@ class NodeStarts:
         self._started_ns: OrderedDict[str, int] = OrderedDict()
 
     def notice(self, writer: Endpoint) -> None:
-        """Consider a writer that has appeared."""
+        """Record the start of a node, if a new writer is one that every node creates."""
         if writer.profile.topic in CREATED_BY_EVERY_NODE:
             participant = participant_of(writer.guid)
             before_ns = self._started_ns.pop(participant, 0)

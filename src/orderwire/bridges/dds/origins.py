@@ -27,15 +27,21 @@ _DIGEST_DIGITS = 12
 
 
 def participant_origin(guid: str) -> bytes:
-    """Return the name for the participant with this GUID, or with this endpoint."""
+    """Return the origin name of a participant, given its GUID or that of one of its endpoints."""
     return _origin("participant", guid[:_PREFIX_DIGITS])
 
 
 class Origins:
-    """Knows a domain by the given name, the host, the position, and its other participants."""
+    """The names that identify this DDS domain.
+
+    They derive from the given name, the host, the position, and the domain's other participants.
+    """
 
     def __init__(self, domain_id: int, name: str | None, position: tuple[str, ...]) -> None:
-        """`position` is the name and patterns with which the bridge reads the log, if it does."""
+        """Derive the names that need no discovery.
+
+        `position` is the name and patterns with which the bridge reads the log, if it does.
+        """
         hosts = [_origin("host", domain_id, _network_namespace(), each) for each in _host_names()]
         positions = [_origin("position", domain_id, *position)] if position else []
         given = [_origin("name", domain_id, name)] if name else []

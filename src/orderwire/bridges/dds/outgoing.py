@@ -1,4 +1,4 @@
-"""From Orderwire to DDS readers."""
+"""Carries Orderwire's samples to DDS readers."""
 
 import asyncio
 import math
@@ -43,7 +43,11 @@ class _Target:
 
 
 class Outgoing:
-    """Opens a topic's writer as soon as a reader appears, so that it misses no first sample."""
+    """Publishes the samples of the `--out` topics to DDS.
+
+    It opens a topic's writer as soon as a reader appears, so that the reader misses no first
+    sample.
+    """
 
     def __init__(
         self,

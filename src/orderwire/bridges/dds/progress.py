@@ -40,13 +40,13 @@ class Moment(NamedTuple):
 
     @classmethod
     def of(cls, monotonic_s: float) -> Self:
-        """Convert a value of `time.monotonic()`."""
+        """Return the moment for a value of `time.monotonic()`."""
         clock = GroupClock()
         age_ns = round((time.monotonic() - monotonic_s) * NS_PER_S)
         return cls(clock.boot_id, clock.monotonic_ns() - age_ns, clock.wall_ns() - age_ns)
 
     def monotonic_s(self) -> float:
-        """Reverse `of`."""
+        """Return the moment as a value of `time.monotonic()`."""
         clock = GroupClock()
         if self.boot and self.boot == clock.boot_id:
             age_ns = clock.monotonic_ns() - self.uptime_ns
@@ -56,7 +56,7 @@ class Moment(NamedTuple):
 
 
 class Saved(Checked, frozen=True):
-    """The content of the file."""
+    """The content of the progress file."""
 
     version: Literal[1]
     stopped: bool
@@ -68,7 +68,7 @@ class Saved(Checked, frozen=True):
 
 
 class Progress:
-    """Lives as long as the process."""
+    """Tracks and saves each writer's last stored sequence number. It lasts for the process."""
 
     def __init__(self, report: Report) -> None:
         self._report = report
@@ -93,7 +93,8 @@ class Progress:
         """Take over from the previous run with this directory, once."""
         if self._path is not None:
             return
-        self._path, self._gone_at = directory / FILE, time.monotonic() + GONE_S
+        self._path = directory / FILE
+        self._gone_at = time.monotonic() + GONE_S
         try:
             saved = read_state(self._path, Saved)
         except FileNotFoundError:
@@ -152,7 +153,10 @@ class Progress:
         self._check_stop_for_loss(guid, has_missed=missed > 0)
 
     def _check_stop_for_loss(self, guid: str, *, has_missed: bool) -> None:
-        """A stop has cost nothing if every writer continues without a jump in its numbers."""
+        """Report whether the last stop has cost any samples, given one writer's first sample.
+
+        A stop has cost nothing if every writer continues without a jump in its numbers.
+        """
         if has_missed or guid in self._unconfirmed:
             self._unconfirmed.discard(guid)
             self._has_missed |= has_missed
@@ -203,7 +207,7 @@ class Progress:
             guid: max(now, before.get(guid, now)) for guid, now in present.items()
         }
         dropped = sum(count for (way, _), count in self._report.dropped.items() if way == "in")
-        return Saved(1, stopped, dropped, self._stored)
+        return Saved(version=1, stopped=stopped, dropped=dropped, writers=self._stored)
 
     def _write(self, saved: Saved) -> None:
         assert self._path is not None

@@ -9,7 +9,8 @@ from orderwire.bridges.dds.cyclone import Node, Profile
 from orderwire.bridges.dds.known_topics import TOPICS_MAX, KnownTopics
 from orderwire.bridges.report import Report
 
-READER_SAMPLES_MAX, READER_LARGE_SAMPLES_MAX = 4_096, 64
+READER_SAMPLES_MAX = 4_096
+READER_LARGE_SAMPLES_MAX = 64
 """Cyclone limits a reader's cache only by count, so types that tend to be large get less."""
 TRIM_S = 0.05
 """Deleting a reader waits for Cyclone's threads, so one `trim` stops after this time."""
@@ -17,7 +18,7 @@ _LARGE_TYPES = re.compile("Image|PointCloud|OccupancyGrid|Costmap|Octomap")
 
 
 class Reader:
-    """Serves the writers with one profile. Others may match it too."""
+    """A DDS reader for the writers with one profile. Other writers may match it too."""
 
     def __init__(self, entity: Any, profile: Profile, number: int, samples_max: int) -> None:
         self.entity = entity
@@ -61,7 +62,7 @@ class Reader:
 
 
 class Readers:
-    """Has one reader per profile."""
+    """The pool of DDS readers, with one reader per profile."""
 
     def __init__(self, node: Node, known: KnownTopics, report: Report) -> None:
         self._node = node
@@ -88,7 +89,7 @@ class Readers:
             self._idle[reader] = None
 
     def has_topic(self, dds_topic: str) -> bool:
-        """Return whether it has any reader."""
+        """Return whether a DDS topic has any reader."""
         return dds_topic in self._by_topic
 
     def open_ahead(self, profile: Profile) -> None:

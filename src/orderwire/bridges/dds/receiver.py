@@ -30,8 +30,10 @@ DEPARTED_MAX = 8_192
 """Writers whose last sequence number is remembered after they have left, in case they return."""
 HISTORY_S = 10.0
 """How long after a writer's first sample its transient-local history may still arrive."""
-BUSY_S, YIELD_S = 0.002, 0.00005
-"""The CPU time after which the event loop yields, also its longest yield; and one step of that."""
+BUSY_S = 0.002
+"""The CPU time after which the event loop yields, and also its longest yield."""
+YIELD_S = 0.00005
+"""One step of a yield."""
 OPERATIONS = 17
 """Pointers in `struct ddsi_serdata_ops`."""
 CONTEXT = 4
@@ -60,8 +62,12 @@ _PREFIX = struct.Struct("8x12s")
 _SUBMESSAGE = struct.Struct("=12x4siI")
 """The writer's id and sequence number in DATA and DATA_FRAG, already in the host's byte order."""
 _BUFFER = struct.Struct("PN")
+_ONE_BUFFER = 1
+"""The length of the vector that `from_ser_iov` gets."""
 _HASH = struct.Struct("I")
-_HASH_AT, _DATA_AT, _KEY_AT = 8, 64, 80
+_HASH_AT = 8
+_DATA_AT = 64
+_KEY_AT = 80
 """Offsets in `struct ddspy_serdata`."""
 _BASE_HASH_AT = 16
 """The offset of serdata_basehash in `struct ddsi_sertype`."""
@@ -80,7 +86,7 @@ _EMPTY_KEY = ctypes.create_string_buffer(b"\0\1\0\0", 8)
 
 
 class RemoteWriter(ctypes.Structure):
-    """What has arrived from a DDS writer. The receive thread updates the fields."""
+    """The counters of one DDS writer's received samples. The receive thread updates them."""
 
     _fields_ = (
         ("guid", ctypes.c_uint32 * 4),
@@ -100,7 +106,8 @@ class RemoteWriter(ctypes.Structure):
         self.accounted = 0
         """How many of `arrived` have been taken or have expired."""
         self._reported = 0
-        self._first_ns, self._history_until_s = time.time_ns(), time.monotonic() + history_s
+        self._first_ns = time.time_ns()
+        self._history_until_s = time.monotonic() + history_s
 
     def newly_lost(self, missing: int, timestamp: int) -> int:
         """Return how many of a sample's `missing` no other sample has reported."""
@@ -149,7 +156,7 @@ class Receiver:
     """Follows each writer's sequence numbers, also from one `Node` to the next."""
 
     def __init__(self) -> None:
-        """Raises OSError if Cyclone's structures may have another layout."""
+        """Allocate the tables. Raises OSError if Cyclone's structures may have another layout."""
         if (found := importlib.metadata.version("cyclonedds")) != VERSION:
             raise OSError(
                 f"cyclonedds {found} is not supported, because the bridge depends on its memory "
@@ -245,7 +252,7 @@ class Receiver:
             disposals.value += 1
             size = len(_EMPTY_KEY)
             vector = _BUFFER.pack(ctypes.addressof(_EMPTY_KEY), size)
-            serdata: int | None = copy_vector(sertype, _KEY_ONLY, 1, vector, size)
+            serdata: int | None = copy_vector(sertype, _KEY_ONLY, _ONE_BUFFER, vector, size)
             if serdata is not None and instances:
                 set_key(sertype, serdata, bytes(memory[key_at : key_at + _KEY_BYTES]))
             return serdata
@@ -297,7 +304,8 @@ class Receiver:
         before_s = self._cpu_s
         self._cpu_s = time.thread_time()
         if self._cpu_s - before_s > BUSY_S:
-            self._arrived, end = True, time.monotonic() + BUSY_S
+            end = time.monotonic() + BUSY_S
+            self._arrived = True
             while self._arrived and time.monotonic() < end:
                 self._arrived = False
                 time.sleep(YIELD_S)

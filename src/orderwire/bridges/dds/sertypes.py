@@ -89,8 +89,14 @@ class Sertypes:
             self._sertypes[variant] = self._create(variant, disposals)
         sertype = ctypes.pointer(self._sertypes[variant])
         self._library.ddsi_sertype_ref(sertype)  # a new topic takes over this reference
+        qos = listener = sedp_plist = None
         handle = self._library.dds_create_topic_sertype(
-            self._participant._ref, profile.topic.encode(), ctypes.byref(sertype), None, None, None
+            self._participant._ref,
+            profile.topic.encode(),
+            ctypes.byref(sertype),
+            qos,
+            listener,
+            sedp_plist,
         )
         if handle < 0:
             self._library.ddsi_sertype_unref(sertype)

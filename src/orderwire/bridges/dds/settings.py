@@ -56,7 +56,10 @@ def configuration(*, key_hashes: bool = True, interfaces: Interfaces | None = No
 
 
 def _selection(interfaces: list[Interface]) -> str:
-    """Multicast works on Linux's loopback interface, although it lacks the flag."""
+    """Return the XML that selects the given network interfaces, or "" if there are none.
+
+    Multicast works on Linux's loopback interface, although it lacks the flag.
+    """
     listed = ""
     for each in interfaces:
         multicast = "true" if each.is_loopback else "default"
@@ -73,7 +76,10 @@ def _file_content(source: str) -> str:
 
 
 def _discovery(*, has_loopback: bool) -> list[str]:
-    """`has_loopback`: the user selects that interface, which Cyclone does not allow twice."""
+    """Return the XML settings that correspond to ROS 2's discovery variables.
+
+    `has_loopback`: the user selects the loopback interface, which Cyclone does not allow twice.
+    """
     settings = []
     peers = [each for each in os.environ.get("ROS_STATIC_PEERS", "").split(";") if each]
     only_local = os.environ.get("ROS_LOCALHOST_ONLY") == "1"

@@ -15,7 +15,7 @@ _WAIT_NS = 10 * NS_PER_S
 
 
 class Source:
-    """A DDS writer."""
+    """The state of one remote DDS writer that the bridge reads."""
 
     def __init__(
         self,

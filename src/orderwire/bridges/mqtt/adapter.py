@@ -65,7 +65,8 @@ QUIET_S = 30.0
 """The bridge warns if it has been connected for this long without a first message."""
 RETAINED_S = 3.0
 """How long the report of a connection waits for its retained messages."""
-ROUTES_MAX, SHARED_ROUTES_MAX = 4 * WRITERS_MAX, 8_192
+ROUTES_MAX = 4 * WRITERS_MAX
+SHARED_ROUTES_MAX = 8_192
 """Cached topics. In a shared Kafka topic, memory should not grow with their number."""
 _WATCH_S = 1.0
 _TIMER_SLACK_S = 0.001
@@ -78,7 +79,7 @@ _STALL = (
 
 
 class MqttAdapter(Adapter):
-    """Subscribes and publishes at QoS 1."""
+    """The adapter for an MQTT server. It subscribes and publishes at QoS 1."""
 
     _inbound: Inbound
 
@@ -97,7 +98,9 @@ class MqttAdapter(Adapter):
         queue_size: int = QUEUE_DEFAULT,
         trusts_session: bool = False,
     ) -> None:
-        """`protocols` are tried in order. `origin` names the server for loop prevention.
+        """Create the adapter. `run` connects.
+
+        `protocols` are tried in order. `origin` names the server for loop prevention.
 
         All samples of the `retained` topics are published as retained. `sessions` chooses the
         client id, instead of `server`. Unless `max_age_s` is 0, older samples are not published.
@@ -200,7 +203,7 @@ class MqttAdapter(Adapter):
         self.report.recording.is_resumable = is_complete or not self._queue.has_qos_0
 
     async def _watch(self) -> None:
-        """Report the messages that do not arrive."""
+        """Periodically report missing messages, and save the digests of retained values."""
         quiet_s = 0.0
         while True:
             await asyncio.sleep(_WATCH_S)
@@ -237,7 +240,8 @@ class MqttAdapter(Adapter):
                         "give each bridge its own --mqtt-client-id"
                     )
                 if text != reported or self._is_serving:
-                    _LOG.warning("%s; reconnecting", reported := text)
+                    reported = text
+                    _LOG.warning("%s; reconnecting", text)
             finally:
                 self._disconnect()
             if time.monotonic() - began > RECONNECT_MAX_S:
@@ -330,7 +334,13 @@ class MqttAdapter(Adapter):
     async def _open(self, server: Server) -> Connection:
         for protocol in self._protocols:
             acknowledged = self._publisher.acknowledged
-            connection = Connection(server, protocol, None, acknowledged, on_read=self._receive)
+            connection = Connection(
+                server,
+                protocol,
+                on_message=None,
+                on_acknowledged=acknowledged,
+                on_read=self._receive,
+            )
             self._connection = connection
             self._queue.use(protocol)
             try:
@@ -439,7 +449,7 @@ class MqttAdapter(Adapter):
         self._write(message, connection)
 
     def _restore(self, message: Message) -> None:
-        """Write a message that was taken for a copy."""
+        """Write a message that was wrongly skipped as a duplicate."""
         self.report.events["in", "duplicate"] -= 1
         self._write_extra(message)
 
@@ -455,7 +465,10 @@ class MqttAdapter(Adapter):
             self._arrived.set()
 
     def _write(self, message: Message, connection: Connection, mark: bytes | None = None) -> None:
-        """`mark` is the header `REPLAY` of a message that is not live."""
+        """Route a message to its channel and write it, or count why it is not written.
+
+        `mark` is the header `REPLAY` of a message that is not live.
+        """
         topic = message.topic
         if message.problem:
             text = f"dropping malformed messages of {topic!r}: {message.problem}"
@@ -587,7 +600,7 @@ class MqttAdapter(Adapter):
             self._publisher.publish(Publication(sample, topic_of(sample), retain, name, expires_s))
 
     def _is_old(self, sample: Sample) -> bool:
-        """Return whether it is a last value from before the start, such as a past command."""
+        """Return whether a sample is a last value from before the start, such as a past command."""
         age_ns = sample.delivered - sample.stamp
         return sample.meta != FROM_LOG and age_ns > time.monotonic_ns() - self._served_until_ns
 
@@ -620,7 +633,10 @@ class MqttAdapter(Adapter):
         return self._echoes.in_bridge_mode or not self._depends_on_bridge_mode(publication)
 
     def _depends_on_bridge_mode(self, publication: Publication) -> bool:
-        """Bridge mode prevents no echo through a shared subscription."""
+        """Return whether only MQTT 3.1.1's bridge mode keeps a publication from coming back.
+
+        Bridge mode prevents no echo through a shared subscription.
+        """
         assert self._connection is not None
         in_bridge_mode = self._connection.protocol is Protocol.V311_BRIDGE
         return in_bridge_mode and self._subscription.receives_all(publication.topic)
@@ -635,7 +651,9 @@ class MqttAdapter(Adapter):
         topic = publication.topic
         payload = publication.sample.data
         if is_accepted and publication.retain and publication.sample.topic in self.topics_in:
-            self._retained.add(Message(0, 0, True, False, topic, payload))
+            self._retained.add(
+                Message(mid=0, qos=0, retain=True, dup=False, topic=topic, payload=payload)
+            )
         if not self._may_echo(publication):
             return
         if not is_accepted:

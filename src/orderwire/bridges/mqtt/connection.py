@@ -31,6 +31,12 @@ _BUSY = ("Server unavailable", "Connection rate exceeded", *THROTTLING.values())
 _READ_BYTES = 1 << 16
 _CLOSING_READS = 256
 _LENGTH_BYTES_MAX = 4
+_QOS_0 = 0
+_QOS_1 = 1
+_NO_PACKET_ID = 0
+_SUCCESS = 0
+"""A reason code."""
+_NO_TYPE = 0
 _PUBLISH = 3
 _PUBACK = 4
 _PUBREL = 6
@@ -50,7 +56,7 @@ class Protocol(Enum):
 
 
 class Server(msgspec.Struct, frozen=True, kw_only=True):
-    """Where and how to connect."""
+    """An MQTT server's address, with the login and the session to use there."""
 
     host: str
     port: int
@@ -71,7 +77,7 @@ class UnsupportedError(ConnectionError):
 
 
 class Connection:
-    """Acknowledges no message by itself.
+    """A connection to an MQTT server. It acknowledges no message by itself.
 
     It reads the socket in blocks, and passes only the rare packets on to paho.
 
@@ -91,7 +97,9 @@ class Connection:
         *,
         on_read: Callable[[list[Message]], None] | None = None,
     ) -> None:
-        """`on_acknowledged` gets the packet id of a publication and the reason code.
+        """Create the paho client. `open` connects it.
+
+        `on_acknowledged` gets the packet id of a publication and the reason code.
 
         `on_message` gets each message, and `on_read` all messages of one read.
         """
@@ -112,8 +120,10 @@ class Connection:
         self.own_host = ""
         self._descriptor = -1
         self._reads = self._reads_at_tick = self._unsubscribing = 0
-        self._partial, self._packet_bytes = bytearray(), 0
-        """The start of a packet, and its whole size if that is known."""
+        self._partial = bytearray()
+        """The start of an incomplete packet."""
+        self._packet_bytes = 0
+        """The whole size of that packet, if it is known."""
         self._unacknowledged = 0
         self._held: list[Message] | None = None
         """Acknowledgements that wait for the response to a `ping`."""
@@ -143,7 +153,7 @@ class Connection:
             client.username_pw_set(server.username, server.password)
 
         def written(_client: Any, _data: Any, mid: int, *_: Any) -> None:
-            self._loop.call_soon(on_acknowledged, mid, 0)
+            self._loop.call_soon(on_acknowledged, mid, _SUCCESS)
 
         def send_ping() -> Any:
             self._pings.append(self._loop.create_future())
@@ -171,7 +181,8 @@ class Connection:
         if (stream := client.socket()) is None:
             raise ConnectionError("the server closed the connection")
         stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.peer, self._descriptor = stream.getpeername()[:2], stream.fileno()
+        self.peer = stream.getpeername()[:2]
+        self._descriptor = stream.fileno()
         self.own_host = stream.getsockname()[0]
         client.on_socket_close = lambda *_: self._unwatch()
         client.on_disconnect = self._disconnected
@@ -193,7 +204,8 @@ class Connection:
         if reason.is_failure:
             busy = reason.getName() in _BUSY
             raise (ConnectionError if busy else RefusedError)(f"login refused: {reason}")
-        self.session_present, self.limits = flags.session_present, vars(properties)
+        self.session_present = flags.session_present
+        self.limits = vars(properties)
 
     def _connect(self, connected: Future[None]) -> None:
         server = self._server
@@ -240,7 +252,7 @@ class Connection:
         replay: bool = True,
         keeps_flag: bool = True,
     ) -> int:
-        """Return the QoS that the server grants. Raises OSError.
+        """Subscribe to one filter, and return the QoS that the server grants. Raises OSError.
 
         Without `replay`, an MQTT 5 server does not send the retained messages. Without
         `keeps_flag`, it clears the retain flag of live ones. Each filter has its own packet,
@@ -300,11 +312,11 @@ class Connection:
         """
         client = self.client
         if not self.limits.get("MaximumQoS", 1):
-            return int(client.publish(topic, payload, 0, retain, properties).mid)
+            return int(client.publish(topic, payload, _QOS_0, retain, properties).mid)
         mid = repeats or client._mid_generate()
         name = topic.encode()
         dup = bool(repeats)
-        client._send_publish(mid, name, payload, 1, retain, dup, properties=properties)
+        client._send_publish(mid, name, payload, _QOS_1, retain, dup, properties=properties)
         return int(mid)
 
     def acknowledge(self, messages: list[Message]) -> None:
@@ -313,11 +325,13 @@ class Connection:
             self._held += messages
         elif messages:
             self._unacknowledged -= len(messages)
-            self.client._packet_queue(_PUBACK << 4, acknowledgements(messages), 0, 1)
+            self.client._packet_queue(
+                _PUBACK << 4, acknowledgements(messages), _NO_PACKET_ID, _QOS_1
+            )
             self._has_acknowledged.set()
 
     async def ping(self) -> int | None:
-        """Wait for what the server sends in response to all earlier packets.
+        """Send a ping, and thereby wait for the server's responses to all earlier packets.
 
         Return the number of messages that are unacknowledged then, or `None` after a timeout.
         """
@@ -365,7 +379,7 @@ class Connection:
             self._watch(False)
 
     def resume(self) -> None:
-        """Read again."""
+        """Resume reading after `pause`."""
         if self._paused and self._descriptor >= 0:
             self._paused = False
             self._loop.call_soon(self._read)
@@ -382,13 +396,14 @@ class Connection:
         """
         if await self.ping() is None or self.closed.done():
             return False
+        packet = bytes([_DISCONNECT << 4, 0])
         # paho would close the socket at once if it were given the packet's type.
-        self.client._packet_queue(0, bytes([_DISCONNECT << 4, 0]), 0, 0)
+        self.client._packet_queue(_NO_TYPE, packet, _NO_PACKET_ID, _QOS_0)
         await asyncio.wait([self.closed], timeout=PING_S)
         return self.closed.done() and not self._partial
 
     def close(self) -> None:
-        """Send what the socket takes at once, including a DISCONNECT, and close it."""
+        """Send as much as the socket takes at once, including a DISCONNECT, and close it."""
         if self._descriptor >= 0:
             stream = self.client.socket()
             self._release()
@@ -420,7 +435,8 @@ class Connection:
         self.read_pause_s = 0.0
         try:
             if data := _receive(stream):
-                self._reads, self.read_at = self._reads + 1, time.monotonic()
+                self._reads += 1
+                self.read_at = time.monotonic()
                 self._split(data)
         except Exception as error:
             self._end(error)
@@ -540,7 +556,7 @@ def _refusal(topic_filter: str, reason: str) -> str:
 
 
 def _receive(stream: socket.socket) -> bytes:
-    """Return what has arrived, up to about `_READ_BYTES`. Raises ConnectionError at the end."""
+    """Read up to about `_READ_BYTES` from a socket. Raises ConnectionError at the end."""
     data = b""
     try:
         while len(data) < _READ_BYTES and (more := stream.recv(_READ_BYTES)):

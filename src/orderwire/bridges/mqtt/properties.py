@@ -1,4 +1,4 @@
-"""MQTT 5 properties as headers, and back."""
+"""Converts MQTT 5 properties to headers, and back."""
 
 import base64
 import contextlib
@@ -36,7 +36,8 @@ def headers_of(properties: Any) -> dict[str, bytes]:
         value = text.encode()
         if name.endswith(_BINARY):
             with contextlib.suppress(ValueError):
-                value, name = base64.b64decode(value, validate=True), name.removesuffix(_BINARY)
+                value = base64.b64decode(value, validate=True)
+                name = name.removesuffix(_BINARY)
         if name in (HEADER, SCHEMA_HEADER, RETAIN):
             name = f"mqtt-{name}"
         unique = name

@@ -50,8 +50,10 @@ START_S = 0.1
 QUIET_S = 2.0
 """A replay has ended once no value has arrived for this long."""
 REPLAY_ROUNDS_MAX = 60
-QUEUE_MIN, QUEUE_DEFAULT = 100, 1_000
-"""The default queue per client in Mosquitto 1, and in Mosquitto 2 and EMQX."""
+QUEUE_MIN = 100
+"""The default queue per client in Mosquitto 1."""
+QUEUE_DEFAULT = 1_000
+"""The same in Mosquitto 2 and EMQX."""
 _DIGEST_BYTES = 8
 _PAIR_BYTES = 2 * _DIGEST_BYTES
 
@@ -64,7 +66,10 @@ class Values:
     """The digest of each topic's last retained value that the bridge has written."""
 
     def __init__(self, scope: str) -> None:
-        """Values with another `scope` came from another server, or went to other topics."""
+        """Start without any values.
+
+        Values with another `scope` came from another server, or went to other topics.
+        """
         self._scope = scope
         self._values: dict[bytes, bytes] = {}
         """From a topic's digest to its value's digest, in the order of their last changes."""
@@ -248,7 +253,10 @@ class Snapshot:
         self._topics: set[str] = set()
 
     async def read(self, server: Server, filters: Sequence[str], started: asyncio.Event) -> int:
-        """Return the number of values, and set `started` after the first batch. Raises OSError."""
+        """Read the retained values, and return their number. Raises OSError.
+
+        `started` is set after the first batch.
+        """
         server = replace(server, client_id=random_client_id(), session_s=0)
         protocol = Protocol.V5 if self._main.protocol is Protocol.V5 else Protocol.V311
         connection = Connection(server, protocol, self._receive, lambda _mid, _code: None)
@@ -305,11 +313,11 @@ class Retained:
         self.may_be_outdated = False
 
     def forget(self) -> None:
-        """Call for a new participant, which has none of the last values."""
+        """Forget all values. Call it for a new participant, which has none of the last values."""
         self.values = Values(self._scope)
 
     def expect_replay(self, filters: Sequence[str], qos: int) -> Replay:
-        """Call before subscribing to these filters with their retained messages."""
+        """Begin a `Replay`. Call it before subscribing to filters with their retained messages."""
         self._replay = Replay(filters, qos)
         return self._replay
 
@@ -323,7 +331,10 @@ class Retained:
 
     @property
     def seems_complete(self) -> bool:
-        """Whether a changed value that `is_replayed` is more likely its topic's first live one."""
+        """Whether the replay seems to have ended, or none is expected.
+
+        A changed value that `is_replayed` is then more likely its topic's first live one.
+        """
         return self._replay is None or self._replay.seems_complete
 
     def mark_of(self, message: Message) -> bytes:
@@ -345,7 +356,9 @@ class Retained:
         subscribe: Callable[[], Awaitable[object]],
         started: asyncio.Event,
     ) -> None:
-        """Get all values after connecting, and set `started` once those sent at once are written.
+        """Get all retained values after connecting.
+
+        `started` is set once the values that the server sends at once are written.
 
         If there is no second connection, `subscribe` has to cause a replay on the main one.
         """
@@ -360,7 +373,7 @@ class Retained:
         if replay is None or replay.queued >= QUEUE_MIN:
             count = await self._read_snapshot(connection, server, filters, started)
             if replay is None and not count:  # an ACL may hide them from another client id
-                replay = self.expect_replay(filters, 1)
+                replay = self.expect_replay(filters, qos=1)
                 await subscribe()
                 await connection.catch_up()
                 await replay.wait_for_pause(connection)
@@ -371,7 +384,7 @@ class Retained:
         if replay is not None:
             self._report_size(max(count, replay.count), 0 if count else replay.queued)
         else:
-            self._report_size(count, 0)
+            self._report_size(count, unchecked=0)
 
     async def _read_snapshot(
         self, connection: Connection, server: Server, filters: Sequence[str], started: asyncio.Event
@@ -390,7 +403,10 @@ class Retained:
             self._snapshots_work = not connection.closed.done()
 
     def _report_size(self, count: int, unchecked: int) -> None:
-        """`unchecked` counts the values of a replay at QoS 1 that no snapshot has completed."""
+        """Report it if there are so many retained values that the server may have dropped some.
+
+        `unchecked` counts the values of a replay at QoS 1 that no snapshot has completed.
+        """
         advice = "in Mosquitto, set max_queued_messages above their number"
         text = (
             f"retained messages may be missing: the server has sent {unchecked} through a queue "

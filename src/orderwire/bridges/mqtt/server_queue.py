@@ -44,7 +44,7 @@ class _Saved(Checked, frozen=True):
 
 
 class ServerQueue:
-    """Follows the messages of one run.
+    """Follows the packet ids of one run, to detect messages that the server has dropped.
 
     Attributes:
         has_qos_0 (bool): Whether a live message has arrived with QoS 0. A server does not send
@@ -71,7 +71,10 @@ class ServerQueue:
         self._report_assumptions()
 
     def use(self, protocol: Protocol) -> None:
-        """Before version 5, a server may also skip an id for each overlapping subscription."""
+        """Record the connection's protocol version, which decides what packet ids can show.
+
+        Before version 5, a server may also skip an id for each overlapping subscription.
+        """
         if protocol is not Protocol.V5:
             self._id_assumption = MQTT_3
             self._report_assumptions()
@@ -133,7 +136,7 @@ class ServerQueue:
             self._report_assumptions()
 
     def mark_time(self) -> None:
-        """Call this about once a second."""
+        """Record how many messages have arrived by now. Call this about once a second."""
         marks = self._marks
         if self._received != marks[-1][0]:
             marks.append((self._received, time.monotonic()))
@@ -187,7 +190,10 @@ class ServerQueue:
         self._report.recording.assume(tuple(names), source_keeps_messages=keeps_messages)
 
     def load(self, directory: Path) -> None:
-        """Continue after a stop. The file is removed, because a kill would leave it out of date."""
+        """Load the last packet id that the previous run saved at its stop.
+
+        The file is removed, because a kill would leave it out of date.
+        """
         path = directory / FILE
         try:
             saved = read_state(path, _Saved)
@@ -201,9 +207,9 @@ class ServerQueue:
             self._last_id = saved.last_id
 
     def save(self, directory: Path) -> None:
-        """Let the next run check that the ids continue."""
+        """Save the last packet id, so that the next run can check that the ids continue."""
         if self._is_trusted and self._last_id is not None and self._id_assumption == PACKET_IDS:
             try:
-                write_state(directory / FILE, _Saved(1, self._last_id), sync=True)
+                write_state(directory / FILE, _Saved(version=1, last_id=self._last_id), sync=True)
             except OSError as error:
                 _LOG.warning("cannot save the last MQTT packet id: %s", error)

@@ -43,7 +43,10 @@ class _Saved(msgspec.Struct):
 
 
 def _time_and_number(payload: bytes) -> tuple[int, int | None]:
-    """Read the top level of a payload, so that the bridge needs no Protobuf library."""
+    """Return a Sparkplug payload's timestamp and `seq`.
+
+    It reads only the top level, so that the bridge needs no Protobuf library.
+    """
     at = 0
     sent_ms = 0
     number = None
@@ -104,7 +107,8 @@ class Sequences:
             return {}
         sent_ms, number = _time_and_number(message.payload)
         headers = {} if number is None else {SPARKPLUG_SEQ_HEADER: b"%d" % number}
-        if not self._is_checked(name := f"{topic['group']}/{topic['id']}"):
+        name = f"{topic['group']}/{topic['id']}"
+        if not self._is_checked(name):
             return headers
         if (followed := self._nodes.get(name)) is None:
             followed = self._nodes[name] = _Followed(Node(), now_s, is_new=True)
@@ -186,17 +190,25 @@ class Sequences:
         self._report.lose(self._pattern(node), "lost", text, count, since_s, is_lower_bound=True)
 
     def _report_death(self, node: str, death: Message) -> None:
-        """The next birth restarts `seq`, so nothing counts what the failed connection has lost."""
+        """Report that a node's last messages before its NDEATH may be missing.
+
+        The next birth restarts `seq`, so nothing counts what the failed connection has lost.
+        """
         if (followed := self._nodes.get(node)) is not None and not (death.retain or death.dup):
             text = f"the Sparkplug node {node!r} has disconnected; its last messages may be missing"
-            self._report.miss(self._pattern(node), "node_death", text, None, followed.seen_s)
+            self._report.miss(
+                self._pattern(node), "node_death", text, count=None, since_s=followed.seen_s
+            )
 
     def _pattern(self, node: str) -> str:
         group, _, name = topic_name(node).rpartition("/")
         return f"{self._report.recording.prefix}{group}/*/{name}/**"
 
     def load(self, directory: Path) -> None:
-        """Continue after a stop. The file is removed, because a kill would leave it out of date."""
+        """Load each node's last `seq`, as the previous run saved it at its stop.
+
+        The file is removed, because a kill would leave it out of date.
+        """
         path = directory / FILE
         try:
             content = path.read_bytes()
@@ -213,7 +225,7 @@ class Sequences:
                 self._nodes.setdefault(name, _Followed(Node(last), saved_s, is_new=False))
 
     def save(self, directory: Path) -> None:
-        """Let the next run count what is published until it starts."""
+        """Save each node's last `seq`, so that the next run can count the messages it missed."""
         newest = [(name, each.node.last) for name, each in self._nodes.items()][-NODES_MAX:]
         if last := {node: number for node, number in newest if number is not None}:
             try:

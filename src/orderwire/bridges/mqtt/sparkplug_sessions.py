@@ -44,7 +44,7 @@ class _Step(NamedTuple):
 
 
 def _is_later(sent_ms: int, other_ms: int) -> bool:
-    """Compare the times of two messages that arrived together."""
+    """Return whether `sent_ms` is later than `other_ms`, for two messages that arrived together."""
     return other_ms > 0 and 0 < sent_ms - other_ms <= CLOCK_STEP_MS
 
 
@@ -81,7 +81,7 @@ class Session:
         return None if precedes_first else skipped
 
     def _gap_for(self, message: Numbered) -> int | None:
-        """Return the awaited position that a message has."""
+        """Return the awaited position that a message fills, if any."""
         if self.high is None or not self.awaited:
             return None
         behind = (self.high - message.number) % MODULUS
@@ -100,7 +100,7 @@ class Session:
         if gap is None or self.high is None:
             gap = NEAR
         # Some nodes send buffered data with its own time, so an early time is not conclusive.
-        return gap + NEAR * _is_later(self.born_ms, message.sent_ms)
+        return gap + NEAR if _is_later(self.born_ms, message.sent_ms) else gap
 
     def add(self, message: Numbered) -> Order | None:
         """Take a message, and return its `Order` unless it is the next one."""
@@ -191,7 +191,10 @@ class Node:
 
     @property
     def fewest_lost_in_wrap(self) -> int:
-        """The lower bound after `has_wrapped`. A new session may have reached the same number."""
+        """The fewest messages that are lost if `has_wrapped`.
+
+        A new session may have reached the same number.
+        """
         if not self.sessions[-1].starts_at_zero:
             return 1
         return self.last or MODULUS - 1
@@ -203,7 +206,10 @@ class Node:
             self.sessions.append(Session())
 
     def add(self, message: Numbered) -> tuple[Order | None, int]:
-        """Return a message's `Order` unless it is the next one, and the numbers that it skips."""
+        """Add a message to its session, and return its `Order` and how many numbers it skips.
+
+        The `Order` is `None` if it is the next message.
+        """
         if message.kind == "NBIRTH":
             return self._start(message), 0
         session = self._session_of(message)

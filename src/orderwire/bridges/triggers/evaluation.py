@@ -16,10 +16,10 @@ _CACHED_TYPES = 64
 
 
 class CdrEvaluator:
-    """Checks the path and the literal against a type once."""
+    """Evaluates a condition on CDR payloads. It checks the path and the literal only once."""
 
     def __init__(self, condition: Condition, schema: Schema) -> None:
-        """Raises `SchemaError` if the condition does not fit the type."""
+        """Check the condition against the type. Raises `SchemaError` if it does not fit."""
         kind = _kind_at(condition.path, schema)
         self._literal = _as_kind(condition, kind)
         self._compare = COMPARISONS[condition.comparison]
@@ -29,7 +29,7 @@ class CdrEvaluator:
         self._decode = _view_decoder(schema)
 
     def matches(self, payload: bytes) -> int | None:
-        """See `_count`. Raises `SchemaError`."""
+        """Return how many of a payload's values match; see `_count`. Raises `SchemaError`."""
         try:
             message = self._decode(payload)
         except Exception:  # the library raises anything from `AssertionError` to `struct.error`
@@ -45,7 +45,10 @@ class CdrEvaluator:
 
 
 class JsonEvaluator:
-    """Without a type, only each message can show whether it has the path."""
+    """Evaluates a condition on JSON payloads.
+
+    Without a type, only each message can show whether it has the path.
+    """
 
     def __init__(self, condition: Condition) -> None:
         self._literal = condition.literal
@@ -53,7 +56,7 @@ class JsonEvaluator:
         self._path = condition.path
 
     def matches(self, payload: bytes) -> int | None:
-        """See `_count`. Raises `SchemaError`."""
+        """Return how many of a payload's values match; see `_count`. Raises `SchemaError`."""
         if not payload:  # it clears a retained message
             return 0
         values = _select(self._decode(payload), self._path)
@@ -74,7 +77,7 @@ class JsonEvaluator:
 
 
 class _Absent:
-    """In place of a value that a JSON message lacks."""
+    """A placeholder for a value that a JSON message lacks."""
 
 
 def _select(message: Any, path: Sequence[Step]) -> list[Any]:

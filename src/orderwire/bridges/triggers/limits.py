@@ -76,7 +76,7 @@ class Shares:
         self._by_rule[trigger.rule] += added_ns
 
     def keep_only(self, unfinished: Container[int]) -> None:
-        """Release the shares of all other windows."""
+        """Release the shares of all windows that are not in `unfinished`."""
         for window_id in [each for each in self._by_window if each not in unfinished]:
             for trigger, added_ns in self._by_window.pop(window_id).items():
                 self._by_rule[trigger.rule] -= added_ns

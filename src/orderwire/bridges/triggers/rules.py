@@ -16,7 +16,7 @@ PUBLISHERS_MAX = 16_384
 
 
 class Trigger(NamedTuple):
-    """The unit that is refused if it fires too often."""
+    """A rule with a topic and a publisher: the unit that is refused if it fires too often."""
 
     rule: str
     """The option with its value."""

@@ -32,7 +32,7 @@ _EXAMPLE = "as in '/battery.percentage < 0.1'"
 
 
 class Condition(NamedTuple):
-    """One `--upload-when`."""
+    """A parsed `--upload-when` condition."""
 
     text: str
     """As the user wrote it."""
@@ -44,7 +44,7 @@ class Condition(NamedTuple):
 
 
 def parse_condition(text: str) -> Condition:
-    """Raises `LocalProtocolError`."""
+    """Parse the value of `--upload-when`. Raises `LocalProtocolError`."""
     if len(text) > LENGTH_MAX:
         raise LocalProtocolError(f"a condition may have {LENGTH_MAX} characters; shorten it")
     if (parts := _PARTS.fullmatch(text)) is None:
@@ -89,7 +89,10 @@ def _literal(text: str) -> Scalar:
 
 
 def _unquoted(text: str) -> str:
-    """A backslash escapes only a quote or another backslash."""
+    """Remove the quotes and escapes of a text, if it is quoted.
+
+    A backslash escapes only a quote or another backslash.
+    """
     if text[0] not in "\"'":
         return text
     return re.sub(r"""\\(["'\\])""", r"\1", text[1:-1])

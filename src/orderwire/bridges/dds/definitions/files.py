@@ -12,12 +12,17 @@ if TYPE_CHECKING:
 
 REPEAT_S = 10.0
 """The shortest interval between searches while a type stays unknown."""
-PAUSE_RATIO, REPEAT_RATIO = 3, 200
-"""The pause after a search as a multiple of its duration: for a new writer, and otherwise."""
+PAUSE_RATIO = 3
+"""The pause after a search, as a multiple of its duration, if there is a new writer."""
+REPEAT_RATIO = 200
+"""The same without a new writer."""
 
 
 class FileSearch:
-    """Works in a thread, because a ROS installation has thousands of files."""
+    """Repeats the search for type definition files.
+
+    It works in a thread, because a ROS installation has thousands of files.
+    """
 
     def __init__(self, naming: Naming) -> None:
         self._naming = naming

@@ -21,14 +21,16 @@ SERVICE_DISCOVERY_S = 2.0
 RECORDING_WAIT_S = 20.0
 """How long a recording waits for a node that is not spinning yet. Live readers do not."""
 HELD_BYTES_MAX = 32 << 20
-STEP_S, IDLE_STEP_S = 0.05, 1.0
-"""The interval of the searches while samples are held, and otherwise."""
+STEP_S = 0.05
+"""The interval of the searches while samples are held."""
+IDLE_STEP_S = 1.0
+"""The same while none are held."""
 _SAMPLE_BYTES = 256
 """Charged per sample, so that the limit also bounds the memory of many small ones."""
 
 
 class Lookups:
-    """Serves the writers without a definition."""
+    """Searches for the writers' missing type definitions, and holds their samples meanwhile."""
 
     def __init__(self, node: Node, naming: Naming, report: Report, *, is_recording: bool) -> None:
         self.service = TypeService(node, report)
@@ -69,7 +71,7 @@ class Lookups:
         return sum(len(self._release(each)) for each in list(self._held))
 
     def take_responses(self) -> None:
-        """Read what the nodes have sent."""
+        """Learn the definitions that the nodes have sent."""
         for described, schema in self.service.take(self._unknown.values()).items():
             self._naming.learn(described, schema)
             self.due_s = 0.0
@@ -94,7 +96,7 @@ class Lookups:
         self.due_s = now_s + (STEP_S if self._held else IDLE_STEP_S)
 
     def _search(self, now_s: float) -> set[TypeId]:
-        """Continue both searches, and return the types that are now known."""
+        """Continue the searches of the files and the nodes, and return the types now known."""
         wanted = set(self._unknown.values())
         newest_s = max((each.found_at for each in self._unknown), default=-math.inf)
         if wanted and self._files.poll(newest_s, now_s):

@@ -37,7 +37,7 @@ class _Client:
     """The endpoints for one node's service."""
 
     def __init__(self, node: Node, requests: Endpoint, responses: Endpoint) -> None:
-        """The arguments are the service's own endpoints. Raises OSError."""
+        """Create a reader and a writer that match the service's own endpoints. Raises OSError."""
         self._node = node
         self._header_bytes = _HEADER_BYTES[_vendor(requests)]
         self._retries: dict[TypeId, tuple[float, float]] = {}
@@ -71,7 +71,10 @@ class _Client:
 
     @property
     def can_close(self) -> bool:
-        """Deleting a writer blocks while it has unacknowledged samples."""
+        """Whether `close` would return at once.
+
+        Deleting a writer blocks while it has unacknowledged samples.
+        """
         return self._node.is_acknowledged(self._writer)
 
     def close(self) -> None:
@@ -81,7 +84,10 @@ class _Client:
 
 
 class TypeService:
-    """Follows discovery, and has endpoints only while a type is wanted."""
+    """Requests type definitions from the nodes that discovery reports.
+
+    It has endpoints only while a type is wanted.
+    """
 
     def __init__(self, node: Node, report: Report) -> None:
         self._node = node
