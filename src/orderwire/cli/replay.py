@@ -68,7 +68,10 @@ def _longest_own_lifetime_ns(order: Order) -> int:
 
 
 def _pattern(text: str, recorded_topics: set[str]) -> Pattern:
-    """A recorded topic's name selects only that topic, even if it looks like an MQTT filter."""
+    """Parse a pattern that selects topics to replay.
+
+    A recorded topic's name selects only that topic, even if it looks like an MQTT filter.
+    """
     return Pattern(text if text in recorded_topics else reader_pattern(text))
 
 
@@ -149,7 +152,10 @@ async def write_bag(
 def _open_writers(
     participant: Participant, bag: McapBag, channels: list[Channel], order: Order | None
 ) -> dict[Channel, Writer]:
-    """Skip the channels that cannot be published, unless that is all of them."""
+    """Open a writer for each channel of a bag.
+
+    Channels that cannot be published are skipped, unless that is all of them.
+    """
     shared: dict[Topic, Writer] = {}
     writers = {}
     for channel in channels:
@@ -170,7 +176,10 @@ def _bag_rows(
     writers: Mapping[Channel, Writer],
     sources: tuple[str, ...],
 ) -> Iterator[tuple[Writer, Row]]:
-    """Each recorded source of a `TransientLocal` topic gets a writer, to keep its last values."""
+    """Yield each message of a bag that is to be replayed, with its writer.
+
+    Each recorded source of a `TransientLocal` topic gets a writer, to keep its last values.
+    """
     keys = LastValueKeys()
     by_source = dict[Writer, dict[str | None, Writer]]()
     type_headers = {channel: _type_header(channel) for channel in writers}

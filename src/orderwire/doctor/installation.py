@@ -18,7 +18,7 @@ _HOLDS = {">=": operator.ge, "<": operator.lt}
 
 
 def check_installation() -> Iterator[Finding]:
-    """Check what does not depend on options."""
+    """Yield the findings that do not depend on the command's options."""
     distributions = installed()
     if len(distributions) > 1:
         yield Finding(

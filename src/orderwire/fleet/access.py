@@ -59,7 +59,7 @@ def create_topic(admin: Any, name: str, config: Mapping[str, str], partitions: i
 
 
 def _request(call: Callable[..., Any], subjects: list[Any], tolerated: int = 0) -> list[Any]:
-    """Return the results, or none after the tolerated error."""
+    """Make an admin request, and return its results, or none after the `tolerated` error code."""
     try:
         return [each.result() for each in call(subjects, request_timeout=REQUEST_SECONDS).values()]
     except KafkaException as error:
@@ -69,20 +69,23 @@ def _request(call: Callable[..., Any], subjects: list[Any], tolerated: int = 0) 
 
 
 class Access:
-    """What one user may do. Its methods raise KafkaException and FleetError."""
+    """Manages one user's login, ACLs and topics.
+
+    Its methods raise KafkaException and FleetError.
+    """
 
     def __init__(self, servers: Servers, name: str) -> None:
         self._servers = servers
         self._name = name
         self._client = servers.client(_admin.AdminClient)
         self._own_rules = _admin.AclBindingFilter(
-            _admin.ResourceType.ANY,
-            None,
-            _admin.ResourcePatternType.ANY,
-            f"User:{name}",
-            None,
-            _admin.AclOperation.ANY,
-            _admin.AclPermissionType.ANY,
+            restype=_admin.ResourceType.ANY,
+            name=None,
+            resource_pattern_type=_admin.ResourcePatternType.ANY,
+            principal=f"User:{name}",
+            host=None,
+            operation=_admin.AclOperation.ANY,
+            permission_type=_admin.AclPermissionType.ANY,
         )
 
     def close(self) -> None:
@@ -95,7 +98,7 @@ class Access:
         return set(filter(None, map(owner_of, topics)))
 
     def check_new(self) -> None:
-        """Refuse unless ACLs are enforced and the name is free."""
+        """Raise unless ACLs are enforced and the user's name is free."""
         name = self._name
         self._client.describe_acls(self._own_rules, request_timeout=REQUEST_SECONDS).result()
         if self._mechanisms():

@@ -68,7 +68,10 @@ class Robot:
         )
 
     def _bridges(self, topics: tuple[str, ...] = ()) -> list[Run]:
-        """Return the latest run of each bridge that has a ring, or one with any of these topics."""
+        """Return the latest run of each bridge that has a ring.
+
+        If `topics` are given, the ring must keep one of them.
+        """
         return [
             run
             for run in self.source.current
@@ -84,7 +87,7 @@ class Robot:
         return max((run.heartbeat.clock_offset_ms or 0 for run in self._bridges()), key=abs)
 
     def kept_topics(self) -> set[str]:
-        """Return the names and patterns that its bridges keep."""
+        """Return the names and patterns that the robot's bridges keep."""
         return {topic for run in self._bridges() for topic in _kept_by(run)}
 
     def patterns_for(self, topic: str) -> list[str]:
@@ -97,7 +100,9 @@ class Robot:
         self, servers: Servers, start_ns: int, end_ns: int, patterns: tuple[str, ...]
     ) -> Request:
         """Store a request in the log. Without patterns, it is for all kept topics."""
-        request = Request(1, secrets.randbits(63), start_ns, end_ns, patterns)
+        request = Request(
+            version=1, id=secrets.randbits(63), start_ns=start_ns, end_ns=end_ns, topics=patterns
+        )
         with closing(Access(servers, self.name)) as access:
             access.prepare_requests()
         value = msgspec.json.encode(request)
@@ -119,7 +124,7 @@ class Robot:
             time.sleep(_POLL_S)
 
     def losses(self, request: Request) -> list[Gap]:
-        """Return what the robot lacks of a finished request's window."""
+        """Return the gaps that the robot reports in a finished request's window."""
         return window_losses(self.source, request)
 
     def _poll(self, request: Request) -> Progress:

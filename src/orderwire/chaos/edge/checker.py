@@ -69,7 +69,7 @@ def silent_loss(site: Site) -> Iterator[str]:
 
 
 def _uncountable(site: Site) -> int:
-    """Count the losses that a DDS bridge cannot, because its state was deleted or corrupt.
+    """Count the losses that a DDS bridge cannot count because its state was deleted or corrupt.
 
     They are a killed predecessor's drops, and the samples before the bridge's first ones.
     Corruption must have been reported as a gap.
@@ -90,7 +90,10 @@ def _uncountable(site: Site) -> int:
 
 
 def false_report(site: Site) -> Iterator[str]:
-    """No more are counted than are missing, except that a count across a kill is an upper bound."""
+    """A bridge counts no more losses than there are missing messages.
+
+    The exception is a count across a kill, which is an upper bound.
+    """
     slack = sum(
         kill["at"] - BRIDGE_SAVE_S < each["at"] < kill["at"]
         if site.is_dds
@@ -118,7 +121,7 @@ def needless_loss(site: Site) -> Iterator[str]:
 
 
 def _dds_may_lose(site: Site, message: Event) -> bool:
-    """Return whether it is an image, or from around the end or the start of a bridge.
+    """Return whether a message is an image, or from around the end or the start of a bridge.
 
     A writer also drops a suspended bridge once its lease has expired, until they match again.
     """

@@ -73,7 +73,7 @@ _SERIES = {
 
 
 class Device(ABC):
-    """Records each message before it is published."""
+    """A simulated publisher, which records each message before it is published."""
 
     def __init__(self, site: str, folder: Path) -> None:
         self.site = site
@@ -112,7 +112,10 @@ class Device(ABC):
 
 
 def _is_matched(writer: Any) -> bool:
-    """Listing the matches instead would raise IndexError if a reader matched during the call."""
+    """Return whether a DDS writer has matched any reader.
+
+    Listing the matches instead would raise IndexError if a reader matched during the call.
+    """
     return bool(writer.get_publication_matched_status().current_count)
 
 
@@ -218,7 +221,7 @@ class Plant(Device):
         client.on_message = lambda _client, _data, message: self.journal.record(
             "returned", id=str(message.payload[:60])
         )
-        client.reconnect_delay_set(1, 1)
+        client.reconnect_delay_set(min_delay=1, max_delay=1)
         client.connect_async("127.0.0.1", MQTT_PORT)
         client.loop_start()
 
@@ -246,14 +249,14 @@ class Plant(Device):
         """Send a byte order mark, an oversized property, invalid JSON, and to a refused topic."""
         topic = TOPICS[PLANT][0]
         value = b"\xff{" + self._round.encode()
-        self.publish(topic, "", "\ufeffHall 1")
-        self.publish(topic, "", "x" * 20_000, fate="dropped")
+        self.publish(topic, filling="", site_name="\ufeffHall 1")
+        self.publish(topic, filling="", site_name="x" * 20_000, fate="dropped")
         self.undecodable(topic, value)
-        self._client.publish(topic, value, 1)
-        self.publish(REFUSED, "")
+        self._client.publish(topic, value, qos=1)
+        self.publish(REFUSED, filling="")
 
     def listen(self) -> None:
-        """Also record the server's acknowledgements."""
+        """Record the server's acknowledgements. A callback records the returned messages."""
         for name in [name for name, sent in self._unacknowledged.items() if sent._published]:
             del self._unacknowledged[name]
             self.journal.record("acknowledged", id=name)
@@ -277,7 +280,8 @@ def _watch_bridge(journal: Journal) -> None:
     while True:
         began = time.monotonic()
         try:
-            (status, text), (_, metrics) = _get("/readyz"), _get("/metrics")
+            status, text = _get("/readyz")
+            _, metrics = _get("/metrics")
         except (OSError, http.client.HTTPException):
             status = 0
             text = ""

@@ -51,7 +51,8 @@ STATUS_S = 5.5
 """The longest interval between the status records of a busy bridge."""
 CLOCK_S = 1.0
 """How far a timestamp may be off, and how long a bridge may take to follow a step of its clock."""
-HEADER_BYTES, TRAILER_BYTES = 8_192, 64
+HEADER_BYTES = 8_192
+TRAILER_BYTES = 64
 """Bytes before and after a message in a spool that may be needed to read it."""
 DEAD_LETTERS = ""
 _NEVER_S = 600.0
@@ -115,7 +116,7 @@ def _row(stored: dict[str, Any], table: str) -> Row:
 
 
 class Site:
-    """What one device has published, what its bridge has reported, and its rows."""
+    """One site's history: its device's messages, its bridge's reports, and its rows."""
 
     def __init__(self, name: str, prefix: str, events: Iterable[Event], rows: list[Row]) -> None:
         self.name = name
@@ -231,7 +232,7 @@ class Site:
 
     @cached_property
     def lossy_downtimes(self) -> list[tuple[float, float]]:
-        """When no bridge was connected to a server that loses queued messages."""
+        """The intervals in which no bridge was connected to a server that loses queued messages."""
         ends = self.ends[:-1] if self.faults & _LOSSY_SESSIONS else []
         return [((e.get("began") or e["at"]) - CLOCK_S, self.reconnection(e["at"])) for e in ends]
 
@@ -251,7 +252,10 @@ class Site:
         return [f"{min(behind)} is in the log, but in no table"] if behind else []
 
     def unarrived(self) -> list[str]:
-        """Also describe each topic's last message, and the dead letters, that no table has yet."""
+        """Like `uningested`, but also describe each topic's last message if no table has it.
+
+        The same applies to the expected dead letters.
+        """
         found = self.uningested()
         last = {e["topic"]: e for e in self.published.values() if e["fate"] == "row"}
         for each in last.values():

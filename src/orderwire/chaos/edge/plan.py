@@ -9,13 +9,17 @@ import msgspec
 from orderwire.chaos.pubsub.plan import SERVER, Fault
 from orderwire.kernel import stream
 
-ROBOT, PLANT = SITES = "robot", "plant"
+ROBOT = "robot"
+PLANT = "plant"
+SITES = ROBOT, PLANT
 NEIGHBOUR = "neighbour"
 """The second robot, in rounds with the fault `busy-fleet`."""
 BLACK_BOX = "blackbox"
 """A robot whose camera is kept in a ring, in rounds with `WINDOW_FAULTS`."""
-ALARM, WINDOW_S = "alarm", 3.0
-"""Its trigger topic, and the length of a window on each side of an alarm."""
+ALARM = "alarm"
+"""That robot's trigger topic."""
+WINDOW_S = 3.0
+"""The length of a window on each side of an alarm."""
 CAMERA = "camera/image"
 REFUSED = "line/9/temp"
 EVENTS = "camera/events"
@@ -26,7 +30,8 @@ TOPICS = {
     PLANT: ("line/1/temp", "line/2/temp"),
 }
 """A site's first topic has its large messages."""
-HTTP, MQTT_PORT = "127.0.0.1:9464", 1883
+HTTP = "127.0.0.1:9464"
+MQTT_PORT = 1883
 """Each site has its own network namespace."""
 MESSAGE_ID = re.compile(rb"round-\d+/(\w+) \S+ \d+")
 """Its group is the site."""
@@ -100,7 +105,7 @@ _CONFLICTS = [
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """One round."""
+    """The faults and the bridge options of one round."""
 
     number: int
     shared: list[str]
@@ -111,7 +116,7 @@ class Plan(msgspec.Struct, frozen=True):
 
     @property
     def name(self) -> str:
-        """The name of its folder, with which its messages begin."""
+        """The name of the round's folder, with which its messages begin."""
         return f"round-{self.number}"
 
     def prefix(self, site: str) -> str:
@@ -156,8 +161,9 @@ def draw(seed: int, number: int, kinds: Sequence[str]) -> Plan:
         share = 1
     for kind in () if plan.having("restore-log") else WINDOW_FAULTS:
         if kind in kinds and rng.random() < share:
-            times = round(rng.uniform(0.5, 4), 1), round(rng.uniform(0, 3), 1)
-            plan.faults.append(Fault(kind, BLACK_BOX, *times, rng.getrandbits(32)))
+            start_s = round(rng.uniform(0.5, 4), 1)
+            duration_s = round(rng.uniform(0, 3), 1)
+            plan.faults.append(Fault(kind, BLACK_BOX, start_s, duration_s, rng.getrandbits(32)))
     for sites in plan.shared, plan.standalone:
         if rng.random() < 0.5:
             sites.append(BLACK_BOX)
@@ -165,7 +171,9 @@ def draw(seed: int, number: int, kinds: Sequence[str]) -> Plan:
 
 
 def _draw_others(seed: int, number: int, kinds: Sequence[str]) -> Plan:
-    """Consecutive rounds begin with each kind in turn.
+    """Choose a round's faults other than window faults, and its bridges' options.
+
+    Consecutive rounds begin with each kind in turn.
 
     In two cycles of three, a round that begins with a lossless fault has only such faults. A
     restore needs the whole deployment, so it only begins a round, and has it to itself.
@@ -180,8 +188,9 @@ def _draw_others(seed: int, number: int, kinds: Sequence[str]) -> Plan:
     for kind in chosen:
         host = chance.choice(HOSTS[kind])
         (bounds,) = chance.choices(list(_DURATIONS_S), list(_DURATIONS_S.values()))
-        times = round(chance.uniform(0.5, 4), 1), round(chance.uniform(*bounds), 1)
-        fault = Fault(kind, host, *times, chance.getrandbits(32))
+        start_s = round(chance.uniform(0.5, 4), 1)
+        duration_s = round(chance.uniform(*bounds), 1)
+        fault = Fault(kind, host, start_s, duration_s, chance.getrandbits(32))
         if not any(_conflict(fault, other) for other in faults.values()):
             faults[kind, host] = fault
     shared = [site for site in SITES if chance.random() < 0.5 or ("busy-fleet", site) in faults]

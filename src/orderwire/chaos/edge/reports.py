@@ -28,7 +28,10 @@ class Report(NamedTuple):
 
 
 class Reports:
-    """Its methods raise StuckError if a command prints no report."""
+    """Gets reports of the lake's gaps.
+
+    Its methods raise StuckError if a command prints no report.
+    """
 
     def __init__(self, servers: Servers, interval_s: float) -> None:
         self._servers = servers

@@ -28,7 +28,7 @@ _SHOWN_LINES_MAX = 40
 
 
 class Round:
-    """Needs the hosts of its slot until `exercise` returns."""
+    """Runs and checks one round. It needs the hosts of its slot until `exercise` returns."""
 
     def __init__(self, plan: Plan, deployment: Deployment, slot: int) -> None:
         self._plan = plan

@@ -49,14 +49,17 @@ Process = subprocess.Popen[bytes]
 
 
 class StuckError(Exception):
-    """Something has not happened in time."""
+    """An awaited event of a round has not happened in time."""
 
 
 class Sites:
     """Starts, commands and stops the processes, and collects their events."""
 
     def __init__(self, plan: Plan, servers: Servers, folder: Path, slot: int) -> None:
-        """Rounds that run at the same time have different slots, and so different hosts."""
+        """Create the round's folder and hosts.
+
+        Rounds that run at the same time have different slots, and so different hosts.
+        """
         folder.mkdir()
         self.plan = plan
         self.servers = servers
@@ -170,7 +173,7 @@ class Sites:
 
     async def wait(self, condition: Callable[[], object], problem: str) -> None:
         """Raise StuckError unless the condition becomes true."""
-        if not await until(condition, WAIT_S, 0.1):
+        if not await until(condition, WAIT_S, pause_s=0.1):
             raise StuckError(problem)
 
     def _of(self, site: str, kind: str) -> list[dict[str, Any]]:
@@ -189,7 +192,7 @@ class Sites:
     async def status(
         self, site: str, holds: Callable[[dict[str, Any]], object], seconds: float = WAIT_S
     ) -> dict[str, Any] | None:
-        """Return the first answer of a bridge from now on for which this holds, if there is one."""
+        """Return a bridge's first status from now on that `holds` accepts, or `None` on timeout."""
         now = time.monotonic()
         found = list[dict[str, Any]]()
 
@@ -197,7 +200,7 @@ class Sites:
             found.extend(e for e in self._of(site, "status") if e["began"] > now and holds(e))
             return bool(found)
 
-        return found[0] if await until(arrived, seconds, 0.1) else None
+        return found[0] if await until(arrived, seconds, pause_s=0.1) else None
 
     async def _require(
         self, site: str, holds: Callable[[dict[str, Any]], object]
@@ -247,7 +250,7 @@ class Sites:
 
         uploaded = [topic for topic in TOPICS[site] if (site, topic) != (BLACK_BOX, CAMERA)]
         wanted = latest("publish")
-        return await until(arrived, seconds, 0.25)
+        return await until(arrived, seconds, pause_s=0.25)
 
     async def catch_up(self, site: str) -> None:
         """Wait until a site's present backlog is in the log."""
@@ -279,7 +282,7 @@ class Sites:
         self.journal.record("exited", process=site, began=began, **ending)
 
     async def stop_bridges(self) -> None:
-        """Stop those that are running."""
+        """Stop all running bridges."""
         await asyncio.gather(
             *(self.stop_bridge(s) for s, what in [*self._running] if what == "bridge")
         )

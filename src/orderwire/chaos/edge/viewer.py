@@ -20,7 +20,7 @@ _QUEUE_SAMPLES = 2
 
 
 class Spec(msgspec.Struct, frozen=True):
-    """What a viewer needs to know."""
+    """The settings of a viewer's process."""
 
     name: str
     site: str

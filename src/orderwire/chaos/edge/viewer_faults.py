@@ -46,7 +46,7 @@ async def slow_viewer(sites: Sites, fault: Fault) -> None:
 
 
 def _start(sites: Sites, fault: Fault) -> tuple[Spec, Process]:
-    """Start it at the site, or in half of the cases with discovery, on the server."""
+    """Start a viewer at the site, or in half of the cases with discovery, on the server."""
     site = fault.member
     rng = stream(fault.seed, "viewer")
     reads_log = rng.random() < _LOG_READER_SHARE
@@ -63,7 +63,10 @@ def _start(sites: Sites, fault: Fault) -> tuple[Spec, Process]:
 
 
 async def _send_bulks(sites: Sites, site: str) -> None:
-    """Wait for the log before each, so that a busy machine does not overrun the DDS history."""
+    """Have a site's device publish several bulks of messages.
+
+    It waits for the log before each, so that a busy machine does not overrun the DDS history.
+    """
     for _ in range(_BULKS):
         if not await sites.logs_within(site, NOTICE_S):
             return

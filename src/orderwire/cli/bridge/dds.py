@@ -21,6 +21,7 @@ source timestamp. Runs until Ctrl-C, and exits with status 1 if it dropped sampl
 
 def _command(name: str, summary: str, example: str) -> click.Command:
     ros = name == "ros2"
+    default_domain = "$ROS_DOMAIN_ID, or 0" if ros else "0"
 
     @click.command(
         name,
@@ -34,7 +35,7 @@ def _command(name: str, summary: str, example: str) -> click.Command:
         type=click.IntRange(0, 232),
         default=0,
         envvar="ROS_DOMAIN_ID" if ros else None,
-        help=f"DDS domain id. Default: {'$ROS_DOMAIN_ID, or ' * ros}0.",
+        help=f"DDS domain id. Default: {default_domain}.",
     )
     @click.option(
         "--types",

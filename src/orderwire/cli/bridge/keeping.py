@@ -18,7 +18,7 @@ UPLOAD_KBIT_MIN = 32
 
 
 class Keeping(msgspec.Struct, frozen=True, kw_only=True):
-    """The options as they were given."""
+    """The black box's options and the upload limit, as the user gave them."""
 
     keep: tuple[str, ...] = ()
     keep_mib: int | None = None
@@ -30,7 +30,7 @@ class Keeping(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def needs_spool(self) -> bool:
-        """Whether the bridge cannot do what they ask for without a spool."""
+        """Whether these options require a spool."""
         return bool(self.keep or self.upload_kbit)
 
     @property

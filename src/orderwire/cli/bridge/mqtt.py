@@ -35,7 +35,10 @@ _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 
 
 def _parse_url(text: str) -> tuple[bool, str, int, str | None]:
-    """Return whether it uses TLS, the host, the port and the user. Errors do not repeat it."""
+    """Parse --url into whether it uses TLS, the host, the port and the user.
+
+    Error messages do not repeat the URL.
+    """
     expected = "expected mqtt://[USER@]HOST[:PORT], or mqtts://… for TLS"
     try:
         url = urlsplit(text)

@@ -136,7 +136,10 @@ def _report_risks(report: Report, joining: Joining, flow: Flow) -> None:
 
 
 def _warn_of_download(adapter: Adapter, flow: Flow) -> None:
-    """A reader of the log fetches every shared Kafka topic that may have one of its topics."""
+    """Warn if --position would download the whole Kafka topic that the bridge records to.
+
+    A reader of the log fetches every shared Kafka topic that may have one of its topics.
+    """
     if not (flow.kafka_topic and flow.position):
         return
     pairs = itertools.product(adapter.topics_in.patterns, adapter.topics_out.patterns)

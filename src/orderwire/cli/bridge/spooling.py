@@ -46,7 +46,7 @@ def with_default_spool(joining: Joining, patterns: Iterable[str]) -> Joining:
 
 
 def _shorter_lists(address: str) -> list[str]:
-    """Return what HOST:PORT,… may have been before the deployment gained hosts."""
+    """Return the shorter lists that HOST:PORT,… may have been before hosts were added."""
     entries = address.split(",")[:_ENTRIES_MAX]
     sizes = range(len(entries) - 1, 0, -1)
     return [",".join(each) for size in sizes for each in combinations(entries, size)]
@@ -74,7 +74,8 @@ def default_spool(
                 _LOG.warning(
                     "%d samples of a bridge that is not running wait in %s; to upload them, start "
                     "a bridge or `orderwire pub` with that directory as --spool",
-                    *(samples, other),
+                    samples,
+                    other,
                 )
         with _opened(own, LOCK_WAIT_S):
             return own
@@ -84,7 +85,10 @@ def default_spool(
 
 
 def _choose(places: list[Path], earlier_names: list[str]) -> Path:
-    """Return the place that has this bridge's spool, or else the first. A spool is never copied."""
+    """Return the directory in `places` that has this bridge's spool, or else the first one.
+
+    A spool is never copied.
+    """
     if not any(map(os.path.exists, places)):
         for name in earlier_names:
             earlier = _spools([each.parent for each in places], name)
@@ -103,7 +107,10 @@ def _choose(places: list[Path], earlier_names: list[str]) -> Path:
 
 
 def _spools(roots: list[Path], pattern: str) -> list[Path]:
-    """A service may be denied access to the user's directory."""
+    """Return the spools that match a glob pattern in the accessible `roots`.
+
+    A service may be denied access to the user's directory.
+    """
     return [each for root in filter(os.path.isdir, roots) for each in sorted(root.glob(pattern))]
 
 

@@ -52,10 +52,10 @@ def run_supervised(work: Callable[[asyncio.Event], Coroutine[Any, Any, int]]) ->
 
 
 class _StopGuard:
-    """The process of `stop_guard`."""
+    """The child process that runs `stop_guard`."""
 
     def __init__(self) -> None:
-        """Raises OSError."""
+        """Spawn the process. Raises OSError."""
         self.has_signal = False
         command = sys.executable, "-IS", stop_guard.__file__, str(os.getpid()), str(STOP_MAX_S)
         source, self._pipe = os.pipe()

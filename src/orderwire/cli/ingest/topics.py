@@ -67,7 +67,10 @@ def ingest(spark: Any, given: Mapping[str, Any], service: IngestService) -> Summ
 
 
 def _options(given: Mapping[str, Any], service: IngestService) -> IngestOptions:
-    """Translate the flags. One that has the name of its option needs no entry here."""
+    """Translate the command's flags to `IngestOptions`.
+
+    A flag that has the name of its option needs no entry here.
+    """
     translated: dict[str, Any] = {
         "source": _source(given),
         "table": table_name(given),

@@ -65,7 +65,7 @@ def schema_files(
 def paths(
     context: click.Context, option: click.Parameter, given: tuple[str, ...]
 ) -> tuple[str, ...]:
-    """Start the relative paths of a configuration file at its directory."""
+    """Resolve the relative paths from a configuration file against that file's directory."""
     if context.get_parameter_source(option.name or "") is not ParameterSource.DEFAULT_MAP:
         return given
     try:

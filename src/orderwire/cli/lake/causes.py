@@ -163,7 +163,7 @@ def _totals(gaps: Iterable[Gap]) -> Iterator[Gap]:
 
 
 def _lake_with(location: str, table: str) -> Lake:
-    """Find a wrong name before Spark starts."""
+    """Open a lake and check that it has the table, to find a wrong name before Spark starts."""
     from orderwire.pipeline.queries.statements import table_names
 
     try:

@@ -27,7 +27,10 @@ def _cell(text: str) -> str:
 
 
 def table_lines(columns: Sequence[str], rows: Rows) -> Iterator[str]:
-    """A value that is wider than its column moves the rest of its row to the right."""
+    """Yield the rows as an aligned table.
+
+    A value that is wider than its column moves the rest of its row to the right.
+    """
     header = [_cell(name) for name in columns]
     body = (["NULL" if each == "null" else _cell(_text(each)) for each in row] for row in rows)
     measured = []
@@ -59,7 +62,10 @@ def table_lines(columns: Sequence[str], rows: Rows) -> Iterator[str]:
 
 
 def csv_lines(columns: Sequence[str], rows: Rows) -> Iterator[str]:
-    """Null is an empty field and empty text is quoted, which Python 3.11's writer cannot do."""
+    """Yield the rows as CSV.
+
+    Null is an empty field and empty text is quoted, which Python 3.11's writer cannot do.
+    """
     yield ",".join(map(csv_field, columns))
     for row in rows:
         line = ",".join("" if each == "null" else csv_field(_text(each)) for each in row)

@@ -36,6 +36,7 @@ from orderwire.report.timeline import timeline_page
 STARTUPS_LISTED_MAX = 1_000
 """With more, the JSON object and the timeline have one sum per topic."""
 _NAMES_SHOWN = 5
+_NO_SOURCE = ""
 LAKE = click.option(
     "--lake",
     "location",
@@ -143,7 +144,7 @@ def _selected(
         added += beyond_account(part, start_ns, end_ns)
         names = {each.topic for each in part.coverage}
         if _is_empty(part):
-            added.append(unknown("", topic, start_ns, end_ns, NO_ACCOUNT))
+            added.append(unknown(_NO_SOURCE, topic, start_ns, end_ns, NO_ACCOUNT))
             known = some_names({each.topic for each in whole().coverage})
             warnings.append(f"--topic {topic!r} selects nothing; the topics are: {known}")
         elif names and all(map(has_wildcard, names)) and not has_wildcard(topic):
@@ -155,7 +156,7 @@ def _selected(
         added += beyond_account(found, start_ns, end_ns)
     gaps = [*report.gaps, *dict.fromkeys(added)]
     if not (gaps or report.coverage):
-        gaps.append(unknown("", "**", start_ns, end_ns, NO_ACCOUNT))
+        gaps.append(unknown(_NO_SOURCE, "**", start_ns, end_ns, NO_ACCOUNT))
         warnings.append("the lake has no account; an ingest of topics starts one")
     if plain := {each.topic for each in report.coverage if each.rows and not each.source}:
         warnings.append(

@@ -119,7 +119,8 @@ def command(
     limits = Limits(**{name: given[f"max_{name}"] for name in Limits.__struct_fields__})
     check_options(listen=listen, **given)
     try:
-        lake, access = Lake(location), _access(listen, **given)
+        lake = Lake(location)
+        access = _access(listen, **given)
         family, address = asyncio.run(looked_up(listen))
         listener = socket.create_server(address, family=family)
     except LocalProtocolError as error:
@@ -169,7 +170,7 @@ def check_options(
     table_users: tuple[str, ...],
     **_: Any,
 ) -> None:
-    """Find mistakes before anything starts. Raises click.UsageError."""
+    """Validate the address, TLS and user options before the start. Raises click.UsageError."""
     try:
         host, _port = split_address(listen)
     except LocalProtocolError as error:

@@ -45,7 +45,10 @@ def _has_one_core() -> bool:
 
 
 def _is_not_from_py4j(record: logging.LogRecord) -> bool:
-    """If the JVM ends during a call, Py4J gives the root logger a traceback and then raises."""
+    """Return whether to keep a log record. This filter drops those of Py4J.
+
+    If the JVM ends during a call, Py4J gives the root logger a traceback and then raises.
+    """
     return record.module != "java_gateway"
 
 

@@ -9,7 +9,10 @@ from orderwire.persistence.records import PREFIX_HEADER
 
 
 class RobotTopics:
-    """Removes exactly one prefix, so two topics never get the same name."""
+    """Converts between a robot's own topic names and those with its prefix.
+
+    It removes exactly one prefix, so two topics never get the same name.
+    """
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -38,7 +41,7 @@ class RobotTopics:
         return replace(sample, topic=sample.topic.removeprefix(self._prefix))
 
     def warnings(self) -> list[str]:
-        """Report if the name is not the prefix of the samples' bridge."""
+        """Return a warning if --robot is not the prefix of the samples' bridge."""
         if self._other_robot is None:
             return []
         return [
@@ -50,7 +53,7 @@ class RobotTopics:
 def one_robot(
     _context: click.Context, _option: click.Parameter, names: tuple[str, ...]
 ) -> RobotTopics | None:
-    """Parse the option. It takes several values, because click would silently keep the last."""
+    """Parse --robot. It takes several values, because click would silently keep the last."""
     if not names:
         return None
     name = names[0].strip("/")

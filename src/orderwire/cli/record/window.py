@@ -45,7 +45,7 @@ def save_window(
     as_json: bool,
     robot: RobotTopics | None = None,
 ) -> int:
-    """Write the file completely or not at all, and return the exit status."""
+    """Save a window of the log to a file, completely or not at all. Return the exit status."""
     path = Path(file)
     _check(path, request)
     check_output(path, overwrite=overwrite)

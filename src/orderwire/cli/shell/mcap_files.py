@@ -29,12 +29,12 @@ _TRANSFORMS = ("tf2_msgs/msg/TFMessage", "tf2_msgs/TFMessage", "tf/tfMessage")
 
 
 class McapRecorder(Closing):
-    """Has the interface of `Recorder`."""
+    """Writes samples to an MCAP file. It has the interface of `Recorder`."""
 
     def __init__(
         self, path: Path, order: Order, *, overwrite: bool = True, robot: str | None = None
     ) -> None:
-        """`robot` is the prefix that has been removed from the samples' topics."""
+        """Create the file. `robot` is the prefix that was removed from the samples' topics."""
         with optional_imports():
             import mcap  # noqa: F401  # before the file is replaced
 

@@ -479,13 +479,19 @@ def _aliases(servers: Servers, existing: Container[str]) -> dict[str, str]:
 
 
 def _remove_aliases(servers: Servers, names: tuple[str, ...]) -> None:
-    """Write tombstones into the partition that writers use."""
+    """Remove aliases, by writing tombstones into the partition that writers use."""
     from confluent_kafka import Producer
 
     results: list[Any] = []
     producer = servers.client(Producer)
     for name in names:
-        producer.produce(ALIASES_TOPIC, None, name, 0, lambda error, _: results.append(error))
+        producer.produce(
+            ALIASES_TOPIC,
+            value=None,
+            key=name,
+            partition=0,
+            callback=lambda error, _: results.append(error),
+        )
     unsent = producer.flush(DELIVERY_SECONDS)
     failures = [error.str() for error in results if error is not None]
     if failures or unsent:
@@ -733,7 +739,7 @@ def _messages(
         consumer.assign([TopicPartition(*each, OFFSET_BEGINNING) for each in partitions])
         last = time.monotonic()
         while follow or len(ended) < len(partitions):
-            for message in consumer.consume(1_000, 0.05):
+            for message in consumer.consume(num_messages=1_000, timeout=0.05):
                 last = time.monotonic()
                 error = message.error()
                 if error is None:

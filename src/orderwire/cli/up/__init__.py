@@ -299,7 +299,10 @@ def command(
 
 
 def _console_users(users: Path | None, broker_options: tuple[str, ...]) -> list[str]:
-    """With ACLs, only super users see the tables, and one reads the metrics of all topics."""
+    """Return the console's options that grant access to the tables and the metrics.
+
+    With ACLs, only super users see the tables, and one reads the metrics of all topics.
+    """
     if "--authorize" not in broker_options:
         return ["--table-user=*"]
     names = read_users(users) if users else ()

@@ -32,7 +32,10 @@ class SupervisedSql(NamedTuple):
     async def start(
         self, supervisor: Supervisor, settings: SupervisorSettings, brokers: str, users: Path | None
     ) -> str:
-        """Start it, and restart it whenever it exits. Returns its address. Raises OSError."""
+        """Start the SQL service, and restart it whenever it exits.
+
+        Returns its address. Raises OSError.
+        """
         host, port = split_address(self.listen)
         if port == 0:  # a restart must keep the port
             _, address = await looked_up(self.listen)
@@ -48,7 +51,7 @@ class SupervisedSql(NamedTuple):
 def checked_sql(
     listen: str, options: Sequence[str], console_options: Sequence[str], lakes: Sequence[str]
 ) -> SupervisedSql:
-    """Find mistakes before any service starts. Raises click.UsageError.
+    """Validate the SQL service's options before any service starts. Raises click.UsageError.
 
     The service gets the console's certificate, users and permissions.
     """
