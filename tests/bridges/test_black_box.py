@@ -154,7 +154,7 @@ def test_alarms_that_lie_apart_are_no_storm(tmp_path, log, monkeypatch):
     assert asyncio.run(run())["in", "trigger"] == 3
 
 
-@pytest.mark.ci_cases
+@pytest.mark.ci_cases("9")
 @pytest.mark.extended
 @pytest.mark.parametrize("minutes", [0, 9])
 def test_a_window_has_its_kept_trigger_and_the_time_after_it(tmp_path, log, minutes):

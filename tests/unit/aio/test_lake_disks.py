@@ -1,5 +1,11 @@
 """When `up` warns about the disk of a lake."""
 
+import asyncio
+import os
+from types import SimpleNamespace
+
+import pytest
+
 from orderwire.aio.launch.lake_disks import LakeDisks, Resource
 
 HOUR_S = 3_600
@@ -31,6 +37,24 @@ def test_the_end_of_a_shortage_is_reported_once(caplog):
     low, recovered = caplog.messages
     assert "running out of bytes" in low
     assert recovered == "the disk of lake /lake has enough free bytes again"
+
+
+@pytest.mark.parametrize(("resource", "field"), [("bytes", "f_bavail"), ("inodes", "f_favail")])
+def test_each_resource_is_measured_as_an_ordinary_user_has_it(
+    tmp_path, monkeypatch, caplog, resource, field
+):
+    counts = ("f_blocks", "f_bfree", "f_bavail", "f_files", "f_ffree", "f_favail")
+    status = SimpleNamespace(f_frsize=4_096, **dict.fromkeys(counts, 1_000) | {field: 50})
+    monkeypatch.setattr(os, "statvfs", lambda _: status)
+
+    async def stop_watching(_):
+        raise InterruptedError
+
+    monkeypatch.setattr(asyncio, "sleep", stop_watching)
+    with pytest.raises(InterruptedError):
+        asyncio.run(LakeDisks([str(tmp_path / "not yet created")]).watch())
+    (warning,) = caplog.messages
+    assert f"running out of {resource}" in warning
 
 
 def test_stores_without_a_limit_are_never_low():

@@ -60,3 +60,15 @@ def test_the_uptime_reveals_a_jump_that_fits_the_schedule_and_a_reboot_is_none()
 def test_equal_jumps_within_a_run_are_no_schedule():
     clock = Clock(7 * DAY_MS, Horizon())
     assert {clock.cutoff_ms(day * DAY_MS) for day in (100, 130, 160)} == {93 * DAY_MS}
+
+
+@pytest.mark.parametrize(
+    ("record_days", "cutoff"),
+    [([9_000], 100 - 28), ([105, 110, 8_999], 110 - 28), (range(100, 9_001, 5), 9_000 - 28)],
+)
+def test_records_confirm_a_pause_only_as_far_as_they_follow_each_other(record_days, cutoff):
+    clock = Clock(28 * DAY_MS, Horizon())
+    clock.cutoff_ms(100 * DAY_MS)
+    clock.cutoff_ms(9_000 * DAY_MS)
+    clock.confirm(day * DAY_MS for day in record_days)
+    assert clock.cutoff_ms(9_000 * DAY_MS) == cutoff * DAY_MS

@@ -281,6 +281,16 @@ def test_senml_applies_its_bases_and_relative_times():
     assert numbers([{"n": 1, "v": 2}]) == [("value[0].n", 1), ("value[0].v", 2)]
 
 
+def test_a_replayed_senml_pack_has_no_time_to_count_from():
+    pack = json.dumps([{"n": "x", "v": 1, "t": -60}])
+    records = records_of([("t", pack)], {"mqtt-replayed": b"1"})
+    (table,) = row_maker(records).decode(records)
+    assert table.select(["tag", "number", "_time"]).to_pylist() == [
+        {"tag": "x", "number": 1, "_time": None},
+        {"tag": "x.t", "number": -60, "_time": None},
+    ]
+
+
 def test_thingsboard_samples_need_no_time_on_the_gateways_topic():
     payload = {"A": [{"values": {"x": 1}}], "B": [{"x": 2}]}
     assert numbers(payload, topic="v1/gateway/telemetry") == [("A.x", 1), ("B.x", 2)]
