@@ -25,7 +25,7 @@ from orderwire.aio.pubsub.prediction.state import FlowState
 from orderwire.kernel import NS_PER_MS, NS_PER_S
 
 WINDOW_START_BYTES = 64 << 10
-WINDOW_MAX_BYTES = 4 << 20
+WINDOW_MAX_BYTES = 8 << 20
 ALPHA_SEGMENTS = 8
 BACKLOG_SEGMENTS = 3
 """Loss with a smaller backlog is taken to be random."""

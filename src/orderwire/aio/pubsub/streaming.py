@@ -17,13 +17,13 @@ from orderwire.kernel import RemoteProtocolError
 PDU_BYTES_MAX = 65 << 20
 """Largest encoded PDU: 64 MiB of data, and space for metadata."""
 
-BURST_BYTES_MAX = 512 << 10
+BURST_BYTES_MAX = 2 << 20
 """Largest burst of small messages on a stream."""
 
 QUEUED_MAX = 48
 """Messages that datagrams may overtake. Each is a gap, and all gaps must fit one report."""
 
-FRAGMENT_BYTES_MAX = 512 << 10
+FRAGMENT_BYTES_MAX = BURST_BYTES_MAX
 BUFFER_KEPT_BYTES = 16 << 20
 """A reassembly buffer up to this size is reused."""
 

@@ -21,6 +21,7 @@ cdef class Coalescer:
     cdef readonly int64_t copies
     cdef BurstBuilder _builder
     cdef int64_t _fan_out, _span_ns, _origin_ns, _written_at, _closes_at, _lone_at, _flush_at
+    cdef int64_t _spans, _spans_max
     cdef bint _local, _scheduled, _answering, _lone, _active
 
     @cython.locals(now=int64_t)
@@ -43,6 +44,7 @@ cdef class Coalescer:
     @cython.locals(now=int64_t, joins=bint)
     cdef _ensure_open_burst(self, destinations, int64_t samples, int64_t size, lifetime_ns)
 
+    cdef bint _is_open_at(self, int64_t now) except -1
     cdef bint _takes(self, int64_t samples, int64_t size) except -1
     cdef _address(self, destinations)
 

@@ -16,7 +16,17 @@ from orderwire.participant.samples import Counters, Written
 from orderwire.persistence.samples import Envelope, decode_headers, encode_headers
 
 SPAN_NS_MAX = 1 * NS_PER_MS
-"""Longest time from the first write of a burst to its last; at most 1/16 of a lifetime."""
+"""The *span* from the first write of a burst to its last; at most 1/16 of a lifetime."""
+DENSE_SAMPLES = 32
+"""A burst with this many samples per span so far is *dense*, and stays open for another span.
+
+Ordering and sending a burst costs as much as about a hundred writes. A writer at such a rate would
+otherwise spend much of its time on that, and so would its readers.
+"""
+DENSE_SPANS_MAX = 4
+"""The spans of a dense burst, which together are also at most 1/16 of a lifetime."""
+DENSE_SAMPLES_MAX = 512
+"""A burst of this many samples gains little from more, and its readers must queue them at once."""
 LONE_AFTER_NS = 50 * NS_PER_US
 """A write after such a pause per destination is sent at once. That is about twice a send's cost."""
 _LARGE_BYTES = LARGE_BYTES
@@ -94,6 +104,11 @@ class Coalescer:
         self._carrier, self._channel, self._upcoming = carrier, channel, upcoming
         self._clock, self._monotonic_ns = clock, clock.monotonic_ns
         self._span_ns = SPAN_NS_MAX if lifetime_ns is None else min(SPAN_NS_MAX, lifetime_ns // 16)
+        self._spans_max = DENSE_SPANS_MAX
+        if lifetime_ns is not None:
+            self._spans_max = min(DENSE_SPANS_MAX, lifetime_ns // (16 * SPAN_NS_MAX))
+        self._spans = 1
+        """How many spans the open burst may last."""
         self._me_bit = 1 << me
         self._loop = loop = asyncio.get_running_loop()
         self._shared = loop if isinstance(loop, SharedLoop) else None
@@ -144,7 +159,7 @@ class Coalescer:
                 return None
             self._address(destinations)
         now = self._now()
-        if self._local or now > self._closes_at:
+        if self._local or not self._is_open_at(now):
             return None
         builder.add(outlet.prefix, data, key, headers, meta, now, False)
         self._count(1)
@@ -262,6 +277,18 @@ class Coalescer:
         elapsed = self._monotonic_ns()
         return self._origin_ns + elapsed
 
+    def _is_open_at(self, now: int) -> bool:
+        """Return whether the burst is young enough for another write. Extend a dense one."""
+        if now <= self._closes_at:
+            return True
+        is_dense = DENSE_SAMPLES * self._spans <= self._builder.samples < DENSE_SAMPLES_MAX
+        if not is_dense or self._spans >= self._spans_max or now > self._closes_at + self._span_ns:
+            return False
+        self._spans += 1
+        self._closes_at += self._span_ns
+        self._active = True
+        return True
+
     def _takes(self, samples: int, size: int) -> bool:
         """Whether the open burst has room."""
         return size <= _LARGE_BYTES and self._builder.fits(samples, size)
@@ -289,7 +316,7 @@ class Coalescer:
             joins = self.mixes or destinations == self._destinations
             if joins and (others := Destinations(destinations & ~self._members)):
                 builder.limit(self._carrier.burst_bytes(others, lifetime_ns))
-            if joins and now <= self._closes_at and self._takes(samples, size):
+            if joins and self._takes(samples, size) and self._is_open_at(now):
                 self._members = Destinations(self._members | destinations)
                 self._address(destinations)
                 self._written_at = now
@@ -302,6 +329,7 @@ class Coalescer:
         self._origin_ns = self._clock.origin_ns
         self._written_at = now = self._now()
         self._closes_at = now + self._span_ns
+        self._spans = 1
         self._lone = not self._scheduled and (
             self._answering or now - self._origin_ns >= self._lone_at
         )
@@ -369,13 +397,13 @@ class Coalescer:
 
     def _watch_loop(self, seen: int) -> None:
         """Leave the burst open while each event-loop iteration adds to it."""
-        if self._builder.samples and seen != self._written_at and self._now() <= self._closes_at:
+        if self._builder.samples and seen != self._written_at and self._is_open_at(self._now()):
             self._loop.call_soon(self._watch_loop, self._written_at)
         else:
             self._paused()
 
     def _watch_thread(self) -> None:
-        """Leave the burst to another thread while that thread keeps sealing bursts itself."""
+        """Leave the burst to another thread while that thread keeps sealing or extending it."""
         if self._active:
             self._active = False
             self._loop.call_later(self._span_ns / NS_PER_S, self._watch_thread)
