@@ -4,7 +4,9 @@
 
 ours    `orderwire bridge mqtt` and `orderwire up --ingest`, as the plant guide deploys them
 spark   paho and confluent-kafka into Apache Kafka, then Structured Streaming with Spark's Kafka
-        connector and from_json into delta-spark; all with their default settings
+        connector and from_json into delta-spark. It has Orderwire's tuning: the same JVM flags and
+        Spark settings, and zstd batches of the same interval. It also has one shuffle partition
+        and one for Delta's snapshot
 script  paho and deltalake in one process, without a log, a spool or Spark
 
 The systems run one after the other with the same trigger. CPU time and memory (the proportional
@@ -16,6 +18,7 @@ Needs root, Mosquitto, iproute2 and Maven.
 import json
 import os
 import re
+import shlex
 import signal
 import socket
 import statistics
@@ -39,6 +42,8 @@ from peers.plant_node import TOPIC
 
 from orderwire.aio.child_process import kill_group, log_tail, reap, spawn
 from orderwire.chaos.namespaces import Namespace, program
+from orderwire.pipeline.spark.session import SessionSettings, spark_settings
+from orderwire.recorder.spool.batches import INTERVAL_S
 
 sys.path.append(str(Path(__file__).parents[1] / "tests/support"))
 from apache_kafka import running_kafka
@@ -53,13 +58,13 @@ allow_anonymous true
 max_queued_messages 0
 max_inflight_messages 0
 """
-KAFKA_JVM = (
-    *("-Xms1G", "-Xmx1G", "-XX:+UseG1GC", "-XX:MaxGCPauseMillis=20", "-XX:MaxInlineLevel=15"),
-    *("-XX:InitiatingHeapOccupancyPercent=35", "-XX:+ExplicitGCInvokesConcurrent"),
-)
-"""What `kafka-server-start.sh` passes."""
-KAFKA_DEFAULTS = ("log.cleaner.backoff.ms=15000", "log.cleaner.dedupe.buffer.size=134217728")
-"""The tests' broker has other values."""
+KAFKA_SETTINGS = ("log.cleaner.backoff.ms=15000",)
+"""Kafka's default. The tests' broker has a shorter pause, and a small buffer for the cleaner."""
+DELTA_SETTINGS = {
+    "spark.sql.extensions": "io.delta.sql.DeltaSparkSessionExtension",
+    "spark.sql.catalog.spark_catalog": "org.apache.spark.sql.delta.catalog.DeltaCatalog",
+    "spark.databricks.delta.snapshotPartitions": "1",
+}
 ORDERWIRE = (sys.executable, "-m", "orderwire")
 NODE = (sys.executable, str(Path(__file__).parent / "peers/plant_node.py"))
 START_S, STALL_S, STOP_S = 300, 90, 30
@@ -131,12 +136,19 @@ def start_ours(site: Site) -> None:
 
 
 def start_spark(site: Site) -> None:
-    brokers = site.stack.enter_context(running_kafka(site.folder, *KAFKA_DEFAULTS, jvm=KAFKA_JVM))
+    (site.folder / "tmp").mkdir()
+    session = SessionSettings(shuffle_partitions=1, more=DELTA_SETTINGS)
+    settings = spark_settings(session, site.folder)
+    settings["spark.master"] = session.master
+    settings["spark.driver.extraClassPath"] = os.pathsep.join(connector_jars() + delta_jars())
+    flags = shlex.split(settings["spark.driver.extraJavaOptions"])
+    jvm = [flag for flag in flags if flag.startswith("-X")]
+    jvm += [f"-Xmx{session.memory_mib}m", "-XX:+IgnoreUnrecognizedVMOptions"]
+    brokers = site.stack.enter_context(running_kafka(site.folder, *KAFKA_SETTINGS, jvm=jvm))
     admin = AdminClient({"bootstrap.servers": brokers})
     admin.create_topics([NewTopic(TOPIC)])[TOPIC].result()
-    site.start(*NODE, "forward", brokers)
-    classpath = os.pathsep.join(connector_jars() + delta_jars())
-    site.start(*NODE, "stream", site.trigger_s, site.table, brokers, classpath)
+    site.start(*NODE, "forward", brokers, round(1_000 * INTERVAL_S))
+    site.start(*NODE, "stream", site.trigger_s, site.table, brokers, json.dumps(settings))
 
 
 def start_script(site: Site) -> None:

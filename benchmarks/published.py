@@ -20,6 +20,7 @@ Table: TypeAlias = Iterator[tuple[str | float, ...]]
 NAMES = {
     "ours": "Orderwire",
     "bounded-jang": "Orderwire, `DeltaCausal`",
+    "cyclone": "Cyclone DDS",
     "dds": "Cyclone DDS",
     "kafka": "confluent-kafka",
     "nats": "NATS",
@@ -27,6 +28,12 @@ NAMES = {
     "spark": "Kafka and Spark",
     "zenoh": "Zenoh",
     "zmq": "ZeroMQ",
+}
+FAULTS = {"close": "Closed", "kill": "Killed", "freeze": "Frozen", "partition": "Cut off"}
+MODES = {
+    "active-standby": "Active-standby",
+    "active-active": "Active-active, as published",
+    "active-active-lanes": "Active-active with lanes",
 }
 
 
@@ -37,14 +44,20 @@ def run(script: str, options: str = "") -> Any:
 
 
 def plant() -> Table:
-    result = run("plant.py", "--rates 1000 10000 --warm-up 40")
     costs = "CPU (% of a core)", "Memory (MiB)", "Median delay (s)"
-    yield "System", "Messages per second", *costs, "Kept up"
-    for rate in result["ours"]:
-        for system, by_rate in ({"ours": result["ours"]} | result["rivals"]).items():
-            own = by_rate[rate]
-            figures = own["cpu_percent"], own["memory_mib"], own["p50_s"]
-            yield NAMES[system], int(rate), *figures, "No" if own["behind"] else "Yes"
+    yield "System", "Trigger (s)", "Messages per second", *costs, "Kept up"
+    # Each warm-up includes Delta's first checkpoint, which follows ten commits.
+    for trigger_s, options in (
+        (2, "--warm-up 40 --rates 1000 10000"),
+        (10, "--warm-up 110 --rates 5000 --seconds 60 --systems ours spark"),
+    ):
+        result = run("plant.py", f"--trigger {trigger_s} {options}")
+        for rate in result["ours"]:
+            for system, by_rate in ({"ours": result["ours"]} | result["rivals"]).items():
+                own = by_rate[rate]
+                figures = own["cpu_percent"], own["memory_mib"], own["p50_s"]
+                kept_up = "No" if own["behind"] else "Yes"
+                yield NAMES[system], trigger_s, int(rate), *figures, kept_up
 
 
 def ingest() -> Table:
@@ -76,9 +89,9 @@ def causes() -> Table:
 
 
 def network() -> Table:
-    cases = "plain-64 causal-64 causal-1k blocking-take-4k rtt-causal"
+    cases = "plain-64 causal-64 causal-1k keyed-topics blocking-keyed blocking-take-4k rtt-causal"
     yield "Case", "Unit", "Peer", "Orderwire", "Peer's figure", "Ratio"
-    for name, row in run("everyday.py", cases).items():
+    for name, row in run("everyday.py", f"{cases} --repeats 5").items():
         case = everyday_node.CASES[name]
         unit = "µs per round trip" if case.kind == "rtt" else "Messages per second"
         yield case.title, unit, NAMES[case.peer], row["ours"], row["theirs"], row["ratio"]
@@ -97,6 +110,49 @@ def causal() -> Table:
     for system, by_loss in (result["ours"] | result["rivals"]).items():
         own = measured(by_loss, "2 %")
         yield NAMES[system], *(own[key] for key in ("sent", "causal", "lost", "ms50", "ms99"))
+
+
+def metadata() -> Table:
+    yield "Order", "Metadata (bytes)", "Median delay (ms)", "p99 delay (ms)", "Delivered (%)"
+    for order, figures in run("papers/bounded_tags.py").items():
+        keys = "metadata_bytes", "median_ms", "p99_ms", "delivered_percent"
+        yield order, *(figures[key] for key in keys)
+
+
+def discovery() -> Table:
+    yield "System", "Time until all are matched (s)"
+    for system, seconds in run("startup.py").items():
+        if seconds is None:
+            raise RuntimeError(f"{NAMES[system]} has not finished")
+        yield NAMES[system], seconds
+
+
+def selectivity() -> Table:
+    yield "Readers among the other members", "Bytes that the relay sends per byte of payload"
+    for name, ratio in run("total_links.py", "--parts fan-out")["ours"].items():
+        yield name.partition(" read")[0], ratio
+
+
+def failover() -> Table:
+    result = run("service.py")["ours"]
+    yield "Fault", "Rounds", "Longest pause if the member runs the relay (s)", "If it does not (s)"
+    for fault, title in FAULTS.items():
+        by_role = {key: own for key, own in result.items() if key.startswith(fault)}
+        rounds = sum(own["rounds"] for own in by_role.values())
+        with_relay = by_role.pop(f"{fault}: relay's host")
+        without_s = max(own["longest_s"] for own in by_role.values())
+        yield title, rounds, with_relay["longest_s"], without_s
+
+
+def modes() -> Table:
+    options = "--systems none --parts users --megabits 20 --producers 1 16"
+    rates = {
+        (row["key"]["system"], row["key"]["row"]): row["figures"]["rate"]
+        for row in run("replicated.py", options)
+    }
+    yield "Mode", "One producer", "16 producers"
+    for mode, title in MODES.items():
+        yield title, rates[mode, "1"], rates[mode, "16"]
 
 
 def total() -> Table:
@@ -118,7 +174,10 @@ def broker() -> Table:
 
 PARTS: dict[str, Callable[[], Table]] = {
     part.__name__: part
-    for part in (plant, ingest, camera, causes, network, host, causal, total, broker)
+    for part in (
+        *(causal, metadata, discovery, selectivity, failover, modes),
+        *(plant, ingest, camera, causes, network, host, total, broker),
+    )
 }
 
 

@@ -46,6 +46,7 @@ class Case:
 
 PINGS = {"kind": "rtt", "count": 3_000}
 KIB = {"size": 1024, "count": 200_000}
+KEYED_TOPICS = {"count": 200_000, "size": 300, "topics": 5, "keyed": True}
 CASES = {
     "plain-64": Case("`Unordered`", "zmq", 800_000),
     "plain-1k": Case("`Unordered`, 1 KiB", "zmq", **KIB),
@@ -58,6 +59,8 @@ CASES = {
     "ten-topics": Case("Ten topics", "zenoh", 200_000, topics=10),
     "typed": Case("A dataclass", "zenoh", 200_000, typed=True),
     "keyed": Case("With a key and a header", "zenoh", 200_000, keyed=True),
+    "keyed-topics": Case("Five topics, keyed, 300 bytes", "zenoh", **KEYED_TOPICS),
+    "blocking-keyed": Case("Blocking API, the same", "zenoh", blocking=True, **KEYED_TOPICS),
     "blocking": Case("Blocking API, callback", "zenoh", 200_000, blocking=True),
     "blocking-typed": Case(
         "Blocking API, a dataclass", "zenoh", 200_000, typed=True, blocking=True
@@ -142,6 +145,7 @@ def ours(case, role, keys=None):
         paths = {"cert": f"{keys}/{role}.pem", "key": f"{keys}/{role}.key", "ca": f"{keys}/ca.pem"}
         options["credentials"] = ow.Credentials.load(**paths)
     count, queue = Count(case), {"queue_samples_max": case.count, "queue_bytes_max": 1 << 30}
+    tags = {"key": b"valve-7", "headers": {"unit": b"bar"}} if case.keyed else {}
 
     def blocking_publisher(p):
         if case.request:
@@ -149,17 +153,18 @@ def ours(case, role, keys=None):
             for _ in stopwatch(case):
                 p.request("echo", data)
             return
-        w, r = p.writer(out[0]), p.reader(back)
-        w.wait_matched(timeout_s=30)
+        writers, r = [p.writer(topic) for topic in out], p.reader(back)
+        for w in writers:
+            w.wait_matched(timeout_s=30)
         time.sleep(SETTLE_S)
         if case.kind == "rtt":
             for _ in stopwatch(case):
                 w.write(data)
                 r.take(timeout_s=10)
         else:
-            for _ in range(case.count):
-                w.write(data)
-            w.flush()
+            for w in itertools.islice(itertools.cycle(writers), case.count):
+                w.write(data, **tags) if tags else w.write(data)
+            p.flush()
 
     def blocking_subscriber(p):
         if case.request:
@@ -172,7 +177,8 @@ def ours(case, role, keys=None):
             for sample in p.reader(out[0], **queue):
                 count(sample)
         else:
-            p.reader(out[0], callback=count, **queue)
+            for topic in out:
+                p.reader(topic, callback=count, **queue)
 
     async def publisher(p):
         writers, r = [p.writer(topic) for topic in out], p.reader(back)
@@ -184,7 +190,6 @@ def ours(case, role, keys=None):
                 w.write(data)
                 await r.read()
             return
-        tags = {"key": b"valve-7", "headers": {"unit": b"bar"}} if case.keyed else {}
         turn = writers * max(1, min(100, TURN_BYTES // case.size) // case.topics)
         for _ in range(0, case.count, len(turn)):
             for w in turn:

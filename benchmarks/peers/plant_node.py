@@ -1,8 +1,8 @@
 """The programs that `plant.py` compares Orderwire with. Each imports only what it needs.
 
-script TRIGGER_S TABLE                    paho and deltalake, without a log
-forward BROKERS                           paho into Kafka, with the MQTT topic as the key
-stream TRIGGER_S TABLE BROKERS CLASSPATH  Structured Streaming from Kafka into delta-spark
+script TRIGGER_S TABLE                   paho and deltalake, without a log
+forward BROKERS LINGER_MS                paho into Kafka, with the MQTT topic as the key
+stream TRIGGER_S TABLE BROKERS SETTINGS  Structured Streaming from Kafka into delta-spark
 """
 
 import json
@@ -42,10 +42,12 @@ def script(trigger_s: str, table: str) -> None:
             write_deltalake(table, pa.Table.from_pylist(batch), mode="append")
 
 
-def forward(brokers: str) -> None:
+def forward(brokers: str, linger_ms: str) -> None:
     from confluent_kafka import Producer
 
-    producer = Producer({"bootstrap.servers": brokers})
+    producer = Producer(
+        {"bootstrap.servers": brokers, "linger.ms": linger_ms, "compression.type": "zstd"}
+    )
 
     def receive(message: Any) -> None:
         while True:
@@ -59,16 +61,11 @@ def forward(brokers: str) -> None:
     subscriber(receive).loop_forever()
 
 
-def stream(trigger_s: str, table: str, brokers: str, classpath: str) -> None:
+def stream(trigger_s: str, table: str, brokers: str, settings: str) -> None:
     from pyspark.sql import SparkSession
     from pyspark.sql import functions as F
 
-    settings = {
-        "spark.driver.extraClassPath": classpath,
-        "spark.sql.extensions": "io.delta.sql.DeltaSparkSessionExtension",
-        "spark.sql.catalog.spark_catalog": "org.apache.spark.sql.delta.catalog.DeltaCatalog",
-    }
-    spark = SparkSession.builder.config(map=settings).getOrCreate()
+    spark = SparkSession.builder.config(map=json.loads(settings)).getOrCreate()
     source = {"kafka.bootstrap.servers": brokers, "subscribe": TOPIC, "startingOffsets": "earliest"}
     records = spark.readStream.format("kafka").options(**source).load()
     parsed = records.withColumn("value", F.from_json(F.col("value").cast("string"), SCHEMA))

@@ -104,10 +104,11 @@ def test_every_fault_leaves_a_valid_history(tmp_path: Path, fault: str, mode: Mo
     expect_valid(*audited(tmp_path, ChaosSettings(mode=mode, seed=77, rounds=2, faults=(fault,))))
 
 
+@pytest.mark.ci_cases("active-standby-3")
+@pytest.mark.parametrize("rounds", [3, 10])
 @EVERY_MODE
-@pytest.mark.ci_cases
 def test_1_and_2_and_7_leaders_killed_under_load_lose_and_repeat_nothing(
-    tmp_path: Path, mode: Mode
+    tmp_path: Path, mode: Mode, rounds: int
 ) -> None:
     """nats-server #3402 and #4174, librdkafka #4953.
 
@@ -115,7 +116,7 @@ def test_1_and_2_and_7_leaders_killed_under_load_lose_and_repeat_nothing(
     https://github.com/nats-io/nats-server/issues/4174
     https://github.com/confluentinc/librdkafka/issues/4953
     """
-    settings = ChaosSettings(mode=mode, seed=2, rounds=10, faults=("kill-original",))
+    settings = ChaosSettings(mode=mode, seed=2, rounds=rounds, faults=("kill-original",))
     expect_valid(*audited(tmp_path, settings))
 
 

@@ -55,7 +55,7 @@ def test_guide_prints_what_it_shows(guide, tmp_path, capsys, monkeypatch):
     with BrokerProcess.start(folder / "log", listen=address, tied=True):
         exec(compile(job.code, job.file, "exec"), {})
         CLIENTS.sweep(0)
-    assert capsys.readouterr().out == job.output
+    assert capsys.readouterr().out.rstrip() == job.output.rstrip()  # `show` adds an empty line
 
 
 @pytest.fixture

@@ -44,7 +44,6 @@ def test_every_sample_of_a_year_is_read_once_or_accounted_for(tmp_path, work_eve
     assert (year["rows"], year["accounted_rows"]) == (written, len(written))
     # A run looks killed if its last status missed the backup, or has yet to leave the spool.
     allowed = [["unknown", "killed", *year["restore_days"]], ["unknown", "offline", 365, 365]]
-    print(year["gaps"])
     for state, reason, first_day, last_day in allowed:
         own = [gap for gap in year["gaps"] if gap[:2] == [state, reason]]
         assert len(own) <= 1
