@@ -61,7 +61,7 @@ def test_each_wrong_result_breaks_its_rule(uploaded, gaps, rules):
     assert broken(uploaded, gaps) == rules
 
 
-@pytest.mark.parametrize("reason", ["nonsense", None, "ring_full", "not_uploaded", "restart"])
+@pytest.mark.parametrize("reason", ["nonsense", None, "ring_full", "lost", "restart"])
 def test_no_reason_excuses_windows_without_frames(reason):
     lost = [gap(47, 53, "lost", 7, reason), gap(70, 80, "lost", 11, reason)]
     assert broken(set(), RIGHT + lost) == {"window-lost"}
@@ -86,6 +86,10 @@ def test_a_restart_excuses_only_the_frames_of_its_downtime(frame, rules):
     ]
     lost = gap(frame, frame, "lost", 1, "restart")
     assert broken(UPLOADED - {frame}, [*RIGHT, lost], faults=faults) == rules
+
+
+def test_dds_may_lose_frames_that_no_window_requests():
+    assert broken(UPLOADED, [*RIGHT, gap(30, 31, "lost", 2, "lost")]) == set()
 
 
 def test_a_frame_must_have_its_original_time():

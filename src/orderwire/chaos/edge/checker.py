@@ -12,7 +12,7 @@ violation names one of these rules:
 - `needless-loss`: Only images, oversized, deleted or removed messages, and DDS samples from around
   a restart or a suspension are missing. Corruption may also cost a message that it hits or precedes
   by at most 8 KiB, where its header can be.
-- `duplicate`: A message has one row, except in the cases that the MQTT guide lists.
+- `duplicate`: A message has one row, except in the cases that the reference on bridges lists.
 - `returned`: No device receives its own messages.
 - `integrity`, `order`: A row has its message's content, topic and site. Each topic keeps its order,
   unless Mosquitto was killed.

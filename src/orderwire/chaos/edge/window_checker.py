@@ -9,7 +9,8 @@ too, except those that expect a row for every frame.
   window.
 - `window-lost`: Each `lost` or `unknown` gap has one of these reasons, within its bounds:
   `overwritten` lies in a fetch that came too late, a reason of corruption begins before the ring
-  was corrupted, and a reason of a restart lies in a downtime of the bridge.
+  was corrupted, and a reason of a restart lies in a downtime of the bridge. DDS may lose frames
+  in a downtime or outside all windows, where the camera floods it.
 
 For the robot with a ring, `gap-missed` also accepts a `kept` or `overwritten` interval for a frame
 outside all windows, and requires no exact counts. Its frames and alarms are exempt from
@@ -26,6 +27,7 @@ from orderwire.chaos.edge.plan import ALARM, CAMERA, WINDOW_S
 _UNREQUESTED = "kept", "overwritten"
 _CORRUPTION = "spool_corrupt", "ring_unreadable"
 _RESTART = "killed", "stopped", "restart", "earlier", "offline", "after_account"
+_DDS_LOSS = "lost", "overflow"
 _ROUNDING_S = 0.01
 
 
@@ -101,8 +103,9 @@ def falsely_unrequested(case: Comparison) -> Iterator[str]:
 
 
 def lost_in_ring(case: Comparison) -> Iterator[str]:
-    """Only a late fetch, corruption or a restart costs frames, and each only those of its time."""
+    """Only a late fetch, corruption or a restart costs requested frames, and only in its time."""
     late = _fetches(case.site, is_late=True)
+    windows = _certain_windows(case.site)
     for gap in case.of["lost"] + case.of["unknown"]:
         if gap.reason == "overwritten":
             is_explained = any(
@@ -113,6 +116,9 @@ def lost_in_ring(case: Comparison) -> Iterator[str]:
                 gap.start < case.site.reconnection(each["at"]) + case.wall_offset + MARGIN_S
                 for each in case.site.of["damage"]
             )
+        elif gap.reason in _DDS_LOSS:
+            is_requested = any(start < gap.end and gap.start < end for start, end in windows)
+            is_explained = not is_requested or case.lies_in_downtime(gap)
         else:
             is_explained = gap.reason in _RESTART and case.lies_in_downtime(gap)
         if not is_explained:
