@@ -39,6 +39,10 @@ as many large messages as the shared-memory pool. They may merely have been writ
 BURST_BYTES = 64 << 10
 """A queue of this size is sent immediately, instead of in the next event-loop iteration."""
 
+LOCAL_BURST_BYTES = 512 << 10
+"""A burst on a local link. All ordering domains share its socket, so an urgent one waits longer
+behind larger bursts."""
+
 REPAIRS_MIN = 2
 """A lost segment loses its PDU, so a burst exceeds a datagram only with time for these repairs."""
 
@@ -326,7 +330,7 @@ class Channel:
     def _burst_bytes(self, lane: Lane, lifetime_ns: int) -> int:
         link, out = lane.link, lane.outbound
         if link.local is not None:
-            return BURST_BYTES_MAX
+            return LOCAL_BURST_BYTES
         rtt_ns = link.trip.rtt_ns
         count, content = 1, out.payload_bytes_max - segments.EXTRA_BYTES
         if lifetime_ns >= rtt_ns + REPAIRS_MIN * (rtt_ns + out.heartbeat_pause_ns):
