@@ -62,6 +62,7 @@ def problems(bridge):
     return [each for each in bridge.unready() if not each.startswith("not connected")]
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("system", [MQTT, ("ros2",), ("dds",)])
 @pytest.mark.parametrize("log", [f"--brokers={LOG}", f"--address={LOG}", None])
 def test_a_bridge_with_a_log_is_not_ready_unless_it_logs_or_declines(prepare, caplog, system, log):

@@ -18,6 +18,7 @@ each_account = pytest.mark.parametrize("release", releases_with("account"))
 each_lake = pytest.mark.parametrize("name", fleet.ACCOUNT_LAKES)
 
 
+@pytest.mark.default_cases
 @each_account
 @each_lake
 def test_a_lake_reports_the_gaps_that_its_release_reported(name, release, tmp_path):

@@ -252,6 +252,7 @@ def test_certificates_keep_their_permissions_and_their_ca_issues_more(tmp_path):
     assert operator.attrgetter("source", "data")(asyncio.run(exchange())) == ("ben", b"21")
 
 
+@pytest.mark.default_cases
 @each_release("files")
 def test_trace_recording_and_lake(release, tmp_path):
     folder, wanted = unpack("files", tmp_path, release), expected("files", release)
@@ -264,6 +265,7 @@ def test_trace_recording_and_lake(release, tmp_path):
         assert_same(Lake(folder / "lake").read_arrow(name), wanted["lake"][name])
 
 
+@pytest.mark.default_cases
 @each_release("history")
 def test_replication_history(release, tmp_path):
     (report,) = run("audit", unpack("history", tmp_path, release) / "history.parquet")

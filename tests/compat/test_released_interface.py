@@ -29,6 +29,7 @@ def interpreted(module):
     return SimpleNamespace(**runpy.run_path(source_of(module), run_name=module))
 
 
+@pytest.mark.default_cases
 @each_release
 def test_modules_names_and_parameters(release):
     broken = []

@@ -173,6 +173,7 @@ async def ana_to_ben(
         yield ana, writer, heard
 
 
+@pytest.mark.default_cases
 @every_order
 def test_late_in_the_senders_queue(order: Order) -> None:
     """The window is full: what cannot be sent in time is dropped where it waits, and counted."""

@@ -178,6 +178,7 @@ def test_an_unknown_key_is_refused(key):
         order_from_key(key)
 
 
+@pytest.mark.extended
 def test_pub_and_sub_accept_the_kafka_name_of_a_stored_topic(tmp_path):
     with BrokerProcess.start(tmp_path, tied=True) as broker:
 

@@ -179,6 +179,7 @@ def test_a_bare_topic_is_read_from_the_address(given, meant):
     assert result.stdout == f"{meant}\n"
 
 
+@pytest.mark.extended
 def test_the_ports_of_the_previous_run_are_reused(up, tmp_path, monkeypatch):
     monkeypatch.setenv("JAVA_HOME", str(tmp_path))
     with socket.socket() as held:

@@ -119,6 +119,7 @@ def wait_until(true: Callable[[], bool], *consumers: Consumer) -> list[Any]:
     return messages
 
 
+@pytest.mark.default_cases
 def test_seals_are_skipped(sealed: BrokerProcess) -> None:
     """[S004:8.3] In the middle, and behind the last record: the position comes to the end."""
     assert read_to_end(sealed, TOPIC) == VALUES

@@ -293,6 +293,7 @@ def test_users_are_added_changed_and_removed(guarded: Guarded) -> None:
     assert failed.value.args[0].code() == KafkaError.CLUSTER_AUTHORIZATION_FAILED
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("mechanism", MECHANISMS)
 def test_kafka_python_logs_in(guarded: Guarded, mechanism: str) -> None:
     settings: dict[str, Any] = {

@@ -87,6 +87,7 @@ def test_150_megabytes_of_queue_would_lose_nothing() -> None:
     assert result.max_s < 0.15
 
 
+@pytest.mark.extended
 @pytest.mark.paper("S002:sec.2")
 def test_latency_is_proportional_to_the_repair_period() -> None:
     """Connext's 3 s HEARTBEATs make its start slow: the same run, three times as long."""

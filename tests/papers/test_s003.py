@@ -93,6 +93,7 @@ def test_a_recovery_takes_two_control_pdus_of_each_member_and_one() -> None:
     assert config.measure(1) == found
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("protocol", ["tachikawa-st", "st-go-back"])
 def test_retransmission_covers_the_lost_pdus_or_all_later_ones(protocol: str) -> None:
     config = TotalOrderConfig(algorithm=protocol, loss=0.02, messages=300)
@@ -148,6 +149,7 @@ def test_retransmissions_are_reported_in_each_unit() -> None:
 FIGURES = [name for name in experiments() if name.startswith("s003-")]
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("name", FIGURES)
 def test_every_point_of_a_figure_makes_sense(name: str) -> None:
     figure = find_experiment(name)

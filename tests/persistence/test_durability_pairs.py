@@ -225,6 +225,7 @@ def test_an_outage(play, order, durability, closes):
     play(scenario, order, durability)
 
 
+@pytest.mark.default_cases
 @every_writer
 def test_writes_during_the_reconnection_count_once(play, durability):
     async def scenario(scene):

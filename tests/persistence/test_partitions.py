@@ -118,6 +118,7 @@ async def test_readers_keep_the_order_while_partitions_are_added(brokers, name, 
     assert (sum(counts), all(counts)) == (3_100, True)
 
 
+@pytest.mark.extended
 @asynchronous
 async def test_an_existing_topic_and_its_position_continue_with_more_partitions(
     orderwire_broker, name

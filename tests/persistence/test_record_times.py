@@ -120,6 +120,7 @@ async def test_records_follow_a_correction_during_a_run(orderwire_broker, name, 
         assert await data(ana.reader(topic, start="earliest"), 6) == numbers(6)
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("spools", "partitions"),
     [pytest.param(False, None, marks=pytest.mark.release), (True, None), (False, 3)],

@@ -175,6 +175,7 @@ def test_a_killed_bridge_is_reported(brokers, name, record):
     assert (gap["reason"], gap["start"], gap["end"]) == ("killed", iso(12), iso(16))
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("is_plain", [True, False])
 def test_expired_records_are_reported(brokers, name, record, file, is_plain):
     if is_plain:

@@ -151,6 +151,7 @@ async def test_a_reply_to_a_live_sample_names_it_as_its_cause(brokers, site):
     assert (cause.sequence, cause.topic) == (2, f"{site}/** in all-{site}")
 
 
+@pytest.mark.extended
 def test_memory_and_metadata_do_not_grow_with_the_topics(brokers, site):
     with sync.Participant("ana", brokers=brokers, members=free_members("ana")) as ana:
         writer = ana.writer(devices(site))

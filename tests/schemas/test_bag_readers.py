@@ -259,6 +259,7 @@ def test_a_write_ahead_log_is_read(tmp_path):
         assert read(path) == read(tmp_path / "killed.db3") == (stamps(MESSAGES), [])
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("kind", ["sqlite", "ros1", "zstd"])
 def test_a_truncated_copy_is_read_as_far_as_possible_and_reported(kind, tmp_path):
     path, rng = tmp_path / "a", random.Random(4)

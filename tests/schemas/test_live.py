@@ -55,6 +55,7 @@ def test_invalid_topics(options, message):
         Topic("t", Fifo(), **options)
 
 
+@pytest.mark.default_cases
 @every_order
 @asynchronous
 async def test_each_sample_has_its_own_writers_schema_from_the_first_write(kind):

@@ -197,6 +197,7 @@ def test_the_queue_shrinks_again_when_the_tcp_flow_ends():
     simulate(scenario, {"ana": Link(), "ben": link})
 
 
+@pytest.mark.extended
 def test_flows_behind_one_bottleneck_do_not_compete_with_each_other():
     link = Link(megabits=6, queue_ms=500)
 

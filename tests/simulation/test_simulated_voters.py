@@ -50,6 +50,7 @@ def test_guarantees_hold_with_partitions_restarts_and_loss(seeds):
     assert deliveries > 300 * len(seeds)
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("role", [0, 1, 3], ids=["host", "voter", "client"])
 @pytest.mark.parametrize(("fault", "limit_ms"), [("kill", 1e3), ("freeze", 2e3), ("isolate", 2e3)])
 def test_one_failure_pauses_the_others_briefly(fault, limit_ms, role):
@@ -62,6 +63,7 @@ def test_one_failure_pauses_the_others_briefly(fault, limit_ms, role):
     assert excluded(group) == ({} if fault == "kill" else {victim: 1})
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("fault", ["kill", "freeze"])
 def test_each_voter_in_turn_fails_and_regains_its_vote(fault):
     group = started()

@@ -35,6 +35,7 @@ def load(path: Path) -> dict[str, Any]:
     return raw
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 def test_exact_algorithms_do_what_the_scenario_expects(path: Path) -> None:
     report = check_paths([path])
@@ -219,6 +220,7 @@ def test_a_field_that_would_be_ignored_fails_with_a_reason(
     assert why in failure.why
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 def test_comments_change_nothing(tmp_path: Path, path: Path) -> None:
     raw = load(path)

@@ -113,6 +113,7 @@ async def test_a_hole_between_messages_that_arrive_together_is_marked_at_its_pos
         assert [each.dropped_before for each in await take(reader, 3)] == [0, 1, 0]
 
 
+@pytest.mark.default_cases
 @every_order
 @in_a_loop
 async def test_messages_for_other_members_and_closed_readers_are_no_hole(kind):

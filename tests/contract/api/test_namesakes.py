@@ -57,6 +57,7 @@ async def assert_all_arrive(order, scanner, reader):
     assert [(each.data, each.dropped_before) for each in taken] == [(each, 0) for each in written]
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("kind", DIRECT)
 @in_a_loop
 async def test_the_start_of_one_writer_does_not_apply_to_a_later_namesake(kind):

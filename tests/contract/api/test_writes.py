@@ -62,6 +62,7 @@ async def test_invalid_keys_and_headers_send_nothing() -> None:
         assert reader.pending == 0
 
 
+@pytest.mark.default_cases
 @every_order
 @in_a_loop
 async def test_short_lived_writers_reach_known_readers(kind: str) -> None:

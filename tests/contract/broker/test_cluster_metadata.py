@@ -194,6 +194,7 @@ async def start_and_stop(address: str, data: Path) -> None:
         pass
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("is_recovered", [False, True])
 @in_loop
 async def test_a_replaced_disk_must_catch_up_when_it_returns(
@@ -227,6 +228,7 @@ async def test_the_last_in_sync_replica_survives_a_start_without_its_disk(
     assert not Kept(storage).is_blank
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("since", ["a stop", "some time", "nothing"])
 @in_loop
 async def test_a_copy_of_a_running_brokers_directory_is_recognised(

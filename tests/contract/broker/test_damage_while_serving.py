@@ -182,6 +182,7 @@ def test_a_standalone_broker_reports_a_missing_partition_directory(tmp_path, cap
     run(work)
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("mode", MODES, ids=NAMES)
 def test_a_scrub_finds_a_flipped_bit_that_no_client_fetches(tmp_path: Path, mode: Mode) -> None:
     async def work() -> None:

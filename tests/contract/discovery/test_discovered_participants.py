@@ -130,6 +130,7 @@ async def test_members_find_each_other_through_seeds() -> None:
     await meet(parts)
 
 
+@pytest.mark.extended
 @in_a_loop
 async def test_members_find_each_other_through_zookeeper() -> None:
     async with managed_zookeeper() as zookeeper:

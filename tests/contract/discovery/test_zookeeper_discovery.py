@@ -223,6 +223,7 @@ async def expire(member: ZookeeperMember) -> None:
     await until(lambda: member.bootstrap.client.sessions_lost > lost, "the session did not end")
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("id_space", [ID_SPACE_MAX, 16], ids=["never used twice", "drawn"])
 def test_a_member_that_loses_its_session_keeps_its_id_and_registers_again(
     ensemble: str, id_space: int
@@ -371,6 +372,7 @@ def test_a_member_that_joined_unnoticed_is_found_at_the_next_poll(ensemble: str)
     run(work)
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("id_space", [ID_SPACE_MAX, 16], ids=["never used twice", "drawn"])
 @pytest.mark.parametrize("trouble", ["answer lost", "session ends"])
 def test_an_interrupted_registration_ends_with_one_entry_and_one_id(

@@ -115,6 +115,7 @@ def test_an_empty_host_takes_the_brokers_of_one_that_left_which_then_exits(tmp_p
     runner(tmp_path, monkeypatch)(scenario)  # with TLS, the others withhold their records from it
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("layout", "message"),
     [

@@ -127,6 +127,7 @@ def test_the_hosts_restart_one_at_a_time_also_after_two_requests_at_once(run):
     run(scenario)
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("disk", ["a", "empty"])
 @pytest.mark.parametrize("restarts", [1, 5, 7])
 def test_a_rotation_continues_after_a_host_is_restarted_or_replaced(run, disk, restarts):

@@ -223,6 +223,7 @@ def test_a_bad_file_does_not_replace_a_working_one(tmp_path, caplog, fault):
     assert files.problems() == []
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("fault", [each for each in BAD if each not in VALID_AT_STARTUP])
 def test_a_bad_file_is_an_error_at_startup(tmp_path, fault):
     paths, (changed, message) = install(tmp_path, ANA, crl=lists_for(fault)), BAD[fault]
@@ -232,6 +233,7 @@ def test_a_bad_file_is_an_error_at_startup(tmp_path, fault):
     assert any(str(tmp_path / name) in str(error.value) for name in changed)
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("fault", [each for each in BAD if BAD[each][1] in OUTSIDE_PERIOD])
 def test_files_outside_their_period_are_loaded_and_used_once_renewed(tmp_path, fault):
     paths = install(tmp_path, ANA, crl=lists_for(fault))

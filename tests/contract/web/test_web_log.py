@@ -168,6 +168,7 @@ def test_causes_and_effects_cross_topics(system):
     assert "plain Kafka record" in system.api.get("messages/causality", topic="wide", at=0)["error"]
 
 
+@pytest.mark.extended
 def test_a_bridges_series_has_the_diagram_of_its_full_causes(tmp_path):
     def diagram_of(headers, folder):
         records = [
@@ -205,6 +206,7 @@ def test_a_stream_is_traced_across_its_partitions(system):
         assert (names[0], names[-1]) == ("spread/b#1", "spread/b#2")
 
 
+@pytest.mark.extended
 def test_a_distant_effect_is_found_without_reading_the_whole_log(system):
     def append(topic, stream, sequence, time_ms, *causes):
         stamp = (BEGAN_MS + time_ms) * 10**6

@@ -105,6 +105,7 @@ def test_tls_login_and_throttling(tmp_path):
         assert 429 in [status("ana:wrong") for _ in range(2 * FAILURES_MAX + 1)]
 
 
+@pytest.mark.extended
 def test_tables_are_filtered_sorted_and_paged(api):
     rows = api.rows("cluster/partitions", topic="t", sort="-end")
     assert [(r["partition"], r["end"], r["state"]) for r in rows] == [

@@ -37,6 +37,7 @@ def earlier_values(camera, **options):
     return sorted(uploaded)
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("options", [{"is_trigger": True}, {"topics": ("camera",)}])
 def test_the_last_sample_of_each_writer_outlasts_the_ring_and_is_uploaded_once(tmp_path, options):
     with Camera(tmp_path) as camera:

@@ -120,6 +120,7 @@ class Link:
         return self.now - began
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("is_background", [False, True])
 @pytest.mark.parametrize(
     ("sizes", "wire_ratio"),
@@ -136,6 +137,7 @@ def test_a_backlog_and_other_clients_together_send_at_the_cap(
         assert link.uplink.progress_at > link.now - 1
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("is_capped", [False, True])
 @pytest.mark.parametrize("window_size", [1_000, FRAME])
 @pytest.mark.parametrize(("size", "count"), [(100, 1), (1_000_000, 1), (10_000, 1_000)])

@@ -118,6 +118,7 @@ async def test_a_stopped_reader_does_not_block_its_group():
         assert stops.errors[1][0] is orderwire.ReaderStoppedError
 
 
+@pytest.mark.default_cases
 @each_callback
 @pytest.mark.parametrize("follows", [False, True])
 @asynchronous

@@ -62,6 +62,7 @@ def test_a_folder(plant):
     assert plant.rows("topic") == [("a",), ("b",)]
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("flags", "message"),
     [

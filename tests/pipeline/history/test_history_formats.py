@@ -73,6 +73,7 @@ LAYOUTS = {
 }
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("name", SHEETS)
 def test_a_spreadsheet(plant, name):
     assert plant.load(SHEETS[name], time_zone="Europe/Berlin", charset="cp1252").errors == []
@@ -82,6 +83,7 @@ def test_a_spreadsheet(plant, name):
     ]
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("name", LAYOUTS)
 def test_a_layout(plant, name):
     content, expected = LAYOUTS[name]

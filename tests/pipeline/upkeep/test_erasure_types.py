@@ -58,6 +58,7 @@ COLUMNS = {
 }
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize(("match", "rows"), COLUMNS.values(), ids=COLUMNS)
 def test_a_value_is_matched_and_verified_in_the_type_of_its_column(match, rows, tmp_path):
     name, _, value = match.partition("=")
@@ -98,6 +99,7 @@ def arrow_stream(content):
     return output.getvalue().to_pybytes()
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("text", "content"),
     [

@@ -123,6 +123,7 @@ def test_faults_at_random_times_rarely_hit_work_in_progress() -> None:
     assert met < 0.4 * faults
 
 
+@pytest.mark.extended
 def test_the_same_seed_targets_the_same_faults() -> None:
     mode = Mode.ACTIVE_ACTIVE
     first, second = (run_and_check(CORES[mode], aimed_run(3, mode), 3) for _ in range(2))

@@ -52,6 +52,7 @@ def test_without_explicit_members_many_boots_stay_incomplete() -> None:
     assert len(incomplete(boots(range(60), members=False))) >= 30
 
 
+@pytest.mark.extended
 def test_without_keeping_early_messages_some_boots_stay_incomplete() -> None:
     assert len(incomplete(boots(range(60), early=False))) >= 20
 

@@ -188,6 +188,7 @@ def batch(first, records=b"records"):
     return HEADER.pack(first, len(body) + 9, 0, 2, crc32c(body), *[0] * 8)[:21] + body
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("kind", ["corrupt", "shorten"])
 @pytest.mark.parametrize("victims", [[1], [0, 1, 2]])
 @pytest.mark.parametrize("same", [False, True])

@@ -50,6 +50,7 @@ def frame():
 JSONL = frame().to_json(orient="records", lines=True)
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("content", "line"),
     [
@@ -100,6 +101,7 @@ def timed(early, late):
     return "\n".join(["process;event;message;time", *rows])
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize(
     "times",
     [
@@ -217,6 +219,7 @@ def as_ingested(rows, folder):
         write_deltalake(folder, table.take(some), mode="append")
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("name", "write"),
     [
@@ -287,6 +290,7 @@ def test_names_stay_text_in_the_terminal_and_the_report():
     assert "already exists" in run(log, "--report=r.html").stderr
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("total", [False, True])
 def test_report_of_a_trace_that_lost_its_metadata(total):
     name = "x\x1b]0;y"

@@ -25,6 +25,7 @@ def python(script: str) -> str:
     return subprocess.check_output([sys.executable, "-c", script], text=True).strip()
 
 
+@pytest.mark.extended
 def test_participants_import_no_analysis_library() -> None:
     loaded = python(
         "import sys; from orderwire.demo import guest, member, trader; print(*sys.modules)"

@@ -185,6 +185,7 @@ def posted(world: DomainsWorld, since_ns: int) -> Counter[str]:
     return Counter(type(each.message).__name__ for each in world.posted if each.time_ns >= since_ns)
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("backbones", [STAR, CYCLE], ids=["star", "cycle"])
 @pytest.mark.parametrize("seed", range(2))
 def test_every_domain_learns_what_it_may_match(
@@ -235,6 +236,7 @@ class Echo(Gateway):
         return super()._own_bytes()
 
 
+@pytest.mark.extended
 def test_without_own_versions_a_cycle_never_becomes_quiescent() -> None:
     world = populated(CYCLE, 1, size=2, gateway=Echo)
     world.run(ms(6_000))

@@ -417,6 +417,7 @@ def churned(seed: int) -> Domain:
     return domain
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("seed", range(3))
 def test_details_are_exact_after_churn(seed: int) -> None:
     churned(seed).check()

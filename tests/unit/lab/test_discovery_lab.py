@@ -68,6 +68,7 @@ def test_bad_experiments_are_refused(old: str, new: str, says: str) -> None:
         tiny(old, new)
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("algorithm", PROTOCOLS)
 def test_every_protocol_measures_what_figures_show(algorithm: str) -> None:
     row = Row(config=DiscoveryConfig(algorithm=algorithm, participants=8, until_s=20.0), seed=1)

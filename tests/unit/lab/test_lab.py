@@ -36,6 +36,7 @@ right = "U", least = 1.0 }]
 """
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("name", experiments())
 def test_every_experiment_loads(name: str) -> None:
     assert find_experiment(name).name == name

@@ -153,6 +153,7 @@ def check_legal(pdu: Any, settings: OrderingSettings) -> None:
         assert all(0 < less < delta for less in pdu.shortfalls.values())
 
 
+@pytest.mark.default_cases
 @cases
 def test_control_information_cut_short_is_refused(case: str) -> None:
     name, settings = CASES[case]
@@ -185,6 +186,7 @@ def test_damaged_pdus_are_refused_or_legal(case: str) -> None:
     assert refused > 10
 
 
+@pytest.mark.default_cases
 @cases
 def test_any_decodable_pdu_is_harmless_to_a_receiver(case: str) -> None:
     """Receive it, let its waiting end, and send on what it has taught."""

@@ -70,6 +70,7 @@ def test_bounds_of_times_are_rounded_outwards_to_milliseconds(tmp_path, zone, su
     assert wrong_filters(lake, "t") == []
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize(
     "texts",
     [
@@ -185,6 +186,7 @@ INVARIANT = {"delta.invariants": json.dumps({"expression": {"expression": "c > 0
 REQUIRED = struct(field("x", "long", nullable=False))
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("name", ["t", "raw_messages"])
 @pytest.mark.parametrize(
     ("column", "rule"),

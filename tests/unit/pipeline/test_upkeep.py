@@ -183,6 +183,7 @@ def test_only_the_hour_that_an_earlier_release_set_is_undone(
     assert (table.properties()[FILES], table.has_first_file()) == (after, has_files)
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize(
     "text",
     [

@@ -48,6 +48,7 @@ def assert_unknown(table):
         assert all("beginning of the trace is missing" in check.reason for check in report.checks)
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("kept", [ALL_CUT, ONE_CUT], ids=["all", "one"])
 @pytest.mark.parametrize(
     "make",
@@ -71,6 +72,7 @@ def test_restart_after_the_missing_beginning():
     assert_unknown(pa.concat_tables([first.filter(ALL_CUT), later]))
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("make", "check"),
     [

@@ -29,6 +29,7 @@ OFFLOADS = {
 }
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("loop", LOOPS)
 @pytest.mark.parametrize("settings", OFFLOADS.values(), ids=OFFLOADS)
 def test_all_sizes_arrive_in_order_between_all(loop: str, settings: EndpointSettings) -> None:

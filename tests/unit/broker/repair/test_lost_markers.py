@@ -136,6 +136,7 @@ def test_a_flipped_bit_in_a_marker_is_corrected():
         assert storage.read_file(marker[0]) == whole.read_file(marker[0])
 
 
+@pytest.mark.extended
 def test_a_power_failure_at_any_step_of_a_repair_keeps_the_outcomes():
     for step in range(1_000):
         storage, committed = written(0, "stopped", FaultyStorage())

@@ -169,6 +169,7 @@ def test_an_epoch_history_without_its_last_rows_costs_no_record(folder: Path) ->
         check(log, set())
 
 
+@pytest.mark.default_cases
 def test_several_faults_at_once(folder: Path) -> None:
     everything = list(batch_locations(folder))
     for seed in range(40):

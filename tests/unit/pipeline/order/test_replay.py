@@ -146,6 +146,7 @@ def changed_log(rng, writers, partitions, truncated, kept):
     return [each for each in records if rng.random() < kept]
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("truncated", [False, True], ids=["recreated", "truncated"])
 @pytest.mark.parametrize("partitions", [1, 3])
 @pytest.mark.parametrize("writers", ["same", "other", "plain", "mixed"])
@@ -155,6 +156,7 @@ def test_a_changed_log_keeps_every_record_in_the_order_of_writes(writers, partit
     assert in_one_task(rows) == in_slices(rows, 3) == keys(records)
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("seed", range(12))
 def test_a_changed_log_with_gaps_and_skew_keeps_every_record_after_its_causes(seed):
     rng = Random(seed)

@@ -130,6 +130,7 @@ def compare(monkeypatch):
     return compare
 
 
+@pytest.mark.default_cases
 @pytest.mark.ci_cases("0", "1", "2", "3")
 @pytest.mark.parametrize("seed", range(100))
 def test_random_schemas_and_corrupt_payloads(compare, seed):
@@ -142,6 +143,7 @@ def test_random_schemas_and_corrupt_payloads(compare, seed):
             compare(schema, [*payloads[:3], corrupted(random, payloads[3]), payloads[4]])
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("schema", "usual", "unusual"),
     [

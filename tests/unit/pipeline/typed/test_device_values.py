@@ -149,6 +149,7 @@ def test_times_in_a_zone(zone, text, utc, exact):
     assert ("_raw" not in row) == exact
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("zone", ["Mars/Olympus", "Europe", "/UTC"])
 def test_a_time_with_only_an_unknown_zone_is_rejected(zone):
     assert decode([f'{{"at":"2024-07-01T12:00[{zone}]"}}'], declared({"at": TIMESTAMP}))[0] == []

@@ -72,6 +72,7 @@ def test_large_values_come_from_the_batch(table, caplog):
     assert (table.differences("docs"), caplog.messages) == (set(), [])
 
 
+@pytest.mark.extended
 def test_large_values_come_from_the_table_and_from_deleted_rows(table):
     first, second, third = moved_twice()
     table.ingest([*of_keys(events("docs"), 0, 1, 3, 4, 5), first[0]], partition_by="_date")
@@ -82,6 +83,7 @@ def test_large_values_come_from_the_table_and_from_deleted_rows(table):
     assert table.differences("docs") == set()
 
 
+@pytest.mark.extended
 def test_a_row_waits_for_the_deletes_of_its_key_changes(table, caplog):
     first, second, third = moved_twice()
     table.ingest(third)

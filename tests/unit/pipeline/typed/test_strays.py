@@ -45,6 +45,7 @@ def decode(*records, kind=kinds.EMPTY):
     return without_nulls(table.to_pylist())
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize(
     ("own", "stray", "suffix", "stored"),
     [
@@ -119,6 +120,7 @@ def test_words_numbers_and_objects_share_a_table(kind):
     ]
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize(
     "odd", [b"Online", b"7", {"t": "n/a"}, {"t": {"tC": 1}}, {"on": 1}, {"new": {}}]
 )

@@ -26,6 +26,7 @@ def run(name: str, variant: Variant, seed: int = 1, window_ms: int = 550) -> Dis
     return run_discovery(scenario, seed)
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("variant", EXACT)
 @pytest.mark.parametrize("streams", ["fluid", "segments"])
 def test_discovery_is_complete(variant: Variant, streams: str) -> None:

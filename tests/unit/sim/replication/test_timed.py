@@ -76,6 +76,7 @@ def test_both_disks_of_active_active_work_at_once() -> None:
     assert [each["alone"] for each in active.busy_ns] == [200 * NS_PER_MS] * 2
 
 
+@pytest.mark.extended
 def test_a_round_within_the_measured_time_costs_what_it_stores() -> None:
     """n / (1 + n σ): every replica writes every message once more."""
     plan = replace(ACTIVE, replication=replace(PAPER, sync_interval_ns=40 * NS_PER_MS))

@@ -45,6 +45,7 @@ def messages_of(side, kind):
     return [message for *_, message in side.told if isinstance(message, kind)]
 
 
+@pytest.mark.default_cases
 @pytest.mark.parametrize("count", [3, 5])
 @pytest.mark.parametrize("lanes", [[0], [1], [0, 2], [1, 1, 1, 2], [0, 1, 2]], ids=str)
 def test_no_member_sends_a_byte_twice_however_producers_are_spread(lanes, count):
