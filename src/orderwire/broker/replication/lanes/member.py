@@ -77,10 +77,9 @@ class LaneMember:
             return []
         if not self._replica.in_sync:
             return self.fetch(broker, now)
-        if self._replica.high_watermark < self._store.last.end_offset:
-            # The leader's last commit was dropped if it arrived before this replica had opened.
-            return [Tell(broker, LaneResend(self._store.copy(broker).end))]
-        return []
+        # The leader's last commit was dropped if it arrived before this replica had opened, and an
+        # idle leader sends no other. It repeats the commit in response to this request.
+        return [Tell(broker, LaneResend(self._store.copy(broker).end))]
 
     def disconnected(self, broker: BrokerId) -> None:
         """Abandon a fetch from a peer that has disconnected."""
@@ -188,13 +187,15 @@ class LaneMember:
         return effects + replica.push(now)
 
     def commit(self, source: BrokerId, message: LaneCommit, now: Instant) -> Effects:
-        """Apply the leader's commit, as far as the local log reaches. [S004:R6]"""
+        """Apply the leader's commit, and fetch any committed records that are missing. [S004:R6]"""
         effects = self._follow(source, message.epoch, now)
         if effects is None:
             return [Tell(source, LaneFenced(self._replica.known_epoch))]
         effects += self._adopt_watermarks(message.committed, message.log_start, now)
         if self._store.last.stamp >= (message.epoch, message.round):
             effects += self._replica.committed((message.epoch, message.round), message.committed)
+        elif self._replica.in_sync and self._store.last.end_offset < message.committed:
+            effects += self._fetch_once(source, now)  # The leader then removes it from the ISR.
         return effects
 
     def _adopt_watermarks(self, committed: int, log_start: int, now: Instant) -> Effects:

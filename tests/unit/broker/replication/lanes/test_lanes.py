@@ -1,6 +1,9 @@
 """Rules of replicas with lanes, one at a time.  [S004:4.3]"""
 
+from copy import deepcopy
+
 import pytest
+from broker_harness.counting_storage import CountingStorage
 from broker_harness.replication_lanes import Side, batch
 from crc32c import crc32c
 
@@ -667,6 +670,31 @@ def test_a_member_that_reopens_learns_of_a_commit_that_was_sent_before_it_opened
     side._do(2, replica.connected(side.ids[0], side.now))  # a broker tells it the view first
     side.settle()
     assert replica.high_watermark == 1
+
+
+@pytest.mark.parametrize("files", ["none", "an old copy"])
+def test_a_member_that_reopens_without_committed_records_copies_them_from_an_idle_leader(
+    side: Side, files: str
+) -> None:
+    side.produce(0, batch("a"))
+    side.settle()
+    side.replicas[2].close()
+    side.crash(2, session=False)
+    replacement = deepcopy(side.storage[2]) if files == "an old copy" else CountingStorage()
+    side.start(2)
+    side.produce(0, batch("b"))
+    assert committed_texts(side) == ["a", "b"]
+
+    side.crash(2, session=False)
+    side.storage[2] = replacement
+    replica = side.start(2)
+    side.links[0, 2].clear()  # The leader's cut and commit arrive before the replica is open.
+    side._do(2, replica.connected(side.ids[0], side.now))
+
+    assert committed_texts(side) == ["a", "b"]
+    side.settle(3 * NS_PER_S)
+    assert replica.isr == (0, 1, 2)
+    assert not replica.is_blank
 
 
 def test_an_idle_leader_can_find_a_member_whose_disk_hangs(side: Side) -> None:
