@@ -436,6 +436,33 @@ def test_tracing_leaves_one_complete_file_a_member(tmp_path: Path) -> None:
     assert report.verdict is Verdict.VALID
 
 
+@pytest.mark.parametrize("opened", ["before the peers meet", "afterwards"])
+def test_a_trace_has_its_start_before_a_peer_gets_a_message(opened: str) -> None:
+    """Otherwise the audit attributes a killed member's messages to its previous incarnation."""
+
+    async def test() -> None:
+        sink = MemorySink()
+        trace = Trace(run="r1", sink=sink, flush_interval_ms=3_600_000)
+        members = free_members("ana", "ben")
+        topic = Topic("t", order=ORDERED)
+        async with Participant("ana", members=members, trace=trace) as ana:
+            if opened == "before the peers meet":
+                ana.writer(topic)
+            async with Participant("ben", members=members) as ben:
+                other = Topic("other", order=CONTROL)
+                ben.reader(other)
+                await ana.writer(other).wait_matched(1, timeout_s=30)
+                writer, reader = ana.writer(topic), ben.reader(topic)
+                await writer.wait_matched(1, timeout_s=30)
+                writer.write(b"x")
+                await reader.read(timeout_s=30)
+
+                written = [(each.run_id, each.kind) for each in events_from_table(sink.table())]
+                assert ("r1/ordered", EventKind.START) in written
+
+    run(test)
+
+
 def test_a_lost_trace_is_reported(tmp_path: Path) -> None:
     class Full(MemorySink):
         def write(self, batch: Any) -> None:

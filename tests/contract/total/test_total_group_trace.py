@@ -99,6 +99,19 @@ async def test_a_member_that_leaves_early_has_a_trace_without_an_end_event() -> 
     assert (report.verdict, violations.num_rows) == (Verdict.UNKNOWN, 0)
 
 
+@in_a_loop
+async def test_a_trace_has_its_start_before_the_member_can_send() -> None:
+    """Otherwise the audit attributes a killed member's messages to its previous incarnation."""
+    channel = await ChannelRelay.open(("127.0.0.1", 0))
+    sink = MemorySink()
+    trace = Trace(run=RUN, sink=sink, flush_interval_ms=3_600_000)
+    groups = await _joined(channel, 2, TotalGroupSettings(), trace)
+    written = events_from_table(sink.table())
+    await asyncio.gather(*(group.close() for group in groups))
+    await channel.close()
+    assert [each.process for each in written if each.kind is EventKind.START] == [0, 1]
+
+
 class _Full(MemorySink):
     def write(self, batch: pa.RecordBatch) -> None:
         raise OSError("no space left on device")

@@ -91,7 +91,8 @@ class GroupTracing:
         self.trace = TotalTrace(Tracer(trace.run, me, self._sink, settings, now), now, hung_ns)
         if members is not None:
             self.trace.installed(0, (1 << members) - 1, now)
-        self._timer = self._armed()
+        # Without START, an audit would attribute this member's messages to the id's previous owner.
+        self._flush()
 
     def finish(self, *, whole: bool) -> None:
         """Stop recording. `whole`: the member was idle, so its trace is complete."""
@@ -102,9 +103,6 @@ class GroupTracing:
         """Finish writing. Raises TraceError if the trace is incomplete."""
         await asyncio.to_thread(self._sink.close)
 
-    def _armed(self) -> asyncio.TimerHandle:
-        return asyncio.get_running_loop().call_later(self._flush_s, self._flush)
-
     def _flush(self) -> None:
         self.trace.flush(self._clock.now())
-        self._timer = self._armed()
+        self._timer = asyncio.get_running_loop().call_later(self._flush_s, self._flush)
