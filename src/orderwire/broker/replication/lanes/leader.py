@@ -354,15 +354,20 @@ class LaneLeader:
         )
 
     def _admit(self, now: Instant) -> Effects:
-        """Add the joining learners that have every committed cut to the ISR. [S004:R8]"""
+        """Add the joining learners that have every committed cut to the ISR. [S004:R8]
+
+        They also need a round that is complete but uncommitted because the ISR is too small: their
+        admission commits it without waiting for another Done.
+        """
         if not self._joining or self._replica.leadership.changing or not self.recovered:
             return []
         view = self._replica.view
         assert view is not None
+        needed = self.round if self._complete else self.committed_round
         ready = {
             each
             for each in self._joining
-            if each in view.replicas and self.done.get(each, 0) >= self.committed_round
+            if each in view.replicas and self.done.get(each, 0) >= needed
         }
         if not ready:
             return []

@@ -165,6 +165,31 @@ def test_with_too_few_in_sync_acks_all_is_refused_and_nothing_is_committed() -> 
     assert side.texts(0) == ["one", "two"]
 
 
+def test_a_learner_that_lacks_the_last_cut_does_not_let_the_leader_commit_it() -> None:
+    side = Side(2, round_timeout_ns=100 * NS_PER_MS)
+    side.settle()
+    side.crash(1)
+    side.produce(0, batch("first"), acks=1)
+    side.settle(NS_PER_S)
+    assert side.znodes.isr == (0,)
+    side.unsynced = {1}
+    side.start(1)
+    side.settle()  # The learner has copied "first", and its Done waits for the disk.
+    side.held = {(0, 1)}
+    side.produce(0, batch("second"), acks=1)
+    side.settle()
+
+    side.unsynced = set()
+    side.settle()
+    assert side.replicas[1].log.end_offset == 1
+    assert side.replicas[0].high_watermark <= 1
+
+    side.held.clear()
+    side.settle(NS_PER_S)
+    assert side.znodes.isr == (0, 1)
+    assert committed_texts(side) == ["first", "second"]
+
+
 def test_a_slow_member_leaves_the_isr_and_rejoins() -> None:
     side = Side(round_timeout_ns=100 * NS_PER_MS)
     side.settle()
