@@ -146,8 +146,7 @@ class CompileHook(BuildHookInterface):
         except OSError as error:
             self.app.display_warning(f"Orderwire will run interpreted, which is slower: {error}")
             return
-        # Also for an editable wheel, so that an installer does not reuse it for another Python.
-        build_data.update(pure_python=False, infer_tag=True)
         if version != "editable":
+            build_data.update(pure_python=False, infer_tag=True)
             for path in built:
                 build_data["force_include"][str(path)] = path.relative_to(SOURCES).as_posix()

@@ -105,7 +105,7 @@ def test_the_published_protocol_never_converges() -> None:
         (("detect",), range(3), 3),
         (("ae", "pull"), range(4), 3),
         (("ae", "pull", "server_sync"), range(3), 3),
-        (("versions",), range(8), 1),
+        (("versions",), range(32), 1),  # about one run in thirty fails
         (("server_sync", "probe"), range(12), 1),
     ],
     ids=lambda each: "+".join(each) if isinstance(each, tuple) else None,

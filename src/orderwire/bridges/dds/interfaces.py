@@ -9,6 +9,7 @@ import fcntl
 import socket
 import struct
 import sys
+from contextlib import suppress
 from typing import NamedTuple
 
 _GET_FLAGS = 0x8913
@@ -58,14 +59,11 @@ class Interfaces:
 
 def _present() -> list[Interface]:
     """Return the usable interfaces, best first, or none if the system does not list them."""
-    if sys.platform != "linux":
-        return []
-    try:
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+    if sys.platform == "linux":
+        with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
             found = [_describe(probe, number, name) for number, name in socket.if_nameindex()]
-    except OSError:
-        return []
-    return sorted(filter(None, found))
+            return sorted(filter(None, found))
+    return []
 
 
 def _describe(probe: socket.socket, number: int, name: str) -> Interface | None:

@@ -11,8 +11,10 @@ counts only as far as one of these shows that the time has passed:
 The rest is a *jump*. The rows from before a jump expire only as further time passes.
 """
 
+import sys
 import time
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
@@ -43,11 +45,11 @@ class Uptime(NamedTuple):
 
 def host_uptime() -> Uptime | None:
     """Return the host's uptime; None if the system does not identify its boots. Only Linux does."""
-    try:
-        boot_id = _BOOT_ID.read_text(encoding="ascii").strip()
-    except OSError:
-        return None
-    return Uptime(boot_id, time.clock_gettime_ns(time.CLOCK_BOOTTIME) // NS_PER_MS)
+    if sys.platform == "linux":
+        with suppress(OSError):
+            boot_id = _BOOT_ID.read_text(encoding="ascii").strip()
+            return Uptime(boot_id, time.clock_gettime_ns(time.CLOCK_BOOTTIME) // NS_PER_MS)
+    return None
 
 
 class Clock:
