@@ -141,12 +141,12 @@ class Clocks:
         before = self._sync.peer_clock(peer, *self._read())
         self._apply(self._sync.receive(peer, reading, *self._read()))
         self._endpoint.link(peer).clock_offset_ns = self._sync.local_offset_ns(peer)
-        self.has_synced = True
         if peer not in self._peers:
             self._peers[peer] = _Reported(trusted=reading.trusted)
             for user in self._users:
                 user.peer_changed(peer, reachable=True)
             self._arm()
+        self.has_synced = True
         if not reading.replies:
             self._settle()
         self._report(peer, before)

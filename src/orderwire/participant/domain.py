@@ -289,18 +289,6 @@ class Domain(TopicDomain):
         if self._lone_sender is not None:
             self._lone_sender.trace = self._account
         self._traced_at = max(self._traced_at, self.clock.now())
-        self._flush_trace_start()
-
-    def _flush_trace_start(self) -> None:
-        """Write START as soon as its time is final, which is before any peer can get a message.
-
-        Without it, an audit would attribute this member's messages to the id's previous owner.
-        """
-        if self._tracer is not None and self._clocks.has_synced:
-            try:
-                self._tracer.flush()
-            except (TraceError, OSError) as error:
-                _LOG.error("%s", error)
 
     @property
     def has_timestamps(self) -> bool:
@@ -322,8 +310,16 @@ class Domain(TopicDomain):
             self._tracer = self._start_trace(self._opened_at)
 
     def peer_changed(self, peer: ProcessId, reachable: bool) -> None:
-        """Notify a core that recovers from outages. The first peer also fixes the trace's start."""
-        self._flush_trace_start()
+        """Notify a core that recovers from outages, and flush the trace for a new peer.
+
+        The time of START is final by then. Without that event, an audit would attribute this
+        member's messages to the id's previous owner.
+        """
+        if reachable and self._tracer is not None:
+            try:
+                self._tracer.flush()
+            except (TraceError, OSError) as error:
+                _LOG.error("%s", error)
         if self._recovers and not self.channel.awaits(peer):
             self._bursts.seal()
             self._host.submit(Reachable(peer, reachable), begun=True)
