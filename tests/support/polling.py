@@ -1,10 +1,11 @@
-"""Waits for a condition that has no event to wait on.
+"""The deadline that all waits share, and waits for a condition that has no event to wait on.
 
-    until = Poller(seconds=20).until                      # await until(lambda: reader.matched)
-    until = Poller(seconds=60, interval_s=0.1).blocking   # until(path.exists, "no output file")
+    process.wait(DEADLINE_S)
+    until = Poller().until                    # await until(lambda: reader.matched)
+    until = Poller(interval_s=0.1).blocking   # until(path.exists, "no output file")
 
-Each harness chooses its deadline. Some tests show that a longer timeout of the product is not
-needed, so raising a deadline can weaken them.
+To show that a timeout of the product is not needed, set it to `NEVER_S`. Only a wait in virtual
+time, or in a test that runs alone, may have a deadline of its own.
 """
 
 import asyncio
@@ -12,12 +13,17 @@ import inspect
 import time
 from dataclasses import dataclass
 
+DEADLINE_S = 300
+"""How long any wait may take. It ends a test that hangs, and says nothing about speed."""
+NEVER_S = 3_600
+"""A timeout that no test waits for."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class Poller:
     """Both forms return the condition's first true value, or raise AssertionError."""
 
-    seconds: float
+    seconds: float = DEADLINE_S
     interval_s: float = 0.01
     interval_max_s: float = 0.0
     """The interval doubles up to this, which shortens long waits in virtual time."""
