@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 import pytest
 from discovered import domain, in_a_loop, until
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import Fifo, LocalProtocolError, Overflow, Participant, Topic
 from orderwire.aio.net.clock import GroupClock
@@ -27,7 +28,7 @@ async def connected(**options):
         Participant("ben", members=members) as ben,
     ):
         writer, reader = ana.writer(NEWS), ben.reader(NEWS, **options)
-        await writer.wait_matched(timeout_s=60)
+        await writer.wait_matched(timeout_s=DEADLINE_S)
         yield ana, writer, reader
 
 
@@ -51,14 +52,14 @@ async def test_calls_from_another_thread_are_refused():
         with pytest.raises(LocalProtocolError, match="deadlock"):
             writer.write_threadsafe(b"no")
         await asyncio.to_thread(writer.write_threadsafe, b"yes")
-        assert (await reader.read(60)).data == b"yes"
+        assert (await reader.read(DEADLINE_S)).data == b"yes"
 
 
 @in_a_loop
 async def test_write_many_takes_an_iterator():
     async with connected() as (_, writer, reader):
         assert writer.write_many(map(str.encode, "abc"))
-        assert [(await reader.read(60)).data for _ in "abc"] == [b"a", b"b", b"c"]
+        assert [(await reader.read(DEADLINE_S)).data for _ in "abc"] == [b"a", b"b", b"c"]
 
 
 @pytest.mark.default_cases
@@ -106,9 +107,9 @@ async def test_a_closed_reader_is_freed_and_its_queue_reported():
     async with Participant("ana", members=ALONE, on_drop=drops.append) as ana:
         reader = ana.reader(NEWS)
         ana.writer(NEWS).write_many([b"1", b"2"])
-        await reader.read(60)
+        await reader.read(DEADLINE_S)
         reader.close()
-        await ana.drain(60)
+        await ana.drain(DEADLINE_S)
         reference = weakref.ref(reader)
         del reader
         gc.collect()
@@ -124,7 +125,7 @@ async def test_expired_samples_are_freed_without_being_read():
     resume = threading.Event()
     async with Participant("ana", members=ALONE, clock=clock) as ana:
         idle = ana.reader(topic)
-        blocked = ana.reader(topic, callback=lambda _: resume.wait(60), in_thread=True)
+        blocked = ana.reader(topic, callback=lambda _: resume.wait(DEADLINE_S), in_thread=True)
         ana.writer(topic).write_many([b"1", b"2", b"3"])
         await until(lambda: blocked.counters.handed_over == 1)
         now *= 2
@@ -154,8 +155,8 @@ async def test_a_reader_acknowledges_before_it_leaves_the_discovery_domain():
         writer = ana.writer(NEWS)
         async with Participant("ben", domain="d", bootstrap=at) as ben:
             reader = ben.reader(NEWS)
-            await writer.wait_matched(timeout_s=60)
+            await writer.wait_matched(timeout_s=DEADLINE_S)
             writer.write(b"last")
-            await reader.read(60)
-        await writer.flush(60)
+            await reader.read(DEADLINE_S)
+        await writer.flush(DEADLINE_S)
     assert ana.counters.unconfirmed == 0

@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import click
 import pytest
 from click.testing import CliRunner
+from polling import DEADLINE_S
 
 from orderwire import Fifo, Topic, TransientLocal
 from orderwire.aio.launch.broker import BrokerProcess
@@ -63,7 +64,7 @@ def test_record_and_replay_take_mqtt_filters(plant, tmp_path, suffix):
 
 def test_participant_takes_mqtt_filters():
     def publish():
-        writer.wait_matched(1, 60)
+        writer.wait_matched(1, DEADLINE_S)
         writer.write(b"hot")
 
     with Participant("oven") as oven, ThreadPoolExecutor() as pool:

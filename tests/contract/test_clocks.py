@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 from loopback import free_members
-from polling import Poller
+from polling import DEADLINE_S, Poller
 from simulated_network import Link, simulate
 
 from orderwire import DeltaCausal, Fifo, Participant, Published, Topic, Trace, Unordered
@@ -31,10 +31,10 @@ def skewed(offset_ns):
 
 
 def run(test):
-    asyncio.run(asyncio.wait_for(test(), 40))
+    asyncio.run(asyncio.wait_for(test(), DEADLINE_S))
 
 
-until = Poller(seconds=300).until
+until = Poller().until
 
 
 class Member:
@@ -52,7 +52,7 @@ class Member:
             for data in (b"1", b"2", b"3"):
                 writer.write(data)
             for other in others:
-                samples = [await other.readers[at].read(timeout_s=15) for _ in range(3)]
+                samples = [await other.readers[at].read(timeout_s=DEADLINE_S) for _ in range(3)]
                 assert [sample.data for sample in samples] == [b"1", b"2", b"3"]
                 assert all(0 <= sample.delay_ms < 15_000 for sample in samples)
 
@@ -190,7 +190,7 @@ def test_lost_messages_are_retransmitted_between_offset_clocks():
             await writer.wait_matched()
             while ana.counters.retransmitted < 3:
                 written = writer.write(b"m")
-                assert (await reader.read(timeout_s=15)).number == written.number
+                assert (await reader.read(timeout_s=DEADLINE_S)).number == written.number
 
     run(test)
 

@@ -8,13 +8,13 @@ import threading
 import pytest
 from discovered import in_a_loop
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import BufferFullError, ClosedError, Fifo, Participant, Topic, TransientLocal, sync
 
 pytestmark = pytest.mark.network
 
 NEWS = Topic("news", Fifo())
-WAIT_S = 30
 
 
 @pytest.fixture
@@ -28,9 +28,9 @@ def fill(members):
     stuck, resume = threading.Event(), threading.Event()
 
     async def fill(writer):
-        await writer.wait_matched(timeout_s=WAIT_S)
+        await writer.wait_matched(timeout_s=DEADLINE_S)
         writer.write(b"")
-        assert await asyncio.to_thread(stuck.wait, WAIT_S)
+        assert await asyncio.to_thread(stuck.wait, DEADLINE_S)
         with contextlib.suppress(BufferFullError):
             while True:
                 writer.write(bytes(32 << 20))  # far more than the sockets can still take
@@ -47,7 +47,7 @@ async def outcomes(waits, close):
     await asyncio.sleep(0.01)
     assert [name for name, task in tasks.items() if task.done()] == []
     await close()
-    await asyncio.wait(tasks.values(), timeout=WAIT_S)
+    await asyncio.wait(tasks.values(), timeout=DEADLINE_S)
     assert [name for name, task in tasks.items() if not task.done() or task.cancelling()] == []
     return {name: type(task.exception()) for name, task in tasks.items()}
 
@@ -95,7 +95,7 @@ async def test_closing_an_endpoint_ends_only_its_own_waits(members, fill):
         }
         assert await outcomes(waits, close) == dict.fromkeys(waits, ClosedError)
         with pytest.raises(ClosedError):
-            await reader.wait_matched(timeout_s=WAIT_S)
+            await reader.wait_matched(timeout_s=DEADLINE_S)
         assert [each.cancel() for each in others] == [True, True]
         await ana.close(linger_s=0)
         assert [each.cancelled() for each in others] == [True, True]
@@ -118,7 +118,7 @@ def test_a_blocking_write_keeps_no_view_of_its_buffer(no_collector, many):
     ):
         ben.reader(NEWS, callback=lambda _: None)
         writer = ana.writer(NEWS)
-        writer.wait_matched(timeout_s=WAIT_S)
+        writer.wait_matched(timeout_s=DEADLINE_S)
         waits, drain = [], writer._inner.drain
         writer._inner.drain = lambda: waits.append(None) or drain()
         while len(waits) < 3:

@@ -6,12 +6,12 @@ import sys
 
 import pytest
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import Fifo, Topic
 from orderwire.sync import Participant
 
 pytestmark = pytest.mark.network
-WAIT_S = 60
 PRELUDE = """
 import asyncio, multiprocessing, os, socket, sys, threading, time
 import orderwire as ow
@@ -25,7 +25,7 @@ def command(code):
 
 
 def python(code):
-    done = subprocess.run(command(code), capture_output=True, text=True, timeout=WAIT_S)
+    done = subprocess.run(command(code), capture_output=True, text=True, timeout=DEADLINE_S)
     assert done.returncode == 0, done.stderr
     assert "Traceback" not in done.stderr
     return done
@@ -69,7 +69,7 @@ def work():
 
 multiprocessing.get_context("fork").Process(target=work).start()
 """)
-        assert len(reader.take(WAIT_S).data) == 8 << 20
+        assert len(reader.take(DEADLINE_S).data) == 8 << 20
 
 
 def test_a_participant_whose_loop_has_ended_reports_the_possible_loss():
@@ -111,7 +111,7 @@ with ow.sync.Participant("ana", members=ALONE) as ana:
         try:
             assert program.stdout.readline() == "stuck\n"
             program.send_signal(signal.SIGINT)
-            assert "KeyboardInterrupt" in program.communicate(timeout=WAIT_S)[1]
+            assert "KeyboardInterrupt" in program.communicate(timeout=DEADLINE_S)[1]
         finally:
             program.kill()
 

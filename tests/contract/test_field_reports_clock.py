@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from field import Field, field, start
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import DeltaCausal, Fifo, Order, Unordered
 
@@ -77,7 +78,7 @@ def test_5019_a_wall_clock_that_is_set_loses_and_delays_nothing(tmp_path: Path) 
             count = len(settings) * COUNT
             await assert_all_received(members, {("ana", "ben"): count, ("ben", "ana"): count})
 
-    asyncio.run(asyncio.wait_for(test(), 100))
+    asyncio.run(asyncio.wait_for(test(), DEADLINE_S))
 
 
 @pytest.mark.ci_cases
@@ -99,4 +100,4 @@ def test_5019_a_member_that_starts_after_the_clock_was_set_has_no_offset(
             await converse(members, {})
             await assert_all_received(members, {("ana", "ben"): COUNT, ("ben", "ana"): COUNT})
 
-    asyncio.run(asyncio.wait_for(test(), 100))
+    asyncio.run(asyncio.wait_for(test(), DEADLINE_S))

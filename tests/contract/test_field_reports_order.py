@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import (
     DeltaCausal,
@@ -52,7 +53,7 @@ async def group(*names: str, **settings: Any) -> AsyncIterator[list[Participant]
 
 
 def run(test: Callable[[], Awaitable[None]]) -> None:
-    asyncio.run(asyncio.wait_for(test(), 100))
+    asyncio.run(asyncio.wait_for(test(), DEADLINE_S))
 
 
 def every_order(lifetime_ms: float | None) -> list[Order]:
@@ -105,18 +106,18 @@ async def three_messages(
 
             ben.reader(Topic("t", order), callback=record)
         for writer in writers:
-            await writer.wait_matched(1, timeout_s=20)
+            await writer.wait_matched(1, timeout_s=DEADLINE_S)
         for text, pause_s in ((b"<1>", 0.01), (b"<2>", 0.3), (b"<3>", 0.0)):
             for writer in writers:
                 writer.write(text)
             await asyncio.sleep(pause_s)
-        await ana.flush(timeout_s=20)
+        await ana.flush(timeout_s=DEADLINE_S)
         if network.comes_after_ns is not None:
             await asyncio.sleep(LIFETIME_MS / 1e3)
-        async with asyncio.timeout(20):  # some algorithms hold every message for a while
+        async with asyncio.timeout(DEADLINE_S):  # some algorithms hold every message for a while
             while network.comes_after_ns is None and min(map(len, heard.values())) < 3:
                 await asyncio.sleep(0.01)
-        await ben.drain(timeout_s=20)
+        await ben.drain(timeout_s=DEADLINE_S)
         counted = {order.label: ben.counters_of(order) for order in orders}
     assert len(network.lost) >= len(orders), "message 2 was not lost in every order"
     return heard, counted
@@ -187,15 +188,15 @@ def test_216_a_burst_has_no_inversion_whatever_reads_it(order: Order) -> None:
 
             task = asyncio.create_task(iterate())
             writer = ana.writer(topic)
-            await writer.wait_matched(4, timeout_s=20)
+            await writer.wait_matched(4, timeout_s=DEADLINE_S)
             data = bytes(64)
             for number in range(FLOOD):
                 writer.write(data)
                 if not number % 64:
                     await writer.drain()
                     await asyncio.sleep(0)
-            await ana.drain(timeout_s=60)
-            await ben.drain(timeout_s=60)
+            await ana.drain(timeout_s=DEADLINE_S)
+            await ben.drain(timeout_s=DEADLINE_S)
             reader.close()
             await task
             for by, numbers in heard.items():
@@ -218,14 +219,14 @@ def test_696_what_is_too_large_is_refused_at_its_sender(order: Order) -> None:
         async with group("ana", "ben") as (ana, ben):
             topic = Topic("sizes", order=order)
             writer, reader = ana.writer(topic), ben.reader(topic)
-            await writer.wait_matched(1, timeout_s=20)
+            await writer.wait_matched(1, timeout_s=DEADLINE_S)
             sent = [1 << power for power in range(0, 23, 2)]  # 1 B to 4 MiB
             for size in sent:
                 writer.write(bytes(size))
             for size in (DATA_BYTES_MAX + 1, 2 * DATA_BYTES_MAX):
                 with pytest.raises(LocalProtocolError, match="too large for one message"):
                     writer.write(bytes(size))
-            got = [len((await reader.read(timeout_s=20)).data) for _ in sent]
+            got = [len((await reader.read(timeout_s=DEADLINE_S)).data) for _ in sent]
             assert sorted(got) == sent
             assert ana.counters.written == len(sent)
 
@@ -245,12 +246,12 @@ def test_1734_large_and_small_and_the_end_keep_their_order(order: Order) -> None
             reader = ben.reader(topic, callback=lambda sample: heard.append(sample.number))
             for turn in range(3):
                 writer = ana.writer(topic)
-                await writer.wait_matched(1, timeout_s=20)
+                await writer.wait_matched(1, timeout_s=DEADLINE_S)
                 for index in range(20):
                     writer.write(bytes(200_000 if index % 3 == turn else 20))
                 writer.close()  # at once: nothing is confirmed yet
-            await ana.flush(timeout_s=20)
-            await ben.drain(timeout_s=20)
+            await ana.flush(timeout_s=DEADLINE_S)
+            await ben.drain(timeout_s=DEADLINE_S)
             assert ben.counters.unclaimed == 0
             assert sorted(heard) == list(range(60))
             if order.algorithm != "unordered":
@@ -273,11 +274,11 @@ def test_373_each_sample_carries_its_sender_and_number(order: Order) -> None:
             reader = carl.reader(topic)
             writers = [ana.writer(topic), ben.writer(topic), ben.writer(topic)]
             for writer in writers:
-                await writer.wait_matched(1, timeout_s=20)
+                await writer.wait_matched(1, timeout_s=DEADLINE_S)
             for _ in range(50):
                 for writer in writers:
                     writer.write(b"")
-            samples = [await reader.read(timeout_s=20) for _ in range(150)]
+            samples = [await reader.read(timeout_s=DEADLINE_S) for _ in range(150)]
             numbers = {
                 name: [each.number for each in samples if each.source == name]
                 for name in ("ana", "ben")

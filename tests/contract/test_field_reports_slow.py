@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from field import Field, field, percentile
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import (
     DeltaCausal,
@@ -34,7 +35,7 @@ MS = 1_000_000
 
 
 def run(test: Callable[[], Awaitable[None]]) -> None:
-    asyncio.run(asyncio.wait_for(test(), 100))
+    asyncio.run(asyncio.wait_for(test(), DEADLINE_S))
 
 
 # eclipse-zenoh/zenoh 2585, zenoh-pico 1309: a slow subscriber delayed the fast ones; BLOCK dropped.
@@ -196,7 +197,7 @@ def test_372_a_reader_that_keeps_up_is_not_reported_as_slow(
                 writer.write(b"")
                 if number % 3 == 0:
                     await reader.drain()
-            await me.drain(timeout_s=20)
+            await me.drain(timeout_s=DEADLINE_S)
             assert reader.pending == 0
             assert counters_add_up(reader.counters, 0)
             assert len(heard) == reader.counters.handed_over
@@ -255,7 +256,7 @@ def test_217_every_drop_is_reported_with_its_count() -> None:
         ):
 
             def block(sample: Sample) -> None:
-                release.wait(20)
+                release.wait(DEADLINE_S)
 
             readers = {
                 "full": ben.reader("full", order=plain, queue_samples_max=3),
@@ -270,21 +271,21 @@ def test_217_every_drop_is_reported_with_its_count() -> None:
                 for name in readers
             }
             for writer in writers.values():
-                await writer.wait_matched(1, timeout_s=20)
+                await writer.wait_matched(1, timeout_s=DEADLINE_S)
             for _ in range(10):
                 writers["full"].write(b"")
             writers["old"].write(b"")
-            await ana.flush(timeout_s=20)
+            await ana.flush(timeout_s=DEADLINE_S)
             writers["lost"].write(b"<lost>")
             for data in (b"bad", b"good", b"bad"):
                 writers["bad"].write(data)
-            await ana.flush(timeout_s=20)
-            assert (await readers["bad"].read(timeout_s=20)).data == b"good"
+            await ana.flush(timeout_s=DEADLINE_S)
+            assert (await readers["bad"].read(timeout_s=DEADLINE_S)).data == b"good"
             assert readers["bad"].read_nowait() is None
             for _ in range(3):
-                await readers["full"].read(timeout_s=20)
+                await readers["full"].read(timeout_s=DEADLINE_S)
             # Nobody reads what is old: it expires, and a drain does not wait for a reader.
-            await asyncio.wait_for(readers["old"].drain(), 20)
+            await asyncio.wait_for(readers["old"].drain(), DEADLINE_S)
             network.delay_ns = 50 * MS
             writers["gone"].write(b"")
             readers["gone"].close()
@@ -293,7 +294,7 @@ def test_217_every_drop_is_reported_with_its_count() -> None:
             network.delay_ns = 0
             for _ in range(5):
                 writers["left"].write(b"")
-            await ana.flush(timeout_s=20)
+            await ana.flush(timeout_s=DEADLINE_S)
             while readers["left"].pending != 4:
                 await asyncio.sleep(0.001)
             # Ana leaves without a word from ben about the last one.

@@ -15,6 +15,7 @@ import msgspec
 import pytest
 from field import start
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import (
     Counters,
@@ -87,7 +88,7 @@ async def group(*names: str, network: Network | None = None) -> AsyncIterator[li
 
 
 def run(test: Callable[[], Awaitable[None]]) -> None:
-    asyncio.run(asyncio.wait_for(test(), 100))
+    asyncio.run(asyncio.wait_for(test(), DEADLINE_S))
 
 
 def accounted_for(counted: Counters) -> int:
@@ -130,23 +131,23 @@ class Ages:
         Every reader has handed over only what is in time, and every copy is accounted for.
         """
         fresh = 0
-        await author.flush(timeout_s=20)
-        await self.member.drain(timeout_s=20)
+        await author.flush(timeout_s=DEADLINE_S)
+        await self.member.drain(timeout_s=DEADLINE_S)
         assert self.counts() == [0] * 4
         while not all(self.counts()):  # more than once on a busy machine
             writer.write(b"fresh")
             fresh += 1
-            await author.flush(timeout_s=20)
+            await author.flush(timeout_s=DEADLINE_S)
             await asyncio.sleep(0.01)
-            await self.member.drain(timeout_s=20)
+            await self.member.drain(timeout_s=DEADLINE_S)
         counted = self.member.counters
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(DEADLINE_S):
             while accounted_for(counted) < late + fresh:
                 await asyncio.sleep(0.01)
                 counted = self.member.counters
         assert accounted_for(counted) == late + fresh
         assert counted.late + counted.lost > 0
-        await self.member.drain(timeout_s=20)
+        await self.member.drain(timeout_s=DEADLINE_S)
         for reader, given in zip(self.readers, self.counts(), strict=True):
             assert given <= fresh
             assert reader.counters.handed_over == given
@@ -169,7 +170,7 @@ async def ana_to_ben(
         topic = Topic("t", order)
         heard = heard_by(ben, topic)
         writer = ana.writer(topic)
-        await writer.wait_matched(4, timeout_s=20)
+        await writer.wait_matched(4, timeout_s=DEADLINE_S)
         yield ana, writer, heard
 
 
@@ -232,8 +233,8 @@ def test_late_in_a_readers_queue(order: Order) -> None:
         async with ana_to_ben(order, heard_by=SlowOnes) as (ana, writer, heard):
             for _ in range(10):
                 writer.write(b"at once")
-            await ana.flush(timeout_s=20)
-            await heard.member.drain(timeout_s=20)
+            await ana.flush(timeout_s=DEADLINE_S)
+            await heard.member.drain(timeout_s=DEADLINE_S)
             delivered = heard.member.counters.delivered
             for reader, ages in zip(heard.readers, heard.ages.values(), strict=True):
                 counted = reader.counters
@@ -285,7 +286,7 @@ def test_late_in_a_process_that_was_stopped_and_between_the_pieces_of_large_mess
                     await ben.do("read", order, topic=name, by=way)
                     writers[name] = ana.writer(Topic(name, order))
             for writer in writers.values():
-                await writer.wait_matched(1, timeout_s=20)
+                await writer.wait_matched(1, timeout_s=DEADLINE_S)
 
             async def write_all(size: int) -> None:
                 for writer in writers.values():
@@ -298,9 +299,11 @@ def test_late_in_a_process_that_was_stopped_and_between_the_pieces_of_large_mess
                 await write_all(size)
             await asyncio.sleep(LATE_S)
             ben.process.send_signal(signal.SIGCONT)
-            await ana.flush(timeout_s=30)
+            await ana.flush(timeout_s=DEADLINE_S)
             outcomes, accounted = ("delivered", "late", "lost", "refused"), 0
-            async with asyncio.timeout(30):  # expired messages are reported by a later heartbeat
+            async with asyncio.timeout(
+                DEADLINE_S
+            ):  # expired messages are reported by a later heartbeat
                 while accounted < ana.counters.copies:
                     await ben.do("drain")
                     told = await ben.tell()
@@ -314,7 +317,7 @@ def test_late_in_a_process_that_was_stopped_and_between_the_pieces_of_large_mess
             assert counted["lost"] + counted["late"] > 0
             for _ in range(20):  # what is written now comes in time, but for a busy machine
                 await write_all(100)
-                await ana.flush(timeout_s=30)
+                await ana.flush(timeout_s=DEADLINE_S)
                 told = await ben.tell()
                 if all(len(heard) > seen[name] for name, heard in told.heard.items()):
                     break

@@ -14,6 +14,7 @@ import pyarrow as pa
 import pytest
 from click.testing import CliRunner
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import (
     DeltaCausal,
@@ -44,7 +45,7 @@ SLOW = Impairment(seed=3, delay_ms=5, jitter_mean_ms=20, loss_ratio=0.05)
 
 
 def run(test: Callable[[], Awaitable[None]]) -> None:
-    asyncio.run(asyncio.wait_for(test(), 100))
+    asyncio.run(asyncio.wait_for(test(), DEADLINE_S))
 
 
 @pytest.mark.extended
@@ -73,15 +74,15 @@ def test_no_message_is_delivered_after_its_own_deadline_and_the_audit_agrees(
                 each.reader(TOPIC, callback=on_sample, own=False)
             writers = [each.writer(TOPIC) for each in people]
             for writer in writers:
-                await writer.wait_matched(2, timeout_s=30)
+                await writer.wait_matched(2, timeout_s=DEADLINE_S)
             for number in range(150):
                 for writer in writers:
                     writer.write(b"%d" % number, lifetime_ms=SHORT_MS if number % 2 else None)
                 await asyncio.sleep(0.004)
             for each in people:
-                await each.flush(timeout_s=20)
+                await each.flush(timeout_s=DEADLINE_S)
             for each in people:
-                await each.drain(timeout_s=20)
+                await each.drain(timeout_s=DEADLINE_S)
             assert sum(each.counters.late for each in people) > 0
 
     run(test)
@@ -108,18 +109,18 @@ def test_a_queued_sample_is_not_delivered_after_its_own_deadline() -> None:
     async def test() -> None:
         async with Participant("me", members={"me": "127.0.0.1:0"}) as me:
             reader, writer = me.reader(TOPIC), me.writer(TOPIC)
-            await writer.wait_matched(1, timeout_s=30)
+            await writer.wait_matched(1, timeout_s=DEADLINE_S)
             writer.write(b"short", lifetime_ms=1)
             written = writer.write(b"long")
             assert written is not None
             while me._domains[ORDER.key].clock.now() <= written.stamp + ms(1):
                 await asyncio.sleep(0.001)
-            assert (await reader.read(timeout_s=30)).data == b"long"
+            assert (await reader.read(timeout_s=DEADLINE_S)).data == b"long"
             assert reader.counters.expired == 1
             many = writer.write_many([b"a", b"b"], lifetime_ms=1_999)
             assert len(many) == 1
             for data in (b"a", b"b"):
-                sample = await reader.read(timeout_s=30)
+                sample = await reader.read(timeout_s=DEADLINE_S)
                 assert (sample.data, sample.lifetime_ns) == (data, ms(1_999))
 
     run(test)
@@ -161,10 +162,10 @@ def replayed(
         [*program, "replay", str(file), "--me=ana", *members, "--speed=0", *order],
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=DEADLINE_S,
         check=True,
     )
-    out, _ = reading.communicate(timeout=60)
+    out, _ = reading.communicate(timeout=DEADLINE_S)
     return [json.loads(line) for line in out.splitlines()][:-1], writing
 
 
@@ -177,11 +178,11 @@ def test_a_recording_keeps_lifetimes_and_is_replayed_with_them(tmp_path: Path) -
         topic = Topic("t", order=order)
         async with Participant("me", members={"me": "127.0.0.1:0"}) as me:
             reader, writer = me.reader(topic), me.writer(topic)
-            await writer.wait_matched(1, timeout_s=30)
+            await writer.wait_matched(1, timeout_s=DEADLINE_S)
             with Recorder(file, order) as recorder:
                 for lifetime_ms in (None, 15_000, 19_999.999):
                     writer.write(b"x", lifetime_ms=lifetime_ms)
-                    recorder.add(await reader.read(timeout_s=30))
+                    recorder.add(await reader.read(timeout_s=DEADLINE_S))
 
     run(record)
     lives = [None, ms(15_000), ms(20_000) - 1_000]
@@ -259,7 +260,7 @@ def test_a_killed_member_loses_less_than_a_second_of_its_trace(tmp_path: Path) -
     while last - first < 2 * NS_PER_S:
         last = int(member.stdout.readline())
     os.kill(member.pid, signal.SIGKILL)
-    rest, _ = member.communicate(timeout=30)
+    rest, _ = member.communicate(timeout=DEADLINE_S)
     last = max(last, *(int(line) for line in rest.splitlines()[:-1] or [last]))
     events = events_from_table(read_trace(tmp_path))
     kept = max(event.stamp_ns for event in events)

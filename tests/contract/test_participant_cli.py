@@ -13,6 +13,7 @@ import click
 import pytest
 from click.testing import CliRunner
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import DeltaCausal, Dropped, Order
 from orderwire.cli.main import main
@@ -49,7 +50,7 @@ def start() -> Iterator[Start]:
 
 def ended(process: "subprocess.Popen[str]", stdin: str | None = None) -> list[Any]:
     """Return the JSON lines of a process that ended well."""
-    out, err = process.communicate(stdin, timeout=60)
+    out, err = process.communicate(stdin, timeout=DEADLINE_S)
     assert process.returncode == 0, err
     return [json.loads(line) for line in out.splitlines()]
 
@@ -128,7 +129,7 @@ def test_a_member_that_cannot_join_its_group_exits(start: Start) -> None:
         *("participant", "--me=ana", *member, "--order=selective-total", "--read=a"),
         *("--relay=192.0.2.1:7500",),
     )
-    _, err = alone.communicate(timeout=60)
+    _, err = alone.communicate(timeout=DEADLINE_S)
     assert alone.returncode == 2
     assert "would leave this host" in err
 
@@ -202,7 +203,7 @@ def test_a_signal_ends_it_cleanly(number: signal.Signals, start: Start) -> None:
     process.stdin.flush()
     assert process.stdout.readline().startswith("t a +")
     process.send_signal(number)
-    _, err = process.communicate(timeout=30)
+    _, err = process.communicate(timeout=DEADLINE_S)
     assert process.returncode == 0
     assert "written 1" in err
     assert "Traceback" not in err

@@ -12,6 +12,7 @@ from weakref import ref
 
 import pytest
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import (
     DeltaCausal,
@@ -57,7 +58,7 @@ async def group(*names: str, **settings: Any) -> AsyncIterator[list[Participant]
 
 
 def run(test: Callable[[], Awaitable[None]]) -> None:
-    asyncio.run(asyncio.wait_for(test(), 100))
+    asyncio.run(asyncio.wait_for(test(), DEADLINE_S))
 
 
 async def hold_conversation(
@@ -96,12 +97,12 @@ async def hold_conversation(
             participant.reader("talk/*", order=order, callback=listener(person, order), own=False)
     for person in writers:
         for writer in person:
-            await writer.wait_matched(len(people) - 1, timeout_s=20)
+            await writer.wait_matched(len(people) - 1, timeout_s=DEADLINE_S)
     for person in range(len(people)):
         publish(person, b"start")
-    await asyncio.wait_for(done.wait(), 60)
+    await asyncio.wait_for(done.wait(), DEADLINE_S)
     for participant in people:
-        await participant.flush(timeout_s=20)
+        await participant.flush(timeout_s=DEADLINE_S)
     return heard
 
 
@@ -114,7 +115,7 @@ def test_a_conversation_over_a_bad_network_keeps_its_order_and_the_control_group
             await hold_conversation(all_, [ORDERED, CONTROL], 3_000)
             counters = [person.counters_of(ORDERED) for person in all_]
             for person in all_:
-                await person.drain(timeout_s=30)
+                await person.drain(timeout_s=DEADLINE_S)
             assert all(person.control_bytes > 0 for person in all_)
         # Every copy is accounted for: delivered, late or lost.
         copies = sum(each.copies for each in counters)
@@ -138,17 +139,17 @@ def test_every_size_arrives_or_is_refused(order: Order) -> None:
         async with group("ana", "ben") as (ana, ben):
             topic = Topic("sizes", order=order)
             writer, reader = ana.writer(topic), ben.reader(topic)
-            await writer.wait_matched(timeout_s=30)
+            await writer.wait_matched(timeout_s=DEADLINE_S)
             sizes = [0, 1, 2, 1_000, 1_400, 1_473, 9_000, 60_000, 65_536, 200_000, 2_000_000]
             for size in sizes:
                 writer.write(bytes([size % 251]) * size)
             with pytest.raises(LocalProtocolError, match="too large for one message"):
                 writer.write(bytes(DATA_BYTES_MAX + 1))
-            got = [(await reader.read(timeout_s=30)).data for _ in sizes]
+            got = [(await reader.read(timeout_s=DEADLINE_S)).data for _ in sizes]
             if order is not CONTROL:
                 assert [len(data) for data in got] == sizes
             assert Counter(got) == Counter(bytes([size % 251]) * size for size in sizes)
-            await ana.drain(timeout_s=30)
+            await ana.drain(timeout_s=DEADLINE_S)
             assert (reader.pending, ana.counters.lost, ben.counters.lost) == (0, 0, 0)
 
     run(test)
@@ -162,12 +163,12 @@ def test_an_answer_on_another_topic_never_overtakes_the_question() -> None:
             ben.reader(questions, callback=lambda sample: answering.write(sample.data) and None)
             everything = carl.reader("**", order=ORDERED)
             asking = ana.writer(questions)
-            await asking.wait_matched(2, timeout_s=30)
-            await answering.wait_matched(1, timeout_s=30)
+            await asking.wait_matched(2, timeout_s=DEADLINE_S)
+            await answering.wait_matched(1, timeout_s=DEADLINE_S)
             for number in range(300):
                 asking.write(b"%d" % number)
-            await ana.flush(timeout_s=30)
-            await ben.drain(timeout_s=30)
+            await ana.flush(timeout_s=DEADLINE_S)
+            await ben.drain(timeout_s=DEADLINE_S)
             asked: set[bytes] = set()
             overtaking = answered = 0
             for _ in range(everything.pending):
@@ -194,13 +195,13 @@ def test_readers_come_and_go() -> None:
             assert ana.counters.unread == 1
             first, second = ben.reader("a/*", order=Fifo()), ben.reader("a/**", order=Fifo())
             third = carl.reader(topic)
-            await writer.wait_matched(3, timeout_s=30)
-            await first.wait_matched(1, timeout_s=30)
+            await writer.wait_matched(3, timeout_s=DEADLINE_S)
+            await first.wait_matched(1, timeout_s=DEADLINE_S)
             written = writer.write(b"to both")
             assert written is not None
             assert written.members == 2
             for reader in (first, second, third):
-                assert (await reader.read(timeout_s=30)).data == b"to both"
+                assert (await reader.read(timeout_s=DEADLINE_S)).data == b"to both"
             first.close()
             third.close()
             while writer.matched != 1:
@@ -208,7 +209,7 @@ def test_readers_come_and_go() -> None:
             written = writer.write(b"to ben")
             assert written is not None
             assert written.members == 1
-            assert (await second.read(timeout_s=30)).data == b"to ben"
+            assert (await second.read(timeout_s=DEADLINE_S)).data == b"to ben"
             writer.close()
             while second.matched:
                 await asyncio.sleep(0)
@@ -252,13 +253,17 @@ def test_a_member_leaves_and_rejoins(order: Order) -> None:
             for turn in (b"first", b"second"):
                 async with Participant("ben", members=members) as ben:
                     reader, answering = ben.reader(topic), ben.writer(back)
-                    await writer.wait_matched(1, timeout_s=30)
-                    await answering.wait_matched(1, timeout_s=30)
+                    await writer.wait_matched(1, timeout_s=DEADLINE_S)
+                    await answering.wait_matched(1, timeout_s=DEADLINE_S)
                     for number in range(3):
                         writer.write(turn + b"%d" % number)
-                        assert (await reader.read(timeout_s=30)).data == turn + b"%d" % number
+                        assert (
+                            await reader.read(timeout_s=DEADLINE_S)
+                        ).data == turn + b"%d" % number
                         answering.write(turn + b"%d" % number)
-                        assert (await answers.read(timeout_s=30)).data == turn + b"%d" % number
+                        assert (
+                            await answers.read(timeout_s=DEADLINE_S)
+                        ).data == turn + b"%d" % number
                 while writer.matched:
                     await asyncio.sleep(0)
                 assert writer.write(b"nobody is there") is None
@@ -278,25 +283,25 @@ def test_only_a_restarted_member_has_a_quiet_period() -> None:
             async with Participant("ben", members=members) as ben:
                 ben.reader("asked", order=LONG)
                 writer = ben.writer(topic)
-                await writer.wait_matched(1, timeout_s=30)  # long before Δ is over
-                await asking.wait_matched(1, timeout_s=30)
+                await writer.wait_matched(1, timeout_s=DEADLINE_S)  # long before Δ is over
+                await asking.wait_matched(1, timeout_s=DEADLINE_S)
                 writer.write(b"first life")
-                assert (await reader.read(timeout_s=30)).data == b"first life"
+                assert (await reader.read(timeout_s=DEADLINE_S)).data == b"first life"
             async with Participant("ben", members=members) as ben:
                 heard, own = ben.reader("asked", order=LONG), ben.reader(topic)
                 writer = ben.writer(topic)
-                await asking.wait_matched(1, timeout_s=30)
+                await asking.wait_matched(1, timeout_s=DEADLINE_S)
                 asking.write(b"are you back?")  # who was not restarted may write
-                assert (await heard.read(timeout_s=30)).data == b"are you back?"
+                assert (await heard.read(timeout_s=DEADLINE_S)).data == b"are you back?"
                 with pytest.raises(TimeoutError, match="may have restarted, so it delays matching"):
                     await writer.wait_matched(2, timeout_s=0.2)
                 assert writer.write(b"to myself") is not None
-                assert (await own.read(timeout_s=30)).data == b"to myself"
+                assert (await own.read(timeout_s=DEADLINE_S)).data == b"to myself"
                 unordered = ben.writer(Topic("u", order=CONTROL))
                 ana.reader("u", order=CONTROL)
-                await unordered.wait_matched(1, timeout_s=30)
+                await unordered.wait_matched(1, timeout_s=DEADLINE_S)
             async with Participant("ben", members=members, restarted=False) as ben:
-                await ben.writer(topic).wait_matched(1, timeout_s=30)
+                await ben.writer(topic).wait_matched(1, timeout_s=DEADLINE_S)
 
     run(test)
 
@@ -314,14 +319,14 @@ def test_a_member_that_has_not_met_all_others_observes_the_quiet_period() -> Non
             ) as ben:
                 started = ben._opened().started
                 writer = ben.writer(Topic("news", order=short))
-                await writer.wait_matched(1, timeout_s=30)
+                await writer.wait_matched(1, timeout_s=DEADLINE_S)
                 written = writer.write(b"carl is not there")
                 assert written is not None
                 assert written.stamp > started + short.lifetime_ns + short.epsilon_ns
                 assert reachable == [("ana", True)]
             async with Participant("ben", members=members, restarted=False) as ben:
                 writer = ben.writer(Topic("news", order=short))
-                await writer.wait_matched(1, timeout_s=30)
+                await writer.wait_matched(1, timeout_s=DEADLINE_S)
 
     run(test)
 
@@ -335,7 +340,7 @@ def test_recorded_inputs_can_be_replayed(order: Order, tmp_path: Path) -> None:
         async with group("ana", "ben", "carl", record=folder, impairment=BAD_NETWORK) as all_:
             samples = await hold_conversation(all_, [order], 200)
             for person in all_:
-                await person.drain(timeout_s=30)
+                await person.drain(timeout_s=DEADLINE_S)
             heard.extend(samples[f"ben/{order.label}"])
 
     run(test)
@@ -410,10 +415,10 @@ def test_tracing_leaves_one_complete_file_a_member(tmp_path: Path) -> None:
         async with group("ana", "ben", trace=trace) as (ana, ben):
             topic = Topic("t", order=ORDERED)
             writer, reader = ana.writer(topic), ben.reader(topic)
-            await writer.wait_matched(1, timeout_s=30)
+            await writer.wait_matched(1, timeout_s=DEADLINE_S)
             for _ in range(50):
                 writer.write(b"x" * 100)
-                await reader.read(timeout_s=30)
+                await reader.read(timeout_s=DEADLINE_S)
 
     run(test)
     table = read_trace(tmp_path / "traces")
@@ -451,11 +456,11 @@ def test_a_trace_has_its_start_before_a_peer_gets_a_message(opened: str) -> None
             async with Participant("ben", members=members) as ben:
                 other = Topic("other", order=CONTROL)
                 ben.reader(other)
-                await ana.writer(other).wait_matched(1, timeout_s=30)
+                await ana.writer(other).wait_matched(1, timeout_s=DEADLINE_S)
                 writer, reader = ana.writer(topic), ben.reader(topic)
-                await writer.wait_matched(1, timeout_s=30)
+                await writer.wait_matched(1, timeout_s=DEADLINE_S)
                 writer.write(b"x")
-                await reader.read(timeout_s=30)
+                await reader.read(timeout_s=DEADLINE_S)
 
                 written = [(each.run_id, each.kind) for each in events_from_table(sink.table())]
                 assert ("r1/ordered", EventKind.START) in written
@@ -486,16 +491,16 @@ def test_data_written_at_once_cross_a_bad_network_in_small_datagrams(order: Orde
             seen: dict[str, list[Sample]] = {person.name: [] for person in people[1:]}
             for person in people[1:]:
                 person.reader("*", order=order, callback=seen[person.name].append)
-            await writer.wait_matched(2, timeout_s=30)
+            await writer.wait_matched(2, timeout_s=DEADLINE_S)
             data = [f"{number:04}".encode() * (1 + number % 20) for number in range(2_000)]
             written = [
                 each for at in range(0, 2_000, 200) for each in writer.write_many(data[at:][:200])
             ]
             assert 10 <= len(written) < 200
             assert len({each.number for each in written}) == len(written)
-            await people[0].flush(timeout_s=20)
+            await people[0].flush(timeout_s=DEADLINE_S)
             for person in people[1:]:
-                await person.drain(timeout_s=20)
+                await person.drain(timeout_s=DEADLINE_S)
                 samples = seen[person.name]
                 if order is CONTROL:
                     samples = sorted(samples, key=lambda sample: (sample.number, sample.place))

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from broker_harness.cluster_client import Acked, read_all
 from certificates import Authority
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.net.datagram import datagram_bytes, open_socket
@@ -52,7 +53,9 @@ REFUSAL = "Orderwire does not support Windows; run it under WSL 2 or in a Linux 
 
 
 def python(*arguments: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([sys.executable, *arguments], capture_output=True, text=True, timeout=120)
+    return subprocess.run(
+        [sys.executable, *arguments], capture_output=True, text=True, timeout=DEADLINE_S
+    )
 
 
 @pytest.fixture

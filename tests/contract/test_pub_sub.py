@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
+from polling import DEADLINE_S
 
 from orderwire import (
     DeltaCausal,
@@ -71,7 +72,7 @@ def test_pub_reaches_readers_of_different_orders(start):
         readers = ana.reader("t", order=CAUSAL), ben.reader("*", order=Unordered())
         sub = start("sub", "t", "--raw")
         assert start("pub", "t", b"\xff\n", "--wait-readers=3", "--timeout=60").wait() == 0
-        assert [reader.take(30).data for reader in readers] == [b"\xff\n"] * 2
+        assert [reader.take(DEADLINE_S).data for reader in readers] == [b"\xff\n"] * 2
     sub.terminate()
     assert sub.stdout.read() == b"\xff\n\n"
 
@@ -84,7 +85,7 @@ def test_pub_takes_the_names_of_ros_2_and_mqtt(given, name):
         reader = ana.reader(name, order=Fifo())
         result = CliRunner().invoke(main, ["pub", given, "hi", "--timeout=60"])
         assert result.exit_code == 0, result.stderr
-        assert reader.take(30).data == b"hi"
+        assert reader.take(DEADLINE_S).data == b"hi"
 
 
 @pytest.mark.parametrize("command", ["pub", "sub"])
@@ -121,7 +122,7 @@ def test_record_and_replay_keep_each_order_key_and_header(start, tmp_path):
         assert record.wait() == 0
         readers = [ana.reader(topic) for topic in topics]
         assert start("replay", file).wait() == 0
-        for sample in (reader.take(30) for reader in readers):
+        for sample in (reader.take(DEADLINE_S) for reader in readers):
             assert (sample.data, sample.key, sample.headers) == (b"x", b"k", {"h": b"\xff"})
 
 

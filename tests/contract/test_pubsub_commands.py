@@ -9,6 +9,7 @@ from contextlib import ExitStack
 import pytest
 from click.testing import CliRunner
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import Fifo, Sample, Topic, Unordered
 from orderwire.cli.main import main
@@ -124,7 +125,7 @@ def test_replay_with_a_topic_that_has_no_reader(ana, start, tmp_path):
             recorder.add(Sample(topic, b"data", "ben", 0, 1, 1, 1))
     reader = ana.reader("a/*", order=Fifo())
     assert start("replay", file, "--topic=a/*").wait() == 0
-    assert reader.take(60).topic == "a/x"
+    assert reader.take(DEADLINE_S).topic == "a/x"
     waiting = start("replay", file)
     assert any(b"waiting for readers of b/x" in line for line in waiting.stderr)
     waiting.terminate()

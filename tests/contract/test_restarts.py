@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import (
     DeltaCausal,
@@ -148,7 +149,7 @@ def test_a_killed_member_rejoins_safely(order: Order) -> None:
                     ana.write(b"ana")
                     await asyncio.sleep(0.002)
 
-            await ana.writer.wait_matched(1, timeout_s=30)
+            await ana.writer.wait_matched(1, timeout_s=DEADLINE_S)
             talking = asyncio.create_task(keep_writing())
             async with child(**settings, writes=100_000) as first:
                 while first.written < 150:
@@ -160,7 +161,7 @@ def test_a_killed_member_rejoins_safely(order: Order) -> None:
                     await second.read("done")
                     talking.cancel()
                     for survivor in (ana, carl):
-                        await survivor.participant.drain(timeout_s=20)
+                        await survivor.participant.drain(timeout_s=DEADLINE_S)
                     counters = await second.counters()
                     assert second.written == 150
 
@@ -195,7 +196,7 @@ def test_a_killed_member_rejoins_safely(order: Order) -> None:
             else:
                 answered = max(answered, what)
 
-    asyncio.run(asyncio.wait_for(test(), 100))
+    asyncio.run(asyncio.wait_for(test(), DEADLINE_S))
 
 
 def test_a_stopped_member_blocks_no_other_and_learns_its_losses() -> None:
@@ -217,7 +218,7 @@ def test_a_stopped_member_blocks_no_other_and_learns_its_losses() -> None:
             child(**settings) as ben,
         ):
             await ben.read("done")
-            await ana.writer.wait_matched(2, timeout_s=30)
+            await ana.writer.wait_matched(2, timeout_s=DEADLINE_S)
             ben.process.send_signal(signal.SIGSTOP)
             count = 0
             while ("ben", False) not in ana.reachable:
@@ -227,24 +228,24 @@ def test_a_stopped_member_blocks_no_other_and_learns_its_losses() -> None:
                 await asyncio.sleep(0)
             for _ in range(100):
                 ana.write(b"without ben")
-            await ana.participant.flush(timeout_s=20)
+            await ana.participant.flush(timeout_s=DEADLINE_S)
             given_up = ana.participant.counters.unsent + ana.participant.counters.unconfirmed
             assert 0 < given_up <= count
             assert sum(sample.source == "ana" for sample in carl.received) == count + 100
             assert ana.participant.connected == ("carl",)
 
             ben.process.send_signal(signal.SIGCONT)
-            await ana.writer.wait_matched(2, timeout_s=30)
+            await ana.writer.wait_matched(2, timeout_s=DEADLINE_S)
             assert ana.reachable[-1] == ("ben", True)
             ana.write(b"with ben")
-            await ana.participant.flush(timeout_s=20)
+            await ana.participant.flush(timeout_s=DEADLINE_S)
             told = await ben.counters()
             # The 100 samples written during the outage count as lost.
             assert accounted(told) == count + 100 + 1
             assert told["delivered"] >= count + 1 - given_up
             assert told["lost"] > 0
 
-    asyncio.run(asyncio.wait_for(test(), 100))
+    asyncio.run(asyncio.wait_for(test(), DEADLINE_S))
 
 
 def test_members_that_come_and_go_under_load_break_nothing() -> None:
@@ -296,7 +297,7 @@ def test_members_that_come_and_go_under_load_break_nothing() -> None:
                     ana.write(b"ana")
                     await asyncio.sleep(0.002)
 
-            await ana.writer.wait_matched(1, timeout_s=30)
+            await ana.writer.wait_matched(1, timeout_s=DEADLINE_S)
             talking = asyncio.create_task(keep_writing())
             for writes in (100, 0, 60):
                 await ben(writes)
@@ -306,12 +307,12 @@ def test_members_that_come_and_go_under_load_break_nothing() -> None:
             await asyncio.gather(ben(40), dora(40))
             talking.cancel()
             for survivor in (ana, carl):
-                await survivor.participant.drain(timeout_s=20)
+                await survivor.participant.drain(timeout_s=DEADLINE_S)
                 counters = survivor.participant.counters
                 assert counters.duplicate == counters.malformed == counters.refused == 0
         return ana.received, carl.received
 
-    for heard in asyncio.run(asyncio.wait_for(test(), 110)):
+    for heard in asyncio.run(asyncio.wait_for(test(), DEADLINE_S)):
         told = [
             (sample.source, *map(int, sample.data.split()))
             for sample in heard

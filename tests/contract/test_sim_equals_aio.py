@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 import pytest
 from loopback import free_members
+from polling import DEADLINE_S
 from protocol_harness.endpoints import run, until
 from virtual_loop import VirtualLoop
 
@@ -367,7 +368,7 @@ async def converse(
                         writer = members[source].writer(Topic(name, order))
                         written[source, order.label, topic] = writer
         for (_, _, topic), writer in written.items():
-            await writer.wait_matched(len(topic), timeout_s=30)
+            await writer.wait_matched(len(topic), timeout_s=DEADLINE_S)
         loop = asyncio.get_running_loop()
         begin = loop.time()
         for send in of.workload.script:
@@ -377,7 +378,7 @@ async def converse(
                 assert done is not None
                 assert done.members == len(send.destinations)
         for member in members:
-            await member.drain(timeout_s=30)
+            await member.drain(timeout_s=DEADLINE_S)
         ends = loop.time() + max(order.lifetime_ns or 0 for order in orders) / 1e9
         await asyncio.sleep(ends - loop.time())  # nothing waits in an order any more
         counters = {

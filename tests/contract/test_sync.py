@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 from discovered import in_a_loop
 from loopback import free_members
+from polling import DEADLINE_S
 from snippets import ROOT, snippets
 from view_cluster import until
 
@@ -24,7 +25,6 @@ pytestmark = pytest.mark.network
 
 NEWS = Topic("news", Fifo())
 ALONE = {"ana": "127.0.0.1:0"}
-WAIT_S = 60
 
 
 @dataclasses.dataclass
@@ -47,13 +47,13 @@ def pair():
 
 def connect(pair, topic=NEWS, **options):
     writer, reader = pair[0].writer(topic), pair[1].reader(topic, **options)
-    writer.wait_matched(timeout_s=WAIT_S)
+    writer.wait_matched(timeout_s=DEADLINE_S)
     return writer, reader
 
 
 def python(code, *arguments):
     command = [sys.executable, "-c", code, *arguments]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S)
     assert done.returncode == 0, done.stderr
     assert "Traceback" not in done.stderr
     return done.stdout
@@ -63,7 +63,7 @@ def test_threads_share_a_writer_and_a_reader(pair):
     writer, reader = connect(pair)
     payloads = [b"%d" % number for number in range(600)]
     with ThreadPoolExecutor(3) as writing, ThreadPoolExecutor(3) as taking:
-        taken = taking.map(reader.take, [WAIT_S] * len(payloads))
+        taken = taking.map(reader.take, [DEADLINE_S] * len(payloads))
         numbers = [written.number for written in writing.map(writer.write, payloads)]
         assert {s.number: s.data for s in taken} == dict(zip(numbers, payloads, strict=True))
     assert sorted(numbers) == list(range(600))
@@ -75,7 +75,7 @@ def test_take_polls_times_out_and_iterates(pair):
         with pytest.raises(TimeoutError, match="no sample on 'news'"):
             reader.take(timeout_s)
     writer.write_many(map(str.encode, "abc"))
-    writer.flush(WAIT_S)
+    writer.flush(DEADLINE_S)
     assert reader.take(0).data == b"a"
     reader.close()
     assert [sample.data for sample in reader] == [b"b", b"c"]
@@ -83,14 +83,14 @@ def test_take_polls_times_out_and_iterates(pair):
 
 def test_write_waits_for_buffer_space(pair):
     resume = threading.Event()
-    writer, _ = connect(pair, callback=lambda _: resume.wait(WAIT_S), in_thread=False)
+    writer, _ = connect(pair, callback=lambda _: resume.wait(DEADLINE_S), in_thread=False)
     try:
         with pytest.raises(TimeoutError, match="nothing was sent"):
             all(writer.write(bytes(500_000), timeout_s=0.01) for _ in range(500))
     finally:
         resume.set()
-    assert writer.write(b"last", timeout_s=WAIT_S) is not None
-    writer.flush(WAIT_S)
+    assert writer.write(b"last", timeout_s=DEADLINE_S) is not None
+    writer.flush(DEADLINE_S)
     assert pair[1].counters.delivered == pair[0].counters.written
 
 
@@ -98,7 +98,7 @@ def test_a_callback_can_write(pair):
     replying, replies = connect(pair[::-1], Topic("replies", Fifo()))
     writer, _ = connect(pair, callback=lambda sample: replying.write(sample.data.upper()))
     writer.write(b"ping")
-    assert replies.take(WAIT_S).data == b"PING"
+    assert replies.take(DEADLINE_S).data == b"PING"
 
 
 def test_blocking_in_the_background_thread_is_refused(pair):
@@ -110,7 +110,7 @@ def test_blocking_in_the_background_thread_is_refused(pair):
         in_thread=False,
     )
     writer.write(b"")
-    assert "deadlock" in str(errors.get(timeout=WAIT_S))
+    assert "deadlock" in str(errors.get(timeout=DEADLINE_S))
 
 
 def test_close_releases_waiting_threads(pair):
@@ -120,7 +120,7 @@ def test_close_releases_waiting_threads(pair):
         waits = [pool.submit(each.wait_matched, 9) for each in (writer, reader)]
         waits.append(pool.submit(reader.take))
         ana.close()
-        assert [type(wait.exception(WAIT_S)) for wait in waits] == [ClosedError] * 3
+        assert [type(wait.exception(DEADLINE_S)) for wait in waits] == [ClosedError] * 3
     with pytest.raises(ClosedError):
         writer.write(b"")
     assert ana.counters.written == 0
@@ -138,7 +138,7 @@ async def test_it_works_under_a_running_loop_as_in_a_notebook():
     with Participant("ana", members=ALONE) as ana:
         writer, reader = connect((ana, ana))
         writer.write(b"cell")
-        assert reader.take(WAIT_S).data == b"cell"
+        assert reader.take(DEADLINE_S).data == b"cell"
 
 
 def test_a_script_that_never_closes_delivers_and_exits():
@@ -151,7 +151,7 @@ def test_a_script_that_never_closes_delivers_and_exits():
             "writer = ana.writer(ow.Topic('news', ow.Fifo()))\n"
             "writer.wait_matched(); writer.write(b'bye')"
         )
-        assert reader.take(WAIT_S).data == b"bye"
+        assert reader.take(DEADLINE_S).data == b"bye"
 
 
 def test_a_forked_child_is_refused_by_both_apis():
@@ -196,7 +196,7 @@ def test_the_guide_runs_without_importing_analytics_libraries():
 def test_dataclasses_and_structs_round_trip(pair, value):
     writer, reader = connect(pair, Topic("typed", Fifo(), type=type(value)))
     writer.write(value)
-    assert reader.take(WAIT_S).data == value
+    assert reader.take(DEADLINE_S).data == value
 
 
 def test_arrays_keep_dtype_and_shape(pair):
@@ -204,7 +204,7 @@ def test_arrays_keep_dtype_and_shape(pair):
     grid = np.arange(12, dtype=">i2").reshape(3, 4)
     for array in (grid, grid.T, grid[:, ::2], grid[:0], np.array(np.nan), np.ones(2, "f4,U3")):
         writer.write(array)
-        received = reader.take(WAIT_S).data
+        received = reader.take(DEADLINE_S).data
         np.testing.assert_array_equal(received, array, strict=True)
         assert received.flags.writeable
 
@@ -215,7 +215,7 @@ def test_a_pickled_array_is_counted_and_skipped(pair):
     np.save(pickled, np.array([{}]))
     pair[0].writer(Topic("arrays", Fifo())).write(pickled.getvalue())
     writer.write(np.ones(1))
-    assert (reader.take(WAIT_S).dropped_before, reader.counters.undecodable) == (1, 1)
+    assert (reader.take(DEADLINE_S).dropped_before, reader.counters.undecodable) == (1, 1)
 
 
 @pytest.mark.parametrize(
@@ -270,7 +270,7 @@ def test_the_blocking_api_describes_its_discovery():
         with Participant("ben", domain="described") as ben:
             writer, reader = connect((ana, ben))
             writer.write(b"x")
-            assert reader.take(WAIT_S).source == "ana"
+            assert reader.take(DEADLINE_S).source == "ana"
             assert ana.is_connected(ben.id)
             assert [each.topic for each in ana.endpoints] == [reader.pattern.text]
             until(lambda: ana.shared_topics(ana.peers()[0]) == ["news"])
@@ -287,8 +287,8 @@ def test_read_and_drain_work_as_in_the_asyncio_api(pair):
     assert reader.read_nowait() is None
     writer.write_many([b"a", b"b"])
     writer.drain()
-    assert writer.flush(WAIT_S, strict=True) == {}
-    assert (reader.read(WAIT_S).data, reader.read_nowait().data) == (b"a", b"b")
+    assert writer.flush(DEADLINE_S, strict=True) == {}
+    assert (reader.read(DEADLINE_S).data, reader.read_nowait().data) == (b"a", b"b")
     reader.drain()
 
 
@@ -297,13 +297,13 @@ def test_a_burst_is_sent_although_its_thread_never_calls_again(pair):
     writer, _ = connect(pair, callback=samples.put)
     for number in range(50):
         writer.write(b"%d" % number)
-    assert [int(samples.get(timeout=WAIT_S).data) for _ in range(50)] == list(range(50))
+    assert [int(samples.get(timeout=DEADLINE_S).data) for _ in range(50)] == list(range(50))
 
 
 def test_the_loop_waits_only_for_a_thread_that_is_working_off_a_large_backlog(pair, monkeypatch):
     writer, reader = connect(pair, queue_samples_max=3_000)
     latest = pair[1].reader(NEWS, queue_samples_max=1)
-    writer.wait_matched(2, WAIT_S)
+    writer.wait_matched(2, DEADLINE_S)
     pauses = []
     monkeypatch.setattr(
         reader._owner.loop, "pause_with", lambda pause: pauses.append(pause.__self__)
@@ -311,11 +311,11 @@ def test_the_loop_waits_only_for_a_thread_that_is_working_off_a_large_backlog(pa
 
     def send(count):
         writer.write_many([b"x"] * count)
-        writer.flush(WAIT_S)
+        writer.flush(DEADLINE_S)
 
     send(2_000)
     assert pauses == []
-    reader.take(WAIT_S), latest.take(WAIT_S)
+    reader.take(DEADLINE_S), latest.take(DEADLINE_S)
     send(1)
     assert pauses == [reader._inner]
 

@@ -13,6 +13,7 @@ import psutil
 import pytest
 from click.testing import CliRunner
 from loopback import free_members
+from polling import DEADLINE_S
 from view_cluster import until
 
 from orderwire import Fifo, SelectiveTotal, Topic
@@ -29,7 +30,7 @@ def run(*arguments):
 
 def refusal(*arguments):
     command = [sys.executable, "-m", "orderwire", "up", "--listen=127.0.0.1:0", *arguments]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S)
     assert done.returncode
     assert "Traceback" not in done.stderr
     return done.stderr
@@ -57,7 +58,7 @@ def up(tmp_path, monkeypatch):
 
 def stop(process):
     process.terminate()
-    return process.wait(90)
+    return process.wait(DEADLINE_S)
 
 
 def next_pid(process, service):
@@ -76,9 +77,9 @@ def exchange(order, **options):
     topic = Topic("t", order)
     with Participant("ana", **options) as ana, Participant("ben", **options) as ben:
         reader, writer = ben.reader(topic), ana.writer(topic)
-        writer.wait_matched(timeout_s=60)
+        writer.wait_matched(timeout_s=DEADLINE_S)
         writer.write(b"hello")
-        assert reader.take(60).data == b"hello"
+        assert reader.take(DEADLINE_S).data == b"hello"
 
 
 def store(tmp_path):

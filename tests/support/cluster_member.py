@@ -93,7 +93,7 @@ def topic_of(name: str, partitions: int, brokers: tuple[int, ...], mark: int = 1
     )
 
 
-until = Poller(seconds=40, interval_s=0.001).until
+until = Poller(interval_s=0.001).until
 
 
 async def _live_until_killed(address: str) -> None:

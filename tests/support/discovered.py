@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from typing import Any
 
-from polling import Poller
+from polling import DEADLINE_S, Poller
 
 from orderwire.aio.discovery.host import DiscoveryHost, monotonic_now
 from orderwire.aio.discovery.transport import DiscoveryTransport
@@ -21,7 +21,7 @@ def in_a_loop(test: Test) -> Callable[..., None]:
 
     @functools.wraps(test)
     def run(**fixtures: object) -> None:
-        asyncio.run(asyncio.wait_for(test(**fixtures), 200))
+        asyncio.run(asyncio.wait_for(test(**fixtures), DEADLINE_S))
 
     return run
 
@@ -38,7 +38,7 @@ async def domain(name: str, id_space: int = 16, credentials: Any = None) -> Asyn
         await host.close()
 
 
-until = Poller(seconds=60).until
+until = Poller().until
 
 
 async def first(reader: Any) -> bytes:

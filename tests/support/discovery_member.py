@@ -12,6 +12,8 @@ import time
 from random import Random
 from typing import Any
 
+from polling import DEADLINE_S
+
 from orderwire.aio.discovery.host import DiscoveryHost
 from orderwire.aio.discovery.settings import TransportSettings
 from orderwire.aio.discovery.transport import DiscoveryTransport
@@ -114,7 +116,7 @@ class Member:
     async def leave(self) -> None:
         """Say goodbye and close."""
         self.host.submit(End())
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(DEADLINE_S):
             await self.gone.wait()
         await self.host.close()
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import (
     DeltaCausal,
@@ -20,7 +21,7 @@ from orderwire import (
 from orderwire.aio.net.addresses import join_address
 from orderwire.aio.total.relay import ChannelRelay
 
-WAIT_S = 30
+WAIT_S = DEADLINE_S
 _ORDERS = {
     "unordered": Unordered(),
     "fifo": Fifo(),
@@ -51,9 +52,9 @@ async def learn(learner: Participant, other: Participant) -> None:
     """Wait until one participant knows all readers that the other has created so far."""
     name = f"barrier/{other.name}/{learner.counters.written}"
     other.responder(name, lambda _: None)
-    await learner.wait_responders(name, timeout_s=WAIT_S)
-    await learner.request(name, timeout_s=WAIT_S)
+    await learner.wait_responders(name, timeout_s=DEADLINE_S)
+    await learner.request(name, timeout_s=DEADLINE_S)
 
 
 async def take(reader: Reader, count: int) -> list[Sample]:
-    return [await reader.read(WAIT_S) for _ in range(count)]
+    return [await reader.read(DEADLINE_S) for _ in range(count)]

@@ -20,6 +20,8 @@ import sys
 import time
 from typing import Any
 
+from polling import DEADLINE_S
+
 SETTINGS = json.loads(sys.argv[1])
 STEPPED = [round(SETTINGS.get("wall", 0) * 3_600 * 1e9)]
 if "wall" in SETTINGS:  # before anything of the product reads or binds it
@@ -106,7 +108,7 @@ class Member:
         if name not in self.writers:
             self.writers[name] = self.participant.writer(Topic(name, order_of(what["order"])))
         writer = self.writers[name]
-        await writer.wait_matched(what.get("readers", 1), timeout_s=30)
+        await writer.wait_matched(what.get("readers", 1), timeout_s=DEADLINE_S)
         loop = asyncio.get_running_loop()
         due = loop.time()
         for index in range(what["count"]):
@@ -138,7 +140,7 @@ class Member:
             case "sleep":
                 self.sleep_s[what["topic"]] = what["ms"] / 1e3
             case "drain":
-                await self.participant.drain(timeout_s=60)
+                await self.participant.drain(timeout_s=DEADLINE_S)
             case "tell":
                 return self.report()
         return {}

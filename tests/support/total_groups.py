@@ -8,6 +8,7 @@ from random import Random
 
 import msgspec
 import pyarrow as pa
+from polling import DEADLINE_S
 
 from orderwire import TotalGroup, TotalGroupSettings, TotalMessage
 from orderwire.aio.total.relay import ChannelRelay, RelaySettings
@@ -106,7 +107,7 @@ async def run_until_delivered(
             for group in groups
         )
     )
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(DEADLINE_S):
         while any(len(told.received[int(g.me)]) < told.due(int(g.me)) for g in groups):
             await asyncio.sleep(0.01)
     for reader in readers:

@@ -10,6 +10,7 @@ import json
 import sys
 from pathlib import Path
 
+from polling import DEADLINE_S
 from words import stdin_commands
 
 from orderwire import (
@@ -70,7 +71,7 @@ async def main(zookeeper: str, name: str, log: Path, reads: str, folder: str) ->
             word = await words.get()
             writing.cancel()
             if word == "stop":
-                await participant.flush(60)
+                await participant.flush(DEADLINE_S)
                 log_event(kind="settled")
                 await words.get()
         await reading

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any
 
-from polling import Poller
+from polling import DEADLINE_S, Poller
 
 from orderwire.aio.net.addresses import join_address
 from orderwire.aio.total.relay import ChannelRelay
@@ -154,10 +154,10 @@ def rest(*members: Process) -> None:
     for member in members:
         member.send_command("quit")
     for member in members:
-        assert member.popen.wait(30) == 0
+        assert member.popen.wait(DEADLINE_S) == 0
 
 
-until = Poller(seconds=60, interval_s=0.05).blocking
+until = Poller(interval_s=0.05).blocking
 
 
 @contextmanager

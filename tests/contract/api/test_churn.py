@@ -11,8 +11,8 @@ from types import FunctionType, ModuleType
 import pytest
 from certificates import Authority
 from discovered import domain, in_a_loop, until
-from every_order import WAIT_S
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import Fifo, Participant, Topic, TransientLocal, Unordered
 from orderwire.aio.pubsub import connections, link
@@ -52,13 +52,13 @@ async def restart(ana: Participant, bootstrap: str) -> None:
         readers = [ana.reader("t/*"), ana.reader(TOPICS[0]), ana.reader(KEPT)]
         for topic, count in (TOPICS[0], 3), (TOPICS[1], 2), (KEPT, 1):
             writer = ben.writer(topic)
-            await writer.wait_matched(count, WAIT_S)
+            await writer.wait_matched(count, DEADLINE_S)
             writer.write(b"sample")
         for reader in readers:
-            await reader.read(WAIT_S)
+            await reader.read(DEADLINE_S)
             reader.close()
-        await ben.wait_responders("echo", 1, WAIT_S)
-        await ben.request("echo", timeout_s=WAIT_S)
+        await ben.wait_responders("echo", 1, DEADLINE_S)
+        await ben.request("echo", timeout_s=DEADLINE_S)
     await until(lambda: not ana.peers() and not ana.connected)
 
 

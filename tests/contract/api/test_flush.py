@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import DeltaCausal, Fifo, MessagesDroppedError, Participant, Topic, Unordered
 
@@ -19,7 +20,7 @@ async def trio(order):
     ana, ben, carl = (Participant(name, members=members, restarted=False) for name in members)
     async with ana, ben, carl:
         writer, _ = ana.writer(topic), (ben.reader(topic), carl.reader(topic))
-        await writer.wait_matched(2, 30)
+        await writer.wait_matched(2, DEADLINE_S)
         yield ana, ben, writer
 
 
@@ -39,11 +40,11 @@ def test_samples_for_a_member_that_ended_are_reported_once(order, whole, caplog)
         async with trio(order) as (ana, ben, writer):
             flush = ana.flush if whole else writer.flush
             writer.write(b"arrives")
-            assert await flush(30, strict=True) == {}
+            assert await flush(DEADLINE_S, strict=True) == {}
             stop_receiving(ben)
             for _ in range(3):
                 writer.write(b"in flight")
-            async with asyncio.timeout(30):
+            async with asyncio.timeout(DEADLINE_S):
                 while True:  # until Carl has acknowledged
                     with pytest.raises(TimeoutError) as pending:
                         await flush(0.2)
@@ -52,13 +53,13 @@ def test_samples_for_a_member_that_ended_are_reported_once(order, whole, caplog)
             pending.match(r"after 0\.2 s, .* unacknowledged by ben$")
             await ben._endpoint.close()
             with caplog.at_level(logging.WARNING):
-                assert await flush(30) == {"ben": 3}
+                assert await flush(DEADLINE_S) == {"ben": 3}
             assert "never acknowledged: 3 for ben" in caplog.text
-            assert await flush(30, strict=True) == {}
+            assert await flush(DEADLINE_S, strict=True) == {}
 
             writer.write_many([b"never sent"] * 2)
             with pytest.raises(MessagesDroppedError, match="2 for ben") as error:
-                await flush(30, strict=True)
+                await flush(DEADLINE_S, strict=True)
             assert (error.value.members, error.value.counts) == (("ben",), {"ben": 2})
 
     asyncio.run(test())
@@ -71,7 +72,7 @@ def test_a_member_that_closed_its_reader_misses_nothing():
             while writer.matched > 1:
                 await asyncio.sleep(0.005)
             writer.write(b"x")
-            assert await writer.flush(30, strict=True) == {}
+            assert await writer.flush(DEADLINE_S, strict=True) == {}
 
     asyncio.run(test())
 

@@ -4,7 +4,8 @@ from contextlib import contextmanager
 
 import pytest
 from discovered import in_a_loop
-from every_order import WAIT_S, group, learn, take
+from every_order import group, learn, take
+from polling import DEADLINE_S
 
 from orderwire import Topic
 
@@ -36,7 +37,7 @@ async def test_first_samples_arrive_before_the_declaration(kind, other):
             for data in written:
                 writer.write(data)
             taken = await take(reader, len(written))
-        await writer.wait_matched(1, WAIT_S)
+        await writer.wait_matched(1, DEADLINE_S)
         writer.write(b"declared")
         taken += await take(reader, 1)
         assert [each.data for each in taken] == [*written, b"declared"]
@@ -69,4 +70,4 @@ async def test_a_closed_writers_sample_from_before_a_gap_is_not_the_first():
         await learn(panel, plc)
         channel.resume(-1)
         assert publish(b"first") is not None
-        assert (await reader.read(WAIT_S)).data == b"first"
+        assert (await reader.read(DEADLINE_S)).data == b"first"

@@ -4,6 +4,7 @@ import subprocess
 import sys
 
 import pytest
+from polling import DEADLINE_S
 
 pytestmark = [pytest.mark.network, pytest.mark.extended]
 
@@ -31,6 +32,6 @@ asyncio.run(main())
 def test_the_blocking_api_is_refused_with_a_remedy_that_works(options):
     pytest.importorskip("gevent")
     command = [sys.executable, "-c", PROGRAM.format(options=options)]
-    refusal, sample = subprocess.check_output(command, text=True, timeout=120).splitlines()
+    refusal, sample = subprocess.check_output(command, text=True, timeout=DEADLINE_S).splitlines()
     assert "gevent has patched" in refusal
     assert sample == "delivered"

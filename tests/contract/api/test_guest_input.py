@@ -8,7 +8,7 @@ import threading
 
 import pytest
 from loopback import free_members
-from polling import Poller
+from polling import DEADLINE_S, Poller
 
 from orderwire import EndpointSettings, Fifo, Topic, sync
 from orderwire.participant.reader import Reader
@@ -18,7 +18,6 @@ pytestmark = [
     pytest.mark.skipif(sys.platform != "linux", reason="needs epoll"),
 ]
 
-WAIT_S = 30
 WANTED, OTHER = Topic("wanted", Fifo()), Topic("other", Fifo())
 
 
@@ -34,7 +33,7 @@ def pair(request, monkeypatch):
         yield ana, ben
 
 
-until = Poller(seconds=WAIT_S, interval_s=0.001).blocking
+until = Poller(interval_s=0.001).blocking
 
 
 def is_polling(participant):
@@ -43,7 +42,7 @@ def is_polling(participant):
 
 def writer_of(participant, topic):
     writer = participant.writer(topic)
-    writer.wait_matched(1, WAIT_S)
+    writer.wait_matched(1, DEADLINE_S)
     return writer
 
 
@@ -68,7 +67,7 @@ def test_input_that_a_guest_leaves_is_read_by_the_loop(pair):
     ana, ben = pair
     wanted, other = ben.reader(WANTED), ben.reader(OTHER)
     first, second = writer_of(ana, WANTED), writer_of(ana, OTHER)
-    guest = threading.Thread(target=wanted.take, args=(WAIT_S,))
+    guest = threading.Thread(target=wanted.take, args=(DEADLINE_S,))
     guest.start()
     until(lambda: is_polling(ben))
     first.write(b"ends the wait")
@@ -82,7 +81,7 @@ def test_a_loop_callback_stays_on_the_loop_while_a_guest_reads(pair):
     threads, wanted = [], ben.reader(WANTED)
     ben.reader(OTHER, callback=lambda _: threads.append(threading.get_ident()), in_thread=False)
     first, second = writer_of(ana, WANTED), writer_of(ana, OTHER)
-    guest = threading.Thread(target=wanted.take, args=(WAIT_S,))
+    guest = threading.Thread(target=wanted.take, args=(DEADLINE_S,))
     guest.start()
     until(lambda: is_polling(ben))
     second.write(b"x")
@@ -100,7 +99,7 @@ def test_closing_wakes_all_waiting_threads_and_frees_the_descriptors():
             guest.start()
         until(lambda: is_polling(ana))
     for guest in guests:
-        guest.join(WAIT_S)
+        guest.join(DEADLINE_S)
         assert not guest.is_alive()
     assert len(os.listdir("/proc/self/fd")) <= before
 
@@ -123,7 +122,7 @@ def test_a_guest_may_close_a_socket_whose_event_the_loop_has_received(monkeypatc
         handled.set()
 
     def close():
-        assert reported.wait(WAIT_S)
+        assert reported.wait(DEADLINE_S)
         loop.remove_reader(ours)
         ours.close()
 
@@ -131,9 +130,9 @@ def test_a_guest_may_close_a_socket_whose_event_the_loop_has_received(monkeypatc
     with sync.Participant("ana", members=free_members("ana"), restarted=False) as ana:
         loop = ana._owner.loop
         loop.visit(loop.add_reader, ours, handle)
-        assert handled.wait(WAIT_S)
+        assert handled.wait(DEADLINE_S)
         loop.visit(close)
-        assert ana.flush(WAIT_S) == {}
+        assert ana.flush(DEADLINE_S) == {}
 
 
 def test_a_thread_that_sleeps_again_at_once_is_woken_only_once():
@@ -152,5 +151,5 @@ def test_a_thread_that_sleeps_again_at_once_is_woken_only_once():
         sleepers = reader._inner._sleepers
         sleepers.append(thread)
         writer_of(ana, WANTED).write(b"x")
-        ana.flush(WAIT_S)
+        ana.flush(DEADLINE_S)
         assert (reader.pending, thread.wakes) == (1, 1)

@@ -5,7 +5,8 @@ from contextlib import contextmanager
 
 import pytest
 from discovered import in_a_loop, until
-from every_order import WAIT_S, every_order, group, take
+from every_order import every_order, group, take
+from polling import DEADLINE_S
 
 from orderwire import EndpointSettings, Topic
 from orderwire.aio.pubsub.congestion import NEVER
@@ -40,7 +41,7 @@ def dropping_after_the_core(domain):
 async def matched(order, ana, ben):
     """Return a reader that has taken one sample, its writer and its ordering domain."""
     reader, writer = ben.reader(Topic("t", order)), ana.writer(Topic("t", order))
-    await writer.wait_matched(1, WAIT_S)
+    await writer.wait_matched(1, DEADLINE_S)
     assert await gaps_of_next(reader, writer, 1) == [0]
     return reader, writer, ben._domains[order.key]
 
@@ -50,7 +51,7 @@ async def gaps_of_next(reader, writer, count):
     for _ in range(count):
         await asyncio.sleep(0.002)  # so that the message is sent alone
         writer.write(b"next")
-        gaps.append((await reader.read(WAIT_S)).dropped_before)
+        gaps.append((await reader.read(DEADLINE_S)).dropped_before)
     return gaps
 
 
@@ -62,7 +63,7 @@ async def test_a_burst_that_is_dropped_after_the_core(kind, caplog):
         with dropping_after_the_core(domain) as dropped:
             for _ in range(3):
                 writer.write(LOST)
-            await writer.flush(WAIT_S)
+            await writer.flush(DEADLINE_S)
             await until(lambda: dropped)
             assert await gaps_of_next(reader, writer, 2) == [3, 0]
         assert ben.counters.lost == 3
@@ -79,7 +80,7 @@ async def test_a_pdu_that_the_transport_acknowledges_and_drops(predicted, local)
             domain.channel.on_pdu = domain._host.on_pdu
         with dropping(domain.channel, "on_pdu", lambda _, pdu, __: LOST in bytes(pdu)):
             writer.write_many([LOST] * 5)
-            assert await writer.flush(WAIT_S) == {}
+            assert await writer.flush(DEADLINE_S) == {}
         before = domain.predicted
         assert await gaps_of_next(reader, writer, 3) == [5, 0, 0]
         assert (domain.predicted > before) == predicted
@@ -122,7 +123,7 @@ async def test_messages_for_other_members_and_closed_readers_are_no_hole(kind):
         closing = ben.reader("closing", order=order)
         others = [ana.writer(Topic(name, order)) for name in ("other", "closing")]
         for each in others:
-            await each.wait_matched(1, WAIT_S)
+            await each.wait_matched(1, DEADLINE_S)
         others[0].write(b"before the reader")
         reader, writer, _ = await matched(order, ana, ben)
         closing.close()
@@ -141,7 +142,7 @@ async def test_an_overtaken_unordered_message_is_no_hole():
         with dropping(ana._endpoint.link(ben.id), "_pump_stream", lambda *_: True):
             writer.write(bytes(1 << 20))
             assert await gaps_of_next(reader, writer, 3) == [0, 0, 0]
-        assert len((await reader.read(WAIT_S)).data) == 1 << 20
+        assert len((await reader.read(DEADLINE_S)).data) == 1 << 20
         assert await gaps_of_next(reader, writer, 2) == [0, 0]
 
 

@@ -5,7 +5,8 @@ import sys
 
 import pytest
 from discovered import in_a_loop, until
-from every_order import WAIT_S, every_order, group, take
+from every_order import every_order, group, take
+from polling import DEADLINE_S
 
 from orderwire import DeltaCausal, Fifo, Impairment, Overflow, Topic, TransientLocal, Unordered
 
@@ -33,7 +34,7 @@ async def read_until(reader, last):
     """Read until every key has its last value, checking that none repeats or goes back."""
     seen, samples, due = {}, [], set(last.items())
     while due:
-        samples.append(sample := await reader.read(WAIT_S))
+        samples.append(sample := await reader.read(DEADLINE_S))
         assert int(sample.data) > seen.get(sample.key, -1)
         seen[sample.key] = int(sample.data)
         due.discard((sample.key, int(sample.data)))
@@ -43,9 +44,9 @@ async def read_until(reader, last):
 async def matched(writing, reading, order, depth=1, **options):
     topic = Topic("t", order, durability=TransientLocal(depth))
     writer, reader = writing.writer(topic), reading.reader(topic, **options)
-    await writer.wait_matched(1, WAIT_S)
+    await writer.wait_matched(1, DEADLINE_S)
     writer.write(b"0", key="first")
-    await reader.read(WAIT_S)
+    await reader.read(DEADLINE_S)
     return writer, reader
 
 

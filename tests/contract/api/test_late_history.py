@@ -2,7 +2,8 @@
 
 import pytest
 from discovered import in_a_loop
-from every_order import WAIT_S, group, learn, take
+from every_order import group, learn, take
+from polling import DEADLINE_S
 
 from orderwire import Topic, TransientLocal
 
@@ -23,8 +24,8 @@ async def test_a_reader_without_an_order_that_preceded_the_writer_takes_no_histo
         writer = ana.writer(topic)
         writer.write_many([b"starting", b"running"])
         assert [each.data for each in await take(following, 2)] == [b"starting", b"running"]
-        await writer.wait_matched(1, WAIT_S)
+        await writer.wait_matched(1, DEADLINE_S)
         late = panel.reader(topic)
-        await writer.wait_matched(2, WAIT_S)
+        await writer.wait_matched(2, DEADLINE_S)
         writer.write(b"live", key=b"other")
-        assert (await late.read(WAIT_S)).data == b"running"
+        assert (await late.read(DEADLINE_S)).data == b"running"

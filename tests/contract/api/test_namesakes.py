@@ -4,7 +4,8 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 from discovered import in_a_loop, until
-from every_order import WAIT_S, take
+from every_order import take
+from polling import DEADLINE_S
 from view_cluster import views
 
 from orderwire import DeltaCausal, Fifo, Participant, SelectiveTotal, Topic, Unordered
@@ -38,22 +39,22 @@ async def write_for_another_reader(order, scanner, logger):
     """Leave the scanner with message numbers that a new reader must not see."""
     writer = scanner.writer(Topic("scan/left", order))
     logger.reader("scan/left", order=order)
-    await writer.wait_matched(1, WAIT_S)
+    await writer.wait_matched(1, DEADLINE_S)
     for _ in range(50):
         writer.write(b"earlier")
-    await writer.flush(WAIT_S)
+    await writer.flush(DEADLINE_S)
     return writer
 
 
 async def assert_all_arrive(order, scanner, reader):
     writer = scanner.writer(Topic("scan/right", order))
-    await writer.wait_matched(1, WAIT_S)
+    await writer.wait_matched(1, DEADLINE_S)
     written = [b"%d" % number for number in range(60)]
     for data in written:
         writer.write(data)
-    taken = [await reader.read(WAIT_S)]
+    taken = [await reader.read(DEADLINE_S)]
     while taken[-1].data != written[-1]:
-        taken.append(await reader.read(WAIT_S))
+        taken.append(await reader.read(DEADLINE_S))
     assert [(each.data, each.dropped_before) for each in taken] == [(each, 0) for each in written]
 
 
@@ -65,7 +66,7 @@ async def test_the_start_of_one_writer_does_not_apply_to_a_later_namesake(kind):
         first, logger, panel = await start("scanner"), await start("logger"), await start("panel")
         idle = await write_for_another_reader(order, first, logger)
         reader = panel.reader("scan/*", order=order)
-        await idle.wait_matched(2, WAIT_S)
+        await idle.wait_matched(2, DEADLINE_S)
         await until(lambda: reader._gate is None or not reader._gate.awaited)
         await assert_all_arrive(order, await start("scanner"), reader)
 
@@ -87,7 +88,7 @@ async def one_of_two_has_a_gap():
         topic = Topic("scan", order)
         reader, writers = panel.reader(topic), [old.writer(topic), new.writer(topic)]
         for writer in writers:
-            await writer.wait_matched(1, WAIT_S)
+            await writer.wait_matched(1, DEADLINE_S)
         panel._domains[order.key].channel.on_missed(old.id, 3)
         yield reader, old, *writers
 
@@ -97,7 +98,7 @@ async def test_a_gap_is_reported_by_the_writer_that_has_it():
     async with one_of_two_has_a_gap() as (reader, _, lossy, healthy):
         for writer, missing in ((healthy, 0), (lossy, 3)):
             writer.write(b"")
-            assert (await reader.read(WAIT_S)).dropped_before == missing
+            assert (await reader.read(DEADLINE_S)).dropped_before == missing
 
 
 @in_a_loop

@@ -6,8 +6,9 @@ from typing import Any
 
 import pytest
 from discovered import domain, in_a_loop, until
-from every_order import WAIT_S, every_order, group, learn, take
+from every_order import every_order, group, learn, take
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import (
     DeadlineEvent,
@@ -32,7 +33,7 @@ async def test_a_reader_without_an_order_gets_the_first_sample_of_every_order(ki
         reader = ben.reader("t/*", decode=int)
         await learn(ana, ben)
         ana.writer(Topic("t/a", order)).write(b"1")
-        assert ((await reader.read(WAIT_S)).data, reader.order) == (1, order)
+        assert ((await reader.read(DEADLINE_S)).data, reader.order) == (1, order)
         ana.writer(Topic("t/b", CAUSAL)).write_many([b"2", b"3"])
         assert [each.data for each in await take(reader, 2)] == [2, 3]
         assert [(each.topic, each.order) for each in reader.writers] == [
@@ -54,7 +55,7 @@ async def test_a_following_reader_takes_histories_where_they_are_kept(
         received: asyncio.Queue[Any] = asyncio.Queue()
         ben.reader("t/*", durability=TransientLocal(), callback=received.put)
         assert (await received.get()).data == b"old"
-        await live.wait_matched(1, WAIT_S)
+        await live.wait_matched(1, DEADLINE_S)
         live.write(b"new")
         assert (await received.get()).data == b"new"
     assert "no match" not in caplog.text
@@ -82,7 +83,7 @@ async def test_a_mismatch_is_logged_for_each_topic_although_another_reader_match
         ben.reader("t/*", order=CAUSAL)
         for name in ("t/a", "t/b", "t/a"):
             writer = ana.writer(Topic(name, order))
-            await writer.wait_matched(1, WAIT_S)
+            await writer.wait_matched(1, DEADLINE_S)
             writer.close()
     assert sum(each.startswith("no match") for each in caplog.messages) == 4
 
@@ -116,7 +117,7 @@ async def test_events_for_writers_and_deadlines(kind: str, durability: Any) -> N
         first = ana.writer(Topic("t/a", order, durability=durability))
         assert await next_writer() == ("ana", "t/a", "matched")
         assert await next_deadline() == ("t/a", True)
-        await first.wait_matched(1, WAIT_S)
+        await first.wait_matched(1, DEADLINE_S)
         first.write(b"x")
         assert [await next_deadline(), await next_deadline()] == [("t/a", False), ("t/a", True)]
         assert reader.silent_topics == ["t/a"]
@@ -161,7 +162,7 @@ def test_blocking_handlers_may_write_and_a_topic_that_never_starts_is_reported()
         sync.Participant("ben", members=members, restarted=False) as ben,
     ):
         alarms, writer = ana.reader("alarms"), ben.writer(Topic("alarms", CAUSAL))
-        writer.wait_matched(1, WAIT_S)
+        writer.wait_matched(1, DEADLINE_S)
         samples: queue.Queue[Any] = queue.Queue()
         reader = ben.reader(
             "heat",
@@ -169,11 +170,11 @@ def test_blocking_handlers_may_write_and_a_topic_that_never_starts_is_reported()
             deadline_ms=20,
             on_deadline=lambda event: writer.write(f"{event.topic} {event.silent}".encode()),
         )
-        assert alarms.take(WAIT_S).data == b"heat True"
+        assert alarms.take(DEADLINE_S).data == b"heat True"
         heat = ana.writer(Topic("heat", Fifo(lifetime_ms=50_000)))
-        heat.wait_matched(1, WAIT_S)
+        heat.wait_matched(1, DEADLINE_S)
         heat.write(b"81")
-        assert (samples.get(timeout=WAIT_S).data, alarms.take(WAIT_S).data) == (
+        assert (samples.get(timeout=DEADLINE_S).data, alarms.take(DEADLINE_S).data) == (
             b"81",
             b"heat False",
         )

@@ -4,7 +4,8 @@ from contextlib import contextmanager
 
 import pytest
 from discovered import in_a_loop, until
-from every_order import WAIT_S, every_order, group, learn
+from every_order import every_order, group, learn
+from polling import DEADLINE_S
 from view_cluster import views
 
 from orderwire import Participant, SelectiveTotal, Topic
@@ -42,7 +43,7 @@ def in_flight(participant, order):
 
 async def read_to_end(reader):
     taken = []
-    while (sample := await reader.read(WAIT_S)).data != b"end":
+    while (sample := await reader.read(DEADLINE_S)).data != b"end":
         assert sample.dropped_before == 0
         taken.append(sample.data)
     return taken
@@ -51,16 +52,16 @@ async def read_to_end(reader):
 async def reopen(order, writing, reading, open_reader):
     """Write a sample for a reader, one for none, and one for the next. Return what that takes."""
     first, writer = open_reader(), writing.writer(Topic("map/updates", order))
-    await writer.wait_matched(1, WAIT_S)
+    await writer.wait_matched(1, DEADLINE_S)
     with in_flight(reading, order):
         writer.write(b"for the closed reader")
         first.close()
         await until(lambda: writer.write(b"for the closed reader") is None)
         second = open_reader()
-        await writer.wait_matched(1, WAIT_S)
+        await writer.wait_matched(1, DEADLINE_S)
         writer.write_many([b"first", b"end"])
     taken = await read_to_end(second)
-    assert await writer.flush(WAIT_S) == {}
+    assert await writer.flush(DEADLINE_S) == {}
     second.close()
     await until(lambda: not writer.matched)
     return taken
@@ -86,7 +87,7 @@ async def test_a_reader_that_is_replaced_without_a_gap_gets_the_next_write(kind)
     async with group(kind) as (order, ana, ben):
         topic = Topic("t", order)
         first, writer = ben.reader(topic), ana.writer(topic)
-        await writer.wait_matched(1, WAIT_S)
+        await writer.wait_matched(1, DEADLINE_S)
         first.close()
         second = ben.reader(topic)
         writer.write_many([b"first", b"end"])
@@ -106,7 +107,7 @@ async def test_samples_of_short_lived_writers_that_overtake_the_response(kind):
             return written
 
         first, writer = ben.reader(topic), ana.writer(topic)
-        await writer.wait_matched(1, WAIT_S)
+        await writer.wait_matched(1, DEADLINE_S)
         writer.close()
         with delayed(ana.matching.starts, "_send"):
             with in_flight(ben, order):
@@ -132,11 +133,11 @@ async def test_other_sources_wait_for_a_response_only_if_the_order_demands_it(ki
         ben.reader(topic).close()
         with delayed(ana.matching.starts, "_send"):
             reader, writer = ben.reader(topic), ana.writer(topic)
-            await writer.wait_matched(1, WAIT_S)
+            await writer.wait_matched(1, DEADLINE_S)
             writer.write(b"cause")
             await until(lambda: ben._domains[order.key].counters.delivered)
             ben.writer(topic).write(b"effect")
-        assert [(await reader.read(WAIT_S)).source for _ in range(2)] == expected.split()
+        assert [(await reader.read(DEADLINE_S)).source for _ in range(2)] == expected.split()
 
 
 @pytest.mark.parametrize("limit", ["HELD_NS_MAX", "HELD_SAMPLES_MAX", "HELD_BYTES_MAX"])
@@ -149,12 +150,12 @@ async def test_samples_that_wait_too_long_for_a_response_are_reported(limit, mon
         ben.reader(topic).close()
         with delayed(ana.matching.starts, "_send"):
             reader, writer = ben.reader(topic), ana.writer(topic)
-            await writer.wait_matched(1, WAIT_S)
+            await writer.wait_matched(1, DEADLINE_S)
             writer.write_many([b"one", b"two"])
             await until(lambda: reader.counters.dropped)
         await learn(ben, ana)
         writer.write(b"three")
-        sample = await reader.read(WAIT_S)
+        sample = await reader.read(DEADLINE_S)
         assert (sample.data, sample.dropped_before) == (b"three", 2)
 
 
@@ -163,14 +164,14 @@ async def test_an_unordered_reader_does_not_start_with_an_overtaken_sample():
     async with group("unordered") as (order, ana, ben):
         topic = Topic("t", order)
         first, writer = ben.reader(topic), ana.writer(topic)
-        await writer.wait_matched(1, WAIT_S)
+        await writer.wait_matched(1, DEADLINE_S)
         domain = ben._domains[order.key]
         with delayed(domain, "_delivered") as calls:
             writer.write_many([b"overtaken", b"overtaken"])
             await until(lambda: calls)
             overtaken = calls.pop()
         writer.write(b"before the second reader")
-        await first.read(WAIT_S)
+        await first.read(DEADLINE_S)
         second = ben.reader(topic)
         domain._delivered(*overtaken)
         writer.write_many([b"first", b"end"])
@@ -189,9 +190,9 @@ async def test_readers_of_a_zookeeper_group_without_a_direct_connection():
         Participant("carl", domain="d", zookeeper=at) as carl,
     ):
         carl.reader(topic)
-        await carl.writer(topic).wait_matched(1, WAIT_S)
+        await carl.writer(topic).wait_matched(1, DEADLINE_S)
         ben.reader("own", order=order)
-        await ben.writer(Topic("own", order)).wait_matched(1, WAIT_S)
+        await ben.writer(Topic("own", order)).wait_matched(1, DEADLINE_S)
         await learn(ana, carl)
         await learn(ana, ben)
         with delayed(ana.matching, "_apply"):
@@ -215,12 +216,12 @@ async def test_a_pattern_reader_has_no_gap_across_the_topics_of_a_participant(ki
     async with group(kind) as (order, ana, ben):
         ben.reader("book/bids", order=order)
         bids, asks = (ana.writer(Topic(f"book/{side}", order)) for side in ("bids", "asks"))
-        await bids.wait_matched(1, WAIT_S)
+        await bids.wait_matched(1, DEADLINE_S)
         with in_flight(ben, order):
             bids.write(b"for the other reader")
             assert asks.write(b"skipped") is None
             reader = ben.reader("book/*", order=order)
-            await asks.wait_matched(1, WAIT_S)
+            await asks.wait_matched(1, DEADLINE_S)
             bids.write(b"first")
             asks.write(b"end")
         assert await read_to_end(reader) == [b"first"]

@@ -8,8 +8,9 @@ from dataclasses import dataclass
 
 import pytest
 from discovered import domain, in_a_loop, until
-from every_order import WAIT_S, group, learn
+from every_order import group, learn
 from loopback import free_members
+from polling import DEADLINE_S
 from snippets import ROOT, snippets
 
 from orderwire import (
@@ -47,7 +48,7 @@ def _invert(request: Sample) -> Number:
 async def test_typed_requests_and_handler_errors() -> None:
     async with group() as (_, ana, ben):
         responder = ben.responder(INVERT, _invert)
-        await ana.wait_responders(INVERT, 1, WAIT_S)
+        await ana.wait_responders(INVERT, 1, DEADLINE_S)
         with pytest.raises(HandlerError, match="at ben failed with ZeroDivisionError") as raised:
             await ana.request(INVERT, Number(0))
         assert (raised.value.responder, raised.value.error_type) == ("ben", "ZeroDivisionError")
@@ -77,7 +78,10 @@ async def test_concurrent_requests_get_their_own_replies_and_leave_nothing_behin
         ben.responder("echo/*", echo)
         await learn(ana, ben)
         replies = await asyncio.gather(
-            *(ana.request(f"echo/{n}", headers={"h": "!"}, timeout_s=WAIT_S) for n in range(1_100))
+            *(
+                ana.request(f"echo/{n}", headers={"h": "!"}, timeout_s=DEADLINE_S)
+                for n in range(1_100)
+            )
         )
         assert [each.data for each in replies] == [b"echo/%d!" % n for n in range(1_100)]
         await until(lambda: not ben._exchange._accepted)
@@ -91,7 +95,7 @@ async def test_several_responders_share_requests_or_all_reply() -> None:
     async with group("fifo", "carl") as (_, ana, ben, carl):
         first = ben.responder("s", lambda _: b"b")
         carl.responder("s", lambda _: b"c", in_thread=True)
-        await ana.wait_responders("s", 2, WAIT_S)
+        await ana.wait_responders("s", 2, DEADLINE_S)
         assert [(await ana.request("s")).data for _ in range(4)] == [b"b", b"c"] * 2
         first.close()
         assert (await ana.request("s")).data == b"c"
@@ -115,7 +119,7 @@ async def test_overload_and_closing_end_a_request(
             await asyncio.Event().wait()
 
         ben.responder("s", hang)
-        await ana.wait_responders("s", 1, WAIT_S)
+        await ana.wait_responders("s", 1, DEADLINE_S)
         waiting = asyncio.create_task(ana.request("s", b"x", timeout_s=None))
         await started.wait()
         with pytest.raises(NoRespondersError, match="overloaded"):
@@ -147,7 +151,7 @@ def test_a_request_that_expired_while_its_responder_was_stalled_is_not_started(k
         ben.responder(
             "move", coroutine if kind == "coroutine" else plain, in_thread=kind == "thread"
         )
-        ana.wait_responders("move", 1, WAIT_S)
+        ana.wait_responders("move", 1, DEADLINE_S)
         ben._owner.post(lambda: (stalled.set(), resume.wait()))
         stalled.wait()
         try:
@@ -158,8 +162,8 @@ def test_a_request_that_expired_while_its_responder_was_stalled_is_not_started(k
             time.sleep(0.05)  # more than the clocks can differ
         finally:
             resume.set()
-        ana.request("move", b"in time", timeout_s=WAIT_S)
-        ana.flush(WAIT_S)
+        ana.request("move", b"in time", timeout_s=DEADLINE_S)
+        ana.flush(DEADLINE_S)
     assert ran == [b"in time"]
 
 
@@ -170,13 +174,13 @@ def test_a_request_that_expired_while_its_own_participant_was_stalled_is_not_sen
         sync.Participant("ben", members=members) as ben,
     ):
         ben.responder("move", lambda request: ran.append(request.data))
-        ana.wait_responders("move", 1, WAIT_S)
-        ana.request("move", b"first", timeout_s=WAIT_S)
+        ana.wait_responders("move", 1, DEADLINE_S)
+        ana.request("move", b"first", timeout_s=DEADLINE_S)
         ana._owner.post(lambda: (stalled.set(), time.sleep(1)))
         stalled.wait()
         with pytest.raises(TimeoutError):
             ana.request("move", b"late", timeout_s=0.2)
-        ana.request("move", b"last", timeout_s=WAIT_S)
+        ana.request("move", b"last", timeout_s=DEADLINE_S)
     assert ran == [b"first", b"last"]
 
 
@@ -199,14 +203,14 @@ async def test_a_request_that_expired_in_transit_or_in_the_queue_is_not_started(
         Participant("ben", members=members) as ben,
     ):
         responder = ben.responder("move", move, concurrency=1)
-        await ana.wait_responders("move", 1, WAIT_S)
+        await ana.wait_responders("move", 1, DEADLINE_S)
         delay.ns = 500_000_000
         with pytest.raises(TimeoutError):
             await ana.request("move", b"in transit", timeout_s=0.3)
         await until(lambda: ran or responder.expired)
         assert ran == []
         delay.ns = 0
-        first = asyncio.create_task(ana.request("move", b"first", timeout_s=WAIT_S))
+        first = asyncio.create_task(ana.request("move", b"first", timeout_s=DEADLINE_S))
         await until(lambda: ran)
         with pytest.raises(TimeoutError):
             await ana.request("move", b"queued", timeout_s=0.05)
@@ -226,11 +230,11 @@ async def test_responders_that_answer_are_preferred(monkeypatch: pytest.MonkeyPa
             await healthy.wait()
 
         async def sources(count: int) -> list[str]:
-            return [(await ana.request("s", timeout_s=WAIT_S)).source for _ in range(count)]
+            return [(await ana.request("s", timeout_s=DEADLINE_S)).source for _ in range(count)]
 
         ben.responder("s", stuck)
         carl.responder("s", lambda _: None)
-        await ana.wait_responders("s", 2, WAIT_S)
+        await ana.wait_responders("s", 2, DEADLINE_S)
         waiting = asyncio.create_task(ana.request("s", timeout_s=None))
         await until(lambda: ben._exchange._accepted)
         assert await sources(4) == ["carl"] * 4  # ben has a request outstanding
@@ -260,7 +264,7 @@ def test_requests_and_plain_handlers_need_no_task(in_thread: bool) -> None:
         sync.Participant("ben", members=members) as ben,
     ):
         ben.responder("echo", lambda request: request.data, in_thread=in_thread)
-        ana.wait_responders("echo", 1, WAIT_S)
+        ana.wait_responders("echo", 1, DEADLINE_S)
         ana.request("echo")
         for each in (ana, ben):
             each._owner.loop.set_task_factory(factory)
@@ -287,7 +291,7 @@ def test_work_grows_linearly_with_pending_requests(end: str) -> None:
 
         async with group() as (_, ana, ben):
             ben.responder("s", hold, concurrency=4)
-            await ana.wait_responders("s", 1, WAIT_S)
+            await ana.wait_responders("s", 1, DEADLINE_S)
             sys.setprofile(profile)
             try:
                 requests = [ana.request("s", bytes(30_000), timeout_s=None) for _ in range(count)]
@@ -320,10 +324,10 @@ def test_the_blocking_api_has_requests_keys_and_histories() -> None:
             return _invert(request)
 
         ben.responder(INVERT, invert)
-        ana.wait_responders(INVERT, 1, WAIT_S)
+        ana.wait_responders(INVERT, 1, DEADLINE_S)
         assert isinstance(ana.request_all(INVERT, Number(0))[0], HandlerError)
         assert ana.request(INVERT, Number(5)).data == Number(20)
-        sample = ana.reader(topic).take(WAIT_S)
+        sample = ana.reader(topic).take(DEADLINE_S)
         assert (sample.data, sample.key, sample.replayed) == (Number(5), b"ana", True)
 
 
@@ -335,7 +339,7 @@ async def test_requests_connect_discovered_participants_that_share_no_topic() ->
         Participant("ben", domain="d", bootstrap=address) as ben,
     ):
         ben.responder(INVERT, _invert)
-        await ana.wait_responders(INVERT, 1, WAIT_S)
+        await ana.wait_responders(INVERT, 1, DEADLINE_S)
         assert (await ana.request(INVERT, Number(2))).data == Number(50)
 
 

@@ -11,11 +11,11 @@ from queue import Queue
 
 import pytest
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import EndpointSettings, Fifo, Overflow, Topic
 from orderwire.sync import Participant
 
-WAIT_S = 60
 FAILURE_TIMEOUT_S = 3
 TOPIC = Topic("t", Fifo())
 WRITER = f"""
@@ -69,7 +69,7 @@ def test_a_flood_waits_for_a_callback_that_pauses_beyond_the_timeout(count, size
         reader = ben.reader(
             TOPIC, callback=receive, overflow=Overflow.HOLD, queue_bytes_max=1 << 20
         )
-        assert done.wait(WAIT_S)
+        assert done.wait(DEADLINE_S)
         assert ana.stdout.readline() == "{}\n"
     assert numbers == list(range(count))
     assert 1 << 19 <= queued[0] * size <= 2 << 20
@@ -80,7 +80,7 @@ def test_a_stopped_writer_is_reported_to_a_member_that_sends_nothing():
     states = Queue()
     with writer_and_member(1, 4) as (ana, ben):
         reader = ben.reader(TOPIC, on_writer=lambda event: states.put(event.reason))
-        assert states.get(timeout=WAIT_S) == "matched"
+        assert states.get(timeout=DEADLINE_S) == "matched"
         assert ana.stdout.readline() == "{}\n"
         time.sleep(1.5 * FAILURE_TIMEOUT_S)
         assert states.empty()
@@ -89,4 +89,4 @@ def test_a_stopped_writer_is_reported_to_a_member_that_sends_nothing():
         assert not reader.writers
         assert not ben.connected
         ana.send_signal(signal.SIGCONT)
-        assert states.get(timeout=WAIT_S) == "matched"
+        assert states.get(timeout=DEADLINE_S) == "matched"

@@ -6,6 +6,7 @@ from contextlib import ExitStack, suppress
 
 import pytest
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import EndpointSettings, Fifo, MessagesDroppedError, Topic
 from orderwire.aio.net import datagram
@@ -13,7 +14,6 @@ from orderwire.sync import Participant
 
 pytestmark = [pytest.mark.network, pytest.mark.serial]
 
-WAIT_S = 30
 TOPIC = Topic("t", Fifo())
 
 
@@ -31,7 +31,7 @@ def group(monkeypatch):
             each.reader(TOPIC, zero_copy=True, queue_bytes_max=1 << 30) for each in (ben, cem)
         )
         writer = ana.writer(TOPIC)
-        writer.wait_matched(2, WAIT_S)
+        writer.wait_matched(2, DEADLINE_S)
         yield writer, healthy, viewer, cem._inner._endpoint._loop.lock
 
 
@@ -44,11 +44,11 @@ def test_a_paced_writer_skips_the_viewer(group, size, count, pause_s):
     with stopped:
         for _ in range(count):
             began = time.monotonic()
-            writer.write(frame, timeout_s=WAIT_S)
-            assert not healthy.take(WAIT_S).dropped_before
+            writer.write(frame, timeout_s=DEADLINE_S)
+            assert not healthy.take(DEADLINE_S).dropped_before
             time.sleep(pause_s + time.monotonic() - began)  # idle for half the time, at any load
     with pytest.raises(MessagesDroppedError) as dropped:
-        writer.flush(WAIT_S)
+        writer.flush(DEADLINE_S)
     assert dropped.value.counts == {"cem": count - viewer.pending}
 
 
@@ -58,11 +58,11 @@ def test_a_camera_may_write_each_frame_from_another_thread(group):
         for _ in range(8):
             began = time.monotonic()
             with ThreadPoolExecutor() as pool:
-                pool.submit(writer.write, bytes(6_000_000), timeout_s=WAIT_S).result()
-            assert not healthy.take(WAIT_S).dropped_before
+                pool.submit(writer.write, bytes(6_000_000), timeout_s=DEADLINE_S).result()
+            assert not healthy.take(DEADLINE_S).dropped_before
             time.sleep(0.03 + time.monotonic() - began)
     with pytest.raises(MessagesDroppedError) as dropped:
-        writer.flush(WAIT_S)
+        writer.flush(DEADLINE_S)
     assert dropped.value.counts == {"cem": 8 - viewer.pending}
 
 
@@ -75,4 +75,4 @@ def test_a_flood_waits_for_the_viewer(group, size):
             writer.write(frame, timeout_s=0.1)
             written += 1
     assert written * size < 40_000_000
-    assert (writer.flush(WAIT_S), healthy.pending, viewer.pending) == ({}, written, written)
+    assert (writer.flush(DEADLINE_S), healthy.pending, viewer.pending) == ({}, written, written)

@@ -8,8 +8,9 @@ from contextlib import asynccontextmanager
 
 import pytest
 from discovered import in_a_loop, until
-from every_order import WAIT_S, group
+from every_order import group
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import NoRespondersError, Participant, Sample, sync
 from orderwire.participant.services import exchange
@@ -38,7 +39,7 @@ async def stuck(
 
     handler = blocking if kind == "thread" else coroutine
     responder = ben.responder("stuck", handler, in_thread=kind == "thread", concurrency=1)
-    await ana.wait_responders("stuck", 1, WAIT_S)
+    await ana.wait_responders("stuck", 1, DEADLINE_S)
     first = asyncio.create_task(ana.request("stuck", PAYLOAD, timeout_s=None))
     try:
         await until(lambda: ran)
@@ -58,10 +59,10 @@ async def test_other_services_still_answer(
     monkeypatch.setattr(exchange, limit, 1)
     async with group() as (_, ana, ben), stuck(ana, ben, kind):
         ben.responder("healthy", lambda request: request.data)
-        await ana.wait_responders("healthy", 1, WAIT_S)
+        await ana.wait_responders("healthy", 1, DEADLINE_S)
         with pytest.raises(NoRespondersError, match="overloaded"):
-            await ana.request("stuck", timeout_s=WAIT_S)
-        assert (await ana.request("healthy", PAYLOAD, timeout_s=WAIT_S)).data == PAYLOAD
+            await ana.request("stuck", timeout_s=DEADLINE_S)
+        assert (await ana.request("healthy", PAYLOAD, timeout_s=DEADLINE_S)).data == PAYLOAD
 
 
 @pytest.mark.parametrize("kind", ["coroutine", "thread"])
@@ -77,7 +78,7 @@ async def test_waiting_requests_are_freed_when_they_expire(
             hurried = asyncio.create_task(ana.request("stuck", PAYLOAD, timeout_s=3_600))
             await until(lambda: len(responder._waiting) == 2)
             with pytest.raises(NoRespondersError, match="overloaded"):
-                await ana.request("stuck", timeout_s=WAIT_S)
+                await ana.request("stuck", timeout_s=DEADLINE_S)
             with monkeypatch.context() as later:
                 later.setattr(responder, "_now", lambda: time.time_ns() + 7_200 * 10**9)
                 await until(lambda: responder.expired == 2)  # its caller's clock allows a retry
@@ -101,7 +102,7 @@ async def test_a_late_reply_does_not_go_to_the_next_holder_of_the_callers_id(
             return b"for ana only"
 
         responder = ben.responder("slow", slow)
-        await ana.wait_responders("slow", 1, WAIT_S)
+        await ana.wait_responders("slow", 1, DEADLINE_S)
         waiting = asyncio.create_task(ana.request("slow", timeout_s=None))
         await started.wait()
         written = ben.counters.written
@@ -109,7 +110,7 @@ async def test_a_late_reply_does_not_go_to_the_next_holder_of_the_callers_id(
             reassigned.setattr(ben._exchange._domain, "members", ["carl", "ben"])
             released.set()
             await until(lambda: responder.handled)
-        await ben.flush(WAIT_S)
+        await ben.flush(DEADLINE_S)
         assert (ben.counters.written, waiting.cancel()) == (written, True)
 
 
@@ -129,13 +130,13 @@ def test_a_stuck_thread_of_the_blocking_api_leaves_other_services_alone(
     ):
         ben.responder("stuck", hang)
         ben.responder("healthy", lambda request: request.data)
-        ana.wait_responders("stuck", 1, WAIT_S)
-        ana.wait_responders("healthy", 1, WAIT_S)
+        ana.wait_responders("stuck", 1, DEADLINE_S)
+        ana.wait_responders("healthy", 1, DEADLINE_S)
         caller = threading.Thread(target=ana.request, args=["stuck"], kwargs={"timeout_s": None})
         caller.start()
         try:
-            assert started.wait(WAIT_S)
-            assert ana.request("healthy", PAYLOAD, timeout_s=WAIT_S).data == PAYLOAD
+            assert started.wait(DEADLINE_S)
+            assert ana.request("healthy", PAYLOAD, timeout_s=DEADLINE_S).data == PAYLOAD
         finally:
             released.set()
             caller.join()

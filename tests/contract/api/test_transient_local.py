@@ -5,7 +5,8 @@ from typing import Any
 
 import pytest
 from discovered import in_a_loop
-from every_order import WAIT_S, every_order, group, learn, take
+from every_order import every_order, group, learn, take
+from polling import DEADLINE_S
 
 from orderwire import (
     Fifo,
@@ -46,7 +47,7 @@ async def test_late_readers_get_the_last_samples_per_key_in_write_order(kind: st
         readers.append(ben.reader("t/*", order=order))
         writers[0].write(b"live")
         for reader in readers:
-            sample = await reader.read(WAIT_S)
+            sample = await reader.read(DEADLINE_S)
             assert (sample.data, sample.replayed) == (b"live", False)
 
 
@@ -57,7 +58,7 @@ async def test_readers_that_join_during_writes_see_no_gap_or_duplicate(kind: str
     async with group(kind) as (order, ana, ben):
         topic = _topic("t", order, 1_000)
         writer, readers = ana.writer(topic), [ben.reader(topic)]
-        await writer.wait_matched(1, WAIT_S)
+        await writer.wait_matched(1, DEADLINE_S)
         for index in range(200):
             if index % 37 == 1:
                 readers += [ana.reader(topic), ben.reader(topic)]
@@ -93,7 +94,7 @@ async def test_a_large_history_outlasts_lifetimes_and_a_broken_connection() -> N
         for key in range(6):
             writer.write(bytes(900_000), key=str(key))
         reader = ben.reader(topic)
-        await writer.wait_matched(1, WAIT_S)
+        await writer.wait_matched(1, DEADLINE_S)
         ana._endpoint.connections._streams[ben.id].abort()
         assert [int(each.key or b"") for each in await take(reader, 6)] == list(range(6))
 
@@ -101,7 +102,7 @@ async def test_a_large_history_outlasts_lifetimes_and_a_broken_connection() -> N
         while writer.matched:
             await asyncio.sleep(0)
         writer.write(b"missed", key="3")
-        assert (await reader.read(WAIT_S)).data == b"missed"
+        assert (await reader.read(DEADLINE_S)).data == b"missed"
 
 
 @in_a_loop
@@ -123,9 +124,9 @@ async def test_a_volatile_writer_does_not_match_and_both_sides_report_why(kind: 
     async with group(kind) as (order, ana, ben):
         durable, plain = ben.reader(_topic("t", order)), ben.reader("t", order=order)
         writer = ana.writer(Topic("t", order))
-        await writer.wait_matched(1, WAIT_S)
+        await writer.wait_matched(1, DEADLINE_S)
         writer.write(b"x")
-        await plain.read(WAIT_S)
+        await plain.read(DEADLINE_S)
         assert (durable.pending, durable.matched) == (0, 0)
         assert durable.incompatible == [
             "ana writes 't' with durability Volatile, but this reader requests TransientLocal"
@@ -141,7 +142,7 @@ async def test_histories_are_replayed_in_the_agreed_order() -> None:
         live, writers = ben.reader(topic), [ana.writer(topic), ben.writer(topic)]
         other = ana.reader(topic)
         for writer in writers:
-            await writer.wait_matched(2, WAIT_S)
+            await writer.wait_matched(2, DEADLINE_S)
         for index in range(40):
             writers[index % 2].write(b"%d" % index)
         agreed = [each.data for each in await take(live, 40)]
@@ -154,13 +155,13 @@ async def test_a_live_cause_precedes_its_replayed_effect() -> None:
     async with group("causal") as (order, ana, ben):
         cause, effect = ana.writer(_topic("t/a", order)), ben.writer(_topic("t/b", order))
         causes = ben.reader("t/a", order=order)
-        await cause.wait_matched(1, WAIT_S)
+        await cause.wait_matched(1, DEADLINE_S)
         serve, effect._outlet.on_change = effect._outlet.on_change, None  # a slow control stream
         late = ana.reader("t/*", order=order, durability=TransientLocal())
         cause.write(b"cause")
-        await causes.read(WAIT_S)
+        await causes.read(DEADLINE_S)
         effect.write(b"effect")
-        await effect.wait_matched(1, WAIT_S)
+        await effect.wait_matched(1, DEADLINE_S)
         serve()
         assert [each.data for each in await take(late, 2)] == [b"cause", b"effect"]
 
@@ -173,4 +174,4 @@ async def test_a_running_sub_gets_every_sample_of_a_new_writer() -> None:
         await learn(ana, ben)
         ana.writer(_topic("t", order)).write_many([b"0", b"1", b"2"])
         for expected in (b"0", b"1", b"2"):
-            assert await asyncio.wait_for(received.get(), WAIT_S) == expected
+            assert await asyncio.wait_for(received.get(), DEADLINE_S) == expected

@@ -6,8 +6,9 @@ from pathlib import Path
 import pytest
 from certificates import Authority
 from discovered import domain, in_a_loop, until
-from every_order import WAIT_S, every_order, group, learn, take
+from every_order import every_order, group, learn, take
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import (
     DeltaCausal,
@@ -30,7 +31,7 @@ async def test_keys_and_headers_reach_remote_and_local_readers(kind: str) -> Non
     async with group(kind) as (order, ana, ben):
         topic = Topic("t", order)
         readers, writer = [ana.reader(topic), ben.reader(topic)], ana.writer(topic)
-        await writer.wait_matched(2, WAIT_S)
+        await writer.wait_matched(2, DEADLINE_S)
         writer.write(b"0")
         writer.write(b"1", key="é", headers={"unit": "bar", "raw": b"\xff"})
         writer.write_many([b"2", b"3"], keys=iter([b"", None]), headers={"": b""})
@@ -85,13 +86,13 @@ async def test_short_lived_writers_reach_known_readers(kind: str) -> None:
 async def test_a_discovered_participant_can_open_write_and_exit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("orderwire.participant.participant.CONNECT_S", WAIT_S)
+    monkeypatch.setattr("orderwire.participant.participant.CONNECT_S", DEADLINE_S)
     topic = Topic("t", Fifo())
     async with Participant("ben") as ben:
         reader = ben.reader(topic)
         async with Participant("ana") as ana:
             ana.writer(topic).write(b"once")
-        assert (await reader.read(WAIT_S)).data == b"once"
+        assert (await reader.read(DEADLINE_S)).data == b"once"
 
 
 @pytest.mark.ci_cases
@@ -110,9 +111,9 @@ async def test_writing_at_once_after_opening_reaches_running_readers(
                 for count in range(4):
                     async with Participant("ana", **options) as ana:
                         assert ana.writer(Topic("a/t", order)).write(b"%d" % count) is not None
-                        await ana.flush(WAIT_S)
+                        await ana.flush(DEADLINE_S)
                     for reader in readers:
-                        assert int((await reader.read(WAIT_S)).data) == count
+                        assert int((await reader.read(DEADLINE_S)).data) == count
 
 
 @in_a_loop
@@ -126,9 +127,9 @@ async def test_a_matched_writer_keeps_its_connection_when_the_topics_change() ->
         for count in range(20):
             topic = Topic(f"t/{count}", Fifo())
             reader, writer = ben.reader(topic), ana.writer(topic)
-            await writer.wait_matched(1, WAIT_S)
+            await writer.wait_matched(1, DEADLINE_S)
             writer.write(b"x")
-            await reader.read(WAIT_S)
+            await reader.read(DEADLINE_S)
             reader.close()
         assert changes == [True]
 
@@ -143,7 +144,7 @@ async def test_both_sides_log_each_mismatch_once(caplog: pytest.LogCaptureFixtur
             ana.writer(Topic("u", order))
             ben.responder("v", lambda request: b"")
             ben.reader(Topic("w", order))
-            await ana.writer(Topic("w", order)).wait_matched(1, WAIT_S)
+            await ana.writer(Topic("w", order)).wait_matched(1, DEADLINE_S)
             ana.writer(Topic("v", order))
     logged = [each for each in caplog.messages if each.startswith("no match")]
     assert sorted(each.split()[-1] for each in logged) == ["durability"] * 2 + ["order"] * 2
@@ -193,7 +194,7 @@ async def test_a_short_lived_writer_connects_to_a_discovered_reader(
 async def test_a_reused_id_does_not_silence_a_causal_writer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("orderwire.participant.participant.CONNECT_S", WAIT_S)
+    monkeypatch.setattr("orderwire.participant.participant.CONNECT_S", DEADLINE_S)
     topic = Topic("t", DeltaCausal(lifetime_ms=300))
     async with Participant("ben", wish=1) as ben:
         ben.reader(topic)
@@ -213,7 +214,7 @@ async def test_a_first_write_that_cannot_be_sent_is_reported(
         ben.reader(topic)
         for restarted in (False, True):
             async with Participant("ana", wish=5) as ana:
-                await ana.matching.wait_known(lambda: [ben.id], WAIT_S)
+                await ana.matching.wait_known(lambda: [ben.id], DEADLINE_S)
                 assert (ana.writer(topic).write(b"x") is None) == restarted
                 assert ("may have restarted" in caplog.text) == restarted
             await until(lambda: not ben.peers())
@@ -227,7 +228,7 @@ async def test_a_first_write_that_cannot_be_sent_is_reported(
 async def test_a_first_write_with_credentials_and_seeds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("orderwire.participant.participant.CONNECT_S", WAIT_S)
+    monkeypatch.setattr("orderwire.participant.participant.CONNECT_S", DEADLINE_S)
     ca, seed, topic = Authority(tmp_path, "test"), free_members("ben")["ben"], Topic("t", Fifo())
     async with Participant(
         "ben", seeds=[seed], listen=seed, credentials=ca.credentials("ben")
@@ -236,4 +237,4 @@ async def test_a_first_write_with_credentials_and_seeds(
         async with Participant("ana", seeds=[seed], credentials=ca.credentials("ana")) as ana:
             await until(lambda: ana.matching.is_known(ben.id))
             assert ana.writer(topic).write(b"once") is not None
-            assert (await reader.read(WAIT_S)).data == b"once"
+            assert (await reader.read(DEADLINE_S)).data == b"once"

@@ -14,6 +14,7 @@ import pytest
 from broker_harness.monitoring import Scrape, get, until
 from confluent_kafka import Consumer, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.broker.replication.settings import Mode
@@ -216,7 +217,7 @@ def test_the_only_producer_leaves_the_lane_of_a_bad_follower(running, tmp_path, 
         producer.produce(
             topic, bytes(100_000), partition=1, on_delivery=lambda e, _: results.append(e)
         )
-        producer.flush(60)
+        producer.flush(DEADLINE_S)
     assert results == [None]
 
 

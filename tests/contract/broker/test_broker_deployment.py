@@ -11,9 +11,10 @@ from pathlib import Path
 from uuid import uuid4
 
 import pytest
-from broker_harness.cluster_client import QUIET, SECONDS_MAX, Acked, until
+from broker_harness.cluster_client import QUIET, Acked, until
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 from confluent_kafka.admin import AclBinding, AclBindingFilter, AdminClient, NewTopic
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.zookeeper.client import ZookeeperClient
@@ -55,7 +56,7 @@ def admin_of(broker: BrokerProcess, **settings: str) -> AdminClient:
 
 
 def create(admin: AdminClient, name: str, **config: str) -> None:
-    admin.create_topics([NewTopic(name, 1, config=config)])[name].result(SECONDS_MAX)
+    admin.create_topics([NewTopic(name, 1, config=config)])[name].result(DEADLINE_S)
 
 
 def read_anonymously(zookeeper: str, path: str) -> Znode:
@@ -75,15 +76,15 @@ def test_all_acls_are_created_and_deleted_with_one_commit_each(
     with BrokerProcess.start(tmp_path / "1", *options) as first:
         admin = admin_of(first, **LOGIN)
         *created, excess = admin.create_acls([AclBinding(*rule) for rule in rules]).values()
-        assert {future.exception(SECONDS_MAX) for future in created} == {None}
-        assert "limit of 10000 ACLs" in str(excess.exception(SECONDS_MAX))
+        assert {future.exception(DEADLINE_S) for future in created} == {None}
+        assert "limit of 10000 ACLs" in str(excess.exception(DEADLINE_S))
         with BrokerProcess.start(tmp_path / "2", "--node-id=2", *options) as second:
             first.stop()
             admin = admin_of(second, **LOGIN)
-            assert len(admin.describe_acls(everything).result(SECONDS_MAX)) == 10_000
+            assert len(admin.describe_acls(everything).result(DEADLINE_S)) == 10_000
             deleted = admin.delete_acls([AclBindingFilter(*rule) for rule in rules[1:-1]])
-            assert {len(future.result(SECONDS_MAX)) for future in deleted.values()} == {1}
-            assert admin.describe_acls(everything).result(SECONDS_MAX) == [AclBinding(*rules[0])]
+            assert {len(future.result(DEADLINE_S)) for future in deleted.values()} == {1}
+            assert admin.describe_acls(everything).result(DEADLINE_S) == [AclBinding(*rules[0])]
     assert read_anonymously(zookeeper, "config/acls").version == 1
 
 
@@ -102,7 +103,7 @@ def test_adding_a_zookeeper_user_restricts_existing_znodes(
     (user := tmp_path / "user").write_text("brokers:password")
     with BrokerProcess.start(tmp_path / "data", *options, f"--zookeeper-user={user}") as broker:
         admin = admin_of(broker, **LOGIN)
-        assert "t" in admin.list_topics(timeout=SECONDS_MAX).topics
+        assert "t" in admin.list_topics(timeout=DEADLINE_S).topics
         for path in ("", "config", "config/secret", "config/users/root", "topics/t/0/isr"):
             with pytest.raises(ZookeeperRefused):
                 read_anonymously(zookeeper, path)
@@ -158,7 +159,7 @@ def test_degraded_cluster_refuses_topics_below_min_insync(tmp_path: Path, zookee
         admin = admin_of(first)
 
         def brokers() -> int:
-            return len(admin.list_topics(timeout=SECONDS_MAX).brokers)
+            return len(admin.list_topics(timeout=DEADLINE_S).brokers)
 
         with BrokerProcess.start(tmp_path / "2", member, "--node-id=2"):
             until(lambda: brokers() == 2, "the second broker did not join")
@@ -167,7 +168,7 @@ def test_degraded_cluster_refuses_topics_below_min_insync(tmp_path: Path, zookee
         until(lambda: brokers() == 1, "the second broker did not leave")
         with pytest.raises(KafkaException, match="needs 2 live brokers"):
             create(admin, "t")
-        assert admin.list_topics("auto", SECONDS_MAX).topics["auto"].error is not None
+        assert admin.list_topics("auto", DEADLINE_S).topics["auto"].error is not None
         until(lambda: "cannot auto-create" in first.log.read_text(), "nothing was logged")
         create(admin, "lenient", **{"min.insync.replicas": "1"})
     with (
@@ -215,7 +216,7 @@ def test_group_limit_reaches_the_application_and_the_log(tmp_path: Path) -> None
             consumer.commit(offsets=offsets, asynchronous=False)
         with closing(Consumer({**settings, "group.id": "second"})) as consumer:
             consumer.subscribe(["t"])
-            assert consumer.poll(SECONDS_MAX).error().code() == KafkaError.POLICY_VIOLATION
+            assert consumer.poll(DEADLINE_S).error().code() == KafkaError.POLICY_VIOLATION
             with pytest.raises(KafkaException, match="POLICY_VIOLATION"):
                 consumer.commit(offsets=offsets, asynchronous=False)
         assert broker.log.read_text().count("refused new consumer group 'second'") == 1

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from broker_harness.kafka_raw import RawClient
 from broker_harness.logs import batch
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerDidNotStart, BrokerProcess
 from orderwire.aio.server.server import BrokerLimits, BrokerServer
@@ -38,7 +39,7 @@ def produce_request(acks: int = -1, data: bytes = b"x") -> ProduceRequest:
 
 def run(work: Callable[[], Coroutine[Any, Any, None]]) -> None:
     async def limited() -> None:
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(DEADLINE_S):
             await work()
 
     asyncio.run(limited())
@@ -351,7 +352,7 @@ def test_interrupt_ends_the_process_properly(tmp_path: Path) -> None:
         with RawClient(broker.address) as raw:
             raw.call_api(ApiKey.METADATA, 9, MetadataRequest([MetadataRequestTopic(name="t")]))
             broker._process.send_signal(name)
-            assert broker._process.wait(20) == 0
+            assert broker._process.wait(DEADLINE_S) == 0
         broker.stop()
     with pytest.raises(BrokerDidNotStart, match="no-such-option"):
         BrokerProcess.start(tmp_path / "data", "--no-such-option")
@@ -372,7 +373,10 @@ def test_interrupt_ends_the_process_properly(tmp_path: Path) -> None:
 def test_a_usage_error_exits_with_2(tmp_path: Path, options: list[str], why: str) -> None:
     order = [sys.executable, "-c", "from orderwire.cli.main import main; main()", "broker"]
     done = subprocess.run(
-        [*order, "--data", str(tmp_path), *options], capture_output=True, timeout=60, check=False
+        [*order, "--data", str(tmp_path), *options],
+        capture_output=True,
+        timeout=DEADLINE_S,
+        check=False,
     )
     assert done.returncode == 2
     assert why in done.stderr.decode()

@@ -5,6 +5,7 @@ import gc
 import socket
 
 import pytest
+from polling import DEADLINE_S
 
 from orderwire.chaos.wires import Wires
 
@@ -24,7 +25,7 @@ def test_a_connection_accepted_during_close_is_closed() -> None:
             wires.close()
             gc.collect()  # Else what is left open is told of in another test.
     for call in calls:
-        call.settimeout(10)
+        call.settimeout(DEADLINE_S)
         with contextlib.suppress(ConnectionResetError):
             assert call.recv(1) == b""
         call.close()

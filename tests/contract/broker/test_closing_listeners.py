@@ -15,6 +15,7 @@ from typing import TypeAlias
 
 import pytest
 import uvloop
+from polling import DEADLINE_S
 from protocol_harness.quiet_links import quiet_links
 
 from orderwire.aio.pubsub.endpoint import Endpoint
@@ -25,7 +26,6 @@ pytestmark = [pytest.mark.network, pytest.mark.extended]
 
 CALLS = 10
 TURNS = 6
-SECONDS_MAX = 20.0
 Listening: TypeAlias = tuple[tuple[str, int], Callable[[], Awaitable[None]]]
 
 
@@ -64,7 +64,7 @@ def test_a_connection_accepted_during_close_is_closed(
         address, close = await start(tmp_path)
         with ExitStack() as stack:
             calls = [
-                stack.enter_context(socket.create_connection(address, SECONDS_MAX))
+                stack.enter_context(socket.create_connection(address, DEADLINE_S))
                 for _ in range(CALLS)
             ]
             for _ in range(turns):

@@ -25,6 +25,7 @@ from broker_harness.cluster_client import (
 )
 from broker_harness.kafka_raw import RawClient
 from confluent_kafka import Consumer, KafkaException, TopicPartition
+from polling import DEADLINE_S
 from process_state import is_running
 
 from orderwire.aio.launch.cluster import ClusterProcess
@@ -40,7 +41,11 @@ MODES = list(Mode)
 
 def run_cli(*order: str) -> str:
     done = subprocess.run(
-        [sys.executable, "-c", MAIN, *order], capture_output=True, text=True, timeout=60, check=True
+        [sys.executable, "-c", MAIN, *order],
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=True,
     )
     return done.stdout
 
@@ -119,7 +124,7 @@ def test_a_cluster_from_the_shell_leaves_nothing_behind(tmp_path: Path) -> None:
             assert "0,1,2" in shown
         finally:
             process.terminate()
-        assert process.wait(60) == 0
+        assert process.wait(DEADLINE_S) == 0
     for broker in told["brokers"]:
         assert not is_running(broker["pid"])
 
@@ -156,11 +161,11 @@ def test_a_failed_start_reports_its_cause(tmp_path: Path) -> None:
     data = f"--data={tmp_path}"
     with socket.create_server(("127.0.0.1", 0)) as busy:
         with cluster_up(data, f"--listen=127.0.0.1:{busy.getsockname()[1]}") as process:
-            told = process.communicate(timeout=90)
+            told = process.communicate(timeout=DEADLINE_S)
         assert process.returncode == 1
         assert "address already in use" in told[1]
     with cluster_up(data, "--broker-option=--flush=sometimes") as process:
-        told = process.communicate(timeout=90)
+        told = process.communicate(timeout=DEADLINE_S)
     assert process.returncode == 2
     assert "'sometimes' is not one of" in told[1]
     assert "address already in use" not in told[1]
@@ -175,14 +180,16 @@ def test_waiting_for_zookeeper_is_reported_and_can_be_interrupted(tmp_path: Path
         until(lambda: "waiting for ZooKeeper at 127.0.0.1:1" in log.read_text(), "it says nothing")
         assert "Connection refused" in log.read_text()
         process.send_signal(signal.SIGINT)
-        assert process.wait(30) == 0
+        assert process.wait(DEADLINE_S) == 0
 
 
 @pytest.mark.extended
 def test_status_reports_when_there_is_nothing_to_show(tmp_path: Path) -> None:
     def refused(*options: str) -> str:
         order = [sys.executable, "-c", MAIN, "cluster", "status", *options]
-        done = subprocess.run(order, capture_output=True, text=True, timeout=60, check=False)
+        done = subprocess.run(
+            order, capture_output=True, text=True, timeout=DEADLINE_S, check=False
+        )
         assert done.returncode == 1
         assert done.stdout == ""
         return done.stderr
@@ -300,7 +307,7 @@ def coordinator_of(bootstrap: str, group: str) -> int:
 
 def committed(bootstrap: str) -> dict[int, int]:
     asker = Consumer({"bootstrap.servers": bootstrap, "group.id": "readers", **QUIET})
-    places = asker.committed([TopicPartition("t", index) for index in range(2)], 30)
+    places = asker.committed([TopicPartition("t", index) for index in range(2)], DEADLINE_S)
     asker.close()
     return {place.partition: place.offset for place in places}
 
@@ -342,7 +349,7 @@ def test_a_group_continues_when_its_coordinator_is_killed(tmp_path: Path) -> Non
         finally:
             ended.set()
             for one in readers:
-                one.join(20)
+                one.join(DEADLINE_S)
         assert coordinator_of(cluster.bootstrap, "readers") != gone
         now = committed(cluster.bootstrap)
         for partition in range(2):

@@ -13,6 +13,7 @@ from broker_harness.kafka_raw import RawClient, fetch_errors, metadata_errors
 from broker_harness.logs import batch
 from certificates import Authority
 from confluent_kafka import Consumer, Producer, TopicPartition
+from polling import DEADLINE_S
 
 from orderwire.aio.net.tls import Credentials
 from orderwire.aio.server.server import BrokerServer
@@ -40,7 +41,7 @@ pytestmark = pytest.mark.network
 
 def run(work: Callable[[], Coroutine[Any, Any, None]]) -> None:
     async def limited() -> None:
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(DEADLINE_S):
             await work()
 
     asyncio.run(limited())
@@ -206,9 +207,9 @@ def test_a_group_has_one_coordinator_and_its_offsets_are_replicated(tmp_path: Pa
                 producer = Producer({"bootstrap.servers": address(servers[1])})
                 for n in range(10):
                     producer.produce("t", b"%d" % n)
-                assert producer.flush(20) == 0
+                assert producer.flush(DEADLINE_S) == 0
                 seen: list[bytes | None] = []
-                end = time.monotonic() + 40
+                end = time.monotonic() + DEADLINE_S
                 with closing(Consumer(settings)) as consumer:
                     consumer.subscribe(["t"])
                     while len(seen) < 10 and time.monotonic() < end:
@@ -218,7 +219,7 @@ def test_a_group_has_one_coordinator_and_its_offsets_are_replicated(tmp_path: Pa
                     assert seen == [b"%d" % n for n in range(10)]
                     consumer.commit(offsets=[TopicPartition("t", 0, 7)], asynchronous=False)
                 with closing(Consumer(settings)) as again:
-                    place = again.committed([TopicPartition("t", 0)], 20)[0]
+                    place = again.committed([TopicPartition("t", 0)], DEADLINE_S)[0]
                     assert place.offset == 7
 
             await in_thread(client)

@@ -412,7 +412,7 @@ def test_an_unresponsive_zookeeper_puts_the_session_in_doubt_without_a_resignati
                     assert 1_200 < silence_ms < 2_000, silence_ms
                 finally:
                     os.kill(server.pid, signal.SIGCONT)
-                await until(lambda: told.doubts == [True, False], "sure again", 20)
+                await until(lambda: told.doubts == [True, False], "sure again")
                 if told.lost == 0:  # the server has not ended it meanwhile
                     assert one.is_sure()
                     assert one.client.session_key == session

@@ -230,8 +230,8 @@ def test_one_leader_whatever_happens_to_sessions(seed: int) -> None:
                 done[what] = done.get(what, 0) + 1
                 await asyncio.sleep(judge.rng.choice([0.05, 0.3, 1.0]))
             usable = partial(all_usable, judge)
-            await until(lambda: faults or usable(), "all are back", 40)
-            await until(lambda: faults or agreed(judge), "all see the same", 40)
+            await until(lambda: faults or usable(), "all are back")
+            await until(lambda: faults or agreed(judge), "all see the same")
             print(f"seed {seed}: {done}, {len(judge.leaders)} epochs, {len(judge.sets)} sets")
             assert all(cluster.scope.malformed == 0 for cluster in judge.clusters.values())
             await end(judge)

@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from broker_harness import transactional
 from namespaces import network
+from polling import DEADLINE_S
 
 pytestmark = [pytest.mark.network, pytest.mark.timeout(600), pytest.mark.extended]
 PRODUCERS = 6
@@ -26,7 +27,7 @@ def test_every_producer_commits_during_the_cut(tmp_path, pair):
 
             def commit(writer, value):
                 transactional.begin(writer, "t", value)
-                writer.commit_transaction(transactional.SECONDS)
+                writer.commit_transaction(DEADLINE_S)
 
             for number in range(30):
                 if number == 1:

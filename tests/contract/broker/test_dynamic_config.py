@@ -12,6 +12,7 @@ from confluent_kafka.admin import (
     ScramMechanism,
     UserScramCredentialUpsertion,
 )
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerDidNotStart, BrokerProcess
 from orderwire.aio.launch.cluster import ClusterProcess
@@ -36,7 +37,7 @@ def set_default(address, name, value):
 
 def wait_for_setting(address, name, value):
     request = DescribeConfigsRequest([DescribeConfigsResource(2, "t", [name])])
-    deadline = time.monotonic() + 30
+    deadline = time.monotonic() + DEADLINE_S
     with RawClient(address) as raw:
         while [
             c.value for c in raw.call_api(ApiKey.DESCRIBE_CONFIGS, 4, request).results[0].configs
@@ -48,11 +49,11 @@ def wait_for_setting(address, name, value):
 def test_cluster_defaults_apply_to_existing_topics_and_survive_restarts(tmp_path):
     with ClusterProcess.start(tmp_path) as cluster:
         admin = AdminClient({"bootstrap.servers": cluster.address, "log_level": 0})
-        admin.create_topics([NewTopic("t", 1, 3)])["t"].result(60)
+        admin.create_topics([NewTopic("t", 1, 3)])["t"].result(DEADLINE_S)
         scram = ScramCredentialInfo(ScramMechanism.SCRAM_SHA_256, 4096)
         user = UserScramCredentialUpsertion("ann", scram, b"secret", b"salt")
-        admin.alter_user_scram_credentials([user])["ann"].result(60)
-        assert list(admin.describe_user_scram_credentials().result(60)) == ["ann"]
+        admin.alter_user_scram_credentials([user])["ann"].result(DEADLINE_S)
+        assert list(admin.describe_user_scram_credentials().result(DEADLINE_S)) == ["ann"]
         clients = [RawClient(each.address) for each in cluster.brokers]
         for number, raw in enumerate(clients * 5):  # concurrent writes of one znode
             entity = [quotas.EntityData("user", f"u{number}")]
@@ -72,7 +73,7 @@ def test_cluster_defaults_apply_to_existing_topics_and_survive_restarts(tmp_path
             producer.produce(
                 "t", b"x", on_delivery=lambda error, _: errors.append(error and error.code())
             )
-            assert producer.flush(60) == 0
+            assert producer.flush(DEADLINE_S) == 0
             assert None not in errors
         cluster.restart(2)
         wait_for_setting(cluster.brokers[2].address, "min.insync.replicas", "3")
@@ -93,10 +94,10 @@ def test_standalone_settings_and_users_survive_a_crash(tmp_path):
     data = tmp_path / "data"
     with BrokerProcess.start(data) as broker:
         admin = AdminClient({"bootstrap.servers": broker.address, "log_level": 0})
-        admin.create_topics([NewTopic("t", 1)])["t"].result(60)
+        admin.create_topics([NewTopic("t", 1)])["t"].result(DEADLINE_S)
         scram = ScramCredentialInfo(ScramMechanism.SCRAM_SHA_256, 4096)
         user = UserScramCredentialUpsertion("ann", scram, b"secret", b"salt")
-        admin.alter_user_scram_credentials([user])["ann"].result(60)
+        admin.alter_user_scram_credentials([user])["ann"].result(DEADLINE_S)
         set_default(broker.address, "log.retention.ms", "-1")
         broker.kill()
     with BrokerProcess.start(data) as broker:
@@ -108,7 +109,7 @@ def test_standalone_settings_and_users_survive_a_crash(tmp_path):
             "sasl.password": "secret",
         }
         config = {"bootstrap.servers": broker.address, "security.protocol": "sasl_plaintext"}
-        assert "t" in AdminClient(config | login).list_topics(timeout=30).topics
+        assert "t" in AdminClient(config | login).list_topics(timeout=DEADLINE_S).topics
     (data / "dynamic.json").write_text("{")  # starting with the default retention would lose data
     with pytest.raises(BrokerDidNotStart, match=r"dynamic\.json is corrupt") as refused:
         BrokerProcess.start(data)

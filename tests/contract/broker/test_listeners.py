@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from certificates import Authority
+from polling import DEADLINE_S
 from protocol_harness.quiet_links import quiet_links
 
 from orderwire.aio.cluster import link as cluster_link
@@ -25,7 +26,8 @@ def callers(address: tuple[str, int], count: int) -> Iterator[list[socket.socket
     """Connections that say nothing."""
     with contextlib.ExitStack() as stack:
         yield [
-            stack.enter_context(socket.create_connection(address, timeout=30)) for _ in range(count)
+            stack.enter_context(socket.create_connection(address, timeout=DEADLINE_S))
+            for _ in range(count)
         ]
 
 
@@ -48,7 +50,7 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def shut(all_of_them: list[socket.socket], expected: int) -> None:
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(DEADLINE_S):
         while sum(map(is_closed, all_of_them)) < expected:
             await asyncio.sleep(0.01)
     await asyncio.sleep(0.1)
@@ -69,7 +71,7 @@ def test_a_handshake_that_does_not_come_counts_as_a_connection(tmp_path: Path) -
                 await shut(silent, 3)
                 assert server.refusals.total() == 3
             trusting = ssl.create_default_context(cafile=authority.ca)
-            async with asyncio.timeout(30):
+            async with asyncio.timeout(DEADLINE_S):
                 while True:  # those that have hung up make room
                     try:
                         _, writer = await asyncio.open_connection(*server.address, ssl=trusting)

@@ -13,6 +13,7 @@ from broker_harness.lost_markers import damage, stored_batches
 from broker_harness.nodes import Node
 from click.testing import CliRunner
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.server.server import BrokerServer
@@ -49,7 +50,7 @@ def write(broker: BrokerProcess, name: str, *values: bytes) -> list[int]:
     producer, offsets = Producer({"bootstrap.servers": broker.address, "linger.ms": 0}), []
     for value in values:
         producer.produce(name, value, on_delivery=lambda _, sent: offsets.append(sent.offset()))
-        assert producer.flush(30) == 0
+        assert producer.flush(DEADLINE_S) == 0
     return offsets
 
 
@@ -58,7 +59,7 @@ def committed(broker: BrokerProcess, group: str, offset: int | None = None) -> i
     try:
         if offset is not None:
             consumer.commit(offsets=[TopicPartition("alarms", 0, offset)], asynchronous=False)
-        return int(consumer.committed([TopicPartition("alarms", 0)], 30)[0].offset)
+        return int(consumer.committed([TopicPartition("alarms", 0)], DEADLINE_S)[0].offset)
     finally:
         consumer.close()
 

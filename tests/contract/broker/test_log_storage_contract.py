@@ -9,6 +9,7 @@ from random import Random
 
 import pytest
 from broker_harness.logs import NOW_MS, content, everything, open_log, random_batch
+from polling import DEADLINE_S
 
 from orderwire.broker.log import DiskStorage, MemoryStorage, PartitionLog, Storage, StorageError
 from orderwire.broker.log.faulty import FaultyStorage
@@ -150,8 +151,8 @@ def test_a_large_file_is_freed_in_the_background(tmp_path, monkeypatch, is_open,
     else:
         storage.remove("large")
     assert storage.names() == ["large" if replaced else "small"]
-    assert closers.get(timeout=30) is not threading.current_thread()
+    assert closers.get(timeout=DEADLINE_S) is not threading.current_thread()
     if is_open:
         assert content(part) == b"still readable"
         del part
-        assert closers.get(timeout=30) is not threading.current_thread()
+        assert closers.get(timeout=DEADLINE_S) is not threading.current_thread()

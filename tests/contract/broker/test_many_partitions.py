@@ -32,7 +32,7 @@ PARTITIONS = 100
 FRAMES_MAX = {"active-standby": 6, "active-active": 10, "active-active-lanes": 10}
 """Of one message with acks=all, between three brokers; what one message in a partition needs."""
 TOPIC_RESOURCE = 2
-until = Poller(seconds=60, interval_s=0.05).until
+until = Poller(interval_s=0.05).until
 
 
 @pytest.fixture

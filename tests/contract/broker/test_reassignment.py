@@ -13,6 +13,7 @@ from broker_harness.reassigning import Reassigning
 from click.testing import CliRunner
 from confluent_kafka import Consumer, TopicPartition
 from confluent_kafka.admin import NewTopic
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.broker.error_codes import ErrorCode
@@ -170,7 +171,7 @@ def test_committed_offsets_move_with_the_internal_topic(cluster):
         return closing(Consumer({"bootstrap.servers": cluster.bootstrap, "group.id": "g", **QUIET}))
 
     with consumer() as first:
-        assert first.committed([place], 60)[0].offset < 0
+        assert first.committed([place], DEADLINE_S)[0].offset < 0
         first.commit(offsets=[place], asynchronous=False)
     for target in ([0, 1], [2, 3]):
         indexes = range(len(cluster.topic("__consumer_offsets").partitions))
@@ -179,7 +180,7 @@ def test_committed_offsets_move_with_the_internal_topic(cluster):
         for index in indexes:
             cluster.wait_for("__consumer_offsets", target, index)
     with consumer() as second:
-        assert second.committed([place], 60)[0].offset == 7
+        assert second.committed([place], DEADLINE_S)[0].offset == 7
 
 
 def test_kafkas_tool_generates_throttles_lists_cancels_and_verifies(cluster, tmp_path):
@@ -225,7 +226,7 @@ def test_many_new_partitions_start_with_their_preferred_leaders_and_move_togethe
     def partitions():
         return cluster.topic("many").partitions
 
-    until(lambda: all(each.leader_id >= 0 for each in partitions()), "leaders are missing", 120)
+    until(lambda: all(each.leader_id >= 0 for each in partitions()), "leaders are missing")
     assert all((p.leader_id, p.leader_epoch) == (p.replica_nodes[0], 0) for p in partitions())
     zookeeper = f"--zookeeper={cluster.processes.zookeeper}"
     result = CliRunner().invoke(command, ["decommission", "3", zookeeper, "--timeout-s=120"])

@@ -16,6 +16,7 @@ import pytest
 from certificates import Authority
 from discovered import domain, first, in_a_loop, until
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import DeltaCausal, Participant, Topic
 from orderwire.aio.discovery.host import DiscoveryHost, monotonic_now
@@ -51,7 +52,7 @@ async def meet(parts: list[Participant]) -> None:
     async with ana, ben, carl:
         writer = ana.writer(CHAT)
         readers = [each.reader(CHAT) for each in (ben, carl)]
-        await writer.wait_matched(2, timeout_s=60)
+        await writer.wait_matched(2, timeout_s=DEADLINE_S)
         writer.write(b"both")
         assert [await first(reader) for reader in readers] == [b"both", b"both"]
         assert len({each.id for each in parts}) == 3
@@ -63,11 +64,11 @@ async def test_a_goodbye_that_overtakes_the_closing_of_a_reader_reports_no_loss(
         writer = ana.writer(CHAT)
         async with member("ben", at) as ben:
             ben.reader(CHAT)
-            await writer.wait_matched(1, timeout_s=60)
+            await writer.wait_matched(1, timeout_s=DEADLINE_S)
             monkeypatch.setattr(ben._endpoint.connections, "send_control", lambda *_: None)
         await until(lambda: not ana.peers())
         assert writer.write(b"to no reader") is None
-        assert await writer.flush(60) == {}
+        assert await writer.flush(DEADLINE_S) == {}
 
 
 @in_a_loop
@@ -76,7 +77,7 @@ async def test_a_reader_that_appears_gets_what_is_written_from_then_on() -> None
         writer = ana.writer(CHAT)
         assert writer.write(b"nobody") is None
         reader = ben.reader("chat/*", order=CHAT.order)
-        await writer.wait_matched(1, timeout_s=60)
+        await writer.wait_matched(1, timeout_s=DEADLINE_S)
         writer.write(b"one")
         assert await first(reader) == b"one"
         assert ana.members == tuple(name for _, name in sorted([(ana.id, "ana"), (ben.id, "ben")]))
@@ -96,7 +97,7 @@ async def test_members_connect_only_when_one_reads_what_the_other_writes() -> No
         reader = ben.reader(CHAT)
         ana.reader(NEWS)
         carl.writer(Topic("else", CHAT.order))
-        await writer.wait_matched(1, timeout_s=60)
+        await writer.wait_matched(1, timeout_s=DEADLINE_S)
         await until(lambda: len(ana.members) == len(carl.members) == 3)
         assert ana.connected == ("ben",)
         assert carl.connected == ()
@@ -113,7 +114,7 @@ async def test_a_departed_member_is_removed_from_all_destination_sets_at_once() 
         writer = ana.writer(CHAT)
         async with member("ben", at) as ben:
             ben.reader(CHAT)
-            await writer.wait_matched(1, timeout_s=60)
+            await writer.wait_matched(1, timeout_s=DEADLINE_S)
         await until(lambda: writer.matched == 0 and ana.members == ("ana",))
 
 
@@ -194,8 +195,8 @@ async def test_a_member_whose_id_is_taken_stops_sending_and_reports_it() -> None
             shown = shell("--me=eye", f"--bootstrap={host.address}", "--read=x",
                           f"--discovery-domain={DOMAIN}")  # fmt: skip
             try:
-                await writer.wait_matched(1, timeout_s=60)
-                await until(lambda: len(carl.members) == 3, seconds=120)
+                await writer.wait_matched(1, timeout_s=DEADLINE_S)
+                await until(lambda: len(carl.members) == 3)
                 losing = asyncio.create_task(ana.lost())
                 lost = {"ana": ana.id}
                 lost |= {peer.name: peer.id for peer in carl.peers() if peer.name == "eye"}
@@ -206,10 +207,10 @@ async def test_a_member_whose_id_is_taken_stops_sending_and_reports_it() -> None
                         assert other.id == identity
                         taking = other.writer(CHAT)
                         await until(lambda: name not in carl.members)  # noqa: B023
-                        await taking.wait_matched(1, timeout_s=60)
+                        await taking.wait_matched(1, timeout_s=DEADLINE_S)
                         taking.write(name.encode())
                         assert await first(listening) == name.encode()
-                for waiting in (losing, idle, reader.read(60), ana.flush()):
+                for waiting in (losing, idle, reader.read(DEADLINE_S), ana.flush()):
                     with pytest.raises(LocalProtocolError, match="another participant has taken"):
                         await waiting
                 with pytest.raises(LocalProtocolError, match="create a new participant"):
@@ -323,13 +324,13 @@ async def test_a_killed_member_is_not_written_to_and_its_replacement_is() -> Non
         reading = ("--read", "chat/*", "--lifetime-ms", "2000", "--count", "1")
         killed = shell(*options, *reading)
         try:
-            await writer.wait_matched(1, timeout_s=120)
+            await writer.wait_matched(1, timeout_s=DEADLINE_S)
             (before,) = ana.peers()
             killed.send_signal(signal.SIGKILL)
             await until(lambda: writer.matched == 0)  # its connection has broken: at once
             restarted = shell(*options, *reading)
             try:
-                await writer.wait_matched(1, timeout_s=120)
+                await writer.wait_matched(1, timeout_s=DEADLINE_S)
                 # Before it reads its sample, and leaves.
                 assert any(each.inc > before.inc for each in ana.peers())
                 writer.write(f"at {time.time()}".encode())

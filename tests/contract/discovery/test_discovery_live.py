@@ -24,6 +24,7 @@ import discovery_member
 import pytest
 from discovery_member import DOMAIN, Member
 from loopback import free_members
+from polling import DEADLINE_S
 from protocol_harness.discovery_net import in_virtual_time
 
 from orderwire import Participant, Topic, Unordered
@@ -74,15 +75,15 @@ class Process:
     def stop(self) -> tuple[int, str]:
         """End it well; return its status and what it told people."""
         self.popen.send_signal(signal.SIGTERM)
-        self._reader.join(30)
+        self._reader.join(DEADLINE_S)
         assert self.popen.stderr is not None
         told = self.popen.stderr.read()
-        return self.popen.wait(30), told
+        return self.popen.wait(DEADLINE_S), told
 
     def kill(self) -> None:
         self.popen.kill()
         self.popen.wait()
-        self._reader.join(30)
+        self._reader.join(DEADLINE_S)
         for pipe in (self.popen.stdout, self.popen.stderr):
             assert pipe is not None
             pipe.close()
@@ -182,7 +183,7 @@ def test_bootstrap_usage_errors(start: Start, tmp_path: Path) -> None:
             [sys.executable, "-c", MAIN, "bootstrap", *options],
             capture_output=True,
             text=True,
-            timeout=60,
+            timeout=DEADLINE_S,
         )
         assert done.returncode == 2, done
         assert why in done.stderr
@@ -414,7 +415,7 @@ def test_invalid_peers_are_counted_and_do_not_disrupt_discovery() -> None:
             for data in kinds:
                 calls.append(await asyncio.open_connection(*where))
                 calls[-1][1].write(data)
-            async with asyncio.timeout(30):
+            async with asyncio.timeout(DEADLINE_S):
                 while target.host.transport.refusals.total() < 3 or not target.host.malformed:
                     await asyncio.sleep(0.01)
             calls += [await asyncio.open_connection(*where) for _ in range(200)]
@@ -423,7 +424,7 @@ def test_invalid_peers_are_counted_and_do_not_disrupt_discovery() -> None:
             target.change("a2")
             names = ["a2", "b", "c", "d"]
             await asyncio.gather(*(each.knows(*names) for each in made.members[1:]))
-            async with asyncio.timeout(30):
+            async with asyncio.timeout(DEADLINE_S):
                 while (
                     target.host.transport.open_sockets > len(made.members) + 2
                     or target.host.transport.refusals.total() < len(calls) - 1
@@ -454,7 +455,7 @@ def test_simultaneous_joiners_may_receive_messages_before_they_have_ids() -> Non
                 await made.member(name)
             for member in made.members:
                 member.start()
-            await asyncio.gather(*(each.knows(*names, seconds=100) for each in made.members))
+            await asyncio.gather(*(each.knows(*names) for each in made.members))
             assert [each.host.malformed.total() for each in made.members] == [0] * 20
             assert [each.host.transport.refusals.total() for each in made.members] == [0] * 20
         assert not failures
@@ -486,7 +487,7 @@ def test_all_may_leave_at_once_and_none_waits_for_a_departed_member() -> None:
                 (await made.member(name, settings=settings)).start()
             await asyncio.gather(*(each.knows(*names) for each in made.members))
             leaving, made.members = made.members, []
-            async with asyncio.timeout(30):
+            async with asyncio.timeout(DEADLINE_S):
                 await asyncio.gather(*(each.leave() for each in leaving))
 
     run(work)

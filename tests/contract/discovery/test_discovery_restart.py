@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from polling import DEADLINE_S
 
 from orderwire.kernel import NS_PER_S
 from orderwire.participant.discovery.domain_settings import LIVE_SETTINGS
@@ -19,7 +20,7 @@ FAILURE_TIMEOUT_S = LIVE_SETTINGS.fail_ns / NS_PER_S
 def test_a_restarted_process_is_known_at_once_and_a_dead_one_missed_in_time() -> None:
     """A kill is seen by the broken connection, a silent end by the lack of evidence."""
     line = [sys.executable, str(SCRIPT), "--quick", "--json"]
-    done = subprocess.run(line, capture_output=True, text=True, timeout=380)
+    done = subprocess.run(line, capture_output=True, text=True, timeout=DEADLINE_S)
     assert done.returncode == 0, done.stderr
     found = json.loads(done.stdout)["ours"]
     for detected in ("gone", "unread_stopped", "gone_stopped"):

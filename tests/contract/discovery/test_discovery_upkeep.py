@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import DeltaCausal, Participant, Topic
 from orderwire.aio.discovery.frames import VERSION, FrameKind, Hello, frame
@@ -52,7 +53,7 @@ def test_at_most_three_messages_a_second_and_participant_leases_included() -> No
                 own = sum(each.discovery_counters.sent for each in members)
                 return own + host.posted.total()
 
-            async with asyncio.timeout(60):
+            async with asyncio.timeout(DEADLINE_S):
                 while not all(len(each.peers()) == MEMBERS - 1 for each in members):
                     await asyncio.sleep(0.05)
             await asyncio.sleep(SETTLE_S)
@@ -83,7 +84,7 @@ def test_the_command_reports_invalid_peers() -> None:
             )
             stack.callback(lambda: watching.returncode is None and watching.kill())
             assert watching.stdout is not None
-            await asyncio.wait_for(watching.stdout.readline(), 60)
+            await asyncio.wait_for(watching.stdout.readline(), DEADLINE_S)
             where = split_address(listen)
 
             # Ports that come before any free one: whose address is the smaller chooses.
@@ -107,11 +108,11 @@ def test_the_command_reports_invalid_peers() -> None:
                 writer.write(data)
                 calls.append((reader, writer))
             for reader, _ in calls[:5]:  # The silent one and the slow one after 10 s.
-                await asyncio.wait_for(reader.read(), 60)
+                await asyncio.wait_for(reader.read(), DEADLINE_S)
                 while not reader.at_eof():
-                    await asyncio.wait_for(reader.read(1 << 16), 60)
+                    await asyncio.wait_for(reader.read(1 << 16), DEADLINE_S)
             watching.send_signal(signal.SIGTERM)
-            told = (await asyncio.wait_for(watching.stdout.read(), 60)).splitlines()
+            told = (await asyncio.wait_for(watching.stdout.read(), DEADLINE_S)).splitlines()
             assert await watching.wait() == 0
             found = json.loads(told[-1])["discovery"]
             assert found["malformed"] >= 1, found

@@ -19,6 +19,7 @@ import pytest
 from discovered import domain, until
 from discovery_member import DOMAIN, Member
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import Participant, Topic, Unordered
 from orderwire.aio.discovery.host import DiscoveryHost
@@ -87,7 +88,7 @@ async def request_id(server: str, name: str) -> Any:
     transport.start(take, lambda address: None)
     transport.post(server, messages.encode(RequestId(name, transport.address)))
     try:
-        return await asyncio.wait_for(answer, 60)
+        return await asyncio.wait_for(answer, DEADLINE_S)
     finally:
         await transport.close()
 

@@ -15,6 +15,7 @@ import pytest
 from certificates import Authority
 from click.testing import CliRunner
 from discovered import domain, first, in_a_loop, until
+from polling import DEADLINE_S
 
 from orderwire import (
     Backbone,
@@ -88,7 +89,7 @@ async def test_domains_learn_of_each_other_what_they_may_match() -> None:
         assert writes.entrance == {"domain": "east", "bootstrap": east}
         async with Participant("carl@west", **writes.entrance) as guest:  # type: ignore[arg-type]
             samples = guest.reader("chat/*", order=CHAT.order)
-            await writer.wait_matched(1, timeout_s=60)
+            await writer.wait_matched(1, timeout_s=DEADLINE_S)
             writer.write(b"hello")
             assert await first(samples) == b"hello"
 
@@ -235,7 +236,7 @@ def test_traces_of_such_domains_are_valid(tmp_path: Path) -> None:
                 parts.append(await stack.enter_async_context(part))
             writer = parts[0].writer(CHAT)
             parts[1].reader(CHAT)
-            await writer.wait_matched(1, timeout_s=60)
+            await writer.wait_matched(1, timeout_s=DEADLINE_S)
             await asyncio.sleep(QUIET_S)
 
     @in_a_loop
@@ -330,7 +331,7 @@ def test_gateways_are_killed_and_others_take_over(start: Start) -> None:
             (before,) = [each for each in foreign(ana) if each.name == "w0"]
 
             two[0].send_signal(signal.SIGKILL)  # the second goes on
-            async with asyncio.timeout(60):
+            async with asyncio.timeout(DEADLINE_S):
                 while "west/w0" in names(ana):  # until its own domain has missed it
                     assert {"west/w1", "west/other"} <= names(ana)
                     await asyncio.sleep(0.05)
@@ -342,7 +343,7 @@ def test_gateways_are_killed_and_others_take_over(start: Start) -> None:
 
             for each in (two[1], again):  # nobody stands for them now: forgotten by age
                 each.send_signal(signal.SIGKILL)
-            await until(lambda: names(ana) == set(), seconds=60)
+            await until(lambda: names(ana) == set())
             assert other.poll() is None
             last = start_gateway(1)
             await until(lambda: "west/other" in names(ana))

@@ -8,12 +8,12 @@ import pytest
 from discovered import domain, in_a_loop
 from every_order import group
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import Fifo, Participant, Topic, TransientLocal
 from orderwire.participant.matching import Matching
 
 pytestmark = pytest.mark.network
-WAIT_S = 60
 SHAPES = {
     "topics": ("plant/{}/state", "plant/{}/state"),
     "readers of one topic": ("plant/state", "plant/state"),
@@ -48,12 +48,12 @@ async def work(count, name, pattern):
         Participant("ben", bootstrap=server) as ben,
     ):
         ben.reader("connects", order=Fifo())
-        await ana.writer(Topic("connects", Fifo())).wait_matched(1, WAIT_S)
+        await ana.writer(Topic("connects", Fifo())).wait_matched(1, DEADLINE_S)
         with counted_calls(counts):
             writers = [ana.writer(Topic(name.format(n), Fifo())) for n in range(count)]
             readers = [ben.reader(pattern.format(n), order=Fifo()) for n in range(count)]
             for each in (*writers, *readers):
-                await each.wait_matched(1, WAIT_S)
+                await each.wait_matched(1, DEADLINE_S)
         with counted_calls(counts):
             await asyncio.gather(ben.close(), ana.close())
     return counts
@@ -72,7 +72,7 @@ async def topics_of_one_reader(count, ana, ben):
     reader = ben.reader("t/*", order=Fifo(), durability=TransientLocal())
     for n in range(count):
         ana.writer(Topic(f"t/{n}", Fifo(), durability=TransientLocal())).write(b"x")
-    await reader.wait_matched(count, WAIT_S)
+    await reader.wait_matched(count, DEADLINE_S)
 
 
 async def keys_of_a_history(count, ana, ben):
@@ -81,7 +81,7 @@ async def keys_of_a_history(count, ana, ben):
         writer.write(b"x", key=str(key))
     reader = ben.reader(writer.topic)
     for _ in range(count):
-        await reader.read(WAIT_S)
+        await reader.read(DEADLINE_S)
 
 
 async def pending_requests(count, ana, ben):
@@ -89,8 +89,8 @@ async def pending_requests(count, ana, ben):
         return request.data
 
     ben.responder("echo", echo)
-    await ana.wait_responders("echo", 1, WAIT_S)
-    await asyncio.gather(*(ana.request("echo", timeout_s=WAIT_S) for _ in range(count)))
+    await ana.wait_responders("echo", 1, DEADLINE_S)
+    await asyncio.gather(*(ana.request("echo", timeout_s=DEADLINE_S) for _ in range(count)))
 
 
 @pytest.mark.extended
@@ -100,7 +100,7 @@ async def test_other_work_grows_linearly(use):
     counts = []
     for count in (50, 500):
         async with group() as (_, ana, ben):
-            await ana.matching.wait_known(lambda: [ben.id], WAIT_S)
+            await ana.matching.wait_known(lambda: [ben.id], DEADLINE_S)
             with counted_calls(counts):
                 await use(count, ana, ben)
     assert counts[1] < 15 * counts[0]
@@ -141,8 +141,8 @@ async def test_ten_thousand_topics_each_deliver_after_matching():
         async with Participant("ben", members=members) as ben:
             readers = [ben.reader(topic) for topic in topics]
             for writer in writers:
-                await writer.wait_matched(1, WAIT_S)
+                await writer.wait_matched(1, DEADLINE_S)
                 writer.write(writer.topic.name.encode())
                 await writer.drain()
             for topic, reader in zip(topics, readers, strict=True):
-                assert (await reader.read(WAIT_S)).data == topic.name.encode()
+                assert (await reader.read(DEADLINE_S)).data == topic.name.encode()

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 from discovered import domain, first, in_a_loop, until
+from polling import DEADLINE_S
 
 from orderwire import Backbone, DeltaCausal, LocalProtocolError, Participant, Topic
 
@@ -35,7 +36,7 @@ async def test_samples_flow_and_only_what_matches_is_known() -> None:
         writer = ana.writer(CHAT)
         ana.writer(SECRET)
         reader = ben.reader("chat/*", order=CHAT.order)
-        await writer.wait_matched(1, timeout_s=60)
+        await writer.wait_matched(1, timeout_s=DEADLINE_S)
         writer.write(b"one")
         assert await first(reader) == b"one"
         await until(lambda: len(ana.peers()) == len(carl.peers()) == 2)
@@ -46,7 +47,7 @@ async def test_samples_flow_and_only_what_matches_is_known() -> None:
         assert (ana.connected, carl.connected) == (("ben",), ())
 
         late = carl.reader(CHAT)  # and a reader that appears is told, and gets what is written
-        await writer.wait_matched(2, timeout_s=60)
+        await writer.wait_matched(2, timeout_s=DEADLINE_S)
         writer.write(b"two")
         assert [await first(reader), await first(late)] == [b"two", b"two"]
         reader.close()
@@ -54,7 +55,7 @@ async def test_samples_flow_and_only_what_matches_is_known() -> None:
         assert topics(ben, "ana") == []
         back = carl.writer(NEWS)
         ana.reader("**", order=NEWS.order)
-        await back.wait_matched(1, timeout_s=60)
+        await back.wait_matched(1, timeout_s=DEADLINE_S)
         await until(lambda: ana.shared_topics(ana.peers()[1]) == ["chat/a", "news"]
                     or ana.shared_topics(ana.peers()[0]) == ["chat/a", "news"])  # fmt: skip
 
@@ -66,7 +67,7 @@ async def test_a_member_that_leaves_and_rejoins_is_matched_again() -> None:
         for _ in range(3):
             async with member("ben", at) as ben:
                 reader = ben.reader(CHAT)
-                await writer.wait_matched(1, timeout_s=60)
+                await writer.wait_matched(1, timeout_s=DEADLINE_S)
                 writer.write(b"hello")
                 assert await first(reader) == b"hello"
             await until(lambda: writer.matched == 0 and ana.peers() == [])
@@ -98,7 +99,7 @@ def test_in_a_mixed_domain_the_oldest_member_determines_the_mode(
             writer = ana.writer(CHAT)
             for each in (ben, carl):
                 each.reader(CHAT)
-            await writer.wait_matched(2, timeout_s=60)
+            await writer.wait_matched(2, timeout_s=DEADLINE_S)
             await until(lambda: {each.name for each in ana.peers()} == {"ben", "carl"})
             assert "'ana' has" in caplog.text
 

@@ -11,6 +11,7 @@ from contextlib import AsyncExitStack, contextmanager
 
 import pytest
 from discovered import first, in_a_loop, until
+from polling import DEADLINE_S
 
 from orderwire import Fifo, LocalProtocolError, Participant, Topic, sync
 from orderwire.aio.discovery.local import (
@@ -46,9 +47,9 @@ def child_member() -> Iterator["subprocess.Popen[bytes]"]:
 def exchange() -> None:
     with sync.Participant("ana") as one, sync.Participant("ana") as other:
         reader, writer = one.reader(TOPIC), other.writer(TOPIC)
-        writer.wait_matched(timeout_s=30)
+        writer.wait_matched(timeout_s=DEADLINE_S)
         writer.write(b"hello")
-        assert reader.take(timeout_s=30).data == b"hello"
+        assert reader.take(timeout_s=DEADLINE_S).data == b"hello"
 
 
 def test_blocking_participants_with_equal_names_exchange_samples() -> None:

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 from discovery_member import DOMAIN, Member
 from kazoo.client import KazooClient
-from polling import Poller
+from polling import DEADLINE_S, Poller
 
 from orderwire.aio.discovery.host import DiscoveryHost
 from orderwire.aio.discovery.transport import DiscoveryTransport
@@ -100,7 +100,7 @@ class ZookeeperMember(Member):
         await super().crash()
 
 
-until = Poller(seconds=20).until
+until = Poller().until
 
 
 async def all_know(members: list[ZookeeperMember]) -> None:
@@ -116,7 +116,7 @@ def ensemble() -> Iterator[str]:
 
 def run(work: Callable[[], Coroutine[Any, Any, None]]) -> None:
     async def limited() -> None:
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(DEADLINE_S):
             await work()
 
     asyncio.run(limited())
@@ -401,7 +401,7 @@ def test_an_interrupted_registration_ends_with_one_entry_and_one_id(
             path = domain_path(domain)
             names: list[str] = []
             ids: list[str] = []
-            async with asyncio.timeout(20):
+            async with asyncio.timeout(DEADLINE_S):
                 while left or len(names) != 1 or (id_space == 16 and len(ids) != 1):
                     await asyncio.sleep(0.05)
                     with contextlib.suppress(NoZnode):

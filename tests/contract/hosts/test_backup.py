@@ -9,7 +9,8 @@ import pytest
 import released
 from confluent_kafka import admin
 from namespaces import network
-from process_harness.local_hosts import ADDRESS, WAIT_S, LocalHosts
+from polling import DEADLINE_S
+from process_harness.local_hosts import ADDRESS, LocalHosts
 from snippets import section, snippets
 
 pytestmark = [pytest.mark.network, pytest.mark.timeout(900), pytest.mark.extended]
@@ -90,14 +91,14 @@ def test_restoring_only_the_brokers_is_refused_and_the_remedy_works(tmp_path, ki
         site.on_each("rm -r orderwire-data/broker-?; tar -xf *.gz --wildcards '*/broker-?/*'")
         servers = [site.start(*each, stderr=subprocess.PIPE) for each in site.commands()[:2]]
         # The host that exits first may take the other one's quorum with it.
-        first = select.select([each.stdout for each in servers], [], [], WAIT_S)[0][0]
+        first = select.select([each.stdout for each in servers], [], [], DEADLINE_S)[0][0]
         assert first.readline() == ""
         [refused] = [each for each in servers if each.stdout is first]
-        assert refused.wait(WAIT_S) == 2
+        assert refused.wait(DEADLINE_S) == 2
         assert "an older backup of broker-" in refused.stderr.read()
         for server in servers:
             server.terminate()
-            server.wait(WAIT_S)
+            server.wait(DEADLINE_S)
 
         site.on_each("mkdir -p ../all; mv orderwire-data/broker-? ../all; rm -r orderwire-data")
         (tmp_path / "all").rename(tmp_path / "0/orderwire-data")

@@ -6,8 +6,9 @@ import subprocess
 
 import pytest
 from namespaces import network
+from polling import DEADLINE_S
 from process_harness.exchanging_hosts import logged
-from process_harness.local_hosts import WAIT_S, LocalHosts
+from process_harness.local_hosts import LocalHosts
 
 from orderwire.aio.launch import host_list
 
@@ -49,4 +50,4 @@ def test_a_host_waits_for_its_name(monkeypatch, caplog, at_boot, listen):
     monkeypatch.setattr(socket, "getaddrinfo", slow_dns)
     monkeypatch.setattr(socket, "gethostname", lambda: "a")
     monkeypatch.setattr(host_list, "POLL_S", 0.01)
-    assert asyncio.run(asyncio.wait_for(boot(), WAIT_S))[1] == "a:9092"
+    assert asyncio.run(asyncio.wait_for(boot(), DEADLINE_S))[1] == "a:9092"

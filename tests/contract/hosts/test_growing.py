@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 from namespaces import network
-from process_harness.local_hosts import SCP, WAIT_S, power_off, shell
+from polling import DEADLINE_S
+from process_harness.local_hosts import SCP, power_off, shell
 from snippets import section, snippets
 
 pytestmark = [pytest.mark.network, pytest.mark.serial, pytest.mark.timeout(900)]
@@ -48,7 +49,7 @@ class Plant:
 
     def run(self, index, code):
         process = self.start(index, SCP + code)
-        output = process.communicate(timeout=2 * WAIT_S)[0]
+        output = process.communicate(timeout=DEADLINE_S)[0]
         assert process.returncode == 0, output
         return output
 
@@ -56,7 +57,7 @@ class Plant:
         servers = [self.servers.pop(index) for index in indexes if index in self.servers]
         for server in servers:
             server.terminate()
-        assert [server.wait(WAIT_S) for server in servers] == [0] * len(servers)
+        assert [server.wait(DEADLINE_S) for server in servers] == [0] * len(servers)
 
     def serve(self, index, command):
         self.servers[index] = self.start(index, f"exec {command.rstrip()} --no-web")
@@ -115,7 +116,7 @@ class Plant:
         print(time.strftime("%X"), "samples flushed:", line, end="")
 
     def check_traffic(self):
-        self.traffic.communicate(f"{self.address}\n", 2 * WAIT_S)
+        self.traffic.communicate(f"{self.address}\n", DEADLINE_S)
         assert self.traffic.returncode == 0
 
     def close(self):

@@ -8,7 +8,7 @@ import pytest
 import released
 from msgspec.structs import replace
 from namespaces import network
-from process_harness.local_hosts import ADDRESS, HOSTS, WAIT_S, LocalHosts, power_off
+from process_harness.local_hosts import ADDRESS, HOSTS, LocalHosts, power_off
 from view_cluster import until
 
 from orderwire.aio.cluster.zookeeper_assignments import Assignments
@@ -129,7 +129,7 @@ def test_an_ingest_continues_its_table(tmp_path):
 
     def write(number):
         hosts.run("pub", "plant/a", json.dumps({"n": number}), "--durability=persistent", ADDRESS)
-        until(lambda: number in rows(), seconds=3 * WAIT_S)
+        until(lambda: number in rows())
 
     with network(1) as [machine]:
         hosts = LocalHosts(machine, tmp_path)

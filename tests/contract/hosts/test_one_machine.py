@@ -8,6 +8,7 @@ import time
 import pytest
 import released
 from namespaces import network
+from polling import DEADLINE_S
 from process_harness.local_hosts import ADDRESS, LocalHosts
 
 pytestmark = [pytest.mark.network, pytest.mark.serial]
@@ -22,7 +23,7 @@ def test_two_hosts_restart_with_the_data_and_serve_every_command(tmp_path):
         hosts = LocalHosts(machine, tmp_path, monitored=True)
         servers = hosts.serve([0, 1, 2])
         hosts.run("pub", "log", "1", "--durability=persistent", ADDRESS)
-        deadline = time.monotonic() + 60
+        deadline = time.monotonic() + DEADLINE_S
         while subprocess.call([*machine.prefix, sys.executable, "-c", READY.format(1)]):
             assert time.monotonic() < deadline
         hosts.run("doctor", ADDRESS)
@@ -30,7 +31,7 @@ def test_two_hosts_restart_with_the_data_and_serve_every_command(tmp_path):
         hosts.run("cluster", "rebalance", "--data=1", "--dry-run")
         reader = hosts.start("sub", "live", "--count=1", ADDRESS)
         hosts.run("pub", "live", "old", "--zookeeper=localhost:9104", "--timeout=60", cwd=old)
-        assert "old" in reader.communicate(timeout=60)[0]
+        assert "old" in reader.communicate(timeout=DEADLINE_S)[0]
         hosts.stop(servers)
 
         servers = hosts.serve([1, 2], "--replicas=5")

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 from namespaces import network
+from polling import DEADLINE_S
 from process_harness.exchanging_hosts import runner
 from process_harness.local_hosts import HOSTS, LocalHosts
 
@@ -226,8 +227,8 @@ def test_real_hosts_accept_writes_throughout_and_then_refuse_the_old_credentials
         old = shutil.copytree(tmp_path / "0/internal", tmp_path / "stolen")
         writer = machine.python("-c", WRITER, ",".join(HOSTS), stdin=subprocess.PIPE)
         rotating = hosts.start("cluster", "rotate-credentials", "--data=1", "--json")
-        assert json.loads(rotating.communicate(timeout=800)[0]) == {"rotations": 1}
-        count = int(writer.communicate("\n", timeout=150)[0])
+        assert json.loads(rotating.communicate(timeout=DEADLINE_S)[0]) == {"rotations": 1}
+        count = int(writer.communicate("\n", timeout=DEADLINE_S)[0])
         assert hosts.read("log").count("x") == count > 0
         status = "cluster", "status", "--data=2"
         hosts.run(*status, "--check")

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from namespaces import INTERFACE, network
+from polling import DEADLINE_S
 from process_harness.local_hosts import SCP, power_off, shell
 from snippets import section, snippets
 
@@ -30,7 +31,7 @@ class Guide:
         certs, self.up, program, self.first, self.second, self.check = snippets(page)
         self.address = self.up.output.strip().partition("=")[2]
         (folder / hosts[3].address / program.file).write_text(program.code)
-        assert self.start(hosts[3], SCP + certs.code).wait(60) == 0
+        assert self.start(hosts[3], SCP + certs.code).wait(DEADLINE_S) == 0
 
     def start(self, host, code):
         return shell(host, code, self.folder / host.address)
@@ -39,7 +40,7 @@ class Guide:
         """Return the status and output of a block, on the host that its comment names."""
         [host] = [each for each in self.hosts if block.code.startswith(f"# on {each.address}\n")]
         process = self.start(host, block.code.rstrip() + more)
-        output = process.communicate(timeout=120)[0]
+        output = process.communicate(timeout=DEADLINE_S)[0]
         return process.returncode, output
 
     def serve(self, hosts, options):
@@ -49,7 +50,7 @@ class Guide:
         return servers
 
     def wait_until_replicated(self):
-        deadline = time.monotonic() + 120
+        deadline = time.monotonic() + DEADLINE_S
         while self.run(self.check)[0]:
             assert time.monotonic() < deadline
 
@@ -120,7 +121,7 @@ def test_no_flushed_sample_is_lost_with_a_host(tmp_path, brokers):
             third.drop()  # the replaced host is now needed for ZooKeeper's quorum and for the ISR
             await_traffic()
             traffic.stdin.close()
-            assert traffic.wait(120) == 0
+            assert traffic.wait(DEADLINE_S) == 0
         finally:
             for server in servers:
                 power_off(server)

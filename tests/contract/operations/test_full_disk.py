@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 from namespaces import network
-from process_harness.local_hosts import HOSTS, WAIT_S, power_off
+from polling import DEADLINE_S
+from process_harness.local_hosts import HOSTS, power_off
 from view_cluster import until
 
 from orderwire.cli.main import main
@@ -87,7 +88,7 @@ class Deployment:
     def stop(self):
         for server in self.servers:
             server.terminate()
-        assert not any(server.wait(WAIT_S) for server in self.servers), self.output.read_text()
+        assert not any(server.wait(DEADLINE_S) for server in self.servers), self.output.read_text()
 
     def power_off(self):
         for server in self.servers:
@@ -132,8 +133,8 @@ def test_up_warns_starts_on_a_full_disk_and_frees_space(tmp_path, kind, resource
             (disk.other / "large").write_bytes(
                 bytes(shutil.disk_usage(disk.root).free - (18 << 20))
             )
-        until(lambda: "will soon be full" in up.output.read_text(), seconds=WAIT_S)
-        until(lambda: "`orderwire topic alter camera " in up.output.read_text(), seconds=WAIT_S)
+        until(lambda: "will soon be full" in up.output.read_text())
+        until(lambda: "`orderwire topic alter camera " in up.output.read_text())
         if kind == "replicas":
             with up.machine.entered():
                 status = CliRunner().invoke(main, ["cluster", "status", f"--address={HOSTS[0]}"])
@@ -145,7 +146,7 @@ def test_up_warns_starts_on_a_full_disk_and_frees_space(tmp_path, kind, resource
         up.fill(resource)
         assert up.topic("read", "camera")["messages"] == count
         up.topic("alter", "camera", "--config=retention.bytes=1000000")
-        until(lambda: all(disk.log_bytes() < 8 << 20 for disk in up.disks), seconds=WAIT_S)
+        until(lambda: all(disk.log_bytes() < 8 << 20 for disk in up.disks))
         assert up.topic("read", "camera")["messages"] >= 10
         up.topic("delete", "unused")
         for disk in up.disks if resource == "inodes" else ():
@@ -174,12 +175,12 @@ def test_up_starts_on_a_full_disk_without_its_reserve(tmp_path, kind, left):
         up.fill("bytes")
         up.start()
         assert up.topic("read", "camera", "--messages=50")["messages"] == 50
-        until(lambda: "broker 0: the disk is full" in up.check().stdout, seconds=WAIT_S)
+        until(lambda: "broker 0: the disk is full" in up.check().stdout)
         assert up.check().exit_code == 1
         up.topic("delete-records", "camera", "--all")
         up.write("camera", 1)
         assert up.topic("read", "camera")["messages"] == 1
-        until(lambda: up.check().exit_code == 0, seconds=WAIT_S)
+        until(lambda: up.check().exit_code == 0)
 
 
 def test_a_first_start_on_a_full_disk_explains_itself(tmp_path):
@@ -187,7 +188,7 @@ def test_a_first_start_on_a_full_disk_explains_itself(tmp_path):
         up = Deployment(stack, tmp_path, "standalone")
         up.fill("inodes")
         up.launch()
-        assert up.servers[0].wait(WAIT_S) == 1
+        assert up.servers[0].wait(DEADLINE_S) == 1
         assert "/data is full, and no reserve is left" in up.output.read_text()
         assert "Errno" not in up.output.read_text()
 

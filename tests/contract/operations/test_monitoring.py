@@ -13,9 +13,10 @@ from pathlib import Path
 import pytest
 import released
 from bridge_harness.processes import program
-from broker_harness.monitoring import TIMEOUT_S, Scrape, free_address, get, until
+from broker_harness.monitoring import Scrape, free_address, get, until
 from click.testing import CliRunner
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition, admin
+from polling import DEADLINE_S
 
 from orderwire import Fifo, Participant, Topic, sync
 from orderwire.aio.launch.broker import BrokerProcess
@@ -43,7 +44,7 @@ def write(client, topic, partitions, count):
     for number in range(count):
         done = lambda error, _: errors.append(error)  # noqa: E731
         producer.produce(topic, b"x" * 100, partition=number % partitions, on_delivery=done)
-    producer.flush(TIMEOUT_S)
+    producer.flush(DEADLINE_S)
     assert errors == [None] * count
 
 
@@ -69,7 +70,7 @@ def test_a_broker_reports_traffic_errors_latency_and_lag(tmp_path):
         reading = client | {"group.id": "g", "auto.offset.reset": "earliest"}
         with contextlib.closing(Consumer(reading | {"enable.auto.commit": False})) as consumer:
             consumer.assign([TopicPartition("orders", 0, 999)])
-            assert len(consumer.consume(10, TIMEOUT_S)) == 10
+            assert len(consumer.consume(10, DEADLINE_S)) == 10
 
         metric = documented(Scrape(broker.http))
         assert metric("ready") == metric("broker_info", rack="r1") == 1
@@ -78,7 +79,7 @@ def test_a_broker_reports_traffic_errors_latency_and_lag(tmp_path):
         assert metric("request_errors_total", api="CreateTopics", error="TOPIC_ALREADY_EXISTS") == 1
         assert metric("request_errors_total", api="Fetch", error="OFFSET_OUT_OF_RANGE") == 1
         assert metric("request_errors_total", api="Produce") is None
-        assert 0 < metric("request_seconds_sum", api="Produce") < TIMEOUT_S
+        assert 0 < metric("request_seconds_sum", api="Produce") < DEADLINE_S
         assert metric.values("partition_high_watermark", topic="orders") == [10, 10]
         size = metric("partition_size_bytes", topic="orders", partition="0")
         assert size > 1_000
@@ -98,15 +99,15 @@ def test_a_broker_reports_transactions_and_compaction(tmp_path):
         compact = {"cleanup.policy": "compact", "max.compaction.lag.ms": "1"}
         released.results(manager.create_topics([admin.NewTopic("state", 1, config=compact)]))
         producer = Producer(client | {"transactional.id": "t"})
-        producer.init_transactions(TIMEOUT_S)
+        producer.init_transactions(DEADLINE_S)
         producer.begin_transaction()
         for _ in range(10):
             producer.produce("state", b"x" * 100, key=b"k")
-        assert producer.flush(TIMEOUT_S) == 0
+        assert producer.flush(DEADLINE_S) == 0
         metric = Scrape(broker.http)
         assert metric("transactions_open") == 1
         assert metric("partition_unstable_offsets", topic="state") == 10
-        producer.commit_transaction(TIMEOUT_S)
+        producer.commit_transaction(DEADLINE_S)
         until(lambda: Scrape(broker.http)("compaction_removed_bytes_total") > 0)
         metric = Scrape(broker.http)
         assert metric("transaction_events_total", event="committed") == 1
@@ -162,7 +163,7 @@ def test_a_participant_reports_its_counters_and_a_blocked_event_loop(monkeypatch
             reader, writer = anna.reader(topic, own=True), anna.writer(topic)
             for _ in range(3):
                 writer.write(b"hello")
-            await reader.read(TIMEOUT_S)
+            await reader.read(DEADLINE_S)
             metric = documented(await asyncio.to_thread(Scrape, anna.http))
             assert metric("participant_messages_total", event="written") == 3
             assert metric("reader_samples_total", pattern="chat", event="handed_over") == 1

@@ -8,16 +8,16 @@ from broker_harness.cluster_client import until
 from broker_harness.monitoring import free_address
 from certificates import Authority
 from confluent_kafka import Consumer, KafkaException, Producer, admin
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerDidNotStart, BrokerProcess
 from orderwire.aio.launch.cluster import ClusterProcess
 
-TIMEOUT_S = 60
 pytestmark = pytest.mark.interop
 
 
 def brokers_of(client):
-    found = admin.AdminClient(client).list_topics(timeout=TIMEOUT_S).brokers
+    found = admin.AdminClient(client).list_topics(timeout=DEADLINE_S).brokers
     return {number: f"{broker.host}:{broker.port}" for number, broker in found.items()}
 
 
@@ -56,7 +56,7 @@ def test_each_listener_has_its_own_address_and_security(tmp_path):
         released.results(allowed.create_topics([admin.NewTopic("orders", 2)]))
         with pytest.raises(KafkaException, match="AUTHORIZATION_FAILED"):
             released.results(denied.delete_topics(["orders"]))
-        (node,) = allowed.describe_cluster().result(TIMEOUT_S).nodes
+        (node,) = allowed.describe_cluster().result(DEADLINE_S).nodes
         assert (node.port, node.rack) == (secure, "hall 1")
 
         with pytest.raises(BrokerDidNotStart, match="in use"):
@@ -91,27 +91,27 @@ def test_a_cluster_refers_clients_to_their_listener_and_spreads_replicas_over_ra
 
         manager = admin.AdminClient(client)
         released.results(manager.create_topics([admin.NewTopic("orders", 6, 2)]))
-        nodes = manager.describe_cluster().result(TIMEOUT_S).nodes
+        nodes = manager.describe_cluster().result(DEADLINE_S).nodes
         assert [(f"{n.host}:{n.port}", n.rack) for n in nodes] == [
             *zip(outside.values(), racks, strict=True)
         ]
-        partitions = manager.list_topics(timeout=TIMEOUT_S).topics["orders"].partitions.values()
+        partitions = manager.list_topics(timeout=DEADLINE_S).topics["orders"].partitions.values()
         assert all({racks[n] for n in each.replicas} == {"a", "b"} for each in partitions)
         assert sorted(each.replicas[0] for each in partitions) == [0, 0, 1, 1, 2, 2]
 
         producer = Producer(client)
         for index in range(6):
             producer.produce("orders", b"x", partition=index)
-        assert producer.flush(TIMEOUT_S) == 0
+        assert producer.flush(DEADLINE_S) == 0
         group = {"group.id": "billing", "auto.offset.reset": "earliest"}
         with contextlib.closing(Consumer(client | group)) as consumer:
             consumer.subscribe(["orders"])
-            assert [record.value() for record in consumer.consume(6, TIMEOUT_S)] == [b"x"] * 6
+            assert [record.value() for record in consumer.consume(6, DEADLINE_S)] == [b"x"] * 6
             (found,) = released.results(manager.describe_consumer_groups(["billing"]))
             coordinator = found.coordinator
             assert f"{coordinator.host}:{coordinator.port}" == outside[coordinator.id]
 
-        isolated = admin.AdminClient({"bootstrap.servers": partial}).list_topics(timeout=TIMEOUT_S)
+        isolated = admin.AdminClient({"bootstrap.servers": partial}).list_topics(timeout=DEADLINE_S)
         assert list(isolated.brokers) == [0]
         assert {each.leader for each in isolated.topics["orders"].partitions.values()} == {0, -1}
         log = cluster.brokers[0].log

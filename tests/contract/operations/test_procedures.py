@@ -12,10 +12,11 @@ from pathlib import Path
 import pytest
 import released
 from broker_harness.ensemble import Ensemble
-from broker_harness.monitoring import TIMEOUT_S, Scrape, free_address, get, until
+from broker_harness.monitoring import Scrape, free_address, get, until
 from certificates import Authority
 from click.testing import CliRunner
 from confluent_kafka import Consumer, Producer, TopicPartition, admin
+from polling import DEADLINE_S
 from process_harness.systemd_unit import TEMPLATE
 from snippets import section, snippets
 
@@ -46,7 +47,7 @@ def is_healthy(*options):
 
 def create_topics(client):
     manager = admin.AdminClient(client)
-    until(lambda: len(manager.list_topics(timeout=TIMEOUT_S).brokers) == 3)
+    until(lambda: len(manager.list_topics(timeout=DEADLINE_S).brokers) == 3)
     topics = [admin.NewTopic(mode, 3, 3, config={"orderwire.mode": mode}) for mode in TOPICS]
     released.results(manager.create_topics(topics))
 
@@ -96,7 +97,7 @@ class Traffic:
                     )
                 self._consume(consumer)
                 producer.poll(0)
-            if producer.flush(TIMEOUT_S):
+            if producer.flush(DEADLINE_S):
                 self.errors.append("records were not acknowledged")
             until(lambda: self._consume(consumer) >= number * len(PARTITIONS))
 
@@ -139,7 +140,7 @@ def stored(client):
 
 def committed(client):
     with contextlib.closing(Consumer(client | {"group.id": "billing"})) as consumer:
-        offsets = consumer.committed([TopicPartition(*key) for key in PARTITIONS], TIMEOUT_S)
+        offsets = consumer.committed([TopicPartition(*key) for key in PARTITIONS], DEADLINE_S)
     return {(each.topic, each.partition): each.offset for each in offsets}
 
 
@@ -200,7 +201,7 @@ def start(hosts):
 def stop(hosts):
     for host in hosts:
         host.process.terminate()
-    assert [reap(host.process, TIMEOUT_S) for host in hosts] == [0] * len(hosts)
+    assert [reap(host.process, DEADLINE_S) for host in hosts] == [0] * len(hosts)
 
 
 def test_the_systemd_unit_is_valid(tmp_path):
@@ -255,7 +256,7 @@ def test_lose_a_zookeeper_server_replace_a_broker_back_up_and_restore(tmp_path):
         released.results(manager.delete_topics(TOPICS[:1]))
         producer = Producer(client)
         producer.produce(TOPICS[1], b"after the backup")
-        assert producer.flush(TIMEOUT_S) == 0
+        assert producer.flush(DEADLINE_S) == 0
 
         stop(hosts)
         for number, host in zip(BROKERS, hosts, strict=True):
@@ -274,7 +275,7 @@ def test_lose_a_zookeeper_server_replace_a_broker_back_up_and_restore(tmp_path):
         producer = Producer(client)
         for topic, index in PARTITIONS:
             producer.produce(topic, b"after the restore", partition=index)
-        assert producer.flush(TIMEOUT_S) == 0
+        assert producer.flush(DEADLINE_S) == 0
         assert [
             len(records) - len(traffic.consumed[key]) for key, records in stored(client).items()
         ] == [1] * len(PARTITIONS)
@@ -321,7 +322,7 @@ def test_rolling_upgrade_under_traffic(tmp_path, release):
                 until(lambda: is_healthy(zookeeper))
                 traffic.advance()
                 old[number].terminate()
-                assert reap(old[number], TIMEOUT_S) == 0
+                assert reap(old[number], DEADLINE_S) == 0
                 assert not is_healthy(zookeeper)
                 # With a leader of 0.1.0, lanes wait for the stopped broker.
                 lanes_wait = release == "0.1.0" and number < BROKERS[-1]

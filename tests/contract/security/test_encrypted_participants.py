@@ -9,6 +9,7 @@ import pytest
 from certificates import Authority
 from discovered import in_a_loop, until
 from loopback import free_members
+from polling import DEADLINE_S
 from protocol_harness.discovery_net import RecordingPeer
 from service_harness.voter_groups import names_in_view
 
@@ -107,12 +108,12 @@ async def relay_with(credentials, **settings):
 async def exchange(sender, receivers, payloads=(SECRET,), topic=TOPIC):
     readers = [each.reader(topic) for each in receivers]
     writer = sender.writer(topic)
-    await writer.wait_matched(len(readers), timeout_s=60)
+    await writer.wait_matched(len(readers), timeout_s=DEADLINE_S)
     for payload in payloads:
         await writer.drain()
         writer.write(payload)
     for reader in readers:
-        assert [(await reader.read(timeout_s=60)).data for _ in payloads] == list(payloads)
+        assert [(await reader.read(timeout_s=DEADLINE_S)).data for _ in payloads] == list(payloads)
     return readers
 
 
@@ -201,7 +202,7 @@ async def test_altered_replayed_and_foreign_datagrams_are_dropped_and_counted(ca
         resend_badly(capture, range(41, 1_000))
         await until(lambda: rejected(ben)[:2] == (1, 1) and rejected(ben)[2] >= 2)
         ana.writer(TOPIC).write(b"next")
-        assert (await reader.read(timeout_s=60)).data == b"next"
+        assert (await reader.read(timeout_s=DEADLINE_S)).data == b"next"
 
 
 @pytest.mark.parametrize("multicast", [False, True])
@@ -240,9 +241,9 @@ def test_blocking_participants_discover_each_other_and_encrypt(ca, capture):
         sync.Participant("ben@lab", credentials=own) as ben,
     ):
         reader, writer = ben.reader(TOPIC), ana.writer(TOPIC)
-        writer.wait_matched(timeout_s=60)
+        writer.wait_matched(timeout_s=DEADLINE_S)
         writer.write(SECRET)
-        assert reader.take(60).source == "ana@lab"
+        assert reader.take(DEADLINE_S).source == "ana@lab"
     assert not leaks(capture)
 
 
@@ -313,13 +314,13 @@ async def test_the_other_side_enforces_permissions(ca, kind):
             private.write(b"before")
         readers = [[each.reader(topic, own=False) for topic in topics] for each in people]
         for _, public in writers:
-            await public.wait_matched(timeout_s=60)
+            await public.wait_matched(timeout_s=DEADLINE_S)
         writers[1][0]._outlet.set_readers(people[0].id, 1)  # the guest ignores Ana's refusal
         for private, public in writers:
             private.write(b"denied")
             public.write(b"allowed")
         for private, public in readers:
-            assert (await public.read(timeout_s=60)).data == b"allowed"
+            assert (await public.read(timeout_s=DEADLINE_S)).data == b"allowed"
             assert private.counters.delivered == 0
 
 
@@ -393,10 +394,12 @@ async def test_permissions_apply_to_requests_and_replies(ca):
             guest.responder("private/guest", handler)
         for caller, server in ((rogue, ana), (ana, rogue)):
             server.responder(f"*/{server.name}", handler)
-            await caller.wait_responders(f"public/{server.name}", timeout_s=60)
+            await caller.wait_responders(f"public/{server.name}", timeout_s=DEADLINE_S)
             with pytest.raises((TimeoutError, OrderwireError)):
                 await caller.request(f"private/{server.name}", timeout_s=0.1)
-            assert (await caller.request(f"public/{server.name}", timeout_s=60)).data == b"done"
+            assert (
+                await caller.request(f"public/{server.name}", timeout_s=DEADLINE_S)
+            ).data == b"done"
     assert handled == ["public/ana", "public/rogue"]
 
 

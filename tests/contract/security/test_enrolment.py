@@ -11,7 +11,7 @@ from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from deltalake import DeltaTable
 from lake_harness.inline_spark import inline_spark
 from msgspec.structs import replace
-from polling import Poller
+from polling import DEADLINE_S, Poller
 from web_harness.console import Api, console
 from web_harness.fleet import status_records
 
@@ -27,8 +27,7 @@ from orderwire.web.fleet.roster import Roster
 
 pytestmark = [pytest.mark.network, pytest.mark.timeout(240)]
 
-WAIT_S = 60
-until = Poller(seconds=WAIT_S, interval_s=0.1).blocking
+until = Poller(interval_s=0.1).blocking
 ADMIN = {
     "security.protocol": "SASL_PLAINTEXT",
     "sasl.mechanism": "SCRAM-SHA-256",
@@ -64,7 +63,7 @@ class Operator:
         producer, errors = Producer({"bootstrap.servers": self.address, **login}), []
         for key, value, headers in records:
             producer.produce(topic, value, key, 0, lambda e, _: errors.append(e), headers=headers)
-        producer.flush(WAIT_S)
+        producer.flush(DEADLINE_S)
         assert errors == [None] * len(records)
 
 
@@ -146,7 +145,7 @@ def test_a_reader_skips_false_names(operator, caplog):
     forge(operator, "b")
     with sync.Participant("ana", brokers=operator.address, broker_config=ADMIN) as ana:
         reader = ana.reader("b/**", order=Fifo(), start="earliest")
-        samples = [reader.take(WAIT_S) for _ in range(2)]
+        samples = [reader.take(DEADLINE_S) for _ in range(2)]
     assert [(each.topic, each.source, bytes(each.data)) for each in samples] == [
         ("b/r1/pos", "b/r1", b'{"x": 4}'),
         ("b/r1/pos", "b/r1", b'{"x": 5}'),
@@ -157,7 +156,7 @@ def test_a_reader_skips_false_names(operator, caplog):
 def fleet_page(operator):
     roster, config = Roster(), {"bootstrap.servers": operator.address, **ADMIN}
     with closing(StatusFollower(config, roster.fold)) as follower:
-        roster.update(follower.read(WAIT_S))
+        roster.update(follower.read(DEADLINE_S))
     return {row["source"]: row for row in roster.rows(0)}, roster.losses()
 
 
@@ -193,9 +192,9 @@ def test_an_application_uploads_its_spool_after_it_is_enrolled_again(operator, t
         topic = Topic("d/r1/**", Fifo(), type=Position, durability=durability)
         robot.writer(topic).write(Position(1), key="d/r1/pos")
     with participant(operator.enrol("d/r1")) as robot:
-        robot.flush(WAIT_S)
+        robot.flush(DEADLINE_S)
     with sync.Participant("ana", brokers=operator.address, broker_config=ADMIN) as ana:
-        sample = ana.reader("d/r1/pos", order=Fifo(), start="earliest").take(WAIT_S)
+        sample = ana.reader("d/r1/pos", order=Fifo(), start="earliest").take(DEADLINE_S)
     assert (bytes(sample.data), sample.schema) == (b'{"x":1}', topic.schema)
     assert fleet_page(operator)[0]["d/r1"]["written"] == 1
 
@@ -225,7 +224,7 @@ def test_retention_bounds_what_a_robot_can_write(operator, monkeypatch):
     with closing(Consumer(config)) as consumer:
 
         def is_trimmed(topic):
-            low, high = consumer.get_watermark_offsets(TopicPartition(topic, 0), WAIT_S)
+            low, high = consumer.get_watermark_offsets(TopicPartition(topic, 0), DEADLINE_S)
             return high - low == 2
 
         topics = "orderwire_source.g.r1", "_orderwire_schemas.g.r1", "_orderwire_clock"
@@ -247,15 +246,15 @@ def test_a_robot_reads_only_its_own_requests_and_can_make_none(operator):
         except KafkaException as refused:  # the client already has the topic's metadata
             errors.append(refused.args[0].name())
         with closing(Consumer(login | {"group.id": "g", "enable.auto.commit": False})) as consumer:
-            listed = consumer.list_topics(topic, WAIT_S).topics[topic]
+            listed = consumer.list_topics(topic, DEADLINE_S).topics[topic]
             if listed.error is not None:
                 read.append(listed.error.name())
                 continue
             consumer.assign([TopicPartition(topic, 0, 0)])
-            while (record := consumer.poll(WAIT_S)).error():
+            while (record := consumer.poll(DEADLINE_S)).error():
                 assert record.error().name() == "GROUP_AUTHORIZATION_FAILED"
             read.append(record.value())
-    producer.flush(WAIT_S)
+    producer.flush(DEADLINE_S)
     assert errors == ["TOPIC_AUTHORIZATION_FAILED"] * 2
     assert read == [b"request", "TOPIC_AUTHORIZATION_FAILED"]
 

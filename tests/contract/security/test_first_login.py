@@ -6,6 +6,7 @@ import sys
 from confluent_kafka import KafkaError
 from confluent_kafka.admin import AdminClient
 from loopback import free_members
+from polling import DEADLINE_S
 
 
 def test_a_starting_broker_refuses_no_listed_user(tmp_path):
@@ -31,7 +32,7 @@ def test_a_starting_broker_refuses_no_listed_user(tmp_path):
     options += "--sasl=SCRAM-SHA-256", "--insecure"
     with subprocess.Popen([sys.executable, "-m", "orderwire", "broker", *options]) as broker:
         try:
-            assert client.list_topics(timeout=60).brokers
+            assert client.list_topics(timeout=DEADLINE_S).brokers
             client.poll(0)
         finally:
             broker.kill()

@@ -15,7 +15,7 @@ from broker_harness.cluster_fake import crude_cluster
 from click.testing import CliRunner
 from discovered import in_a_loop, until
 from loopback import free_members
-from polling import Poller
+from polling import DEADLINE_S, Poller
 from protocol_harness.discovery_net import RecordingPeer
 
 from orderwire import Credentials, Fifo, LocalProtocolError, Participant, SelectiveTotal, Topic
@@ -76,15 +76,15 @@ async def pair(ana, ben):
 
 async def exchange(sender, receiver, topic=TOPIC):
     reader, writer = receiver.reader(topic), sender.writer(topic)
-    await writer.wait_matched(1, 60)
+    await writer.wait_matched(1, DEADLINE_S)
     writer.write(b"plan")
-    assert (await reader.read(60)).data == b"plan"
+    assert (await reader.read(DEADLINE_S)).data == b"plan"
     return writer, reader
 
 
 def handshake(address, context):
     """Return the server's certificate, and whether it offers to resume the session."""
-    with socket.create_connection(split_address(address), 30) as plain:
+    with socket.create_connection(split_address(address), DEADLINE_S) as plain:
         tls = context.wrap_socket(plain)
     with tls:
         certificate = tls.getpeercert(binary_form=True)
@@ -98,7 +98,7 @@ def serves(address, cert, context):
     return handshake(address, context)[0] == ssl.PEM_cert_to_DER_cert(cert.read_text())
 
 
-wait = Poller(seconds=60, interval_s=0.05).blocking
+wait = Poller(interval_s=0.05).blocking
 
 
 @pytest.mark.parametrize("revoked", ["ana", "ben"])  # the lower name connects to the higher
@@ -340,7 +340,7 @@ async def test_total_order_continues_when_replaced_certificates_expire(ca, caplo
             number, left = 0, 20
             while left:
                 writer.write(b"%d" % number)
-                assert (await reader.read(60)).data == b"%d" % number
+                assert (await reader.read(DEADLINE_S)).data == b"%d" % number
                 number, left = number + 1, left - ("expired on" in caplog.text)
                 await asyncio.sleep(0.01)
     finally:

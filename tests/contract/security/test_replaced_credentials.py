@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import ExtendedKeyUsageOID
 from discovered import in_a_loop, until
 from loopback import free_members
-from polling import Poller
+from polling import DEADLINE_S, Poller
 
 from orderwire import Credentials, Fifo, LocalProtocolError, Participant, Topic
 from orderwire.aio.net import renewal
@@ -190,7 +190,7 @@ def handshake(server, client):
     with ThreadPoolExecutor(1) as pool, near, far:
         served = pool.submit(serve)
         with client.wrap_socket(near, server_hostname="localhost") as tls:
-            served.result(60)
+            served.result(DEADLINE_S)
             assert tls.recv(1) == b"!"
             return x509.load_der_x509_certificate(tls.getpeercert(binary_form=True))
 
@@ -250,7 +250,7 @@ def test_files_outside_their_period_are_loaded_and_used_once_renewed(tmp_path, f
 def test_files_that_start_in_the_future_are_used_once_the_clock_reaches_them(tmp_path):
     early = issue("ana", ROOT, valid=(2 / 3_600, FUTURE[1]))
     credentials = Credentials.load(**install(tmp_path, early))
-    Poller(seconds=60).blocking(lambda: not why_invalid(credentials))
+    Poller().blocking(lambda: not why_invalid(credentials))
     assert_connects(credentials, early, TlsFiles(**install(tmp_path / "ben", BEN)))
 
 
@@ -363,9 +363,9 @@ async def test_participants_connect_after_a_bad_list_and_report_it(tmp_path, mon
         await asyncio.sleep(renewal.CHECK_S)
         async with Participant("ben", members=members, credentials=held[1]) as ben:
             reader, writer = ben.reader(topic), ana.writer(topic)
-            await writer.wait_matched(1, 20)
+            await writer.wait_matched(1, DEADLINE_S)
             writer.write(b"plan")
-            assert (await reader.read(60)).data == b"plan"
+            assert (await reader.read(DEADLINE_S)).data == b"plan"
         response, request = await asyncio.open_connection(*split_address(ana.http))
         request.write(b"GET /readyz HTTP/1.0\r\n\r\n")
         text = (await response.read()).decode()
@@ -423,7 +423,7 @@ def test_zookeeper_loads_only_accepted_ca_files(tmp_path):
     def admits(peer):
         try:
             with (
-                socket.create_connection(split_address(server.address), 30) as plain,
+                socket.create_connection(split_address(server.address), DEADLINE_S) as plain,
                 peer.client.wrap_socket(plain) as tls,
             ):
                 tls.sendall(b"conf")

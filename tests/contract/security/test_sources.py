@@ -3,6 +3,7 @@
 import pytest
 from certificates import Authority
 from discovered import domain, in_a_loop, until
+from polling import DEADLINE_S
 
 from orderwire import DeltaCausal, Participant, Topic
 
@@ -24,7 +25,7 @@ class Cut:
 async def check(reader, cut):
     """Let the cause through, which releases the waiting samples."""
     cut.to = None
-    samples = [await reader.read(10) for _ in range(21)]
+    samples = [await reader.read(DEADLINE_S) for _ in range(21)]
     assert [(each.source, each.topic, each.data) for each in samples] == [
         ("ana", "causes", b"cause"),
         *(("eve", "effects", b"%d" % number) for number in range(20)),
@@ -45,14 +46,14 @@ async def test_a_waiting_sample_keeps_its_source_and_topic(tmp_path, change):
             reader, causes = ben.reader("**", order=ORDER), ana.writer(CAUSES)
             async with member("eve") as eve:
                 heard, effects = eve.reader(CAUSES), eve.writer(EFFECTS)
-                await causes.wait_matched(2, 60)
-                await effects.wait_matched(1, 60)
+                await causes.wait_matched(2, DEADLINE_S)
+                await effects.wait_matched(1, DEADLINE_S)
                 cut.to = ben.id
                 causes.write(b"cause")
-                await heard.read(60)
+                await heard.read(DEADLINE_S)
                 for number in range(20):
                     effects.write(b"%d" % number)
-                await effects.flush(60)
+                await effects.flush(DEADLINE_S)
                 if change == "announces another name":
                     eve._members._name = "ana"
                     eve._members._announce()
@@ -63,5 +64,5 @@ async def test_a_waiting_sample_keeps_its_source_and_topic(tmp_path, change):
                     assert zoe.id == eve.id
                     zoe.writer(OTHER)
                     await until(lambda: "zoe" in ben.connected)
-                    await reader.wait_matched(2, 10)
+                    await reader.wait_matched(2, DEADLINE_S)
                     await check(reader, cut)

@@ -19,7 +19,7 @@ from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition, 
 from deltalake import DeltaTable
 from lake_harness.inline_spark import inline_spark
 from namespaces import network
-from polling import Poller
+from polling import DEADLINE_S, Poller
 from snippets import ROOT, snippets
 
 from orderwire.persistence.records import HEADER, PREFIX_HEADER, RecordHeader, encode_header
@@ -30,9 +30,8 @@ from orderwire.web.fleet.watch import Fleet
 
 pytestmark = [pytest.mark.network, pytest.mark.extended, pytest.mark.timeout(600)]
 
-WAIT_S = 120
 OWN, OTHER = "orderwire_source.fleet.r1", "orderwire_source.fleet.r2"
-until = Poller(seconds=WAIT_S, interval_s=0.1).blocking
+until = Poller(interval_s=0.1).blocking
 
 
 class Site:
@@ -54,7 +53,7 @@ class Site:
 
     def run(self, *codes):
         processes = [self.start(code) for code in codes]
-        outputs = [each.communicate(timeout=WAIT_S)[0] for each in processes]
+        outputs = [each.communicate(timeout=DEADLINE_S)[0] for each in processes]
         assert [each.returncode for each in processes] == [0] * len(codes), outputs
         return outputs
 
@@ -88,13 +87,13 @@ class Site:
     def await_records(self, topic, count):
         with closing(self.client(Consumer, "admin", **{"group.id": "test"})) as consumer:
             where = TopicPartition(topic, 0)
-            until(lambda: consumer.get_watermark_offsets(where, WAIT_S)[1] >= count, topic)
+            until(lambda: consumer.get_watermark_offsets(where, DEADLINE_S)[1] >= count, topic)
 
     def connect(self, service, name):
         context = ssl.create_default_context(cafile="keys/ca.pem")
         context.load_cert_chain(f"keys/{name}.pem", f"keys/{name}.key")
         port = msgspec.json.decode(Path("orderwire-data/ports.json").read_bytes())[service]
-        plain = socket.create_connection((self.host.address, port), WAIT_S)
+        plain = socket.create_connection((self.host.address, port), DEADLINE_S)
         return context.wrap_socket(plain, server_hostname=self.host.address)
 
     def zookeeper_admits(self, name):
@@ -109,7 +108,7 @@ class Site:
 def stop(process):
     process.terminate()
     try:
-        return process.wait(WAIT_S)
+        return process.wait(DEADLINE_S)
     except subprocess.TimeoutExpired:
         process.kill()
         raise
@@ -117,13 +116,13 @@ def stop(process):
 
 def append(producer, topic, **record):
     """Return the name of the error, if there is one."""
-    error = delivery_error(producer, topic, WAIT_S, partition=0, **record)
+    error = delivery_error(producer, topic, DEADLINE_S, partition=0, **record)
     return None if error is None else error.name()
 
 
 def refusal(futures):
     (future,) = futures.values()
-    error = future.exception(WAIT_S)
+    error = future.exception(DEADLINE_S)
     return error.args[0].name() if isinstance(error, KafkaException) else error
 
 
@@ -137,7 +136,7 @@ def check_refusals(site, producer):
     for topic in OTHER, f"{OWN}0", *(f"_orderwire_{each}" for each in internal):
         assert append(producer, topic, key="k", value="v") == "TOPIC_AUTHORIZATION_FAILED", topic
     client = site.client(admin.AdminClient, "r1")
-    assert set(client.list_topics(timeout=WAIT_S).topics) == {
+    assert set(client.list_topics(timeout=DEADLINE_S).topics) == {
         OWN,
         "_orderwire_status.fleet.r1",
         "_orderwire_schemas.fleet.r1",
@@ -163,7 +162,7 @@ def check_refusals(site, producer):
     ):
         assert refusal(futures) == "CLUSTER_AUTHORIZATION_FAILED"
     # A client fetches only from topics that it may describe, which `Read` would imply.
-    error = client.list_topics(OTHER, WAIT_S).topics[OTHER].error
+    error = client.list_topics(OTHER, DEADLINE_S).topics[OTHER].error
     assert error.name() == "TOPIC_AUTHORIZATION_FAILED"
 
 
@@ -178,7 +177,7 @@ def check_revoked(site, producer, errors):
     until(lambda: not site.zookeeper_admits("r1"))
     assert site.zookeeper_admits("server")
     client = site.client(admin.AdminClient, "admin")
-    assert client.describe_acls(rule(admin.AclBindingFilter, None)).result(WAIT_S) == []
+    assert client.describe_acls(rule(admin.AclBindingFilter, None)).result(DEADLINE_S) == []
 
 
 def check_lake(site):

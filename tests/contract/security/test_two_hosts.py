@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from namespaces import INTERFACE, network
+from polling import DEADLINE_S
 from snippets import section, snippets
 
 pytestmark = [pytest.mark.network, pytest.mark.extended]
@@ -38,11 +39,11 @@ def test_the_guide_works_and_its_traffic_is_encrypted(tmp_path):
         with tap:
             tap.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 << 20)
             tap.bind((INTERFACE, ETH_P_ALL))
-            assert start(certs, SCP).wait(60) == 0
+            assert start(certs, SCP).wait(DEADLINE_S) == 0
             assert start(server).stdout.readline()
             sensor, monitor = start(publish), start(read)
-            assert monitor.communicate(timeout=90)[0] == read.output
-            assert (monitor.returncode, sensor.wait(60)) == (0, 0)
+            assert monitor.communicate(timeout=DEADLINE_S)[0] == read.output
+            assert (monitor.returncode, sensor.wait(DEADLINE_S)) == (0, 0)
             frames = []
             with suppress(BlockingIOError):
                 while True:

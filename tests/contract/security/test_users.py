@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 from confluent_kafka import KafkaException, admin
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.aio.net.addresses import split_address
@@ -20,7 +21,6 @@ from orderwire.cli.main import main
 
 pytestmark = [pytest.mark.network, pytest.mark.timeout(240)]
 
-WAIT_S = 60
 RULE = admin.AclBinding(
     admin.ResourceType.TOPIC,
     "fleet",
@@ -51,7 +51,7 @@ def administer(address, method, subjects):
         {"bootstrap.servers": address, "security.protocol": "SASL_PLAINTEXT", **login}
     )
     try:
-        return [each.result(WAIT_S) for each in getattr(client, method)(subjects).values()]
+        return [each.result(DEADLINE_S) for each in getattr(client, method)(subjects).values()]
     finally:
         del client
 
@@ -78,7 +78,7 @@ def error_of(connection, key, version, body=b""):
 @contextmanager
 def logging_in(address, mechanism, message):
     """Yield a connection that has sent its first SASL message, or None if that is refused."""
-    with socket.create_connection(split_address(address), WAIT_S) as connection:
+    with socket.create_connection(split_address(address), DEADLINE_S) as connection:
         assert error_of(connection, 17, 1, struct.pack(">h", len(mechanism)) + mechanism) == 0
         error = error_of(connection, 36, 0, struct.pack(">i", len(message)) + message)
         yield connection if error == 0 else None
@@ -147,7 +147,7 @@ def test_up_warns_of_several_administrators_and_keeps_its_data_private(tmp_path)
         env=os.environ | {"ORDERWIRE_RUNTIME_DIR": str(tmp_path)},
     ) as up:
         assert up.stdout.readline().startswith("export")
-        _, errors = up.communicate(timeout=WAIT_S)
+        _, errors = up.communicate(timeout=DEADLINE_S)
     assert [stat.S_IMODE(each.stat().st_mode) for each in (data, data / "broker-0")] == [0o700] * 2
     assert "every user can read, change and delete all topics and users" in errors
 

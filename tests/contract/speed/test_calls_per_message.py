@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from loopback import free_members
+from polling import DEADLINE_S
 
 import orderwire
 from orderwire import DeltaCausal, EndpointSettings, Participant, Topic, Unordered, sync
@@ -83,7 +84,7 @@ def test_asyncio(case):
             ]
             writers = [ana.writer(each) for each in topics]
             for writer in writers:
-                await writer.wait_matched(1, 30)
+                await writer.wait_matched(1, DEADLINE_S)
             with counting() as calls:
                 for number in range(COUNT):
                     writers[number % count].write(data, **options)
@@ -107,14 +108,14 @@ def test_blocking(callback):
     ):
         last = (lambda sample: sample.number == COUNT - 1 and done.set()) if callback else None
         reader, writer = ben.reader(topic, callback=last), ana.writer(topic)
-        writer.wait_matched(1, 30)
+        writer.wait_matched(1, DEADLINE_S)
         calls.clear()
         for _ in range(COUNT):
             writer.write(bytes(64))
         if callback:
-            assert done.wait(30)
+            assert done.wait(DEADLINE_S)
         else:
-            assert [reader.take(30).number for _ in range(COUNT)] == list(range(COUNT))
+            assert [reader.take(DEADLINE_S).number for _ in range(COUNT)] == list(range(COUNT))
         assert calls["LoopThread.run"] == 0
         assert calls["CallbackRunner._serve"] == callback
 
@@ -130,7 +131,9 @@ def test_round_trip(order):
         ):
             writer, reader, echo = ana.writer(there), ana.reader(back), ben.writer(back)
             ben.reader(there, callback=lambda sample: echo.write(sample.data) and None)
-            await asyncio.gather(writer.wait_matched(1, 30), echo.wait_matched(1, 30))
+            await asyncio.gather(
+                writer.wait_matched(1, DEADLINE_S), echo.wait_matched(1, DEADLINE_S)
+            )
             with counting() as calls:
                 for _ in range(200):
                     writer.write(b"ping")

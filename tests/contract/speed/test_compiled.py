@@ -10,6 +10,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
+from polling import DEADLINE_S
 
 from orderwire._compiled import MODULES, VARIABLE, extensions
 
@@ -20,7 +21,11 @@ STATUS = "import orderwire.participant, orderwire._compiled as c; print(c.why_in
 def python(*arguments, path=ROOT / "src", cwd=None, **variables):
     variables = {VARIABLE: "", "PYTHONPATH": f"{path}:{ROOT / 'tests/support'}", **variables}
     return subprocess.check_output(
-        [sys.executable, *arguments], env=os.environ | variables, cwd=cwd, text=True, timeout=280
+        [sys.executable, *arguments],
+        env=os.environ | variables,
+        cwd=cwd,
+        text=True,
+        timeout=DEADLINE_S,
     )
 
 

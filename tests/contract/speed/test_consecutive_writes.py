@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from loopback import free_members
+from polling import DEADLINE_S
 from protocol_harness.endpoints import until
 
 from orderwire import (
@@ -43,7 +44,7 @@ TOPIC = Topic("t/a", order=Fifo())
 def on_loop(test):
     @wraps(test)
     def run(**arguments):
-        asyncio.run(asyncio.wait_for(test(**arguments), 60))
+        asyncio.run(asyncio.wait_for(test(**arguments), DEADLINE_S))
 
     return run
 
@@ -118,7 +119,7 @@ async def test_topics_with_different_readers_share_a_burst(order, monkeypatch):
                     expected[name] += [
                         (written.number, written.stamp, data, n) for n in range(len(batch))
                     ]
-        assert await ana.flush(30) == {}
+        assert await ana.flush(DEADLINE_S) == {}
         assert (ana.counters.written, ana.counters.copies) == (1_000, copies)
         assert ana.counters.control_bytes < 3_000  # a PDU's header alone takes ten bytes
         for member in members:

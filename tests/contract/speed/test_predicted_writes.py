@@ -6,7 +6,7 @@ import threading
 
 import pytest
 from loopback import free_members
-from polling import Poller
+from polling import DEADLINE_S, Poller
 
 from orderwire import DeltaCausal, EndpointSettings, Fifo, Topic, Unordered, sync
 from orderwire._compiled import why_interpreted
@@ -45,7 +45,7 @@ def test_a_direct_send_runs_no_bytecode_in_which_a_signal_handler_could_run(orde
     with ana, ben:
         topic, direct, exposed, calls = Topic("t", order), 0, [], []
         writer, reader = ana.writer(topic), ben.reader(topic)
-        writer.wait_matched(1, 30)
+        writer.wait_matched(1, DEADLINE_S)
         loop, counters = ana._owner.loop, writer._inner._domain._counters
 
         def profile(frame, event, _):
@@ -62,7 +62,7 @@ def test_a_direct_send_runs_no_bytecode_in_which_a_signal_handler_could_run(orde
             finally:
                 sys.setprofile(None)
             direct += not calls and counters.written == number + 1
-            sample = reader.take(30)
+            sample = reader.take(DEADLINE_S)
             assert (sample.number, sample.stamp, sample.key) == (number, written.stamp, b"k")
             if direct == DIRECT_WRITES:
                 break
@@ -93,10 +93,10 @@ def test_topics_with_different_readers_are_sent_directly():
         writers = [ana.writer(topic) for topic in topics]
         readers = ben.reader(topics[0]), cai.reader(topics[1])
         for writer in writers:
-            writer.wait_matched(1, 30)
+            writer.wait_matched(1, DEADLINE_S)
         for number in range(WRITES_MAX):
             direct += not interpreted_calls(writers[number % 2].write, b"x")
-            assert readers[number % 2].take(30).number == number
+            assert readers[number % 2].take(DEADLINE_S).number == number
             if direct == DIRECT_WRITES:
                 break
         assert direct == DIRECT_WRITES
@@ -115,16 +115,16 @@ def test_frames_in_shared_memory_are_predicted_and_their_slots_are_returned(
     with ana, ben:
         topic, buffer, direct = Topic("t", order), bytearray(size), 0
         writer, reader = ana.writer(topic), ben.reader(topic, zero_copy=zero_copy)
-        writer.wait_matched(1, 30)
+        writer.wait_matched(1, DEADLINE_S)
         link = ana._inner._endpoint.link(ben.id)
         while link.local is None:
             writer.write(b"")
-            reader.take(30)
+            reader.take(DEADLINE_S)
         for number in range(WRITES_MAX):
             buffer[:] = bytes([number % 256]) * size
             sent, received = predicted(ana), predicted(ben)
             calls = interpreted_calls(writer.write, buffer)
-            data = reader.take(30).data
+            data = reader.take(DEADLINE_S).data
             assert (data == buffer, type(data)) == (True, memoryview if zero_copy else bytes)
             del data
             if (predicted(ana), predicted(ben)) == (sent + 1, received + 1):
@@ -132,8 +132,8 @@ def test_frames_in_shared_memory_are_predicted_and_their_slots_are_returned(
             if direct == 10:
                 break
         assert direct == 10
-        assert writer.flush(30, strict=True) == {}
-        Poller(seconds=30).blocking(lambda: not link.local.borrowed)
+        assert writer.flush(DEADLINE_S, strict=True) == {}
+        Poller().blocking(lambda: not link.local.borrowed)
         assert len(ana._inner._endpoint.pool._slots) <= HELD_SLOTS_MAX
 
 
@@ -144,21 +144,21 @@ def test_a_direct_send_that_fills_the_socket_is_completed(monkeypatch):
     with ana, ben:
         topic, stopped, resume = Topic("t", Fifo()), threading.Event(), threading.Event()
         writer, reader = ana.writer(topic), ben.reader(topic)
-        writer.wait_matched(1, 30)
+        writer.wait_matched(1, DEADLINE_S)
         link = ana._inner._endpoint.link(ben.id)
         while link.local is None:
             writer.write(b"")
-            reader.take(30)
+            reader.take(DEADLINE_S)
         link.local.socket.shorten_queue()
-        ben._owner.post(lambda: stopped.set() or resume.wait(30))
-        assert stopped.wait(30)
+        ben._owner.post(lambda: stopped.set() or resume.wait(DEADLINE_S))
+        assert stopped.wait(DEADLINE_S)
         sent = []
         while not link.local.socket.unsent:
             sent.append(bytes([len(sent)]) * 50_000)
             writer.write(sent[-1])
         assert not writer._inner._domain.channel.predictor.blocked
         resume.set()
-        assert [reader.take(30).data for _ in sent] == sent
+        assert [reader.take(DEADLINE_S).data for _ in sent] == sent
 
 
 @pytest.mark.parametrize(
@@ -169,8 +169,8 @@ def test_it_can_be_turned_off(setting, variable, is_on, monkeypatch):
     ana, ben = group(prediction=setting)
     with ana, ben:
         writer, reader = ana.writer(Topic("t", CAUSAL)), ben.reader(Topic("t", CAUSAL))
-        writer.wait_matched(1, 30)
+        writer.wait_matched(1, DEADLINE_S)
         for number in range(20):
             writer.write(b"x")
-            assert reader.take(30).number == number
+            assert reader.take(DEADLINE_S).number == number
         assert (predicted(ana), predicted(ben) > 0) == (20 * is_on, is_on)

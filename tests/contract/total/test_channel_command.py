@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
+from polling import DEADLINE_S
 from total_groups import DeliveryLog
 from view_cluster import QUICK, Process, start_relay
 
@@ -55,13 +56,13 @@ def test_three_processes_deliver_in_total_order(loss: str) -> None:
             for number, to in log["sent"]:  # type: ignore[attr-defined]
                 told.wrote(me, number, to)
             told.received[me] = [(s, n) for s, n in log["received"]]  # type: ignore[attr-defined]
-            assert member.wait(30) == 0
+            assert member.wait(DEADLINE_S) == 0
         logs = told.logs()
         assert logs.service() == "ST"
         assert logs.is_acyclic()
         channel.send_signal(signal.SIGINT)
         last = _read_json_line(channel)
-        assert channel.wait(60) == 0
+        assert channel.wait(DEADLINE_S) == 0
         assert int(str(last["pdus"])) > count
     finally:
         for process in (channel, *members):
@@ -119,7 +120,7 @@ def test_the_relay_can_exit_at_the_end_of_its_input() -> None:
         assert channel.stdin is not None
         channel.stdin.close()
         assert _read_json_line(channel)["pdus"] == 0
-        assert channel.wait(60) == 0
+        assert channel.wait(DEADLINE_S) == 0
     finally:
         channel.kill()
         channel.wait()
@@ -170,7 +171,7 @@ def test_a_public_address_requires_insecure() -> None:
         [sys.executable, "-m", "orderwire", "channel", "--listen", "0.0.0.0:0"],
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=DEADLINE_S,
         check=False,
     )
     assert done.returncode == 2

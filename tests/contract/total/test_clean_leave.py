@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 from discovered import in_a_loop, until
+from polling import DEADLINE_S
 from view_cluster import join_as_an_older_release, views
 
 from orderwire import MembershipLostError, Participant, SelectiveTotal, Topic, TotalGroup
@@ -16,15 +17,15 @@ async def test_one_member_admits_a_succession_of_writers() -> None:
     async with views("group") as zookeeper, Participant("ben") as ben:
         topic = Topic("bids", SelectiveTotal(zookeeper=zookeeper))
         reader = ben.reader(topic)
-        await ben.writer(topic).wait_matched(1, 60)
+        await ben.writer(topic).wait_matched(1, DEADLINE_S)
         for index in range(4):
             async with Participant("ana") as ana:
                 writer = ana.writer(topic)
                 if index % 2:
-                    await writer.wait_matched(1, 60)
+                    await writer.wait_matched(1, DEADLINE_S)
                 writer.write(b"%d" % index)
-                await writer.flush(60)
-            assert (await reader.read(60)).data == b"%d" % index
+                await writer.flush(DEADLINE_S)
+            assert (await reader.read(DEADLINE_S)).data == b"%d" % index
 
 
 @in_a_loop

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 from discovered import in_a_loop, until
+from polling import DEADLINE_S
 from service_harness.voter_groups import ORDER, people
 
 from orderwire import (
@@ -28,7 +29,7 @@ async def write_until_held(writer):
         try:
             writer.write(b"%08d" % written + bytes(10_000))
             written += 1
-            await writer.flush(60)
+            await writer.flush(DEADLINE_S)
         except BufferFullError as error:
             return written, error.members
 
@@ -50,7 +51,7 @@ async def test_a_stuck_viewer_holds_only_its_topic_and_is_named(durability, capl
         stuck = viewer.reader(quotes, queue_samples_max=5)
         readers = [each.reader(ORDERS) for each in (b, c, viewer)]
         quoting = a.writer(quotes)
-        await quoting.wait_matched(1, 60)
+        await quoting.wait_matched(1, DEADLINE_S)
         written, holders = await write_until_held(quoting)
         assert holders == ("viewer",)
         draining = asyncio.ensure_future(quoting.drain())
@@ -58,15 +59,17 @@ async def test_a_stuck_viewer_holds_only_its_topic_and_is_named(durability, capl
         late = await group.start("late")
         for each in (a, b, late):
             writer = each.writer(ORDERS)
-            await writer.wait_matched(len(readers), 60)
+            await writer.wait_matched(len(readers), DEADLINE_S)
             await writer.drain()
             writer.write(b"order")
-            assert [(await reader.read(60)).source for reader in readers] == [each.name] * 3
+            assert [(await reader.read(DEADLINE_S)).source for reader in readers] == [each.name] * 3
         await until(lambda: "'viewer' of group 'group' has a full reader of 'book/q" in caplog.text)
         assert (await write_until_held(late.writer(quotes)))[1] == ("viewer",)
 
         assert not draining.done()
-        assert [int((await stuck.read(60)).data[:8]) for _ in range(written)] == [*range(written)]
+        assert [int((await stuck.read(DEADLINE_S)).data[:8]) for _ in range(written)] == [
+            *range(written)
+        ]
         while not draining.done():
             stuck.read_nowait()
             await asyncio.sleep(0.001)
@@ -80,13 +83,13 @@ async def test_closing_the_full_reader_releases_its_writers(closes):
         a, b, c = await group.voters()
         writer, stuck = a.writer(ORDERS), c.reader(ORDERS, queue_samples_max=5)
         b.writer(ORDERS)
-        await writer.wait_matched(1, 60)
+        await writer.wait_matched(1, DEADLINE_S)
         await write_until_held(writer)
         if closes == "reader":
             stuck.close()
         else:
             await c.close(linger_s=0)
-        await asyncio.wait_for(writer.drain(), 60)
+        await asyncio.wait_for(writer.drain(), DEADLINE_S)
         writer.write(b"again")
 
 
@@ -102,7 +105,7 @@ async def test_a_member_without_buffers_delays_no_message_between_others(caplog)
             await quoting.write(bytes(10_000), [stuck.me])
         await until(lambda: other._member.core._buffers[stuck.me] < len(groups))
         await other.write(b"order", [quoting.me])
-        assert (await asyncio.wait_for(anext(aiter(quoting)), 20)).payload == b"order"
+        assert (await asyncio.wait_for(anext(aiter(quoting)), DEADLINE_S)).payload == b"order"
         await until(lambda: "member 2 of a total-order group does not read" in caplog.text)
     finally:
         await asyncio.gather(*(each.close(wait_s=0) for each in groups))

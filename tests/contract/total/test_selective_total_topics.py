@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from discovered import domain, in_a_loop, until
 from loopback import free_members
+from polling import DEADLINE_S
 from view_cluster import views
 
 from orderwire import (
@@ -48,7 +49,7 @@ async def fixed(*names: str, loss: float = 0.0, **order: Any) -> AsyncIterator[l
 
 async def take(reader: Reader, count: int) -> list[tuple[str, str, bytes]]:
     """Read so many samples."""
-    samples = [await reader.read(timeout_s=60) for _ in range(count)]
+    samples = [await reader.read(timeout_s=DEADLINE_S) for _ in range(count)]
     return [(each.topic, each.source, each.data) for each in samples]
 
 
@@ -73,13 +74,13 @@ async def test_readers_get_their_common_topics_in_the_same_order() -> None:
             for name in "abc"
         }
         for (_, name), writer in writers.items():
-            await writer.wait_matched(sum(name in topics for topics in wants.values()), 60)
+            await writer.wait_matched(sum(name in topics for topics in wants.values()), DEADLINE_S)
         for number in range(60):
             for writer in writers.values():
                 writer.write(b"%d" % number)
             await asyncio.sleep(0.001)
         for each in people:
-            await each.flush(60)
+            await each.flush(DEADLINE_S)
         whole = await take(readers[-1], 60 * 9)
         assert {source for _, source, _ in whole} == set(NAMES)
         for reader in readers[:-1]:
@@ -93,9 +94,9 @@ async def test_readers_get_their_common_topics_in_the_same_order() -> None:
 async def test_several_samples_share_one_message_and_have_an_index_in_it() -> None:
     async with fixed("ana", "ben") as (order, ana, ben):
         writer, reader = ana.writer(Topic("t", order)), ben.reader("t", order=order)
-        await writer.wait_matched(1, 60)
+        await writer.wait_matched(1, DEADLINE_S)
         (written,) = writer.write_many([b"one", b"two"])
-        samples = [await reader.read(60) for _ in range(2)]
+        samples = [await reader.read(DEADLINE_S) for _ in range(2)]
         assert [(each.data, each.place) for each in samples] == [(b"one", 0), (b"two", 1)]
         assert {(each.number, each.stamp) for each in samples} == {(written.number, written.stamp)}
         assert all(each.delay_ms >= 0 for each in samples)
@@ -108,9 +109,9 @@ async def test_a_reader_that_appears_gets_what_is_written_from_then_on() -> None
         ben.writer(Topic("u", order))
         assert writer.write(b"too early") is None
         reader = ben.reader("*", order=order)
-        await writer.wait_matched(1, 60)
+        await writer.wait_matched(1, DEADLINE_S)
         writer.write(b"in time")
-        assert (await reader.read(60)).data == b"in time"
+        assert (await reader.read(DEADLINE_S)).data == b"in time"
         reader.close()
         await until(lambda: not writer.matched)
         assert writer.write(b"too late") is None
@@ -127,11 +128,11 @@ async def test_membership_changes_are_ordered_and_only_view_members_match() -> N
         assert not reader.matched, "Ben is not in the group yet"
         assert not seen.done()
         writer = ben.writer(Topic("t", order))
-        await reader.wait_matched(1, 60)
+        await reader.wait_matched(1, DEADLINE_S)
         changes = [await seen, await anext(events)]
         assert sorted(change.member for change in changes) == ["ana", "ben"]
         assert all(isinstance(change, MemberChange) and change.entered for change in changes)
-        await writer.wait_matched(1, 60)
+        await writer.wait_matched(1, DEADLINE_S)
         writer.write(b"after both")
         assert (await anext(events)).data == b"after both"
         with pytest.raises(LocalProtocolError, match="requires SelectiveTotal"):
@@ -146,7 +147,7 @@ async def test_a_full_reader_blocks_the_writers_and_misses_nothing() -> None:
             ana.writer(Topic("t", order)),
             ben.reader("t", order=order, queue_samples_max=8),
         )
-        await writer.wait_matched(1, 60)
+        await writer.wait_matched(1, DEADLINE_S)
         written = 0
 
         async def flood() -> None:
@@ -161,8 +162,8 @@ async def test_a_full_reader_blocks_the_writers_and_misses_nothing() -> None:
             await flood()
         draining = asyncio.ensure_future(writer.drain())
         for number in range(written):
-            assert (await reader.read(60)).data.rstrip(bytes(1)) == b"%d" % number
-        await asyncio.wait_for(draining, 60)
+            assert (await reader.read(DEADLINE_S)).data.rstrip(bytes(1)) == b"%d" % number
+        await asyncio.wait_for(draining, DEADLINE_S)
         assert reader.counters.dropped == 0
 
 
@@ -172,7 +173,7 @@ async def test_another_order_does_not_match_and_is_named() -> None:
         writer = ana.writer(Topic("t", order))
         reader = ben.reader("t", order=Fifo())
         ben.reader("t", order=order, own=False)
-        await writer.wait_matched(1, 60)
+        await writer.wait_matched(1, DEADLINE_S)
         await until(lambda: bool(reader.incompatible))
         assert "SelectiveTotal(group='group')" in reader.incompatible[0]
         assert (writer.matched, reader.matched) == (1, 0)
@@ -196,7 +197,7 @@ async def test_invalid_configurations_are_refused() -> None:
                 wrong()
         # Ben never takes part.
         with pytest.raises(LocalProtocolError, match=r"members \[1\] have not connected to relay"):
-            await writer.wait_matched(1, 60)
+            await writer.wait_matched(1, DEADLINE_S)
         with pytest.raises(LocalProtocolError, match="could not join group"):
             writer.write(b"")
 
@@ -214,7 +215,7 @@ async def test_datagrams_stay_on_this_machine_by_default() -> None:
     async with Participant("ana", members=members) as ana:
         reader = ana.reader("t", order=SelectiveTotal(relay="192.0.2.1:7500"))
         with pytest.raises(LocalProtocolError, match="would leave this host"):
-            await reader.read(60)
+            await reader.read(DEADLINE_S)
 
 
 @pytest.mark.extended
@@ -239,10 +240,10 @@ async def test_an_excluded_member_rejoins_with_new_writers_and_readers() -> None
 
         watching = asyncio.ensure_future(watch(ana.reader("u", order=order)))
         losing = asyncio.ensure_future(ben.lost())
-        await writer.wait_matched(1, 60)
+        await writer.wait_matched(1, DEADLINE_S)
         group = ben._domains[order.key]._group
         group._exclude("the test says so")
-        for waiting in (reader.read(60), losing):
+        for waiting in (reader.read(DEADLINE_S), losing):
             with pytest.raises(
                 LocalProtocolError, match="excluded from group 'g': the test says so"
             ):
@@ -251,9 +252,9 @@ async def test_an_excluded_member_rejoins_with_new_writers_and_readers() -> None
         await until(lambda: ("ben", False) in changes)
         again = ben.reader(topic)
         await until(lambda: changes[-1] == ("ben", True))
-        await writer.wait_matched(1, 60)
+        await writer.wait_matched(1, DEADLINE_S)
         writer.write(b"once more")
-        assert (await again.read(60)).data == b"once more"
+        assert (await again.read(DEADLINE_S)).data == b"once more"
         watching.cancel()
 
 
@@ -269,12 +270,12 @@ async def test_participants_of_another_domain_get_nothing() -> None:
         Participant("eve", domain="e", zookeeper=at) as eve,
     ):
         writer, reader, stranger = ana.writer(topic), ben.reader(topic), eve.reader(topic)
-        await writer.wait_matched(1, 60)
+        await writer.wait_matched(1, DEADLINE_S)
         await until(lambda: len(ana._domains[order.key]._rejected_members) == 1)
         written = writer.write(b"ours")
         assert written is not None
         assert written.members == 1
-        assert (await reader.read(60)).data == b"ours"
+        assert (await reader.read(DEADLINE_S)).data == b"ours"
         assert stranger.read_nowait() is None
 
 
@@ -284,7 +285,7 @@ async def test_consecutive_writes_share_messages_and_keep_their_numbers_and_orde
         reader, own = ben.reader("*", order=order), ana.reader("b", order=order)
         writers = [ana.writer(Topic(name, order)) for name in "ab"]
         for count, writer in enumerate(writers, 1):
-            await writer.wait_matched(count, 60)
+            await writer.wait_matched(count, DEADLINE_S)
         expected = []
         for index in range(3_000):
             writer = writers[index // 100 % 2]
@@ -297,10 +298,10 @@ async def test_consecutive_writes_share_messages_and_keep_their_numbers_and_orde
             fields = extras.get("key"), extras.get("headers", {})
             expected.append((writer.topic.name, data, written.number, written.stamp, *fields))
         assert ana._domains[order.key]._group.waiting < 100
-        await ana.flush(60)
+        await ana.flush(DEADLINE_S)
         for each, topics in ((reader, "ab"), (own, "b")):
             wanted = [sample for sample in expected if sample[0] in topics]
-            samples = [await each.read(60) for _ in wanted]
+            samples = [await each.read(DEADLINE_S) for _ in wanted]
             assert [
                 (s.topic, s.data, s.number, s.stamp, s.key, dict(s.headers)) for s in samples
             ] == wanted
@@ -313,11 +314,11 @@ async def test_a_write_after_drain_is_accepted() -> None:
     async with fixed("ana", "ben") as (order, ana, ben):
         ben.reader("t", order=order, callback=lambda _: None)
         writer = ana.writer(Topic("t", order))
-        await writer.wait_matched(1, 60)
+        await writer.wait_matched(1, DEADLINE_S)
         for _ in range(3_000):  # three times the send buffer
             writer.write(bytes(4_000))
             await writer.drain()
-        await writer.flush(60)
+        await writer.flush(DEADLINE_S)
         await until(lambda: ben.counters.delivered == 3_000)
 
 
@@ -375,6 +376,6 @@ async def test_a_later_member_gets_only_the_durable_part_of_the_backlog(monkeypa
         await take(own, 1)
         await until(lambda: bool(greetings))
         greeted_by(*greetings[0])
-        await writer.wait_matched(2, 60)
+        await writer.wait_matched(2, DEADLINE_S)
         writer.write(b"matched")
         assert [data for *_, data in await take(remote, 2)] == [b"durable", b"matched"]

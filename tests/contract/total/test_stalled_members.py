@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 from discovered import in_a_loop, until
+from polling import DEADLINE_S
 from view_cluster import QUICK, join_as_an_older_release, start_relay
 
 from orderwire import MembershipLostError, Participant, SelectiveTotal, Topic, TotalGroup
@@ -44,18 +45,18 @@ async def test_a_member_with_a_blocked_event_loop_is_excluded(order):
             async for sample in carl.reader(topic):
                 received.append(int(sample.data))
                 blocked.set()
-                resume.wait(60)
+                resume.wait(DEADLINE_S)
 
     async with participant("ana", order) as ana, participant("ben", order) as ben:
         carl = asyncio.ensure_future(asyncio.to_thread(asyncio.run, stall()))
         writer, reader = ana.writer(topic), ben.reader(topic)
         try:
-            await writer.wait_matched(2, 60)
+            await writer.wait_matched(2, DEADLINE_S)
             writer.write(b"0")
             await until(blocked.is_set)
             for number in range(1, 20):
                 writer.write(b"%d" % number)
-            assert [int((await reader.read(20)).data) for _ in range(20)] == list(range(20))
+            assert [int((await reader.read(DEADLINE_S)).data) for _ in range(20)] == list(range(20))
         finally:
             resume.set()
         with pytest.raises(MembershipLostError, match="did not respond"):
@@ -72,18 +73,21 @@ async def test_a_member_that_discovery_has_dropped_misses_nothing(order):
     ):
         writer, reader = ana.writer(Topic("t/old", order)), ben.reader("t/*", order=order)
         other = carl.reader("u", order=order)
-        await writer.wait_matched(1, 60)
+        await writer.wait_matched(1, DEADLINE_S)
         writer.write(b"before")
-        assert (await reader.read(60)).data == b"before"
+        assert (await reader.read(DEADLINE_S)).data == b"before"
         ana._lost(ben.id)  # what discovery calls after a cut between these two
         await until(lambda: "ana" not in ben.connected)
         assert writer.write(b"old topic").members == 1
         assert ana.writer(Topic("t/new", order)).write(b"new topic").members == 1
-        assert [(await reader.read(60)).data for _ in range(2)] == [b"old topic", b"new topic"]
+        assert [(await reader.read(DEADLINE_S)).data for _ in range(2)] == [
+            b"old topic",
+            b"new topic",
+        ]
 
         late, later = ben.reader("v", order=order), ana.writer(Topic("v", order))
         await until(lambda: later.write(b"new reader") is not None)
-        assert (await late.read(60)).data == b"new reader"
+        assert (await late.read(DEADLINE_S)).data == b"new reader"
         reader.close()
         await until(lambda: writer.write(b"closed reader") is None)
         assert other.read_nowait() is None
@@ -144,12 +148,12 @@ async def test_a_new_reader_misses_nothing_while_the_direct_connection_lags(orde
     ):
         writer = ana.writer(topic)
         others = [each.reader("u", order=order) for each in (ben, carl)]
-        await ana.writer(Topic("u", order)).wait_matched(len(others), 60)
+        await ana.writer(Topic("u", order)).wait_matched(len(others), DEADLINE_S)
         monkeypatch.setattr(ben.matching, "_send", lambda *_: None)  # as in TCP's backoff
         reader = ben.reader(topic)
         await until(lambda: writer._domain._interests.mask("t", 0))
         assert writer.write(b"first") is not None
-        assert (await reader.read(20)).data == b"first"
+        assert (await reader.read(DEADLINE_S)).data == b"first"
         monkeypatch.undo()
         reader.close()
         await until(lambda: writer.write(b"unread") is None)

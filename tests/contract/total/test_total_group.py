@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from discovered import in_a_loop, until
 from loopback import free_members
+from polling import DEADLINE_S
 from total_groups import DeliveryLog, fixed_group, run_until_delivered
 
 from orderwire import LocalProtocolError, TotalGroup, TotalGroupSettings
@@ -162,7 +163,7 @@ async def test_a_member_that_loses_its_relay_is_notified() -> None:
     group = await TotalGroup.join(where, me=0, members=1)
     await channel.close()
     again = await ChannelRelay.open(channel.address, incarnation=channel.incarnation + 1)
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(DEADLINE_S):
         async for _ in group:
             pass
     assert "restarted" in str(group.excluded)

@@ -64,11 +64,11 @@ async def test_a_newcomer_takes_the_state_as_it_was_at_its_view() -> None:
 
         founders = await asyncio.gather(enter(2), enter(2))
         changing = [tasks.create_task(each.change(300)) for each in founders]
-        await until(lambda: len(founders[0].state or ()) > 50, seconds=30)
+        await until(lambda: len(founders[0].state or ()) > 50)
         newcomer = await enter()
         await asyncio.gather(*changing, newcomer.change(20))
         replicas = (*founders, newcomer)
-        await until(lambda: all(len(each.state or ()) == 620 for each in replicas), seconds=30)
+        await until(lambda: all(len(each.state or ()) == 620 for each in replicas))
         assert newcomer.taken >= 50
         assert founders[0].state == founders[1].state == newcomer.state
         for each in replicas:

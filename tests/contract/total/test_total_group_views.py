@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from polling import DEADLINE_S
 from view_cluster import QUICK, busy, rest, until, view_cluster
 
 from orderwire.aio.zookeeper.server import managed_zookeeper
@@ -76,6 +77,6 @@ def test_a_member_that_hangs_is_excluded_and_stops(zookeeper: str, tmp_path: Pat
         hung.popen.send_signal(signal.SIGCONT)
         busy(one)
         hung.send_command("quit")
-        hung.popen.wait(30)
+        hung.popen.wait(DEADLINE_S)
         rest(one, other)
         cluster.check_guarantees(dead=(hung,))

@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from namespaces import INTERFACE, network
+from polling import DEADLINE_S
 
 from orderwire import TotalGroup, TotalGroupSettings
 from orderwire.aio.total.relay import ChannelRelay
@@ -48,7 +49,7 @@ def test_a_narrow_link_carries_a_message_once_and_only_to_its_destinations():
 
         def run(me):
             with hosts[me].entered():
-                asyncio.run(asyncio.wait_for(member(me, hosts[1].address), 60))
+                asyncio.run(asyncio.wait_for(member(me, hosts[1].address), DEADLINE_S))
 
         try:
             list(pool.map(run, range(3)))

@@ -6,6 +6,7 @@ import pytest
 from discovered import domain, in_a_loop, until
 from loopback import free_members
 from msgspec.structs import replace
+from polling import DEADLINE_S
 from service_harness.voter_groups import ORDER, VOTERS, names_in_view, node_of, people
 
 from orderwire import LocalProtocolError, MembershipLostError, SelectiveTotal, Topic
@@ -17,13 +18,13 @@ TOPIC = Topic("book/orders", ORDER)
 
 
 async def take(reader, count):
-    return [(await reader.read(60)).data for _ in range(count)]
+    return [(await reader.read(DEADLINE_S)).data for _ in range(count)]
 
 
 async def all_agree(writing, readers, topic=TOPIC):
     writers = [each.writer(topic) for each in writing]
     for writer in writers:
-        await writer.wait_matched(len(readers), 60)
+        await writer.wait_matched(len(readers), DEADLINE_S)
     sent = []
     for number in range(5):
         for index, writer in enumerate(writers):
@@ -62,7 +63,7 @@ async def test_founding_needs_all_voters():
         await until(lambda: a.connected)
         writer = a.writer(Topic(TOPIC.name, replace(ORDER, enter_ms=1_000)))
         with pytest.raises(MembershipLostError, match=r"needs all voters .* from .*'c'"):
-            await writer.wait_matched(1, 60)
+            await writer.wait_matched(1, DEADLINE_S)
 
 
 @in_a_loop
@@ -95,7 +96,7 @@ async def test_a_minority_delivers_nothing_and_all_voters_can_found_the_group_ag
         b, c = await group.start("b"), await group.start("c")
         readers = [b.reader(topic), c.reader(topic)]
         with pytest.raises(MembershipLostError, match="lost its majority"):
-            await reader.read(60)
+            await reader.read(DEADLINE_S)
         await all_agree([a, b, c], [*readers, a.reader(topic)], topic)
 
 

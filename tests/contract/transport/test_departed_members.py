@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 from loopback import free_members
+from polling import DEADLINE_S
 from protocol_harness.endpoints import Log, endpoints, run, until
 
 from orderwire import DeltaCausal, Participant, Topic
@@ -32,10 +33,10 @@ def test_flush_returns_after_a_member_closed_with_messages_in_flight(names):
             for _ in range(5):
                 writer.write(b"x")
             await leaves.close()
-            await stays.flush(10)
+            await stays.flush(DEADLINE_S)
             assert stays.counters.unconfirmed == 5
             writer.write(b"later")
-            await stays.flush(10)
+            await stays.flush(DEADLINE_S)
 
     asyncio.run(test())
 

@@ -5,6 +5,7 @@ from random import Random
 import pytest
 from discovered import in_a_loop
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import (
     DeltaCausal,
@@ -39,12 +40,12 @@ async def test_a_large_message_arrives_whole(order, size):
             Participant("ben", members=members) as ben,
         ):
             writer, reader = ana.writer(topic), ben.reader(topic)
-            await writer.wait_matched(timeout_s=60)
+            await writer.wait_matched(timeout_s=DEADLINE_S)
             with pytest.raises(MessageTooLargeError, match=f"at most {LIMIT}"):
                 writer.write(bytes(LIMIT + 1))
             for key in (None, b"key") if size < LIMIT else (b"key",):
                 written = writer.write(payload, key=key)
-                sample = await reader.read(timeout_s=120)
+                sample = await reader.read(timeout_s=DEADLINE_S)
                 assert (sample.data == payload, sample.key, sample.number) == (
                     True,
                     key,

@@ -15,9 +15,10 @@ import numpy as np
 import pytest
 from certificates import Authority
 from discovered import in_a_loop
-from every_order import WAIT_S, take
+from every_order import take
 from field import start
 from loopback import free_members
+from polling import DEADLINE_S
 from protocol_harness.endpoints import until
 
 from orderwire import (
@@ -95,7 +96,7 @@ async def group(**options):
 
 async def matched(writing, topic, readers=1):
     writer = writing.writer(topic)
-    await writer.wait_matched(readers, WAIT_S)
+    await writer.wait_matched(readers, DEADLINE_S)
     return writer
 
 
@@ -126,7 +127,7 @@ async def test_a_mixed_group_gets_every_size_and_audits_valid(order):
         await until(lambda: local(ana, ben))
         for number, size in enumerate(sizes):
             await write(writer, bytearray(frame(number % 50, size)))
-        assert await writer.flush(WAIT_S) == {}
+        assert await writer.flush(DEADLINE_S) == {}
         for reader in readers:
             samples = await take(reader, len(sizes))
             if order == Unordered():
@@ -150,7 +151,7 @@ async def test_one_member_can_refuse_local_links(how, monkeypatch):
         async with Participant("ben", members=members, restarted=False, **options) as ben:
             reader = ben.reader(TOPIC)
             (await matched(ana, TOPIC)).write(frame(1))
-            assert (await reader.read(WAIT_S)).data == frame(1)
+            assert (await reader.read(DEADLINE_S)).data == frame(1)
             assert ana._endpoint.connections.handshakes.agreements[ben.id].features == 0
             assert (local(ana, ben), slots(ana)) == (None, {})
 
@@ -219,7 +220,7 @@ async def test_members_with_credentials_are_paired_until_their_stream_ends(tmp_p
         writer = await matched(ana, TOPIC)
         writer.write(frame(1))
         ben._endpoint.connections.cut(ana.id)
-        assert (await reader.read(WAIT_S)).data == frame(1)
+        assert (await reader.read(DEADLINE_S)).data == frame(1)
         await until(lambda: local(ana, ben) not in (None, first))
 
 
@@ -233,7 +234,7 @@ async def test_the_network_repairs_what_a_broken_socket_has_lost(order):
         for number, size in enumerate(sizes):
             writer.write(frame(number, size))
         local(ben, ana).socket.close()  # with all of that unread
-        assert await writer.flush(WAIT_S) == {}
+        assert await writer.flush(DEADLINE_S) == {}
         samples = await take(reader, len(sizes))
         assert [each.data for each in samples] == [frame(*each) for each in enumerate(sizes)]
         assert (local(ana, ben), slots(ana)) == (None, {})
@@ -255,8 +256,8 @@ async def test_a_view_is_read_only_shared_aligned_and_outlives_everything():
         assert sorted(shared_mappings()) == ["r--s", "rw-s"]
         for number in range(1, 20):
             writer.write(frame(number))
-            assert (await reader.read(WAIT_S)).data == frame(number)
-            await writer.flush(WAIT_S)
+            assert (await reader.read(DEADLINE_S)).data == frame(number)
+            await writer.flush(DEADLINE_S)
         assert len(slots(ana)) <= 4, "slots are not reused"
     assert kept == frame(0)
     del kept, ana, ben, reader, writer
@@ -278,7 +279,10 @@ async def test_zero_copy_arrays_and_decoders(link):
         writer = await matched(ana, arrays, 3)
         for value in values:
             writer.write(value)
-            view, copy = (await viewing.read(WAIT_S)).data, (await copying.read(WAIT_S)).data
+            view, copy = (
+                (await viewing.read(DEADLINE_S)).data,
+                (await copying.read(DEADLINE_S)).data,
+            )
             assert (view.dtype, view.shape, view.tobytes()) == (
                 value.dtype,
                 value.shape,
@@ -286,7 +290,7 @@ async def test_zero_copy_arrays_and_decoders(link):
             )
             assert (view.flags.writeable, copy.flags.writeable) == (False, True)
             assert not view.flags.owndata or value.nbytes < 100
-            assert (await lengths.read(WAIT_S)).data > value.nbytes
+            assert (await lengths.read(DEADLINE_S)).data > value.nbytes
 
 
 @in_a_loop
@@ -297,9 +301,9 @@ async def test_a_reader_that_keeps_views_blocks_no_writer():
         writer = await matched(ana, TOPIC, 2)
         for number in range(count):
             writer.write(frame(number, 70_000))
-            view = (await other.read(WAIT_S)).data
+            view = (await other.read(DEADLINE_S)).data
             assert (view, type(view.obj).__name__) == (frame(number, 70_000), "mmap")
-            assert await writer.flush(WAIT_S) == {}
+            assert await writer.flush(DEADLINE_S) == {}
         assert len(local(ana, ben).borrowed) == shared_memory.HELD_SLOTS_MAX
         kept = [each.data for each in await take(hoarding, count)]
         assert kept == [frame(number, 70_000) for number in range(count)]
@@ -334,10 +338,10 @@ async def test_a_member_cannot_map_payloads_for_others():
         public_writer, secret_writer = await matched(ana, TOPIC, 2), await matched(ana, secret)
         public_writer.write(frame(1))
         for reader in readers:
-            await reader.read(WAIT_S)
-        await public_writer.flush(WAIT_S)
+            await reader.read(DEADLINE_S)
+        await public_writer.flush(DEADLINE_S)
         secret_writer.write(frame(2))
-        assert (await private.read(WAIT_S)).data == frame(2)
+        assert (await private.read(DEADLINE_S)).data == frame(2)
         (mapped,) = local(ben, ana)._mappings._mappings.values()
         assert (mapped.find(frame(1), 0) >= 0, mapped.find(frame(2, 100), 0)) == (True, -1)
 
@@ -349,10 +353,10 @@ async def test_a_member_cannot_map_the_end_of_an_earlier_payload():
         public, private = ben.reader(TOPIC), cem.reader("*")
         public_writer, secret_writer = await matched(ana, TOPIC, 2), await matched(ana, secret)
         secret_writer.write(b"secret" * 50_000)
-        await private.read(WAIT_S)
+        await private.read(DEADLINE_S)
         await until(lambda: all(map(ana._endpoint.pool._is_free, slots(ana))))
         public_writer.write(bytes(200_000))
-        await public.read(WAIT_S)
+        await public.read(DEADLINE_S)
         (mapped,) = local(ben, ana)._mappings._mappings.values()
         assert mapped.find(b"secret", 0) == -1
 
@@ -376,7 +380,7 @@ async def test_a_view_that_a_forked_child_may_have_is_not_overwritten():
         reader = ben.reader(TOPIC, zero_copy=True)
         writer = await matched(ana, TOPIC)
         writer.write(frame(1))
-        sample = await reader.read(WAIT_S)
+        sample = await reader.read(DEADLINE_S)
         parent, child = socket.socketpair()
         with parent, child:
             if not (pid := os.fork()):
@@ -387,10 +391,10 @@ async def test_a_view_that_a_forked_child_may_have_is_not_overwritten():
                 finally:
                     os._exit(2)
             del sample
-            await writer.flush(WAIT_S)
+            await writer.flush(DEADLINE_S)
             await until(lambda: not local(ana, ben).borrowed)
             writer.write(frame(2))
-            assert (await reader.read(WAIT_S)).data == frame(2)
+            assert (await reader.read(DEADLINE_S)).data == frame(2)
         assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
 
 
@@ -406,7 +410,7 @@ async def test_kept_views_need_no_descriptors():
         for number in range(10):
             writer.write(frame(number))
         kept = [each.data for each in await take(reader, 10)]
-        await writer.flush(WAIT_S)
+        await writer.flush(DEADLINE_S)
     assert shared_mappings() == ["r--s"] * 10
     assert len(os.listdir("/proc/self/fd")) <= before
     assert kept == [frame(number) for number in range(10)]
@@ -422,7 +426,7 @@ async def test_zero_copy_arrays_are_aligned(link):
         for count in (5, 5_000, 20_000, 100_000):
             for key in ("a", "ab", "abc"):
                 writer.write(np.arange(count, dtype="f8"), key=key)
-                array = (await reader.read(WAIT_S)).data
+                array = (await reader.read(DEADLINE_S)).data
                 assert (array.flags.aligned, array.flags.writeable) == (True, False)
                 assert np.array_equal(array, np.arange(count))
 
@@ -437,7 +441,7 @@ async def test_frames_that_are_written_together_reach_an_idle_reader(link, monke
         writer = await matched(ana, topic)
         for camera in range(8):
             writer.write(image, key=bytes([camera]))
-        assert await writer.flush(WAIT_S) == {}
+        assert await writer.flush(DEADLINE_S) == {}
         assert [each.key[0] for each in await take(reader, 8)] == list(range(8))
 
 
@@ -470,7 +474,7 @@ async def test_idle_slots_are_freed_on_both_sides(monkeypatch):
         reader = ben.reader(TOPIC)
         (await matched(ana, TOPIC)).write(frame(1))
         assert shared_mappings()
-        await reader.read(WAIT_S)
+        await reader.read(DEADLINE_S)
         await until(lambda: not shared_mappings())
 
 
@@ -496,10 +500,10 @@ async def test_a_holding_reader_stops_the_writer_and_misses_nothing(size):
             await asyncio.sleep(0)
         assert written * size < 60_000_000 + 3 * size
         reader._limit = 65_536
-        async with asyncio.timeout(4 * WAIT_S):
+        async with asyncio.timeout(DEADLINE_S):
             for number in range(written):
                 assert (await anext(reader)).data[:4] == number.to_bytes(4)
-        assert (await writer.flush(WAIT_S), ana.counters.retransmitted) == ({}, 0)
+        assert (await writer.flush(DEADLINE_S), ana.counters.retransmitted) == ({}, 0)
 
 
 @pytest.mark.ci_cases
@@ -515,7 +519,7 @@ async def test_a_killed_member_leaves_nothing_behind(killed):
         if killed == "writer":
             reader = ana.reader(topic, zero_copy=True)
             await ben.do("write", topic.order, topic="t", count=1, bytes=FRAME)
-            view = (await reader.read(WAIT_S)).data
+            view = (await reader.read(DEADLINE_S)).data
         else:
             await ben.do("read", topic.order, topic="t", by="callback")
             writer = await matched(ana, topic)
@@ -528,7 +532,7 @@ async def test_a_killed_member_leaves_nothing_behind(killed):
             assert view == bytes(FRAME)
             del view
         else:
-            assert await writer.flush(WAIT_S) == {"ben": 1}
+            assert await writer.flush(DEADLINE_S) == {"ben": 1}
         assert shared_mappings() == []
         assert "@orderwire" not in Path("/proc/thread-self/net/unix").read_text()
 
@@ -556,6 +560,6 @@ async def test_members_of_a_busy_host_are_paired_although_a_tunnel_connected_fir
         frames = [frame(size, size) for size in (1, 1_400, 60_000, 600_000, 20)]
         for each in frames:
             await write(writer, each)
-        assert await writer.flush(WAIT_S) == {}
+        assert await writer.flush(DEADLINE_S) == {}
         assert [sample.data for sample in await take(reader, len(frames))] == frames
         assert slots(ana)

@@ -10,6 +10,7 @@ import time
 import pytest
 from certificates import Authority
 from namespaces import INTERFACE, network
+from polling import DEADLINE_S
 
 from orderwire import (
     Credentials,
@@ -25,7 +26,6 @@ from orderwire.sync import Participant
 
 pytestmark = [pytest.mark.network, pytest.mark.extended, pytest.mark.serial]
 
-WAIT_S = 60
 TOTAL = SelectiveTotal(session_ms=20_000)
 LIVE = (Unordered(), Fifo(), DeltaCausal(lifetime_ms=30_000))
 
@@ -37,7 +37,7 @@ def serving(host, *arguments):
         yield json.loads(process.stdout.readline())
     finally:
         process.stdin.close()
-        process.wait(WAIT_S)
+        process.wait(DEADLINE_S)
 
 
 @pytest.fixture
@@ -64,18 +64,18 @@ def exchange(members, orders=LIVE):
         each.responder(f"name/{each.name}", lambda _, name=each.name: name.encode())
         for topic in topics:
             writer = each.writer(topic)
-            writer.wait_matched(len(members) - 1, WAIT_S)
+            writer.wait_matched(len(members) - 1, DEADLINE_S)
             writer.write(b"small")
             writer.write(bytes(200_000))
     for each, own in zip(members, readers, strict=True):
         others = sorted(other.name for other in members if other is not each)
         for reader in own:
-            samples = [reader.take(WAIT_S) for _ in range(2 * len(others))]
+            samples = [reader.take(DEADLINE_S) for _ in range(2 * len(others))]
             got = sorted((sample.source, len(sample.data)) for sample in samples)
             assert got == list(itertools.product(others, (5, 200_000)))
         for name in others:
-            each.wait_responders(f"name/{name}", timeout_s=WAIT_S)
-            assert each.request(f"name/{name}", timeout_s=WAIT_S).data == name.encode()
+            each.wait_responders(f"name/{name}", timeout_s=DEADLINE_S)
+            assert each.request(f"name/{name}", timeout_s=DEADLINE_S).data == name.encode()
 
 
 def path(member, other):
@@ -113,10 +113,10 @@ def test_two_networks_and_two_nats_with_every_order_and_durability(tmp_path, joi
             nat.writer(kept).write(b"last")
             writer = nat.writer(logged)
             writer.write(b"stored")
-            writer.flush(WAIT_S)
+            writer.flush(DEADLINE_S)
             for each in (other_nat, far):
-                assert each.reader(kept).take(WAIT_S).data == b"last"
-                assert each.reader(logged, start="earliest").take(WAIT_S).data == b"stored"
+                assert each.reader(kept).take(DEADLINE_S).data == b"last"
+                assert each.reader(logged, start="earliest").take(DEADLINE_S).data == b"stored"
             join.close()
 
 
@@ -157,14 +157,14 @@ def move(host, mover, other, order=LIVE[1]):
     events = queue.Queue()
     reader = other.reader("position", on_writer=events.put)
     writer = mover.writer(Topic("position", order))
-    assert events.get(timeout=WAIT_S).reason == "matched"
-    writer.wait_matched(1, WAIT_S)
+    assert events.get(timeout=DEADLINE_S).reason == "matched"
+    writer.wait_matched(1, DEADLINE_S)
     host.run(f"ip addr flush dev {INTERFACE}")
     host.run(f"ip addr add 10.77.0.99/24 dev {INTERFACE}")
-    assert [events.get(timeout=WAIT_S).reason for _ in range(2)] == ["disconnected", "matched"]
-    writer.wait_matched(1, WAIT_S)
+    assert [events.get(timeout=DEADLINE_S).reason for _ in range(2)] == ["disconnected", "matched"]
+    writer.wait_matched(1, DEADLINE_S)
     writer.write(b"moved")
-    assert reader.take(WAIT_S).data == b"moved"
+    assert reader.take(DEADLINE_S).data == b"moved"
 
 
 def test_ipv6_with_replicas_and_a_moving_ipv4_member(tmp_path, join):
@@ -188,8 +188,8 @@ def test_ipv6_with_replicas_and_a_moving_ipv4_member(tmp_path, join):
             logged = Topic("logged", Fifo(), durability=Persistent())
             writer = members[0].writer(logged)
             writer.write(b"stored")
-            writer.flush(WAIT_S)
-            assert members[2].reader(logged, start="earliest").take(WAIT_S).data == b"stored"
+            writer.flush(DEADLINE_S)
+            assert members[2].reader(logged, start="earliest").take(DEADLINE_S).data == b"stored"
             join.close()
 
 
@@ -218,7 +218,7 @@ def test_a_forged_datagram_does_not_redirect_a_member_s_traffic(join):
             before = endpoint.unknown
             with host.entered(), socket.socket(type=socket.SOCK_DGRAM) as udp:
                 udp.sendto(b"\xffOWH" + bytes(2) + presented, (two.address, 7400))
-            deadline = time.monotonic() + WAIT_S
+            deadline = time.monotonic() + DEADLINE_S
             while endpoint.unknown == before:
                 assert time.monotonic() < deadline
                 time.sleep(0.01)

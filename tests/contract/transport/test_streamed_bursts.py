@@ -6,8 +6,9 @@ import sys
 import pytest
 from certificates import Authority
 from discovered import in_a_loop
-from every_order import WAIT_S, take
+from every_order import take
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import (
     BufferFullError,
@@ -48,13 +49,13 @@ async def test_a_flood_is_streamed_and_a_later_message_does_not_overtake_it(encr
     )
     async with ana, ben:
         reader, writer = ben.reader(topic), ana.writer(topic)
-        await writer.wait_matched(1, WAIT_S)
+        await writer.wait_matched(1, DEADLINE_S)
         writer.write(b"first")
-        await reader.read(WAIT_S)
+        await reader.read(DEADLINE_S)
         written = [b"%4d" % number * 256 for number in range(4_000)]
         writer.write_many(written)
         writer.write(b"last")
-        assert await writer.flush(WAIT_S) == {}
+        assert await writer.flush(DEADLINE_S) == {}
         assert [each.data for each in await take(reader, 4_001)] == [*written, b"last"]
         out = lane_of(ana).outbound
         assert out.next_number < 4_000 * 1_024 // (2 * LARGE_BYTES) < out.stream.sent
@@ -69,7 +70,7 @@ async def test_only_a_long_lifetime_allows_large_bursts(lifetime_ms):
         Participant("ben", members=members, **OPTIONS) as ben,
     ):
         ben.reader(topic)
-        await ana.writer(topic).wait_matched(1, WAIT_S)
+        await ana.writer(topic).wait_matched(1, DEADLINE_S)
         channel = lane_of(ana).receiver
         assert (channel.fit > LARGE_BYTES) == (lifetime_ms > 50)
         lane_of(ana).repairing_until = sys.maxsize  # as after a lost datagram
@@ -88,12 +89,12 @@ async def test_large_bursts_stop_a_blocking_writer_before_anything_is_dropped(lo
         Participant("ben", members=members, **options) as ben,
     ):
         reader, writer = ben.reader(topic), ana.writer(topic)
-        await writer.wait_matched(1, WAIT_S)
+        await writer.wait_matched(1, DEADLINE_S)
         written = 0
         with pytest.raises(BufferFullError):  # noqa: PT012 - the reader gets no turn meanwhile
             while written < 3 * WAITING_BYTES_MAX // 4_096:
                 writer.write(bytes(4_096))
                 written += 1
-        assert await writer.flush(WAIT_S) == {}
-        async with asyncio.timeout(WAIT_S):
+        assert await writer.flush(DEADLINE_S) == {}
+        async with asyncio.timeout(DEADLINE_S):
             assert [(await anext(reader)).number for _ in range(written)] == list(range(written))

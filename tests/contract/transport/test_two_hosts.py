@@ -7,6 +7,7 @@ import time
 
 import pytest
 from namespaces import INTERFACE, network
+from polling import DEADLINE_S
 from protocol_harness.endpoints import run, until
 
 from orderwire import DeltaCausal, Fifo, Participant, Topic
@@ -36,7 +37,7 @@ async def matched(hosts, topic, **options):
         samples = []
         ben.reader(topic, callback=samples.append)
         writer = ana.writer(topic)
-        await writer.wait_matched(timeout_s=30)
+        await writer.wait_matched(timeout_s=DEADLINE_S)
         yield writer, samples
 
 
@@ -50,7 +51,7 @@ def test_an_overloaded_link_keeps_delivering(hosts):
             for index in range(120):
                 writer.write(bytes(150_000))
                 await asyncio.sleep(began + (index + 1) / 30 - time.monotonic())
-            await writer.flush(30)
+            await writer.flush(DEADLINE_S)
             ages = [sample.delay_ms for sample in samples if sample.number >= 60]
             assert len(ages) >= 15  # the link has room for 32
             assert statistics.median(ages) < 450

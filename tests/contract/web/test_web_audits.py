@@ -6,6 +6,7 @@ import pyarrow.parquet as pq
 import pytest
 from broker_harness.replication_histories import broken, history
 from confluent_kafka import Producer
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.kernel import LocalProtocolError
@@ -62,7 +63,7 @@ def test_a_source_beyond_the_limit_is_refused(tmp_path, monkeypatch):
         producer = Producer({"bootstrap.servers": broker.address})
         for batch in table.to_batches(20):
             producer.produce("trace", record_bytes(batch))
-        assert producer.flush(60) == 0
+        assert producer.flush(DEADLINE_S) == 0
         del producer
         for source in (*files, NamedTopic("trace", broker.address)):
             monkeypatch.setattr(audits, "EVENTS_MAX", table.num_rows)
@@ -79,7 +80,7 @@ def test_an_ordinary_topic_is_reported_as_holding_no_trace(tmp_path):
         producer = Producer({"bootstrap.servers": broker.address})
         for number, value in enumerate(values):
             producer.produce(f"t{number}", value)
-        assert producer.flush(60) == 0
+        assert producer.flush(DEADLINE_S) == 0
         del producer
         for number in range(len(values)):
             with pytest.raises(TraceError, match=rf"t{number}/.*holds no trace.*Trace\(run="):

@@ -11,6 +11,7 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 from deltalake import write_deltalake
 from loopback import free_members
 from playwright.sync_api import expect
+from polling import DEADLINE_S
 from web_harness.console import chromium, console
 from web_harness.lakes import ingest_with_a_gap, times, write_tags
 
@@ -43,7 +44,7 @@ def system(tmp_path_factory):
         producer = Producer({"bootstrap.servers": broker})
         for number in range(30):
             producer.produce("log", f"{MARKUP}{number}", MARKUP, 0, headers={MARKUP: b"\x00A"})
-        assert producer.flush(60) == 0
+        assert producer.flush(DEADLINE_S) == 0
         with Consumer({"bootstrap.servers": broker, "group.id": MARKUP}) as consumer:
             consumer.commit(offsets=[TopicPartition("log", 0, 13)], asynchronous=False)
         with Participant(
@@ -51,7 +52,7 @@ def system(tmp_path_factory):
         ) as traced:
             reader = traced.reader(Topic("t", Fifo()))
             traced.writer(Topic("t", Fifo())).write(b"x")
-            reader.take(60)
+            reader.take(DEADLINE_S)
         ana, ben = (stack.enter_context(Participant(name)) for name in ("ana", MARKUP))
         for number in range(12):
             ana.writer(Topic(f"{MARKUP}/{number}", Fifo(domain=MARKUP)))
@@ -181,7 +182,7 @@ def test_a_followed_persistent_message_leads_to_its_causes_and_effects(page, sys
         page.get_by_role("button", name="Follow").click()
         expect(page.locator("summary")).to_have_count(1)
         writer.write(MARKUP.encode())
-        assert [reader.take(60).data for _ in range(2)][1] == MARKUP.encode()
+        assert [reader.take(DEADLINE_S).data for _ in range(2)][1] == MARKUP.encode()
         second.writer(answered).write(b"because")
     expect(page.locator("summary")).to_have_count(2)
     page.locator("summary").first.click()

@@ -19,6 +19,7 @@ from confluent_kafka.admin import (
     ResourcePatternType,
     ResourceType,
 )
+from polling import DEADLINE_S
 from view_cluster import until
 from web_harness.console import Api, serving
 
@@ -34,17 +35,17 @@ def test_a_cluster_with_total_order_and_a_failed_broker(tmp_path):
     with serving("up", *options) as up, Participant("ana", address=up["address"]) as ana:
         api, topic = Api(up["web"]), Topic("t", SelectiveTotal())
         reader, writer = ana.reader(topic), ana.writer(topic)
-        writer.wait_matched(timeout_s=60)
+        writer.wait_matched(timeout_s=DEADLINE_S)
         api.get("messages/live", topic="t")
         until(lambda: writer._inner._tap)
         writer.write(b"one")
         writer.write_many([b"two", b"three"])
-        assert reader.take(60).data == b"one"
+        assert reader.take(DEADLINE_S).data == b"one"
         api.rows("live/endpoints", lambda rows: [row["samples"] for row in rows] == [3, 3])
         api.rows("messages/live", lambda rows: len(rows) == 3, topic="t")
 
         admin = AdminClient({"bootstrap.servers": up["address"], "log_level": 0})
-        admin.create_topics([NewTopic("log", 2, 2)])["log"].result(60)
+        admin.create_topics([NewTopic("log", 2, 2)])["log"].result(DEADLINE_S)
         del admin
         api.rows(
             "cluster/partitions", lambda rows: [len(r["isr"]) for r in rows] == [2, 2], topic="log"
@@ -80,7 +81,7 @@ def test_a_secured_deployment_passes_each_login_to_the_brokers(tmp_path, monkeyp
         login = {"sasl.mechanism": "SCRAM-SHA-256", "sasl.username": "root", "sasl.password": "one"}
         tls = {"security.protocol": "SASL_SSL", "ssl.ca.location": str(ca.ca)}
         admin = AdminClient({"bootstrap.servers": up["address"], **login, **tls})
-        admin.create_topics([NewTopic("private", 1)])["private"].result(60)
+        admin.create_topics([NewTopic("private", 1)])["private"].result(DEADLINE_S)
         grants = [
             AclBinding(
                 ResourceType.TOPIC,
@@ -96,7 +97,10 @@ def test_a_secured_deployment_passes_each_login_to_the_brokers(tmp_path, monkeyp
                 ("kept.closed", AclOperation.DESCRIBE),
             )
         ]
-        assert [each.result(60) for each in admin.create_acls(grants).values()] == [None, None]
+        assert [each.result(DEADLINE_S) for each in admin.create_acls(grants).values()] == [
+            None,
+            None,
+        ]
         del admin
         root, guest = Api(up["web"], "root:one"), Api(up["web"], "guest:two")
         assert Api(up["web"]).request("api/cluster")[0] == 401
@@ -132,7 +136,11 @@ def test_up_continues_without_a_console_that_cannot_start(tmp_path, monkeypatch)
     options = "--listen=127.0.0.1:0", "--web=127.0.0.1:0", "--web-option=--member=invalid"
     with serving("up", *options, f"--data={tmp_path}") as up:
         assert up["web"] is None
-        assert AdminClient({"bootstrap.servers": up["address"]}).list_topics(timeout=60).brokers
+        assert (
+            AdminClient({"bootstrap.servers": up["address"]})
+            .list_topics(timeout=DEADLINE_S)
+            .brokers
+        )
 
 
 def test_the_wheel_ships_the_static_files(tmp_path):

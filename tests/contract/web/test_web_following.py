@@ -8,6 +8,7 @@ from certificates import Authority
 from discovered import domain, in_a_loop, until
 from google.protobuf.api_pb2 import Method
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import (
     DeltaCausal,
@@ -39,7 +40,7 @@ class Browser:
         self.rows = []
 
     async def read(self, holds=lambda _: True):
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(DEADLINE_S):
             while True:
                 found = await self.follower.read(Following(**self.query), self.granted)
                 self.query["cursor"] = found["cursor"]

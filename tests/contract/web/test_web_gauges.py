@@ -14,6 +14,7 @@ from click.testing import CliRunner
 from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 from lake_harness import reference_plant
+from polling import DEADLINE_S
 from registry_harness import sparkplug
 from snippets import ROOT, section, snippets
 from web_harness.console import serving
@@ -50,7 +51,7 @@ def send(broker, topic, *values, ago_s=0, partition=0):
     timestamp = int((time.time() - ago_s) * 1_000)
     for value in values:
         producer.produce(topic, value, partition=partition, timestamp=timestamp)
-    assert producer.flush(60) == 0
+    assert producer.flush(DEADLINE_S) == 0
 
 
 class Exporter:
@@ -149,7 +150,7 @@ def test_a_sparkplug_alias_follows_rebirths_and_outlasts_its_births_record(broke
         assert exporter.read() == {f"{data} Heat": 70, f"{data} Flow": 5}
     admin = AdminClient({"bootstrap.servers": broker})
     for done in admin.delete_records([TopicPartition(births, 0, 2)]).values():
-        done.result(60)
+        done.result(DEADLINE_S)
     publish("NDATA", None, 1, None, 6, ago_s=0)
     with exporting(broker, f"{data}=Heat,Flow", file=file) as exporter:
         assert exporter.read() == {f"{data} Heat": 70, f"{data} Flow": 6}
@@ -172,7 +173,7 @@ def test_the_limit_keeps_the_known_series_and_a_tombstone_frees_one(broker, site
 
 def test_a_backlog_has_the_newest_value_of_all_partitions_and_its_age(broker, site):
     admin = AdminClient({"bootstrap.servers": broker})
-    admin.create_topics([NewTopic(site, 3, 1)])[site].result(60)
+    admin.create_topics([NewTopic(site, 3, 1)])[site].result(DEADLINE_S)
     for partition, hours in enumerate((3, 1, 2)):
         send(broker, site, str(hours), ago_s=hours * HOUR_S, partition=partition)
     with exporting(broker, f"{site}=(value)") as exporter:
@@ -193,7 +194,7 @@ def test_a_restart_neither_forgets_nor_refreshes_a_silent_device(broker, site, t
         send(broker, f"{site}.ahead", '{"a": 2, "b": 3}', ago_s=-HOUR_S / 2)
         before = exporter.read()
     for done in admin.delete_records([TopicPartition(f"{site}.expired", 0, 1)]).values():
-        done.result(60)
+        done.result(DEADLINE_S)
     stay_down(file, HOUR_S)
     for gauge, added in ((f"{site}/+=a", {}), (f"{site}/#=a,b", {f"{site}/ahead b": 3})):
         with exporting(broker, gauge, file=file) as exporter:

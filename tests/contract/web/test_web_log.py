@@ -11,6 +11,7 @@ from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 from google.protobuf.api_pb2 import Method
 from order_harness.series import SimulatedBridge
+from polling import DEADLINE_S
 from web_harness.console import console
 
 from orderwire import DeltaCausal, Fifo, Persistent, Topic
@@ -35,22 +36,22 @@ def system(tmp_path_factory):
         settings = {"bootstrap.servers": broker.address, "log_level": 0}
         admin = AdminClient(settings)
         wide = NewTopic("wide", 20, config={"retention.ms": "123456789"})
-        admin.create_topics([wide])["wide"].result(60)
+        admin.create_topics([wide])["wide"].result(DEADLINE_S)
         producer, rng = Producer(settings), random.Random(1)
         for number in range(400):
             partition = rng.choice([0, rng.randrange(19)])
             value = json.dumps({"n": number, "big": 2**70, "unit": "°C" if number % 50 else "Öl"})
             key = f"k{number % 12}"
             producer.produce("wide", value, key, partition, timestamp=BEGAN_MS + number)
-        assert producer.flush(60) == 0
+        assert producer.flush(DEADLINE_S) == 0
         options = {"brokers": broker.address, "restarted": False}
         with Participant("ana", **options) as ana, Participant("ben", **options) as ben:
             orders, at_ben = ana.writer(ORDERS), ben.reader(ORDERS, start="earliest")
             at_ana = ana.reader(VALVES, start="earliest")
             orders.write(b"open")
-            at_ben.take(60)
+            at_ben.take(DEADLINE_S)
             ben.writer(VALVES).write(Method(name="opened"))
-            at_ana.take(60)
+            at_ana.take(DEADLINE_S)
             ana.writer(LEDGER).write_many([b"debit", b"credit"])
         with console(f"--brokers={broker.address}") as api:
             yield SimpleNamespace(api=api, producer=producer, settings=settings)
@@ -122,7 +123,7 @@ def test_following_the_log_returns_only_the_latest_new_records(system):
     def produce(values):
         for number in values:
             system.producer.produce("new", json.dumps({"n": number}), partition=0)
-        assert system.producer.flush(60) == 0
+        assert system.producer.flush(DEADLINE_S) == 0
 
     produce([0])
     cursor = system.api.get("messages", topic="new", partition="all")["newer"]
@@ -219,7 +220,7 @@ def test_a_distant_effect_is_found_without_reading_the_whole_log(system):
     earlier, focus = append("asked", 1, 1, 1), append("asked", 1, 2, 2, deleted)
     for sequence in range(1, 30_000):
         append("answered", 2, sequence, sequence, focus if sequence >= 21_007 else earlier)
-    assert system.producer.flush(60) == 0
+    assert system.producer.flush(DEADLINE_S) == 0
     names, _, _, found = diagram(system, "asked", 1, seconds=0)
     assert names == ["gone#5", "asked#1", "asked#2", "answered#21007"]
     assert (found["events"][0]["message"], found["unread"] > 29_000) == (None, True)

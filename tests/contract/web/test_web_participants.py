@@ -8,6 +8,7 @@ import pytest
 from certificates import Authority
 from discovered import domain, in_a_loop, until
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import DeltaCausal, Fifo, Participant, Topic, Trace, TransientLocal, Unordered
 from orderwire.aio.discovery.local import has_local_members
@@ -35,7 +36,7 @@ async def watching(members=(), **settings):
 
 
 async def polled(source, holds):
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(DEADLINE_S):
         while not holds(snapshot := await source.poll()):
             await asyncio.sleep(0.02)
     return snapshot
@@ -84,7 +85,7 @@ async def test_figures_are_the_participants_own_and_sampling_ends(monkeypatch):
         watching(members) as source,
     ):
         reader, writer = ben.reader(topic, queue_samples_max=30), ana.writer(topic)
-        await writer.wait_matched(timeout_s=60)
+        await writer.wait_matched(timeout_s=DEADLINE_S)
         assert "put" not in vars(reader)
         began = time.monotonic()
         await polled(source, lambda s: by_name(s)["ben"]["offset_ms"] is not None)
@@ -119,10 +120,10 @@ async def test_the_console_is_no_member_reader_or_traced_peer(tmp_path, interest
         ana = Participant("ana", on_member=lambda *change: met.append(change), **options)
         async with ana, Participant("ben", **options) as ben:
             writer, reader = ana.writer(topic), ben.reader(topic)
-            await writer.wait_matched(timeout_s=60)
+            await writer.wait_matched(timeout_s=DEADLINE_S)
             await polled(source, lambda s: len(s.tables["endpoints"]) == 2)
             assert (writer.write(b"x").members, writer.matched) == (1, 1)
-            await reader.read(60)
+            await reader.read(DEADLINE_S)
             assert (sorted(ana.members), met) == (["ana", "ben"], [("ben", True)])
             assert ana.counters.malformed == ana.discovery_counters.malformed == 0
     report, violations = audit(find_source(str(tmp_path)))
@@ -149,7 +150,7 @@ async def test_a_message_that_no_reader_wants_is_no_drop():
         watching(members) as source,
     ):
         reader, writer = ben.reader(topic), ana.writer(topic)
-        await writer.wait_matched(timeout_s=60)
+        await writer.wait_matched(timeout_s=DEADLINE_S)
         reader.close()
         writer.write(b"x")
         await until(lambda: ben.counters.unclaimed == 1)
@@ -165,7 +166,7 @@ async def test_a_reader_of_any_order_is_listed_once_and_keeps_its_deadline():
         await polled(source, lambda s: s.summary["participants"] == 1)
         for writer in writers:
             writer.write(b"x")
-            await reader.read(60)
+            await reader.read(DEADLINE_S)
         (row,) = (
             each for each in (await source.poll()).tables["endpoints"] if each["topic"] == "t/*"
         )

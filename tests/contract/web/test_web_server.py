@@ -10,6 +10,7 @@ from certificates import Authority
 from click.testing import CliRunner
 from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
+from polling import DEADLINE_S
 from view_cluster import until
 from web_harness.console import Api, console
 
@@ -34,14 +35,14 @@ BEGAN_MS = time.time_ns() // 1_000_000
 def broker(tmp_path_factory):
     with BrokerProcess.start(tmp_path_factory.mktemp("broker")) as process:
         admin = AdminClient({"bootstrap.servers": process.address})
-        admin.create_topics([NewTopic("t", 3)])["t"].result(60)
+        admin.create_topics([NewTopic("t", 3)])["t"].result(DEADLINE_S)
         producer = Producer({"bootstrap.servers": process.address})
         for number in range(60):
             producer.produce("t", b"%d" % number, partition=0, timestamp=BEGAN_MS + 10 * number)
         producer.produce("t", HUGE, b"\xff", 1, headers=[("a", "é"), ("a", None)])
         producer.produce("t", None, b"gone", 1)
         producer.produce("t", "x" + "é" * 20_000, None, 1)
-        assert producer.flush(60) == 0
+        assert producer.flush(DEADLINE_S) == 0
         yield process.address
 
 
@@ -132,8 +133,8 @@ def test_messages_by_position_leave_no_group_or_topic(api, broker):
     assert "no partition 3" in api.get("messages", topic="t", partition=3)["error"]
     assert "Unknown topic" in api.get("messages", topic="absent")["error"]
     admin = AdminClient({"bootstrap.servers": broker})
-    assert "absent" not in admin.list_topics(timeout=60).topics
-    groups = admin.list_consumer_groups().result(60).valid
+    assert "absent" not in admin.list_topics(timeout=DEADLINE_S).topics
+    groups = admin.list_consumer_groups().result(DEADLINE_S).valid
     assert "orderwire-console" not in [group.group_id for group in groups]
 
 

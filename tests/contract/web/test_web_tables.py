@@ -21,6 +21,7 @@ import pytest
 from deltalake import WriterProperties, write_deltalake
 from lake_harness.plant import Plant
 from lake_harness.recorders import EPOCH, Recorder
+from polling import DEADLINE_S
 from web_harness.console import Api, console
 from web_harness.lakes import delete_by_vector, ingest_with_a_gap, times, write_tags
 
@@ -306,7 +307,7 @@ def test_tables_need_a_login_and_do_not_bypass_acls(tmp_path):
 def test_queries_are_limited_and_abandoned_ones_do_not_run(monkeypatch):
     def blocked(_):
         running.append(None)
-        assert release.wait(120)
+        assert release.wait(DEADLINE_S)
         return {}
 
     async def crowd():

@@ -13,7 +13,7 @@ from pathlib import Path
 import psutil
 import pytest
 from certificates import Authority
-from polling import Poller
+from polling import DEADLINE_S, Poller
 from process_state import is_running
 
 from orderwire.aio.zookeeper.access import ZookeeperAccess
@@ -37,7 +37,7 @@ pytestmark = [pytest.mark.network, pytest.mark.timeout(120)]
 MAIN = "from orderwire.cli.main import main; main()"
 
 
-until = Poller(seconds=20, interval_s=0.02).blocking
+until = Poller(interval_s=0.02).blocking
 
 
 class Command:
@@ -53,7 +53,7 @@ class Command:
 
     def end(self, number: signal.Signals) -> tuple[int, str]:
         self.popen.send_signal(number)
-        _, errors = self.popen.communicate(timeout=30)
+        _, errors = self.popen.communicate(timeout=DEADLINE_S)
         return self.popen.returncode, errors
 
 
@@ -77,7 +77,7 @@ def test_command_keeps_its_data_and_leaves_no_process_however_it_ends(tmp_path: 
             [sys.executable, "-c", MAIN, "zookeeper", *options],
             capture_output=True,
             text=True,
-            timeout=60,
+            timeout=DEADLINE_S,
         )
         assert (done.returncode, done.stdout) == (1, "")
         assert why in done.stderr
@@ -115,7 +115,7 @@ def test_temporary_data_go_with_a_process_that_is_killed() -> None:
 def test_command_reports_an_unexpected_server_exit() -> None:
     command = Command("--port", "0")
     os.kill(command.startup_info["pid"], signal.SIGKILL)
-    _, errors = command.popen.communicate(timeout=30)
+    _, errors = command.popen.communicate(timeout=DEADLINE_S)
     assert command.popen.returncode == 1
     assert "ZooKeeper exited unexpectedly" in errors
     assert not Path(command.startup_info["data"]).exists()

@@ -3,7 +3,8 @@
 import time
 from contextlib import contextmanager
 
-from broker_harness.persistent_topics import WAIT_S, free_members
+from broker_harness.persistent_topics import free_members
+from polling import DEADLINE_S
 
 from orderwire import Fifo, Persistent, Schema, Topic
 from orderwire.sync import Participant
@@ -29,7 +30,7 @@ def bridged_robot(brokers, prefix):
             headers["dds-timestamp"] = b"%d" % time.time_ns()
             writer = participant.writer(durable)
             writer.write(TEXT.encode({"data": text}), key=key, headers=headers)
-            writer.flush(WAIT_S)
+            writer.flush(DEADLINE_S)
             writer.close()
 
         yield publish

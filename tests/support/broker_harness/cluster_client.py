@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
-from polling import Poller
+from polling import DEADLINE_S, Poller
 
 from orderwire.broker.replication.settings import Mode
 
-SECONDS_MAX = 40.0
+SECONDS_MAX = DEADLINE_S
 QUIET: dict[str, Any] = {"log_level": 0}
 _OTHERS_UNKNOWN = {
     KafkaError.INVALID_REPLICATION_FACTOR,
@@ -36,11 +36,11 @@ def make_topic(bootstrap: str, topic: str, partitions: int = 1, **config: str) -
 def make(bootstrap: str, new: NewTopic) -> None:
     """Make a topic with a replica at each of three brokers."""
     admin = AdminClient({"bootstrap.servers": bootstrap, **QUIET})
-    until(lambda: len(admin.list_topics(timeout=SECONDS_MAX).brokers) >= 3, "brokers are missing")
-    end = time.monotonic() + SECONDS_MAX
+    until(lambda: len(admin.list_topics(timeout=DEADLINE_S).brokers) >= 3, "brokers are missing")
+    end = time.monotonic() + DEADLINE_S
     while True:
         try:
-            admin.create_topics([new])[new.topic].result(SECONDS_MAX)
+            admin.create_topics([new])[new.topic].result(DEADLINE_S)
             return
         except KafkaException as error:
             # The broker that is asked may know the others a moment later than the one before.
@@ -62,11 +62,11 @@ def delivery_error(producer, topic, seconds, **record):
 
 def in_sync(bootstrap: str, topic: str, partition: int = 0) -> list[int]:
     admin = AdminClient({"bootstrap.servers": bootstrap, **QUIET})
-    found = admin.list_topics(topic, SECONDS_MAX).topics[topic].partitions[partition]
+    found = admin.list_topics(topic, DEADLINE_S).topics[topic].partitions[partition]
     return sorted(found.isrs)
 
 
-until = Poller(seconds=SECONDS_MAX, interval_s=0.1).blocking
+until = Poller(interval_s=0.1).blocking
 
 
 class Acked:
@@ -91,7 +91,7 @@ class Acked:
                 time.sleep(pause_s)
 
     def flush(self) -> None:
-        assert self.producer.flush(SECONDS_MAX) == 0
+        assert self.producer.flush(DEADLINE_S) == 0
 
     def assert_all_in(self, found: dict[int, bytes]) -> None:
         assert len(self.at) + len(self.implicit) == self.sent, self.errors
@@ -113,7 +113,7 @@ def read_all(bootstrap: str, topic: str, count: int, **settings: Any) -> dict[in
     """Read this many messages from the topic's one partition, by offset."""
     told = {"bootstrap.servers": bootstrap, "group.id": "all", "enable.auto.commit": False}
     found: dict[int, bytes] = {}
-    end = time.monotonic() + SECONDS_MAX
+    end = time.monotonic() + DEADLINE_S
     last = -1
     with closing(Consumer({**told, **QUIET, **settings})) as consumer:
         consumer.assign([TopicPartition(topic, 0, 0)])

@@ -7,7 +7,7 @@ from typing import Any
 
 from broker_harness.kafka_raw import RawClient
 from broker_harness.logs import batch
-from polling import Poller
+from polling import DEADLINE_S, Poller
 
 from orderwire.aio.server.server import BrokerServer
 from orderwire.broker.partitions import Partition
@@ -24,7 +24,7 @@ from orderwire.broker.wire.records import read_records
 
 def run(work: Callable[[], Coroutine[Any, Any, None]]) -> None:
     async def limited() -> None:
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(DEADLINE_S):
             await work()
 
     asyncio.run(limited())
@@ -79,7 +79,7 @@ def flip(path: Path, at: int) -> None:
         file.write(bytes([byte ^ 0x10]))
 
 
-until = Poller(seconds=20).until
+until = Poller().until
 
 
 def leader_server(servers: list[BrokerServer]) -> BrokerServer | None:

@@ -7,10 +7,11 @@ from collections.abc import Callable, Iterable
 from types import TracebackType
 from typing import Any
 
+from polling import DEADLINE_S
+
 from orderwire.broker.error_codes import ErrorCode
 from orderwire.broker.wire.apis import API_BY_KEY
 
-AGAIN_S = 30.0
 PASSES = frozenset(
     {
         ErrorCode.UNKNOWN_TOPIC_OR_PARTITION,
@@ -100,9 +101,9 @@ class RawClient:
     ) -> Any:
         """Ask as clients do: again while one of a response's errors is one that passes.
 
-        After `AGAIN_S` seconds the response is returned as it is.
+        After `DEADLINE_S` seconds the response is returned as it is.
         """
-        end = time.monotonic() + AGAIN_S
+        end = time.monotonic() + DEADLINE_S
         while True:
             response = self.call_api(key, version, body)
             if PASSES.isdisjoint(errors(response)) or time.monotonic() > end:

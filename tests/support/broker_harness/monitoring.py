@@ -4,10 +4,9 @@ import urllib.error
 import urllib.request
 
 from loopback import free_members
-from polling import Poller
+from polling import DEADLINE_S, Poller
 from prometheus_client.parser import text_string_to_metric_families
 
-TIMEOUT_S = 90
 _OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
@@ -19,7 +18,7 @@ def get(address, path, **headers):
     """Return the status and body; status 0 if nothing listens."""
     request = urllib.request.Request(f"http://{address}{path}", headers=headers)
     try:
-        response = _OPENER.open(request, timeout=TIMEOUT_S)
+        response = _OPENER.open(request, timeout=DEADLINE_S)
     except urllib.error.HTTPError as error:
         response = error
     except OSError:
@@ -49,4 +48,4 @@ class Scrape:
         return sum(values) if values else None
 
 
-until = Poller(seconds=TIMEOUT_S, interval_s=0.05).blocking
+until = Poller(interval_s=0.05).blocking

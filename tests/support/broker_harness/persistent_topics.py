@@ -7,19 +7,20 @@ from contextlib import AsyncExitStack, closing
 from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
 from loopback import free_members
+from polling import DEADLINE_S
 
 from orderwire import Fifo, Participant, Persistent, SelectiveTotal, Topic
 from orderwire.aio.total.relay import ChannelRelay
 from orderwire.persistence.records import HEADER, Cause, RecordHeader, encode_header
 
-WAIT_S = 60
+WAIT_S = DEADLINE_S
 FIFO = Fifo()
 
 
 def asynchronous(test):
     @functools.wraps(test)
     def run(**fixtures):
-        asyncio.run(asyncio.wait_for(test(**fixtures), 3 * WAIT_S))
+        asyncio.run(asyncio.wait_for(test(**fixtures), DEADLINE_S))
 
     return run
 
@@ -33,7 +34,7 @@ def numbers(*bounds):
 
 
 async def take(reader, count):
-    return [await reader.read(WAIT_S) for _ in range(count)]
+    return [await reader.read(DEADLINE_S) for _ in range(count)]
 
 
 async def data(reader, count):
@@ -43,15 +44,15 @@ async def data(reader, count):
 def administer(brokers, method, subject):
     admin = AdminClient({"bootstrap.servers": brokers})
     for future in getattr(admin, method)([subject]).values():
-        future.result(WAIT_S)
+        future.result(DEADLINE_S)
 
 
 def produce(brokers, name, records):
     producer = Producer({"bootstrap.servers": brokers, "max.in.flight": 1})
-    producer.list_topics(name, WAIT_S)
+    producer.list_topics(name, DEADLINE_S)
     for record in records:
         producer.produce(name, **record)
-    assert producer.flush(WAIT_S) == 0
+    assert producer.flush(DEADLINE_S) == 0
 
 
 def consume(brokers, name, partition=0):
@@ -60,7 +61,7 @@ def consume(brokers, name, partition=0):
     with closing(Consumer(config)) as consumer:
         consumer.assign([TopicPartition(name, partition, OFFSET_BEGINNING)])
         records = []
-        while not (record := consumer.poll(WAIT_S)).error():
+        while not (record := consumer.poll(DEADLINE_S)).error():
             records.append(record)
         return records
 
@@ -85,9 +86,9 @@ async def answer_requests(brokers, name, order, count=1, **options):
             for each in group
         ]
         inbox, asks, answers = ben.reader(topic, own=False), ana.writer(topic), ben.writer(topic)
-        await asks.wait_matched(timeout_s=WAIT_S)
+        await asks.wait_matched(timeout_s=DEADLINE_S)
         for job in range(count):
             asks.write(b'{"state": "requested"}', key=str(job))
-            await inbox.read(WAIT_S)
+            await inbox.read(DEADLINE_S)
             answers.write(b'{"state": "done"}', key=str(job))
-            await answers.flush(WAIT_S)
+            await answers.flush(DEADLINE_S)

@@ -6,6 +6,7 @@ from pathlib import Path
 from broker_harness.cluster_client import QUIET, until
 from broker_harness.kafka_raw import RawClient
 from confluent_kafka import Producer
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.broker.error_codes import ErrorCode
@@ -34,7 +35,7 @@ class Reassigning:
 
     def call_api(self, key, version, body):
         address = next(one.address for one in self.processes.brokers if one.is_running)
-        with RawClient(address, 60) as client:
+        with RawClient(address, DEADLINE_S) as client:
             return client.call_api(key, version, body)
 
     def metadata(self):
@@ -87,7 +88,7 @@ class Reassigning:
         producer = Producer({"bootstrap.servers": self.bootstrap, "batch.size": 20_000, **QUIET})
         for _ in range(size // 10_000):
             producer.produce(name, bytes(10_000))
-        assert producer.flush(60) == 0
+        assert producer.flush(DEADLINE_S) == 0
 
     def set_rate(self, role, rate):
         """Set or delete every broker's replication quota."""

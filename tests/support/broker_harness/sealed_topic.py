@@ -6,6 +6,7 @@ from pathlib import Path
 from broker_harness.compacted import leave_compacted_log
 from broker_harness.logs import open_log, placed
 from confluent_kafka.admin import AdminClient, NewTopic  # type: ignore[attr-defined]
+from polling import DEADLINE_S
 
 from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.broker.log.file import DiskStorage
@@ -24,7 +25,7 @@ def leave_sealed_topic(folder: Path, *, compacted: bool = False) -> None:
     """
     with BrokerProcess.start(folder) as broker:
         admin = AdminClient({"bootstrap.servers": broker.address})
-        admin.create_topics([NewTopic(TOPIC, 1)])[TOPIC].result(30)
+        admin.create_topics([NewTopic(TOPIC, 1)])[TOPIC].result(DEADLINE_S)
     (place,) = (folder / "topics").glob("*/0")
     now_ms = time.time_ns() // 1_000_000
     if compacted:

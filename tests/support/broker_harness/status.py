@@ -3,17 +3,17 @@
 import time
 from contextlib import closing
 
-from broker_harness.persistent_topics import WAIT_S
+from polling import DEADLINE_S
 
 from orderwire.pipeline.log.status_follower import StatusFollower
 
 
 def source_when(brokers, name, condition=lambda source: True, config=None):
     """Return a source once its latest status is whole and meets the condition. `None` is any."""
-    deadline = time.monotonic() + WAIT_S
+    deadline = time.monotonic() + DEADLINE_S
     with closing(StatusFollower({"bootstrap.servers": brokers, **(config or {})})) as follower:
         while time.monotonic() < deadline:
-            follower.read(WAIT_S)
+            follower.read(DEADLINE_S)
             for source in follower.fold.sources():
                 if name in (None, source.name) and source.runs[-1].is_whole and condition(source):
                     return source

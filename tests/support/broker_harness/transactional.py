@@ -5,8 +5,9 @@ from contextlib import closing
 
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
+from polling import DEADLINE_S
 
-SECONDS = 60
+SECONDS = DEADLINE_S
 
 
 def client(address, **settings):
@@ -17,24 +18,24 @@ def client(address, **settings):
 
 def create(address, topic, partitions=3, **config):
     admin = AdminClient(client(address))
-    admin.create_topics([NewTopic(topic, partitions, config=config)])[topic].result(SECONDS)
+    admin.create_topics([NewTopic(topic, partitions, config=config)])[topic].result(DEADLINE_S)
     return topic
 
 
 def producer(address, transactional_id, **settings):
     made = Producer(client(address, transactional_id=transactional_id, **settings))
-    made.list_topics(timeout=SECONDS)  # without a connection, librdkafka waits 0.5 s
-    made.init_transactions(SECONDS)
+    made.list_topics(timeout=DEADLINE_S)  # without a connection, librdkafka waits 0.5 s
+    made.init_transactions(DEADLINE_S)
     return made
 
 
 def begin(writer, topic, value, partitions=3):
     """Open a transaction with this value in each partition."""
-    writer.list_topics(topic, SECONDS)
+    writer.list_topics(topic, DEADLINE_S)
     writer.begin_transaction()
     for index in range(partitions):
         writer.produce(topic, value, partition=index)
-    assert writer.flush(SECONDS) == 0
+    assert writer.flush(DEADLINE_S) == 0
 
 
 def read(address, topic, partitions=3, isolation="read_committed"):
@@ -48,9 +49,9 @@ def read(address, topic, partitions=3, isolation="read_committed"):
         fetch_wait_max_ms=20,
     )
     values, ended = [[] for _ in range(partitions)], set()
-    deadline = time.monotonic() + SECONDS
+    deadline = time.monotonic() + DEADLINE_S
     with closing(Consumer(settings)) as consumer:
-        consumer.list_topics(topic, SECONDS)
+        consumer.list_topics(topic, DEADLINE_S)
         consumer.assign([TopicPartition(topic, i, OFFSET_BEGINNING) for i in range(partitions)])
         while len(ended) < partitions:
             assert time.monotonic() < deadline, f"read only {values}"

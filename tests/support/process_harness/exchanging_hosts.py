@@ -4,6 +4,8 @@ import asyncio
 import socket
 from contextlib import AsyncExitStack, ExitStack
 
+from polling import DEADLINE_S
+
 from orderwire import Credentials
 from orderwire.aio.launch import host_exchange
 from orderwire.aio.launch.host_exchange import EXCHANGE_OFFSET, HostExchange
@@ -80,7 +82,7 @@ def runner(tmp_path, monkeypatch, tls=True):
     async def bounded(scenario):
         hosts = Hosts(tmp_path, tls)
         try:
-            await asyncio.wait_for(scenario(hosts), 60)
+            await asyncio.wait_for(scenario(hosts), DEADLINE_S)
         finally:
             await hosts.stop(*list(hosts.running))
             while others := asyncio.all_tasks() - {asyncio.current_task()}:

@@ -6,10 +6,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+from polling import DEADLINE_S
 from process_harness.systemd_unit import relocated
 from snippets import ROOT, section, snippets
 
-WAIT_S = 150
+WAIT_S = DEADLINE_S
 
 
 def commands(heading, folder, server="127.0.0.1"):
@@ -29,4 +30,4 @@ def run(code):
     """Run a block in the clone, except its lines that need systemd, the user or an earlier `cd`."""
     code = re.sub("(?m)^(systemctl |chown |cd -).*", "", code)
     env = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
-    subprocess.run(["bash", "-ec", code], cwd=ROOT, env=env, check=True, timeout=WAIT_S)
+    subprocess.run(["bash", "-ec", code], cwd=ROOT, env=env, check=True, timeout=DEADLINE_S)

@@ -8,11 +8,11 @@ from contextlib import suppress
 from pathlib import Path
 
 import psutil
+from polling import DEADLINE_S
 from view_cluster import until
 
 HOSTS = [f"localhost:{port}" for port in (9092, 9192, 9292)]
 ADDRESS = f"--address={','.join(HOSTS)}"
-WAIT_S = 120
 SCP = 'scp() { local to=${!#}; cp -p "${@:1:$#-1}" "../${to%:}"; }\n'
 """Copies to the neighbouring folder that has the name of the host."""
 
@@ -49,7 +49,7 @@ class LocalHosts:
     def run(self, *arguments, status=0, **options):
         """Run a command, and return all that it prints."""
         process = self.start(*arguments, stderr=subprocess.STDOUT, **options)
-        output = process.communicate(timeout=WAIT_S)[0]
+        output = process.communicate(timeout=DEADLINE_S)[0]
         assert process.returncode == status, output
         return output
 
@@ -71,13 +71,15 @@ class LocalHosts:
     def stop(self, servers):
         for server in servers:
             server.terminate()
-        assert [server.wait(WAIT_S) for server in servers] == [0] * len(servers)
+        assert [server.wait(DEADLINE_S) for server in servers] == [0] * len(servers)
 
     def read(self, topic):
         """Return the values of a topic's records, joined."""
-        return self.start("topic", "read", topic, ADDRESS).communicate(timeout=WAIT_S)[0].strip()
+        return (
+            self.start("topic", "read", topic, ADDRESS).communicate(timeout=DEADLINE_S)[0].strip()
+        )
 
     def wait_healthy(self):
         """Wait until every replica is in sync."""
         check = "cluster", "status", f"--data={self._data.format(0)}", "--check"
-        until(lambda: self.start(*check, stdout=None).wait(WAIT_S) == 0, seconds=WAIT_S)
+        until(lambda: self.start(*check, stdout=None).wait(DEADLINE_S) == 0)

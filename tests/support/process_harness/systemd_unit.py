@@ -7,10 +7,10 @@ import sys
 from pathlib import Path
 
 from bridge_harness.processes import program
+from polling import DEADLINE_S
 from snippets import ROOT
 
 TEMPLATE = ROOT / "examples/systemd/orderwire@.service"
-STOP_S = 90
 SANDBOX = """
 mount --bind "$STATE_DIRECTORY" "$STATE_DIRECTORY"
 mount --bind "$TMPDIR" "$TMPDIR"
@@ -63,4 +63,4 @@ class Unit:
     def stop(self):
         """Send SIGTERM to the main process, and return its exit status."""
         self.process.terminate()
-        return self.process.wait(STOP_S)
+        return self.process.wait(DEADLINE_S)

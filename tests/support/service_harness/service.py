@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 from broker_harness.persistent_topics import consume
 from namespaces import network
-from polling import Poller
+from polling import DEADLINE_S, Poller
 
 from orderwire import Trace
 from orderwire.sync import Participant
@@ -26,7 +26,7 @@ CLIENTS = tuple(f"client{number}" for number in range(10))
 LOG_PORT, HTTP_PORT = 9092, 8000
 WITHOUT_JAVA = ("env", "-u", "JAVA_HOME", "PATH=/nonexistent", sys.executable)
 
-until = Poller(seconds=90, interval_s=0.1).blocking
+until = Poller(interval_s=0.1).blocking
 
 
 class Service:
@@ -74,7 +74,7 @@ class Service:
         for name in names:
             self.running[name].send_signal(how)
         for name in names:
-            self.running.pop(name).wait(60)
+            self.running.pop(name).wait(DEADLINE_S)
 
     def check_alive(self):
         for name, process in self.running.items():
@@ -89,7 +89,7 @@ class Service:
     def request(self, name, path, method="GET"):
         """Return a replica's response, or None if it does not listen yet."""
         self.check_alive()
-        connection = HTTPConnection("127.0.0.1", HTTP_PORT, timeout=60)
+        connection = HTTPConnection("127.0.0.1", HTTP_PORT, timeout=DEADLINE_S)
         with self.hosts[name].entered(), contextlib.closing(connection):
             try:
                 connection.request(method, path)
@@ -148,7 +148,7 @@ class Service:
         ):
             reader = member.reader(example["COMMANDS"], start="earliest")
             while last not in ids[-1:]:
-                command = reader.read(60).data
+                command = reader.read(DEADLINE_S).data
                 ids.append(command.id)
                 book.apply(command)
         return ids, msgspec.to_builtins(book)
@@ -199,4 +199,4 @@ def running_service(folder, rate):
         service.start_from_snapshot(LATE, VOTERS[0])
         service.wait_working(LATE)
         yield service
-        service.up.communicate(timeout=60)
+        service.up.communicate(timeout=DEADLINE_S)

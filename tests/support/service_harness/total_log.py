@@ -3,9 +3,10 @@
 import asyncio
 from contextlib import asynccontextmanager, suppress
 
-from broker_harness.persistent_topics import WAIT_S, consume, persistent
+from broker_harness.persistent_topics import consume, persistent
 from discovered import until
 from msgspec.structs import replace
+from polling import DEADLINE_S
 
 from orderwire import PersistenceError
 from service_harness.voter_groups import ORDER, people
@@ -27,9 +28,9 @@ async def service(brokers, name, *, client=None, trace=None, **durability):
         group.client = await group.start("client", **client or {})
         group.readers = [each.reader(topic, start="earliest") for each in (group.a, group.b)]
         group.writer = group.client.writer(topic)
-        await group.writer.wait_matched(2, WAIT_S)
+        await group.writer.wait_matched(2, DEADLINE_S)
         for each in group.a, group.b, group.client:
-            await until(lambda each=each: domain_of(each).agreed.complete, seconds=WAIT_S)
+            await until(lambda each=each: domain_of(each).agreed.complete)
         yield group
 
 
@@ -66,9 +67,7 @@ async def exclude(*participants):
 
 async def settled(*participants):
     """Wait until these members hold no sample."""
-    await until(
-        lambda: not any(domain_of(each).log.held.size for each in participants), seconds=WAIT_S
-    )
+    await until(lambda: not any(domain_of(each).log.held.size for each in participants))
 
 
 async def values(brokers, name, partitions=1):

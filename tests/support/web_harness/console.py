@@ -11,6 +11,8 @@ from contextlib import contextmanager
 from urllib.error import HTTPError
 from urllib.parse import urlencode
 
+from polling import DEADLINE_S
+
 CHROMIUM_FLAGS = [
     "--disable-background-networking",
     "--disable-component-update",
@@ -31,7 +33,7 @@ def serving(*arguments):
             yield json.loads(process.stdout.readline())
         finally:
             process.terminate()
-        assert process.wait(90) == 0
+        assert process.wait(DEADLINE_S) == 0
 
 
 @contextmanager
@@ -56,7 +58,7 @@ class Api:
         handlers = urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=self.tls)
         try:
             request = urllib.request.Request(url, headers=headers, method=method)
-            response = urllib.request.build_opener(*handlers).open(request, timeout=90)
+            response = urllib.request.build_opener(*handlers).open(request, timeout=DEADLINE_S)
         except HTTPError as error:
             response = error
         with response:
@@ -67,7 +69,7 @@ class Api:
 
     def rows(self, path, holds=bool, **query):
         """Wait until a table's rows satisfy a condition, and return them."""
-        deadline = time.monotonic() + 60
+        deadline = time.monotonic() + DEADLINE_S
         while not ("rows" in (found := self.get(path, **query)) and holds(found["rows"])):
             assert time.monotonic() < deadline, found
             time.sleep(0.1)

@@ -13,6 +13,7 @@ import time
 from pathlib import Path
 
 from lake_harness.inline_spark import inline_spark
+from polling import DEADLINE_S
 
 from orderwire import Credentials, Fifo, Persistent, Position, Topic, sync
 from orderwire.persistence.status.topics import status_topic
@@ -20,7 +21,7 @@ from orderwire.pipeline import Lake, Recovery, TopicSource, find_gaps, ingest_ta
 from orderwire.recorder.status import reporter
 from orderwire.web.fleet.roster import Roster
 from year_harness.clock import DAY_S, Clock
-from year_harness.server import WAIT_S, Server, orderwire, until
+from year_harness.server import Server, orderwire, until
 
 ROBOT, KAFKA_TOPIC = "fleet/r1", "orderwire_source.fleet.r1"
 TOPIC = Topic(f"{ROBOT}/**", order=Fifo(), durability=Persistent(kafka_topic=KAFKA_TOPIC))
@@ -88,7 +89,7 @@ class Year:
             self.write(robot)
             until(lambda: any("r1.pem expired" in each for each in self.warnings))
             orderwire("certs", "keys", "--renew")
-            robot.flush(WAIT_S)
+            robot.flush(DEADLINE_S)
         self.work()
         assert not self.fleet_row()["certificate_due"]
 
@@ -162,13 +163,13 @@ class Year:
             data = json.dumps({"number": number, "noise": noise}).encode()
             writer.write(data, key=f"{ROBOT}/heat")
             self.written_on.append(self.day)
-        robot.flush_spool(WAIT_S)
+        robot.flush_spool(DEADLINE_S)
 
     def record(self):
         with self.robot() as robot:
             self.write(robot)
             if self.server.is_up:
-                robot.flush(WAIT_S)
+                robot.flush(DEADLINE_S)
                 # Closing does not wait long for the status, which would stay in the spool.
                 until(self.has_reported)
 
@@ -184,7 +185,7 @@ class Year:
         with sync.Participant("billing", **access) as billing:
             reader = billing.reader(TOPIC, start=Position("billing"))
             for expected in self.logged()[len(self.read) :]:
-                self.read.append(json.loads(reader.take(WAIT_S).data)["number"])
+                self.read.append(json.loads(reader.take(DEADLINE_S).data)["number"])
                 assert self.read[-1] == expected, f"read sample {self.read[-1]}, not {expected}"
             reader.commit()
 
@@ -195,7 +196,7 @@ class Year:
 
     def fleet_row(self):
         follower = self.server.follower(self.roster.fold)
-        self.roster.update(follower.read(WAIT_S), follower.unreadable)
+        self.roster.update(follower.read(DEADLINE_S), follower.unreadable)
         rows = self.roster.rows(time.time_ns() // 10**6)
         return next((row for row in rows if row["source"] == ROBOT), None)
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from broker_harness.monitoring import free_address
 from click.testing import CliRunner
-from polling import Poller
+from polling import DEADLINE_S, Poller
 
 from orderwire.aio.storage.restores import read_uptime
 from orderwire.cli.main import main
@@ -20,8 +20,7 @@ from orderwire.pipeline.log.kafka_client import CLIENTS
 from orderwire.pipeline.log.status_follower import StatusFollower
 from year_harness.clock import DAY_S
 
-WAIT_S = 180
-until = Poller(seconds=WAIT_S, interval_s=0.02).blocking
+until = Poller(interval_s=0.02).blocking
 
 
 def orderwire(*arguments):
@@ -88,7 +87,7 @@ class Server:
         if process is not None:
             with process:
                 process.terminate()
-                assert process.wait(WAIT_S) == 0
+                assert process.wait(DEADLINE_S) == 0
             self._date_segments()
 
     def end_day(self):
